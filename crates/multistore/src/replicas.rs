@@ -22,15 +22,13 @@ use std::{
 
 use conclave_backend::Backend as _;
 use conclave_catalog::{Replica, State};
-use conclave_config::{Config, Quota, engine::Engine};
-use conclave_consensus::{Boot, GroupId, Membership, NodeId, ReplicaId, Settings, Time};
+use conclave_config::{Config, engine::Engine};
+use conclave_consensus::{Boot, GroupId, Membership, ReplicaId, Settings, Time};
 use conclave_kv::feature::Feature;
 use conclave_membership::group::Group;
 use conclave_replica::{AddError, GroupEnd, Handle, Role};
 use conclave_storage::StateMachine as _;
-use conclave_store::{
-    OpenStore, quota::QuotaEnforcer, replicated::ReplicatedBackend, storage::OpenError,
-};
+use conclave_store::{OpenStore, replicated::ReplicatedBackend, storage::OpenError};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch::Receiver,
@@ -69,15 +67,12 @@ pub struct HostedReplica {
 struct Service {
     backend: Arc<ReplicatedBackend>,
     tasks: Vec<JoinHandle<()>>,
-    quota_bytes: u64,
-    enforcer: JoinHandle<()>,
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
         self.backend.stop();
         self.tasks.iter().for_each(JoinHandle::abort);
-        self.enforcer.abort();
     }
 }
 
@@ -255,18 +250,18 @@ impl NodeStores {
         let serves = entry.filter(|entry| entry.state() == State::Active && !is_sealed);
         let is_changed = match (&mut *service, serves) {
             (None, Some(entry)) if can_serve => {
-                *service = Some(self.serve(&hosted, entry.quota_bytes));
+                let (group, quota) = (hosted.group.clone(), entry.quota_bytes);
+                let (backend, tasks) =
+                    hosted.open.serve(&self.node, &self.peer_router, group, quota);
+                *service = Some(Service { backend, tasks });
                 true
             }
             (Some(_), None) => {
                 *service = None;
                 true
             }
-            (Some(service), Some(entry)) if service.quota_bytes != entry.quota_bytes => {
-                service.quota_bytes = entry.quota_bytes;
+            (Some(service), Some(entry)) => {
                 service.backend.set_quota(entry.quota_bytes);
-                service.enforcer.abort();
-                service.enforcer = self.enforce_quota(&hosted.group, entry.quota_bytes);
                 false
             }
             _ => false,
@@ -276,30 +271,6 @@ impl NodeStores {
             // Wake the requests that wait for the store.
             self.changes.add(&[]);
         }
-    }
-
-    fn serve(&self, hosted: &HostedReplica, quota_bytes: u64) -> Service {
-        let group = hosted.group.clone();
-        // Switch off the back-ups of this backend, because the module `backups` saves all stores
-        // except `default`.
-        let config = Config { backup: None, ..self.node.config.clone() };
-        let (store, tasks) = hosted.open.begin(&config, NodeId(self.place.node), group.clone());
-        self.peer_router.add_leases(group.id(), &store.leases);
-        let enforcer = self.enforce_quota(&group, quota_bytes);
-        let backend = Arc::new(ReplicatedBackend::new(Arc::clone(&self.node), store));
-        backend.set_quota(quota_bytes);
-        Service { backend, tasks, quota_bytes, enforcer }
-    }
-
-    fn enforce_quota(&self, group: &Group, bytes: u64) -> JoinHandle<()> {
-        let quota = if bytes > 0 { Quota::Bytes(bytes) } else { self.node.config.quota };
-        let enforcer = QuotaEnforcer {
-            own: NodeId(self.place.node),
-            quota,
-            group: group.clone(),
-            features: Arc::clone(&self.node.features),
-        };
-        tokio::spawn(enforcer.run())
     }
 
     /// Stops a replica, and destroys its log and its state.

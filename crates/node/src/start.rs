@@ -20,7 +20,6 @@ use conclave_store::{
     OpenStore,
     hash_check::HashChecker,
     peer_router::PeerRouter,
-    quota::QuotaEnforcer,
     replicated::{NodeParts, Observer, ReplicatedBackend},
     shared_tokens::SharedTokens,
     storage::{DATA, GroupStorage, NodeStorage},
@@ -204,8 +203,6 @@ fn begin_tasks(
     } = opened;
     let (own, transport) = (NodeId(bootstrap.identity.member_id), Arc::clone(&network.transport));
     let group = store.group(DATA, shell.handle()).expect("the shell was given this group");
-    let (mut store, mut store_tasks) = store.begin(config, own, group.clone());
-    store_tasks.extend(store.begin_maintenance(config, own));
     let members = Members::new(
         config,
         Arc::clone(&admission),
@@ -223,19 +220,15 @@ fn begin_tasks(
     );
     let hash_checker =
         HashChecker::new(own, config, group.clone(), Arc::clone(&members), Arc::clone(&features));
-    peer_router.add_leases(DATA, &store.leases);
     peer_router.set_parts(&members, &features, &hash_checker);
-    accept_packets();
-    let mut tasks = members.begin();
-    tasks.extend(store_tasks);
-    let enforcer =
-        QuotaEnforcer { own, quota: config.quota, group, features: Arc::clone(&features) };
-    tasks.push(tokio::spawn(enforcer.run()));
-    tasks.push(tokio::spawn(hash_checker.run()));
     let config = config.clone();
     let node =
         Arc::new(NodeParts { config, members, features, storage, transport, observer, tokens });
-    let backend = Arc::new(ReplicatedBackend::new(Arc::clone(&node), store));
+    let (backend, store_tasks) = store.serve(&node, &peer_router, group, 0);
+    accept_packets();
+    let mut tasks = node.members.begin();
+    tasks.extend(store_tasks);
+    tasks.push(tokio::spawn(hash_checker.run()));
     let default = Arc::clone(&backend);
     let (stores, store_tasks) =
         NodeStores::begin(bootstrap, node, shell.handle(), peer_router, default, in_transactions);

@@ -17,20 +17,23 @@ use std::sync::Arc;
 
 use conclave_auth::SimpleTokens;
 use conclave_backend::awaited::AwaitedKeys;
-use conclave_config::Config;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Machine, OpenError, Reader, StoreObserver};
 use conclave_membership::group::Group;
 use conclave_replica::Handle;
 use conclave_storage::StateStore;
-use tokio::task::JoinHandle;
+use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
     backups::Backups,
     compaction::compact_regularly,
     leader_contact::LeaderContact,
     lease::{Deadlines, Leases},
+    peer_router::PeerRouter,
+    quota::QuotaEnforcer,
+    replicated::{NodeParts, ReplicatedBackend},
     shared_tokens::SharedTokens,
+    storage::DATA,
 };
 
 /// Maximum total size in bytes of the values that the store keeps in memory. Values that are not in
@@ -51,24 +54,6 @@ pub struct Store {
     /// The back-ups of the store `default`. `None` for all other stores, and if this member makes
     /// no back-ups.
     pub(crate) backups: Option<Arc<Backups>>,
-}
-
-impl Store {
-    /// Starts the tasks for the compaction and the back-ups of the store `default`. The other
-    /// stores of this node need no tasks of their own: they share one task for each kind of work.
-    pub fn begin_maintenance(&mut self, config: &Config, member: NodeId) -> Vec<JoinHandle<()>> {
-        let (group, mut tasks) = (&self.group, Vec::new());
-        if let Some(retention) = config.auto_compaction {
-            let compacting = compact_regularly(group.clone(), retention, config.request_timeout());
-            tasks.push(tokio::spawn(compacting));
-        }
-        let settings = config.backup.clone();
-        self.backups = settings.map(|settings| Arc::new(Backups::new(settings, member.0)));
-        if let Some(backups) = &self.backups {
-            tasks.push(tokio::spawn(Arc::clone(backups).run(group.clone())));
-        }
-        tasks
-    }
 }
 
 /// A store whose state the node has opened. The store can begin to serve clients as soon as its
@@ -111,19 +96,37 @@ impl OpenStore {
     }
 
     /// Starts the tasks that a store needs to serve clients. The tasks run until they are aborted.
-    /// After that, this method can be called again.
-    pub fn begin(
+    /// After that, this method can be called again. For `quota_bytes`, see
+    /// [`ReplicatedBackend::set_quota`].
+    pub fn serve(
         &self,
-        config: &Config,
-        member: NodeId,
+        node: &Arc<NodeParts>,
+        peer_router: &PeerRouter,
         group: Group,
-    ) -> (Store, Vec<JoinHandle<()>>) {
+        quota_bytes: u64,
+    ) -> (Arc<ReplicatedBackend>, Vec<JoinHandle<()>>) {
+        let (config, member) = (&node.config, NodeId(node.members.identity().member_id));
         let deadlines = Arc::clone(&self.deadlines);
         let (leases, tasks) = Leases::begin(config, member, group.clone(), deadlines);
         let (awaited, state) = (Arc::clone(&self.awaited), Arc::clone(&self.state));
         let (tokens, contact) = (Arc::clone(&self.tokens), Arc::<LeaderContact>::default());
         let mut tasks = Vec::from(tasks);
         tasks.push(tokio::spawn(Arc::clone(&contact).follow(group.role.clone())));
-        (Store { group, leases, awaited, state, tokens, contact, backups: None }, tasks)
+        peer_router.add_leases(group.id(), &leases);
+        let (quota_bytes, updates) = watch::channel(quota_bytes);
+        let (quota, features) = (config.quota, Arc::clone(&node.features));
+        let enforcer = QuotaEnforcer { own: member, quota, group: group.clone(), features };
+        tasks.push(tokio::spawn(enforcer.follow(updates)));
+        // The stores in the catalog share one task for compactions and one for back-ups.
+        let is_default = group.id() == DATA;
+        if is_default && let Some(retention) = config.auto_compaction {
+            let compacting = compact_regularly(group.clone(), retention, config.request_timeout());
+            tasks.push(tokio::spawn(compacting));
+        }
+        let settings = config.backup.clone().filter(|_| is_default);
+        let backups = settings.map(|settings| Arc::new(Backups::new(settings, member.0)));
+        tasks.extend(backups.clone().map(|backups| tokio::spawn(backups.run(group.clone()))));
+        let store = Store { group, leases, awaited, state, tokens, contact, backups };
+        (Arc::new(ReplicatedBackend::new(Arc::clone(node), store, quota_bytes)), tasks)
     }
 }

@@ -12,7 +12,7 @@ use conclave_kv::{
 };
 use conclave_membership::{features::Features, group::Group};
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{sleep, timeout},
 };
 
@@ -60,8 +60,22 @@ pub struct QuotaEnforcer {
 }
 
 impl QuotaEnforcer {
+    /// Enforces the store's own quota, or `self.quota` while the own quota is 0.
+    pub(crate) async fn follow(mut self, mut own_bytes: watch::Receiver<u64>) {
+        let of_node = self.quota;
+        loop {
+            let bytes = *own_bytes.borrow_and_update();
+            self.quota = if bytes > 0 { Quota::Bytes(bytes) } else { of_node };
+            tokio::select! {
+                biased;
+                Ok(()) = own_bytes.changed() => {}
+                () = self.run() => return,
+            }
+        }
+    }
+
     /// Enforces the quota whenever this member leads. Runs until the task is aborted.
-    pub async fn run(self) {
+    async fn run(&self) {
         // Continue even without a quota, because the leader must still end alarms that were raised
         // under an earlier quota.
         let quota_bytes = self.quota.bytes().unwrap_or(u64::MAX);

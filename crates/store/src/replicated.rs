@@ -6,7 +6,7 @@ use std::{
     future::ready,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::{Duration, SystemTime},
 };
@@ -87,7 +87,7 @@ pub struct ReplicatedBackend {
     pub store: Store,
     barriers_failed: Counter,
     /// The store's own quota in bytes. 0 means that the quota in the node's flags applies.
-    quota_bytes: AtomicU64,
+    quota_bytes: watch::Sender<u64>,
     /// Whether this node has stopped serving the store.
     stopped: watch::Sender<bool>,
     /// See [`Backend::has_left`].
@@ -100,7 +100,7 @@ pub struct ReplicatedBackend {
 
 impl fmt::Debug for ReplicatedBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replicated")
+        f.debug_struct("ReplicatedBackend")
             .field("identity", &self.identity)
             .field("group", &self.store.group.id())
             .finish_non_exhaustive()
@@ -109,13 +109,13 @@ impl fmt::Debug for ReplicatedBackend {
 
 impl ReplicatedBackend {
     /// Creates the backend of a running store.
-    pub fn new(node: Arc<NodeParts>, store: Store) -> Self {
+    pub(crate) fn new(node: Arc<NodeParts>, store: Store, quota_bytes: watch::Sender<u64>) -> Self {
         Self {
             identity: node.members.identity(),
             node,
             store,
             barriers_failed: Counter::default(),
-            quota_bytes: AtomicU64::new(0),
+            quota_bytes,
             stopped: watch::Sender::new(false),
             has_left: AtomicBool::new(false),
             has_caught_up: AtomicBool::new(false),
@@ -130,7 +130,7 @@ impl ReplicatedBackend {
 
     /// Sets the store's own quota. With 0, the quota in the node's flags applies.
     pub fn set_quota(&self, bytes: u64) {
-        self.quota_bytes.store(bytes, Ordering::Relaxed);
+        self.quota_bytes.send_if_modified(|old| std::mem::replace(old, bytes) != bytes);
     }
 
     /// Tells the client-facing server that this node no longer serves the store.
@@ -393,7 +393,7 @@ impl Backend for ReplicatedBackend {
     }
 
     fn quota_bytes(&self) -> Option<u64> {
-        Some(self.quota_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+        Some(*self.quota_bytes.borrow()).filter(|bytes| *bytes > 0)
     }
 
     fn stopped(&self) -> BoxFuture<'_, ()> {
