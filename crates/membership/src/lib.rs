@@ -25,6 +25,7 @@
 
 mod admission;
 mod background;
+pub mod calls;
 mod changes;
 mod data_loss;
 pub mod features;

@@ -6,9 +6,7 @@ use conclave_config::{addresses::ResolvedHosts, url::Url};
 use conclave_consensus::Quorums;
 
 /// A request from one member to another. A request that contains no membership change asks for the
-/// receiver's name and addresses. Other requests have their own message types, which use other
-/// field numbers: 5 for leases, 7 for features, 11 for checksums, and 12 for seals. A request about
-/// a *seal* marks a store as deleted or restored.
+/// receiver's name and addresses. Other requests use [other fields](crate::calls::Field).
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct PeerRequest {
     #[prost(oneof = "Change", tags = "1, 2, 3, 4, 6")]

@@ -1,16 +1,16 @@
 #![doc = include_str!("../README.md")]
 //!
 //! # Parts
-//! - The [`catalog`] is a group that lists all stores and their replicas. Each node has a replica
-//!   of the catalog. The catalog's leader keeps the list up to date ([`members`]), and moves
+//! - The `catalog` is a group that lists all stores and their replicas. Each node has a replica
+//!   of the catalog. The catalog's leader keeps the list up to date (`members`), and moves
 //!   replicas when the nodes change ([`conclave_tasks`]).
-//! - Each node has the [`replicas`] that the catalog lists for it. The node starts and destroys
-//!   them when the catalog changes ([`reconcile`]).
+//! - Each node has the `replicas` that the catalog lists for it. The node starts and destroys
+//!   them when the catalog changes (`reconcile`).
 //! - The leader of each store's group changes the membership of the group. A replica
 //!   stops serving clients before it is removed.
-//! - The client-facing server uses the stores through the trait [`Stores`] ([`requests`]).
-//! - Transactions across stores find the replicas of a store by its id ([`across`]).
-//! - Each node saves, compares and compacts its stores regularly ([`maintenance`]).
+//! - The client-facing server uses the stores through the trait [`Stores`] (`requests`).
+//! - Transactions across stores find the replicas of a store by its id (`across`).
+//! - Each node saves, compares and compacts its stores regularly (`maintenance`).
 //!
 //! # Invariants
 //! 1. A node starts a replica only if the store's entry in the catalog lists the node's data
@@ -33,17 +33,16 @@ mod compaction;
 mod hash_checks;
 mod importing;
 mod leader_balance;
-mod leaving;
 mod maintenance;
 mod members;
 mod nodes;
+mod peer_calls;
 mod readiness;
 mod reconcile;
 mod recovery;
 mod replicas;
 mod reports;
 mod requests;
-mod sealing;
 mod tasks;
 mod usage;
 
@@ -189,7 +188,7 @@ impl NodeStores {
         });
         let departures = Arc::downgrade(&stores);
         stores.node.members.set_departures(departures);
-        stores.peer_router.set_stores(Arc::downgrade(&stores) as _);
+        stores.add_routes();
         let mut tasks = vec![
             tokio::spawn(Arc::clone(&stores).open_catalog()),
             tokio::spawn(Arc::clone(&stores).reconcile()),

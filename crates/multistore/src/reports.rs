@@ -3,11 +3,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
 use conclave_consensus::NodeId;
-use conclave_replica::Responder;
+use conclave_membership::calls::{self, Call, Field};
 use futures::future::join_all;
-use prost::Message as _;
 use tokio::time::timeout;
 
 use super::{NodeStores, readiness::is_receiving};
@@ -15,16 +13,13 @@ use super::{NodeStores, readiness::is_receiving};
 /// Maximum time to wait for an answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
-/// A request from one member to another. On the wire, one protobuf message carries all kinds of
-/// requests. This struct declares only the field that asks for a report.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-struct Envelope {
-    #[prost(message, optional, tag = "13")]
-    peer_request: Option<PeerRequest>,
-}
+pub(super) struct ReportRequest {}
 
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-struct PeerRequest {}
+impl Call for ReportRequest {
+    const FIELD: Field = Field::Report;
+    type Answer = Report;
+}
 
 /// A report of a node about its stores.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -38,7 +33,7 @@ pub(super) struct Report {
 }
 
 impl NodeStores {
-    fn report(&self) -> Report {
+    pub(super) fn report(&self) -> Report {
         let mut report = Report::default();
         for hosted in self.hosted.read().values() {
             report.leads += u32::from(hosted.group.role().serving);
@@ -47,32 +42,14 @@ impl NodeStores {
         report
     }
 
-    /// Answers another member's request if the request asks for a report. For any other request,
-    /// returns `respond`, so that the caller can answer.
-    pub(super) fn answer_with_report(
-        &self,
-        peer_request: &Bytes,
-        respond: Responder,
-    ) -> Option<Responder> {
-        let is_asked =
-            Envelope::decode(peer_request.clone()).is_ok_and(|of| of.peer_request.is_some());
-        if !is_asked {
-            return Some(respond);
-        }
-        respond.send(self.report().encode_to_vec().into());
-        None
-    }
-
     /// Asks these nodes for their reports. Nodes that do not answer are missing in the result.
     pub(super) async fn ask_nodes(&self, nodes: Vec<u64>) -> BTreeMap<u64, Report> {
         let ask = |node: u64| async move {
             if node == self.place.node {
                 return Some((node, self.report()));
             }
-            let peer_request =
-                Envelope { peer_request: Some(PeerRequest {}) }.encode_to_vec().into();
-            let answer = timeout(ANSWER_MAX, self.handle.ask(NodeId(node), peer_request)).await;
-            Some((node, Report::decode(answer.ok()??).ok()?))
+            let answer = calls::ask(&self.handle, NodeId(node), &ReportRequest {});
+            Some((node, timeout(ANSWER_MAX, answer).await.ok()??))
         };
         join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect()
     }

@@ -14,10 +14,10 @@ use conclave_kv::{
     Reader,
     auth::{IssueToken, TokenObserver as _},
 };
+use conclave_membership::calls::{self, Call, Field};
 use conclave_replica::Handle;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::{sync::Semaphore, time::timeout};
 
 /// Maximum time of a search. After this time, the token is refused.
@@ -26,22 +26,23 @@ const SEARCH_MAX: Duration = Duration::from_secs(1);
 /// leave room for other requests between the members.
 const SEARCHES_MAX: usize = 16;
 
-/// A request or an answer between members. On the wire, one protobuf message carries all kinds of
-/// requests. This struct declares only the fields about tokens.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Envelope {
-    #[prost(message, optional, tag = "17")]
-    wanted: Option<Wanted>,
+pub(crate) struct Answer {
     #[prost(message, optional, tag = "18")]
     found: Option<IssueToken>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Wanted {
+pub(crate) struct Wanted {
     #[prost(uint64, tag = "1")]
     group: u64,
     #[prost(bytes = "bytes", tag = "2")]
     digest: Bytes,
+}
+
+impl Call for Wanted {
+    const FIELD: Field = Field::Token;
+    type Answer = Answer;
 }
 
 /// The tokens of each store. They stay after the store's replica has left this node.
@@ -68,11 +69,9 @@ impl SharedTokens {
         tokens
     }
 
-    /// Answers another member. Returns `None` if the request is not about a token.
-    pub(crate) fn answer(&self, request: &Bytes) -> Option<Bytes> {
-        let Wanted { group, digest } = Envelope::decode(request.clone()).ok()?.wanted?;
-        let found = self.of(GroupId(group)).and_then(|tokens| tokens.confirm(digest));
-        Some(Envelope { wanted: None, found }.encode_to_vec().into())
+    /// Answers another member.
+    pub(crate) fn answer(&self, Wanted { group, digest }: Wanted) -> Answer {
+        Answer { found: self.of(GroupId(group)).and_then(|tokens| tokens.confirm(digest)) }
     }
 
     /// Asks `members` for a token, and keeps the token if one of them confirms it.
@@ -83,15 +82,14 @@ impl SharedTokens {
         group: GroupId,
         digest: Bytes,
     ) {
-        let request = Envelope { wanted: Some(Wanted { group: group.0, digest }), found: None };
-        let request = Bytes::from(request.encode_to_vec());
+        let request = Wanted { group: group.0, digest };
         let search = async {
             let _turn = self.searches.acquire().await;
             let mut answers: FuturesUnordered<_> =
-                members.into_iter().map(|member| handle.ask(member, request.clone())).collect();
+                members.into_iter().map(|member| calls::ask(handle, member, &request)).collect();
             loop {
                 let answer = answers.next().await?;
-                if let Some(found) = answer.and_then(|of| Envelope::decode(of).ok()?.found) {
+                if let Some(found) = answer.and_then(|of| of.found) {
                     return Some(found);
                 }
             }

@@ -51,7 +51,7 @@ use self::{
     raising::Attempt,
     wire::{Answer, MemberStatus, Outcome, Request},
 };
-use crate::{Members, group::Group};
+use crate::{Members, calls, group::Group};
 
 /// Maximum time to wait for one member's answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
@@ -136,11 +136,12 @@ impl Features {
             if node == self.own {
                 return (node, self.carry_out(request).await);
             }
-            let asked = self.group.handle.ask(node, PeerRequest { request }.encode());
+            let request = PeerRequest { request };
+            let asked = calls::ask(&self.group.handle, node, &request);
             let answer = timeout(ANSWER_MAX, asked).await.ok().flatten();
             // An older version does not know this request, so its answer contains no status. Use
             // the default status, in which `supported_level` is 0.
-            (node, answer.map(|answer| Answer::decode_or_empty(answer).status.unwrap_or_default()))
+            (node, answer.map(|answer| answer.status.unwrap_or_default()))
         };
         join_all(nodes.iter().copied().map(ask)).await.into_iter().collect()
     }
@@ -193,7 +194,7 @@ impl Features {
             let Some(status) = self.carry_out(peer_request.request).await else { return };
             Answer { outcome: None, status: Some(status) }
         };
-        respond.send(answer.encode());
+        calls::reply(respond, &answer);
     }
 
     fn check_answers(&self, statuses: &Statuses) -> Result<(), FeatureError> {

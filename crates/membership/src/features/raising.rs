@@ -15,8 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Features, Statuses,
-    wire::{Answer, MemberStatus, PeerRequest, Request},
+    wire::{MemberStatus, PeerRequest, Request},
 };
+use crate::calls;
 use crate::group::{CommandError, Group};
 
 /// Maximum time that a client's request waits until the cluster can use a feature. This time is
@@ -133,14 +134,14 @@ impl Features {
         let peer_request = PeerRequest { request: Some(Request::RaiseLevel(level)) };
         let answer = tokio::select! {
             biased;
-            answer = self.group.handle.ask(leader, peer_request.encode()) => answer,
+            answer = calls::ask(&self.group.handle, leader, &peer_request) => answer,
             // Stop waiting when the leadership changes. Even if the same member leads again, it may
             // have restarted and lost the request.
             _ = role.wait_for(|role| *role != asked) => {
                 return Err(EtcdError::LeaderChanged.into());
             }
         };
-        match Answer::decode_or_empty(answer.ok_or(EtcdError::TooManyRequests)?).outcome {
+        match answer.ok_or(EtcdError::TooManyRequests)?.outcome {
             Some(outcome) => outcome.result(),
             // The leader runs an older version. Call `check_support` to get an error that names all
             // members with an older version.

@@ -4,18 +4,10 @@
 //! An older version does not understand these requests, and sends a different kind of answer. That
 //! answer uses other protobuf field numbers, so it decodes as an empty `Answer`.
 
-use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_backend::FeatureError;
-use prost::Message as _;
 
-/// A request from one member to another. On the wire, one protobuf message carries all kinds of
-/// requests. This struct declares only the field for requests about features.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Envelope {
-    #[prost(message, optional, tag = "7")]
-    feature: Option<PeerRequest>,
-}
+use crate::calls::{Call, Field};
 
 /// Asks another member for its status, and can also contain a `Request`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -37,45 +29,26 @@ pub(super) enum Request {
     /// Enable or end a downgrade on the member that gets this request.
     #[prost(bool, tag = "3")]
     SetDowngrade(bool),
-    /// Remember that the [default quota](conclave_datadir::DefaultQuota) applies. The value is always
-    /// true.
+    /// Remember that the [default quota](conclave_datadir::DefaultQuota) applies. The value is
+    /// always true.
     #[prost(bool, tag = "4")]
     ApplyDefaultQuota(bool),
 }
 
-impl PeerRequest {
-    /// Decodes another member's request as a `PeerRequest`. Returns `None` if the request does not
-    /// concern features.
-    pub fn find(request: &Bytes) -> Option<Self> {
-        Envelope::decode(request.clone()).ok()?.feature
-    }
-
-    pub(super) fn encode(self) -> Bytes {
-        Envelope { feature: Some(self) }.encode_to_vec().into()
-    }
+impl Call for PeerRequest {
+    const FIELD: Field = Field::Feature;
+    type Answer = Answer;
 }
 
 /// The answer to a [`PeerRequest`]. Only one of the two fields is set.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Answer {
+pub struct Answer {
     /// The member's status after it has carried out the request.
     #[prost(message, optional, tag = "8")]
     pub(super) status: Option<MemberStatus>,
     /// The outcome of [`Request::RaiseLevel`].
     #[prost(message, optional, tag = "9")]
     pub(super) outcome: Option<Outcome>,
-}
-
-impl Answer {
-    /// Decodes an answer. A malformed answer is treated as empty, like the answer of an older
-    /// version.
-    pub(super) fn decode_or_empty(bytes: Bytes) -> Self {
-        Self::decode(bytes).unwrap_or_default()
-    }
-
-    pub(super) fn encode(&self) -> Bytes {
-        self.encode_to_vec().into()
-    }
 }
 
 /// The status of a member.
@@ -93,7 +66,8 @@ pub(super) struct MemberStatus {
     /// Whether the first released version can run on the member's data.
     #[prost(bool, tag = "4")]
     pub(super) readable_by_first_version: bool,
-    /// Whether the member remembers that the [default quota](conclave_datadir::DefaultQuota) applies.
+    /// Whether the member remembers that the [default quota](conclave_datadir::DefaultQuota)
+    /// applies.
     #[prost(bool, tag = "5")]
     pub(super) default_quota: bool,
 }

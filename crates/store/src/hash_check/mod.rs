@@ -46,7 +46,7 @@ use tokio::{
 
 pub use self::wire::PeerRequest;
 use conclave_config::Config;
-use conclave_membership::{Members, features::Features, group::Group, is_active};
+use conclave_membership::{Members, calls, features::Features, group::Group, is_active};
 
 use self::{
     checksums::Checksums,
@@ -103,8 +103,8 @@ impl HashChecker {
         Arc::new(Self::with_checksums(own, config, group, members, features, checksums))
     }
 
-    /// Creates the `HashChecker` for a store other than `default`. The comparison runs only when you
-    /// call [`compare_once`](Self::compare_once). `limiter` limits the number of stores that
+    /// Creates the `HashChecker` for a store other than `default`. The comparison runs only when
+    /// you call [`compare_once`](Self::compare_once). `limiter` limits the number of stores that
     /// calculate checksums at the same time.
     pub fn of_store(
         own: NodeId,
@@ -247,17 +247,16 @@ impl HashChecker {
     async fn checksum_of(&self, node: NodeId, mark: Slot, after: &Bytes) -> Option<u64> {
         let group = if self.group.id() == DATA { 0 } else { self.group.id().0 };
         let (mark_slot, format) = (mark.0, CHECKSUM_FORMAT);
-        let peer_request =
-            PeerRequest { mark: mark_slot, format, after: after.clone(), group }.encode();
+        let peer_request = PeerRequest { mark: mark_slot, format, after: after.clone(), group };
         let began = Instant::now();
         let mut heard = began;
         while heard.elapsed() < SILENCE_MAX && began.elapsed() < CHECKSUM_MAX {
             let progress = if node == self.own {
                 self.checksums.at(mark, after)
             } else {
-                let asked = self.group.handle.ask(node, peer_request.clone());
+                let asked = calls::ask(&self.group.handle, node, &peer_request);
                 match timeout(ANSWER_MAX, asked).await.ok().flatten() {
-                    Some(answer) => Answer::decode_or_empty(answer).progress,
+                    Some(answer) => answer.progress,
                     None => Some(Progress::Behind(())),
                 }
             };
@@ -278,7 +277,7 @@ impl HashChecker {
         *self.last.lock() = Instant::now();
         let is_known = format == CHECKSUM_FORMAT;
         let progress = if is_known { self.checksums.at(Slot(mark), &after) } else { None };
-        respond.send(Answer { progress }.encode());
+        calls::reply(respond, &Answer { progress });
         matches!(progress, Some(Progress::Done(_)))
     }
 
@@ -335,7 +334,7 @@ impl HashChecker {
 
 /// Answers the leader's request for a checksum when this member has no replica of the store.
 pub fn answer_without_replica(respond: Responder) {
-    respond.send(Answer { progress: None }.encode());
+    calls::reply(respond, &Answer { progress: None });
 }
 
 /// Waits until the other members have proved that the data of this member is wrong.

@@ -6,15 +6,7 @@
 
 use bytes::Bytes;
 use conclave_consensus::{GroupId, Slot};
-use prost::Message as _;
-
-/// A request from one member to another. All kinds of requests share one protobuf message, but this
-/// struct declares only the field for comparisons.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-struct Envelope {
-    #[prost(message, optional, tag = "11")]
-    hash_checker: Option<PeerRequest>,
-}
+use conclave_membership::calls::{Call, Field};
 
 /// Asks the receiver for the checksum of one part of its data at a *mark*. A mark is a log entry at
 /// which all members calculate their checksums.
@@ -35,13 +27,12 @@ pub struct PeerRequest {
     pub(super) group: u64,
 }
 
-impl PeerRequest {
-    /// Reads the request from another member's request. Returns `None` if the request does not
-    /// concern comparisons.
-    pub(crate) fn find(request: &Bytes) -> Option<Self> {
-        Envelope::decode(request.clone()).ok()?.hash_checker
-    }
+impl Call for PeerRequest {
+    const FIELD: Field = Field::HashCheck;
+    type Answer = Answer;
+}
 
+impl PeerRequest {
     /// The group of the store. `None` for the store `default`.
     pub fn group(&self) -> Option<GroupId> {
         (self.group > 0).then_some(GroupId(self.group))
@@ -51,16 +42,12 @@ impl PeerRequest {
     pub fn mark(&self) -> Slot {
         Slot(self.mark)
     }
-
-    pub(super) fn encode(self) -> Bytes {
-        Envelope { hash_checker: Some(self) }.encode_to_vec().into()
-    }
 }
 
-/// The answer to a [`PeerRequest`]. The answer is empty if the member cannot calculate the checksum at
-/// the log position that the request names.
+/// The answer to a [`PeerRequest`]. The answer is empty if the member cannot calculate the checksum
+/// at the log position that the request names.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(super) struct Answer {
+pub struct Answer {
     #[prost(oneof = "Progress", tags = "12, 13, 14")]
     pub(super) progress: Option<Progress>,
 }
@@ -77,15 +64,4 @@ pub(super) enum Progress {
     /// The checksum.
     #[prost(fixed64, tag = "14")]
     Done(u64),
-}
-
-impl Answer {
-    /// Decodes an answer. A malformed answer counts as empty, like the answer of an older version.
-    pub(super) fn decode_or_empty(bytes: Bytes) -> Self {
-        Self::decode(bytes).unwrap_or_default()
-    }
-
-    pub(super) fn encode(self) -> Bytes {
-        self.encode_to_vec().into()
-    }
 }

@@ -25,26 +25,24 @@ mod wire;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use conclave_consensus::{Ballot, NodeId};
 use conclave_kv::{Keeper, LeaseChange, LeaseObserver, Renewal};
 use conclave_replica::{Responder, boot_time};
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::{
     sync::{Notify, mpsc},
     task::JoinHandle,
     time::timeout,
 };
 
-pub(crate) use self::wire::Envelope;
+pub(crate) use self::wire::PeerRequest;
 use conclave_config::Config;
-use conclave_membership::group::Group;
+use conclave_membership::{calls, group::Group};
 use conclave_metrics::{Counter, LeaseMetrics, TtlHistogram};
 
 use self::{
     renewals::PendingRenewal,
-    wire::{GONE, LATER, LeaseAnswer, LeaseRequest},
+    wire::{GONE, LATER, LeaseAnswer},
 };
 
 /// Maximum number of leases in one request to the leader.
@@ -131,7 +129,7 @@ impl Leases {
     }
 
     /// Answers a request about leases if this member is the leader. Otherwise, the answer is empty.
-    async fn answer_as_leader(&self, peer_request: &LeaseRequest) -> LeaseAnswer {
+    async fn answer_as_leader(&self, peer_request: &PeerRequest) -> LeaseAnswer {
         let asked = boot_time();
         let mut answer = LeaseAnswer::default();
         if !self.confirm().await {
@@ -168,11 +166,11 @@ impl Leases {
         answer
     }
 
-    pub(crate) async fn answer(self: Arc<Self>, peer_request: LeaseRequest, respond: Responder) {
+    pub(crate) async fn answer(self: Arc<Self>, peer_request: PeerRequest, respond: Responder) {
         if peer_request.renew.len() + peer_request.left.len() > QUESTION_LEASES_MAX {
-            return respond.send(Bytes::new());
+            return calls::reply(respond, &LeaseAnswer::default());
         }
-        respond.send(self.answer_as_leader(&peer_request).await.encode_to_vec().into());
+        calls::reply(respond, &self.answer_as_leader(&peer_request).await);
     }
 
     /// Waits for a read barrier, and returns whether it succeeded. Success means:

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use conclave_api::errors::EtcdError;
-use prost::Message as _;
+use conclave_membership::calls;
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
     time::{Duration, Instant, sleep, sleep_until, timeout, timeout_at},
@@ -12,7 +12,7 @@ use tokio::{
 
 use super::{
     Leases, QUESTION_LEASES_MAX,
-    wire::{Envelope, GONE, LATER, LeaseAnswer, LeaseRequest},
+    wire::{GONE, LATER, LeaseAnswer, PeerRequest},
 };
 use crate::storage::DATA;
 
@@ -60,7 +60,7 @@ impl Leases {
     pub(crate) async fn all_left(&self, ids: &[i64]) -> Vec<Option<i64>> {
         let mut left = Vec::with_capacity(ids.len());
         for ids in ids.chunks(QUESTION_LEASES_MAX) {
-            let peer_request = LeaseRequest { left: ids.to_vec(), ..LeaseRequest::default() };
+            let peer_request = PeerRequest { left: ids.to_vec(), ..PeerRequest::default() };
             let answer = self.ask(peer_request).await;
             left.extend(answer.left.iter().map(|seconds| Some(*seconds).filter(|of| *of >= 0)));
             if answer.left.is_empty() {
@@ -97,7 +97,7 @@ impl Leases {
                 answered.await.map_err(|_| EtcdError::Stopped)
             }
             LeaseRequest::Left(id) => {
-                let peer_request = LeaseRequest { left: vec![id], ..LeaseRequest::default() };
+                let peer_request = PeerRequest { left: vec![id], ..PeerRequest::default() };
                 Ok(self.ask(peer_request).await.left.first().copied())
             }
         }
@@ -114,7 +114,7 @@ impl Leases {
 
     /// Sends a request to the leader. If this member is the leader, it answers the request itself.
     /// If there is no reply, the answer is empty.
-    async fn ask(&self, peer_request: LeaseRequest) -> LeaseAnswer {
+    async fn ask(&self, peer_request: PeerRequest) -> LeaseAnswer {
         let leader = self.group.role().leader;
         match leader {
             None => LeaseAnswer::default(),
@@ -125,9 +125,8 @@ impl Leases {
                 // the store `default`, and do not expect a group.
                 let group = Some(self.group.id()).filter(|group| *group != DATA);
                 let group = group.map_or(0, |group| group.0);
-                let lease = Some(LeaseRequest { group, ..peer_request });
-                let peer_request = Envelope { lease }.encode_to_vec();
-                let answer = self.group.handle.ask(leader, peer_request.into());
+                let request = PeerRequest { group, ..peer_request };
+                let answer = calls::ask(&self.group.handle, leader, &request);
                 let mut role = self.group.role.clone();
                 let answer = tokio::select! {
                     // Stop waiting after one election timeout without an answer, because another
@@ -135,7 +134,6 @@ impl Leases {
                     answer = timeout(self.election_timeout, answer) => answer.ok().flatten(),
                     _ = role.wait_for(|role| role.leader != Some(leader)) => None,
                 };
-                let answer = answer.and_then(|answer| LeaseAnswer::decode(answer).ok());
                 let is_whole =
                     |answer: &LeaseAnswer| (answer.renewed.len(), answer.left.len()) == asked;
                 answer.filter(is_whole).unwrap_or_default()
@@ -170,7 +168,7 @@ impl Leases {
             tokio::spawn(async move {
                 let _permit = permit;
                 let renew = batch.iter().map(|(id, _)| *id).collect();
-                let peer_request = LeaseRequest { renew, ..LeaseRequest::default() };
+                let peer_request = PeerRequest { renew, ..PeerRequest::default() };
                 let answer = leases.ask(peer_request).await;
                 let said = answer.renewed.into_iter().map(Some).chain(std::iter::repeat(None));
                 for ((_, answer), seconds) in batch.into_iter().zip(said) {

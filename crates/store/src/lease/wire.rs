@@ -5,17 +5,11 @@
 //! addresses. That answer uses other protobuf field numbers, so it cannot be mistaken for a
 //! `LeaseAnswer`.
 
-/// A request from one member to another. On the wire, one protobuf message carries all kinds of
-/// requests. This struct declares only the field for requests about leases.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Envelope {
-    #[prost(message, optional, tag = "5")]
-    pub(crate) lease: Option<LeaseRequest>,
-}
+use conclave_membership::calls::{Call, Field};
 
 /// One request to the leader about many leases.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct LeaseRequest {
+pub(crate) struct PeerRequest {
     /// Leases to renew.
     #[prost(sfixed64, repeated, tag = "1")]
     pub(crate) renew: Vec<i64>,
@@ -25,6 +19,11 @@ pub(crate) struct LeaseRequest {
     /// The group of the store. Zero means the store `default`. Older versions never set this field.
     #[prost(uint64, tag = "3")]
     pub(crate) group: u64,
+}
+
+impl Call for PeerRequest {
+    const FIELD: Field = Field::Lease;
+    type Answer = LeaseAnswer;
 }
 
 /// The leader's answer. Each list has one value for each requested lease, in the same order. Both

@@ -1,0 +1,88 @@
+//! Defines the requests about seals and removals, and routes all requests about stores.
+
+use std::sync::Arc;
+
+use conclave_consensus::{GroupId, NodeId};
+use conclave_kv::stores::Seal;
+use conclave_membership::calls::{self, Call, Field};
+
+use super::{NodeStores, reports::ReportRequest};
+
+/// Asks a member for [`conclave_tasks::prepare_removal`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct Removal {
+    #[prost(uint64, required, tag = "16")]
+    group: u64,
+}
+
+impl Call for Removal {
+    const FIELD: Field = Field::Removal;
+    const IS_NESTED: bool = false;
+    type Answer = ();
+}
+
+/// Asks a member to write a [`Seal`] to the log of a store.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct SealRequest {
+    #[prost(uint64, tag = "1")]
+    group: u64,
+    #[prost(uint64, tag = "2")]
+    version: u64,
+    #[prost(bool, tag = "3")]
+    deleted: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct Answer {
+    #[prost(bool, tag = "1")]
+    is_written: bool,
+    /// Whether the store still takes part in transactions across stores.
+    #[prost(bool, tag = "2")]
+    in_transactions: bool,
+}
+
+impl Call for SealRequest {
+    const FIELD: Field = Field::Seal;
+    type Answer = Answer;
+}
+
+impl NodeStores {
+    async fn write_seal(&self, SealRequest { group, version, deleted }: SealRequest) -> Answer {
+        let done = conclave_tasks::seal_here(self, GroupId(group), Seal { version, deleted }).await;
+        Answer { is_written: done.is_some(), in_transactions: done == Some(true) }
+    }
+
+    pub(super) async fn ask_for_seal(
+        &self,
+        member: NodeId,
+        GroupId(group): GroupId,
+        Seal { version, deleted }: Seal,
+    ) -> Option<bool> {
+        let request = SealRequest { group, version, deleted };
+        let answer = calls::ask(&self.handle, member, &request).await?;
+        answer.is_written.then_some(answer.in_transactions)
+    }
+
+    pub(super) async fn announce_removal(&self, member: NodeId, GroupId(group): GroupId) {
+        calls::ask(&self.handle, member, &Removal { group }).await;
+    }
+
+    /// Begins to answer the requests of other members about the stores of this node.
+    pub(super) fn add_routes(self: &Arc<Self>) {
+        self.peer_router.route(self, |stores, Removal { group }, respond| {
+            tokio::spawn(async move {
+                conclave_tasks::prepare_removal(&*stores, GroupId(group)).await;
+                calls::reply(respond, &());
+            });
+        });
+        self.peer_router.route(self, |stores, request, respond| {
+            tokio::spawn(async move { calls::reply(respond, &stores.write_seal(request).await) });
+        });
+        self.peer_router.route(self, |stores, ReportRequest {}, respond| {
+            calls::reply(respond, &stores.report());
+        });
+        self.peer_router.route(self, |stores, request, respond| {
+            tokio::spawn(async move { stores.answer_leader(request, respond) });
+        });
+    }
+}
