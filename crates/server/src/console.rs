@@ -9,7 +9,6 @@ use conclave_services::ServiceContext;
 use http::{Request as HttpRequest, Response as HttpResponse};
 use hyper::body::Incoming;
 use tonic::body::Body;
-use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
 use super::member_calls::{self, UNREACHABLE};
@@ -27,8 +26,7 @@ impl Peers for TransactionRouter {
     fn ask(&self, member: u64, peer_request: PeerRequest) -> BoxFuture<'_, Result<Reply, Status>> {
         Box::pin(async move {
             let (all, request) = (self.stores()?, Request::new(peer_request));
-            let reply: Result<Reply, Status> =
-                member_calls::call(&all, ASK.to_owned(), vec![member], ASK, request).await;
+            let reply: Result<Reply, Status> = member_calls::call(&all, member, ASK, request).await;
             reply.map_err(|status| match status.message() == UNREACHABLE {
                 true => Status::unavailable(UNCONNECTED),
                 false => status,
@@ -41,25 +39,16 @@ impl Peers for TransactionRouter {
     }
 }
 
-/// Answers the requests of other members.
-struct Answering(Arc<Console>);
-
-impl UnaryService<PeerRequest> for Answering {
-    type Response = Reply;
-    type Future = BoxFuture<'static, Result<Response<Reply>, Status>>;
-
-    fn call(&mut self, request: Request<PeerRequest>) -> Self::Future {
-        let console = Arc::clone(&self.0);
-        Box::pin(async move { console.answer(request.into_inner()).await.map(Response::new) })
-    }
-}
-
 /// Answers a call from another member. Clients cannot make [such calls](is_peer_request).
 pub(super) async fn answer(
     console: Arc<Console>,
     request: HttpRequest<Incoming>,
 ) -> HttpResponse<Body> {
-    member_calls::answer(request, QUESTION_BYTES_MAX, Answering(console)).await
+    let console = &console;
+    let ask = |request: Request<PeerRequest>| async move {
+        console.answer(request.into_inner()).await.map(Response::new)
+    };
+    member_calls::answer(request, QUESTION_BYTES_MAX, ask).await
 }
 
 /// Whether `path` is the gRPC path on which members send a [`PeerRequest`] to each other's console.

@@ -24,13 +24,11 @@ use super::stores::OtherStores;
 /// The error if this member could not reach any of the other members. The call was not sent.
 pub(super) const UNREACHABLE: &str = "etcdserver: no member with a replica of the store answers";
 
-/// Sends a call to the first reachable member of a list.
+/// Sends a call to a member.
 struct Way {
     all: Arc<OtherStores>,
-    /// The key under which [`Forwarding`](super::forwarding::Forwarding) remembers which member
-    /// failed last. Calls to the same list of members use the same key.
-    topic: String,
-    members: Vec<u64>,
+    path: &'static str,
+    member: u64,
 }
 
 impl Service<HttpRequest<Body>> for Way {
@@ -43,21 +41,19 @@ impl Service<HttpRequest<Body>> for Way {
     }
 
     fn call(&mut self, request: HttpRequest<Body>) -> Self::Future {
-        let (all, topic) = (Arc::clone(&self.all), std::mem::take(&mut self.topic));
-        let members = std::mem::take(&mut self.members);
+        let (all, path, member) = (Arc::clone(&self.all), self.path, self.member);
         Box::pin(async move {
             let request = request.map(CallBody::Gateway);
-            let answer = all.forwarding.forward(&topic, members, request).await;
+            let answer = all.forwarding.forward(path, vec![member], request).await;
             Ok(answer.unwrap_or_else(|| Status::unavailable(UNREACHABLE).into_http()))
         })
     }
 }
 
-/// Calls the first reachable member in `members`.
+/// Calls a member.
 pub(super) async fn call<Q, A>(
     all: &Arc<OtherStores>,
-    topic: String,
-    members: Vec<u64>,
+    member: u64,
     path: &'static str,
     request: Request<Q>,
 ) -> Result<A, Status>
@@ -65,26 +61,42 @@ where
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
-    let way = Way { all: Arc::clone(all), topic, members };
+    let way = Way { all: Arc::clone(all), path, member };
     // The members trust each other, so do not limit the size of the answer.
     let mut client = client::Grpc::new(way).max_decoding_message_size(usize::MAX);
     let path = PathAndQuery::from_static(path);
     client.unary(request, path, ExactCodec::default()).await.map(Response::into_inner)
 }
 
+/// A function that answers a call.
+struct Handler<H>(H);
+
+impl<Q, A, H, F> UnaryService<Q> for Handler<H>
+where
+    H: FnMut(Request<Q>) -> F,
+    F: Future<Output = Result<Response<A>, Status>>,
+{
+    type Response = A;
+    type Future = F;
+
+    fn call(&mut self, request: Request<Q>) -> F {
+        self.0(request)
+    }
+}
+
 /// Answers the call of another member.
-pub(super) async fn answer<Q, S>(
+pub(super) async fn answer<Q, A, F>(
     request: HttpRequest<Incoming>,
     bytes_max: usize,
-    service: S,
+    handler: impl FnMut(Request<Q>) -> F,
 ) -> HttpResponse<Body>
 where
     Q: Message + Default + 'static,
-    S: UnaryService<Q>,
-    S::Response: Message + 'static,
+    A: Message + 'static,
+    F: Future<Output = Result<Response<A>, Status>>,
 {
     let request = request.map(|body| LimitedBody::new(CallBody::Client(body), true));
     let mut grpc = server::Grpc::new(ExactCodec::default())
         .apply_max_message_size_config(Some(bytes_max), None);
-    grpc.unary(service, request).await
+    grpc.unary(Handler(handler), request).await
 }

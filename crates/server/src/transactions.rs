@@ -1,7 +1,7 @@
 //! Connects transactions across stores to this member's replicas and to the other members. The
 //! crate `conclave_across` chooses the member for each command.
 
-use std::future::{Ready, pending, ready};
+use std::future::{pending, ready};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -22,7 +22,6 @@ use hyper::body::Incoming;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::server::UnaryService;
 use tonic::{Code, Request, Response, Status};
 
 use super::forwarding::LOST;
@@ -186,8 +185,7 @@ impl Node for TransactionRouter {
         Box::pin(async move {
             let (all, of_member) = (self.stores().map_err(call_error)?, *sender == Sender::Member);
             let request = Order { store, command, of_member }.into_request(sender);
-            let done =
-                member_calls::call(&all, ORDER.to_owned(), vec![member], ORDER, request).await;
+            let done = member_calls::call(&all, member, ORDER, request).await;
             done.map(|Done { reply }| reply).map_err(call_error)
         })
     }
@@ -196,9 +194,8 @@ impl Node for TransactionRouter {
         Box::pin(async move {
             let (all, request) =
                 (self.stores().ok()?, Request::new(PeerRequest { txns: ids(&of) }));
-            let topic = RUNNING.to_owned();
             let Answer { undecided, decided } =
-                match member_calls::call(&all, topic, vec![member], RUNNING, request).await {
+                match member_calls::call(&all, member, RUNNING, request).await {
                     // A member of an older version does not know this call, but it has answered.
                     Err(status) if status.code() == Code::Unimplemented => Answer::default(),
                     answer => answer.ok()?,
@@ -259,7 +256,7 @@ impl PartsOfMembers for TransactionRouter {
     fn parts_at(&self, member: u64) -> BoxFuture<'_, Result<ListTransactionsResponse, Status>> {
         Box::pin(async move {
             let (all, request) = (self.stores()?, Request::new(ListTransactionsRequest {}));
-            let listed = member_calls::call(&all, PARTS.to_owned(), vec![member], PARTS, request);
+            let listed = member_calls::call(&all, member, PARTS, request);
             timeout(PARTS_WAIT_MAX, listed).await.map_err(|_| Status::from(EtcdError::Timeout))?
         })
     }
@@ -296,50 +293,15 @@ impl OtherStores {
 }
 
 /// Applies the commands that other members send in an [`Order`].
-struct Applying(Arc<OtherStores>);
-
-impl UnaryService<Order> for Applying {
-    type Response = Done;
-    type Future = BoxFuture<'static, Result<Response<Done>, Status>>;
-
-    fn call(&mut self, request: Request<Order>) -> Self::Future {
-        let all = Arc::clone(&self.0);
-        Box::pin(async move {
-            let user = match request.get_ref().of_member {
-                true => Credentials::Member,
-                false => Credentials::of(&request),
-            };
-            let Order { store, command, .. } = request.into_inner();
-            let outcome = all.apply_here(store, &user, command).await;
-            let reply = outcome.unwrap_or_else(|| Err(Status::unavailable(NOT_HERE)))?;
-            Ok(Response::new(Done { reply }))
-        })
-    }
-}
-
-/// Answers another member that lists the prepared parts of transactions.
-struct Listing(Arc<TransactionsService>);
-
-impl UnaryService<ListTransactionsRequest> for Listing {
-    type Response = ListTransactionsResponse;
-    type Future = Ready<Result<Response<ListTransactionsResponse>, Status>>;
-
-    fn call(&mut self, _: Request<ListTransactionsRequest>) -> Self::Future {
-        ready(Ok(Response::new(self.0.own_parts())))
-    }
-}
-
-/// Tells other members which transactions this member still coordinates.
-struct Coordinating(Arc<TransactionsService>);
-
-impl UnaryService<PeerRequest> for Coordinating {
-    type Response = Answer;
-    type Future = Ready<Result<Response<Answer>, Status>>;
-
-    fn call(&mut self, request: Request<PeerRequest>) -> Self::Future {
-        let Running { undecided, decided } = self.0.running(txns(request.into_inner().txns));
-        ready(Ok(Response::new(Answer { undecided: ids(&undecided), decided: ids(&decided) })))
-    }
+async fn apply(all: &Arc<OtherStores>, request: Request<Order>) -> Result<Response<Done>, Status> {
+    let user = match request.get_ref().of_member {
+        true => Credentials::Member,
+        false => Credentials::of(&request),
+    };
+    let Order { store, command, .. } = request.into_inner();
+    let outcome = all.apply_here(store, &user, command).await;
+    let reply = outcome.unwrap_or_else(|| Err(Status::unavailable(NOT_HERE)))?;
+    Ok(Response::new(Done { reply }))
 }
 
 /// Answers a call from another member. Clients cannot make [such calls](is_of_members).
@@ -349,10 +311,16 @@ pub(super) async fn answer(
     request: HttpRequest<Incoming>,
 ) -> HttpResponse<Body> {
     let bytes_max = all.config.message_bytes_max() + OVERHEAD_BYTES_MAX;
+    let parts =
+        |_: Request<ListTransactionsRequest>| ready(Ok(Response::new(transactions.own_parts())));
+    let running = |request: Request<PeerRequest>| {
+        let Running { undecided, decided } = transactions.running(txns(request.into_inner().txns));
+        ready(Ok(Response::new(Answer { undecided: ids(&undecided), decided: ids(&decided) })))
+    };
     match request.uri().path() {
-        PARTS => member_calls::answer(request, bytes_max, Listing(transactions)).await,
-        RUNNING => member_calls::answer(request, bytes_max, Coordinating(transactions)).await,
-        _ => member_calls::answer(request, bytes_max, Applying(all)).await,
+        PARTS => member_calls::answer(request, bytes_max, parts).await,
+        RUNNING => member_calls::answer(request, bytes_max, running).await,
+        _ => member_calls::answer(request, bytes_max, |order| apply(&all, order)).await,
     }
 }
 
