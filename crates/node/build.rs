@@ -8,7 +8,7 @@ fn main() {
     // Without such a line, cargo would run this script after each change in the package.
     println!("cargo::rerun-if-changed=build.rs");
     let (commit, watched) = commit(Path::new(".")).unwrap_or_default();
-    println!("cargo::rustc-env=CONCLAVE_COMMIT={commit}");
+    println!("cargo::rustc-env=BUILD_COMMIT={commit}");
     for path in watched {
         println!("cargo::rerun-if-changed={}", path.display());
     }

@@ -61,6 +61,8 @@ fn link(library: &Path) -> Result<PathBuf> {
     let program = workspace::target().join("debug").join("conclave-static");
     let mut compiler = Command::new("rustc");
     compiler.current_dir(workspace::root()).arg("crates/node/src/main.rs");
+    // In a build by cargo, the build script of the node sets this variable.
+    compiler.env("BUILD_COMMIT", "");
     compiler.args(["--edition=2024", "--crate-name=conclave", "-Ctarget-feature=+crt-static"]);
     compiler.arg(format!("--extern=conclave_node={}", library.display()));
     compiler.arg(format!("-Ldependency={}", workspace::target().join("debug/deps").display()));

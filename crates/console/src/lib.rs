@@ -8,11 +8,11 @@
 //!                     default, stores, load, series
 //! ```
 //! The console reads data that the node has anyway. In addition, the node measures its load
-//! ([`Load`]), and [`series`] keeps the measurements of the last minutes in memory.
+//! ([`Load`]), and `series` keeps the measurements of the last minutes in memory.
 //!
 //! # Limits
-//! - A request returns at most 1,000 rows ([`paging`]).
-//! - Only [`placement`] needs a leader. All other requests also work in a cluster without a leader.
+//! - A request returns at most 1,000 rows (`paging`).
+//! - Only `placement` needs a leader. All other requests also work in a cluster without a leader.
 
 #![forbid(unsafe_code)]
 

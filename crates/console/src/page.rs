@@ -22,7 +22,7 @@ const FOLDER: &str = "/console/";
 /// The file that is served for the path [`FOLDER`] itself.
 const INDEX: &str = "index.html";
 
-/// Embeds files of the folder `crates/node/console` in the binary.
+/// Embeds files of the folder `page` in the binary.
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
         &[$(($name, include_bytes!(concat!("../page/", $name)))),*]
@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    /// The names of all files in a folder, relative to the folder `console`.
+    /// The names of all files in a folder, relative to the folder `page`.
     fn files_in(folder: &Path, prefix: &str, found: &mut BTreeSet<String>) {
         for entry in fs::read_dir(folder).unwrap() {
             let entry = entry.unwrap();
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn the_table_contains_every_file_of_the_page() {
         let mut expected = BTreeSet::new();
-        files_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("console"), "", &mut expected);
+        files_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("page"), "", &mut expected);
         let listed: BTreeSet<String> = FILES.iter().map(|(name, _)| (*name).to_owned()).collect();
         assert_eq!(listed, expected);
         assert!(listed.iter().all(|name| content_type(name) != "application/octet-stream"));

@@ -57,9 +57,9 @@ fn version(text: &str) -> String {
     } else if cfg!(feature = "testing") {
         lines.push("Not for production: built with the feature testing");
     }
-    if !env!("CONCLAVE_COMMIT").is_empty() {
+    if !env!("BUILD_COMMIT").is_empty() {
         // etcd has the same label.
-        lines.push(concat!("Git SHA: ", env!("CONCLAVE_COMMIT")));
+        lines.push(concat!("Git SHA: ", env!("BUILD_COMMIT")));
     }
     lines.join("\n") + "\n"
 }

@@ -3,7 +3,7 @@
 //!
 //! Clients must not use up the file descriptors that the log, the state and the peers need. So some
 //! descriptors are reserved, and clients share the rest. When the clients have used up their share,
-//! a new client waits until another client disconnects (module `server`).
+//! a new client waits until another client disconnects (crate `conclave-server`).
 
 use std::io;
 

@@ -18,8 +18,8 @@ use super::ServiceContext;
 /// Serves `etcdserverpb.Cluster` for one store.
 pub struct ClusterService(pub Arc<ServiceContext>);
 
-/// The host name that a request used to select its store. `server` adds this value to the extensions
-/// of the request.
+/// The host name that a request used to select its store. The server adds this value to the
+/// extensions of the request.
 #[derive(Clone, Debug)]
 pub struct StoreHost(pub Arc<str>);
 

@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status, async_trait};
 use super::snapshot::Parts;
 use super::{DISK_FULL, ServiceContext};
 
-/// Serves the supported methods. The module `server` refuses calls of the other methods before they
+/// Serves the supported methods. The server refuses calls of the other methods before they
 /// reach this service.
 pub struct MaintenanceService(pub Arc<ServiceContext>);
 

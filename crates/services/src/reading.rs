@@ -2,8 +2,8 @@
 //! chosen.
 //!
 //! Each read first waits until the copy is recent enough, and then chooses its revision.
-//! [`ServiceContext::choose_view`] is the only function that performs these two steps. Ranges, streams of
-//! ranges and transactions all use it.
+//! [`ServiceContext::choose_view`] is the only function that performs these two steps. Ranges,
+//! streams of ranges and transactions all use it.
 
 use std::time::Duration;
 

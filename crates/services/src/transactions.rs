@@ -97,8 +97,8 @@ impl TransactionsService {
     /// this member stops.
     pub async fn recover(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
         tokio::select! {
-            // An error means that `Server`, the client-facing server, was dropped. The recovery must
-            // end in this case too.
+            // An error means that `Server`, the client-facing server, was dropped. The recovery
+            // must end in this case too.
             _ = stopping.wait_for(|stopping| *stopping) => {}
             () = self.across.recover() => {}
         }

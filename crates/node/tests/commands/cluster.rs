@@ -1,12 +1,9 @@
 //! Starts a cluster in this process, and runs the program `conclave` on it.
 
 use std::process::Command;
-use std::time::Duration;
 
-use conclave_node::config::url::{Members, Url};
-use conclave_node::{Config, Node};
-use futures::future::join_all;
-use tempfile::TempDir;
+use conclave_node::Config;
+use conclave_node::config::url::Url;
 
 use conclave_ports::free_port;
 

@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use conclave_api::etcdserverpb::{
-    PutRequest, RangeRequest, RequestOp, TxnRequest, request_op, response_op,
-};
+use conclave_api::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op, response_op};
 use conclave_kv::across;
 use conclave_kv::command::{self, Revision};
 use conclave_kv::feature::Feature;
@@ -101,7 +99,7 @@ async fn each_level_waits_only_for_what_it_promises() {
 #[tokio::test]
 async fn the_flag_of_etcd_matters_only_without_a_level() {
     let running = lagging().await;
-    let serializable = || RangeRequest { serializable: true, ..get() };
+    let serializable = || RangeRequest { serializable: true, ..get("k") };
     let mut kv = running.kv();
     assert_eq!(kv.range(serializable()).await.unwrap().into_inner().kvs[0].value, "1");
     let strict = kv.range(with_level("linearizable", serializable())).await.unwrap();

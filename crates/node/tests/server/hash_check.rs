@@ -9,23 +9,17 @@ use conclave_api::conclave::kv::v1::CheckpointRecord;
 use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use conclave_api::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, MoveLeaderRequest, PutRequest, RangeRequest,
-    StatusRequest,
+    AlarmMember, AlarmRequest, AlarmType, MoveLeaderRequest, RangeRequest, StatusRequest,
 };
 use conclave_consensus::GroupId;
-use conclave_node::config::url::Url;
 use conclave_node::{Config, Node, NodeError};
 use conclave_storage::{LsmEngine, LsmOptions, StateEngine as _};
-use futures::future::join_all;
 use prost::Message as _;
-use tempfile::TempDir;
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
 
 use crate::backend::eventually;
 use crate::harness::Cluster;
 use crate::http::ask;
-use conclave_ports::free_port;
 
 /// Maximum time to wait for an event in these tests, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -13,7 +13,6 @@ use conclave_api::etcdserverpb::{
 use conclave_node::config::url::Url;
 use conclave_node::{Config, Node};
 use futures::{StreamExt, TryStreamExt};
-use tonic::transport::{Channel, Endpoint};
 
 use crate::harness::channel;
 

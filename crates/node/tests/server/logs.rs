@@ -28,8 +28,7 @@ pub(crate) fn keep() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| Keeper);
-        let levels =
-            Targets::new().with_default(Level::INFO).with_target("conclave_node", Level::DEBUG);
+        let levels = Targets::new().with_default(Level::INFO).with_target("conclave", Level::DEBUG);
         tracing_subscriber::registry().with(lines.with_filter(levels)).init();
     });
 }

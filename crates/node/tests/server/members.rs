@@ -1,24 +1,20 @@
 //! Tests TLS connections between members. The tests run three members in this process.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use conclave_api::etcdserverpb::cluster_client::ClusterClient;
-use conclave_api::etcdserverpb::kv_client::KvClient;
-use conclave_api::etcdserverpb::{MemberListRequest, MemberUpdateRequest, PutRequest};
-use conclave_node::config::url::{Members, Url};
-use conclave_node::{Config, Node};
+use conclave_api::etcdserverpb::{MemberListRequest, MemberUpdateRequest};
+use conclave_node::Config;
+use conclave_node::config::url::Url;
 use conclave_tls::{Authority, Subject};
 use conclave_transport::{Enquiry, Plain, enquire};
 use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint};
 
 use crate::backend::eventually;
 use crate::harness::Cluster;
 use crate::logs;
 use crate::tls::Office;
-use conclave_ports::free_port;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Listens {

@@ -1,11 +1,10 @@
 //! Tests the log lines and the addresses of the real program.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -76,7 +75,7 @@ fn the_first_line_of_the_version_fits_the_name_of_the_program() {
         assert_eq!(text.contains("testing"), cfg!(feature = "testing"), "{text}");
         assert_eq!(text.contains("mutants"), cfg!(feature = "mutants"), "{text}");
         let commit = text.lines().last().unwrap().strip_prefix("Git SHA: ");
-        assert_eq!(commit.unwrap_or_default(), env!("CONCLAVE_COMMIT"), "{text}");
+        assert_eq!(commit.unwrap_or_default(), env!("BUILD_COMMIT"), "{text}");
     }
 }
 

@@ -5,12 +5,9 @@ use std::time::Duration;
 use conclave_api::etcdserverpb::cluster_client::ClusterClient;
 use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_api::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, PutRequest};
-use conclave_node::config::{ClusterState, url::Url};
+use conclave_node::config::ClusterState;
 use conclave_node::{Config, Engine, Node};
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
-
-use conclave_ports::free_port;
 
 use crate::harness::{Cluster, channel, members_of};
 

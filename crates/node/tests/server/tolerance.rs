@@ -1,9 +1,7 @@
 //! Sends unusual requests that this server must accept, because etcd's server accepts them. HTTP/2
 //! libraries would refuse some of these requests.
 
-use conclave_api::etcdserverpb::{
-    LeaseKeepAliveRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
-};
+use conclave_api::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, PutResponse, RangeResponse};
 
 use crate::backend::start;
 use crate::requests::get;

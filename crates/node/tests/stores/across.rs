@@ -17,10 +17,7 @@ use conclave_catalog::{DEFAULT, Engine};
 use conclave_client::Client;
 use conclave_commit::twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict, Vote};
 use conclave_kv::across;
-use tonic::{
-    Code, Status,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, Status, transport::Channel};
 
 use super::*;
 

@@ -2,7 +2,7 @@
 //! members, and at a member without a replica of the store.
 
 use conclave_api::etcdserverpb::{RangeResponse, kv_client::KvClient};
-use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Endpoint};
+use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue};
 
 use super::*;
 

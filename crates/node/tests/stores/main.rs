@@ -44,7 +44,6 @@ use conclave_kv::{
 };
 use conclave_multistore::{NodeStores, PAUSE};
 use conclave_node::Node;
-use conclave_ports::free_port;
 use conclave_storage::LogStore as _;
 use futures::future::join_all;
 use tempfile::TempDir;
@@ -263,7 +262,10 @@ async fn a_deleted_store_takes_no_write_even_at_a_member_that_still_serves_it() 
     let cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
     let before: Vec<_> = join_all((0..3).map(|at| cluster.open(at, "a"))).await;
-    put(&before[0], "k", "1").await;
+    // A replica that has not caught up since its start would not even propose the late write.
+    for store in &before {
+        put(store, "k", "1").await;
+    }
     cluster.stores(1).delete("a").await.unwrap();
     let late = PutRequest { key: "k".into(), value: "late".into(), ..PutRequest::default() };
     for store in &before {

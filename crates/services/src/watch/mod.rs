@@ -4,7 +4,8 @@
 //! the store, and timers.
 //!
 //! ```text
-//!   client ──requests──> Responses ──create, cancel──> ┌─────┐ <──pages── pump thread <──signals── apply thread
+//!   client ──requests──> Responses ──create, cancel──> ┌─────┐ <──pages── pump thread <──signals──
+//!   apply thread
 //!          <──frames──── (polled by its connection) <──│ hub │                 │
 //!                                                      └─────┘                 └──reads──> store
 //! ```
@@ -17,7 +18,7 @@
 //! history these watches need.
 //!
 //! A stream ends with `Stopped` when the member stops, and with an internal error if the store
-//! cannot be read. The `server` module ends a stream if the client requires a leader and the leader
+//! cannot be read. The server ends a stream if the client requires a leader and the leader
 //! is lost. In each case, the client can connect to another member and continue from the last
 //! revision that it saw. The same is true after a restart of the member. Streams stay open when a
 //! member installs a snapshot. The thread then reads the missed changes from the snapshot. If a

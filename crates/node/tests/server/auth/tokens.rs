@@ -3,7 +3,7 @@
 use conclave_api::authpb::{UserAddOptions, permission::Type};
 use conclave_api::etcdserverpb::{
     AuthDisableRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest, PutRequest, RangeRequest,
+    AuthUserDeleteRequest,
 };
 use expect_test::expect;
 

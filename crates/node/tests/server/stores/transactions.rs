@@ -8,7 +8,7 @@ use bytes::Bytes;
 use conclave_api::conclave::v1::transactions_client::TransactionsClient;
 use conclave_api::conclave::v1::{ListTransactionsRequest, Part, TxnRequest};
 use conclave_api::errors::EtcdError;
-use conclave_api::etcdserverpb::{self, RequestOp, request_op};
+use conclave_api::etcdserverpb::{self, request_op};
 use conclave_kv::Reader;
 use conclave_kv::alarms::Alarm;
 use conclave_kv::{across, command};
