@@ -231,7 +231,11 @@ impl NodeStores {
                 leadership::hand_over(catalog, own).await;
             }
         };
-        futures::join!(catalog, join_all(stores));
+        futures::join!(
+            leadership::hand_over(&self.default.store.group, own),
+            catalog,
+            join_all(stores)
+        );
     }
 
     /// Stops serving all stores. The caller must first abort the tasks from [`begin`](Self::begin).

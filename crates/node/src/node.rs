@@ -13,7 +13,6 @@ use conclave_datadir::{
     DataDir, StoredMember, Unusable,
     identity::{self, Bootstrap},
 };
-use conclave_membership::leadership;
 use conclave_peers::{
     discovery,
     network::{Network, TunnelServer},
@@ -263,10 +262,7 @@ impl Node {
     /// Stops the node cleanly. If the node leads and another member can take over, the node
     /// transfers leadership. Then the node waits for the requests in progress, and syncs its data.
     pub async fn shutdown(self) {
-        let backend = &self.running.backend;
-        let own = NodeId(backend.identity().member_id);
-        let stores = self.running.stores.hand_over();
-        futures::join!(leadership::hand_over(&backend.store.group, own), stores);
+        self.running.stores.hand_over().await;
         self.running.tasks.iter().for_each(JoinHandle::abort);
         self.server.shutdown().await;
         self.running.stop(&self.network).await;
