@@ -98,7 +98,10 @@ fn background() -> Result<Vec<Stage>> {
         Stage::new("docs", docs),
         // The stage `processes` runs these tests.
         Stage::new("build of tests/etcd-client", client),
-        Stage::cargo("package", "package --locked --workspace --no-verify --allow-dirty"),
+        Stage::cargo(
+            "package",
+            "package --locked --workspace --no-verify --no-metadata --allow-dirty",
+        ),
     ];
     stages.extend(others);
     Ok(stages)

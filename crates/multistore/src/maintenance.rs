@@ -1,6 +1,6 @@
 //! Does the regular work for all stores on this node except `default`. Each kind of work has its
-//! own module: [`compaction`](super::compacting), [`hash_checks`](super::comparing) and
-//! [`backups`](super::saving). Each module runs one task for all stores.
+//! own module: [`compaction`](super::compaction), [`hash_checks`](super::hash_checks) and
+//! [`backups`](super::backups). Each module runs one task for all stores.
 
 use std::sync::Arc;
 

@@ -2,9 +2,9 @@
 //!
 //! The node reserves some file descriptors for the log, the state files and the connections to
 //! peers. Each remaining descriptor allows one client connection. The code calls such a descriptor
-//! a *place* ([`open_files`](conclave_runtime::open_files)). If no place is free, new connections wait in the
-//! listener's queue, as in etcd. In this case, the server also closes idle connections much sooner
-//! ([`IdleLimits`]).
+//! a *place* ([`open_files`](conclave_runtime::open_files)). If no place is free, new connections
+//! wait in the listener's queue, as in etcd. In this case, the server also closes idle connections
+//! much sooner ([`IdleLimits`]).
 //!
 //! A connection is idle if it has no request or stream in progress. So a connection with an open
 //! watch is never idle, even if the watch has no events. Before the server closes an HTTP/2

@@ -13,7 +13,7 @@
 //! catalog is current. A request waits if its host name could select a store, or if the client
 //! might not be allowed to use the store.
 //!
-//! The servers of a store start with the first request for the store ([`started`](super::started)).
+//! The servers of a store start with the first request for the store (`server_cache`).
 
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
@@ -202,8 +202,8 @@ async fn end_with(
     };
     tokio::select! {
         () = backend.stopped() => {}
-        // An error means that the server for clients (`Server`) was dropped. The streams end in this
-        // case too.
+        // An error means that the server for clients (`Server`) was dropped. The streams end in
+        // this case too.
         _ = stopping.wait_for(|stopping| *stopping) => {}
         // No call uses the servers any more, so there are no streams to end.
         () = unused => return,

@@ -41,7 +41,8 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<(
 
 /// The files that cargo would put into these packages.
 fn files(packages: &[&Package]) -> Result<Vec<String>> {
-    let mut list = command::cargo(["package", "--list", "--locked", "--allow-dirty"]);
+    let mut list =
+        command::cargo(["package", "--list", "--no-metadata", "--locked", "--allow-dirty"]);
     for package in packages {
         list.args(["--package", &package.name]);
     }
