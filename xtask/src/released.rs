@@ -17,6 +17,15 @@ use crate::metadata::list;
 /// The commits of the released versions, oldest first.
 pub(crate) const COMMITS: [&str; 2] = ["c0fe8cc", "522afc4c"];
 
+/// Findings that are no new breaks, with the commit that they concern.
+const ACCEPTED: [(&str, &str); 3] = [
+    // Programs must end a literal with `..Config::default()`, as the type's documentation says.
+    ("c0fe8cc", "constructible_struct_adds_field: field Config.log_rotation"),
+    // The second release has the same findings, under the name `Front`.
+    ("c0fe8cc", "auto_trait_impl_removed: type Server is no longer RefUnwindSafe,"),
+    ("c0fe8cc", "auto_trait_impl_removed: type Server is no longer UnwindSafe,"),
+];
+
 /// `cargo xtask prove semver`: compares the API of all crates with each released version. The
 /// module [`api`] ensures that an item which has moved to another crate is compared too.
 pub(crate) fn semver() -> Result<()> {
@@ -29,7 +38,10 @@ pub(crate) fn semver() -> Result<()> {
         // Where two released versions differ, the current one can follow only the newer.
         let released = breaks(&described(commit)?, &described(newest)?)?;
         let all = breaks(&described(commit)?, &current)?;
-        let new: Vec<&String> = all.difference(&released).collect();
+        let new: Vec<&String> = all
+            .difference(&released)
+            .filter(|line| !ACCEPTED.contains(&(commit, line.as_str())))
+            .collect();
         println!("== {commit}: {} breaks, besides {} in {newest}", new.len(), released.len());
         new.iter().for_each(|line| println!("{line}"));
         count += new.len();
@@ -106,10 +118,10 @@ fn packages(source: &Path) -> Result<Vec<Value>> {
     Ok(list(&json["packages"]).to_vec())
 }
 
-/// The features that a package offers to other programs.
+/// The features of a package.
 fn features(package: &Value) -> impl Iterator<Item = &str> {
     let features = package["features"].as_object().into_iter().flatten();
-    features.map(|(name, _)| &**name).filter(|name| *name != "mutants")
+    features.map(|(name, _)| &**name)
 }
 
 fn text(json: &Value) -> &str {
