@@ -118,10 +118,13 @@ impl Page {
         send(minreq::post(format!("{}/{command}", self.url)).with_body(parameters.to_string()))
     }
 
-    /// Changes a setting for which WebDriver has no command.
+    /// Calls a method of Chromium for which WebDriver has no command.
+    fn devtools(&self, method: &str, parameters: Value) -> Result<Value> {
+        self.post("goog/cdp/execute", json!({"cmd": method, "params": parameters}))
+    }
+
     fn emulate(&self, method: &str, parameters: Value) -> Result<()> {
-        let command = json!({"cmd": format!("Emulation.{method}"), "params": parameters});
-        self.post("goog/cdp/execute", command).map(drop)
+        self.devtools(&format!("Emulation.{method}"), parameters).map(drop)
     }
 
     /// Opens a URL.
@@ -185,7 +188,12 @@ impl Page {
     pub fn click(&self, selector: &str, text: &str) -> Result<()> {
         let found = format!("pick({}, {})", json!(selector), json!(text));
         self.until(&format!("{found} && !{found}.disabled && {found}.ariaDisabled !== 'true'"))?;
-        self.run(&format!("{found}.click()")).map(drop)
+        // Only a gesture of the user allows a page to copy text.
+        let script = format!("{{ {FUNCTIONS}\n{found}.click() }}");
+        let click = json!({"expression": script, "userGesture": true});
+        let answer = self.devtools("Runtime.evaluate", click)?;
+        ensure!(answer["exceptionDetails"].is_null(), "cannot click {found}: {answer}");
+        Ok(())
     }
 
     /// Replaces the text of an input field, as if the user typed it.
@@ -196,8 +204,7 @@ impl Page {
         let found = format!("pick({})", json!(selector));
         self.until(&found)?;
         self.run(&format!("{found}.focus(); {found}.select()"))?;
-        let insert = json!({"cmd": "Input.insertText", "params": {"text": text}});
-        self.post("goog/cdp/execute", insert).map(drop)
+        self.devtools("Input.insertText", json!({"text": text})).map(drop)
     }
 
     /// Presses a key, for example `Enter`.
