@@ -1,7 +1,7 @@
 #![doc = include_str!("../README.md")]
 //!
 //! Measuring a request costs a few atomic additions. The node records keys and clients only for a
-//! sample of about [`SAMPLES_PER_SECOND`] requests per second. If the console is turned off, the
+//! sample of about `SAMPLES_PER_SECOND` requests per second. If the console is turned off, the
 //! node measures nothing.
 
 #![forbid(unsafe_code)]
@@ -80,7 +80,7 @@ impl Connected {
         Arc::new(Self { from, since_ms: utc::now_ms(), load })
     }
 
-    /// Decides whether to sample a request of this client. See [`Load::sample`].
+    /// Decides whether to sample a request of this client. See `Load::sample`.
     pub fn sample(&self) -> Option<Sample> {
         self.load.sample(self.from.map(|from| from.ip()))
     }

@@ -102,11 +102,11 @@ pub enum JoinError {
 }
 
 /// Asks the other members of a running cluster for the member list, and finds this member in it.
-/// Waits until half of the other members have answered. After [`JOIN_TIMEOUT`], fewer answers are
+/// Waits until half of the other members have answered. After `JOIN_TIMEOUT`, fewer answers are
 /// enough.
 ///
 /// # Errors
-/// See [`JoinError`]. The function retries for [`JOIN_TIMEOUT`] before it fails, unless the flags
+/// See [`JoinError`]. The function retries for `JOIN_TIMEOUT` before it fails, unless the flags
 /// name no other member.
 pub async fn find_cluster(
     config: &Config,

@@ -45,7 +45,7 @@ const ATTEMPT_TIMEOUT_ELECTIONS: u32 = 2;
 /// Replaces the lost replica of this member with a new one.
 ///
 /// # Errors
-/// Fails if the other members do not agree within [`REJOIN_TIMEOUT_ELECTIONS`] election timeouts.
+/// Fails if the other members do not agree within `REJOIN_TIMEOUT_ELECTIONS` election timeouts.
 /// Fails at once if the flags select the wrong engine or name.
 pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootstrap, JoinError> {
     let mut others = others(config);

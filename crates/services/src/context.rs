@@ -321,7 +321,7 @@ impl ServiceContext {
         self.backend.reader().authorize(caller.as_ref(), access)
     }
 
-    /// Like [`permit`](Self::permit), for a call that has not waited for a read barrier. If the
+    /// Like `permit`, for a call that has not waited for a read barrier. If the
     /// first check fails, the function waits for a barrier and checks again, because this member
     /// may not know a new permission yet. If there is no leader, the first refusal is final.
     pub async fn permit_after_barrier(

@@ -6,14 +6,14 @@
 //! The leader regularly runs these steps:
 //!
 //! 1. The leader writes a *mark* to the log.
-//! 2. Each member calculates a checksum of its data at the mark ([`checksums`]).
-//! 3. The leader compares the checksums ([`verdict`]), and raises the alarm `CORRUPT` for each
+//! 2. Each member calculates a checksum of its data at the mark (`checksums`).
+//! 3. The leader compares the checksums (`verdict`), and raises the alarm `CORRUPT` for each
 //!    member that differs.
 //!
 //! If the other members prove that a member's data is wrong, the alarm also *fences* that member. A
 //! fenced member stops. It starts again only with `--rejoin`, which replaces its data.
 //!
-//! A large store is compared in several parts, with a new mark for each part ([`round`]).
+//! A large store is compared in several parts, with a new mark for each part (`round`).
 //!
 //! # Invariants
 //! 1. The leader compares only checksums of the same mark and the same format. It skips a member
