@@ -47,6 +47,9 @@ const EXAMPLES: [&str; 11] = [
 ];
 /// Builds everything except the benchmarks, which only clippy checks.
 const BUILD: &str = "build --locked --profile=test --workspace --lib --bins --tests --examples";
+/// Packages the published crates. Cargo would look for the others' dependencies in the registry.
+const PACKAGE: &str = "package --locked --no-verify --no-metadata --allow-dirty --workspace \
+                       --exclude xtask --exclude conclave-tests --exclude conclave-*benches";
 /// The checks of cargo-deny that need no database from the internet.
 const DENY: &str = "deny --locked --workspace check licenses bans sources";
 
@@ -98,10 +101,7 @@ fn background() -> Result<Vec<Stage>> {
         Stage::new("docs", docs),
         // The stage `processes` runs these tests.
         Stage::new("build of tests/etcd-client", client),
-        Stage::cargo(
-            "package",
-            "package --locked --workspace --no-verify --no-metadata --allow-dirty",
-        ),
+        Stage::cargo("package", PACKAGE),
     ];
     stages.extend(others);
     Ok(stages)

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conclave_api::etcdserverpb::RangeRequest;
-use conclave_benches::workload::{RANGE_KEYS, Random, key, put};
+use conclave_benches::workload::{RANGE_KEYS, key, put};
 use conclave_consensus::{
-    Ballot, Entry, Epoch, GroupId, Kind, NodeId, ProposalId, Slot, SnapshotMeta,
+    Ballot, Entry, Epoch, GroupId, Kind, NodeId, ProposalId, Random, Slot, SnapshotMeta,
 };
 use conclave_kv::command::{self, Revision};
 use conclave_kv::{Machine, Options, Reader};
