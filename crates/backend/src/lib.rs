@@ -21,6 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::Member;
+use conclave_fair::Budget;
 use conclave_kv::Reader;
 use conclave_kv::feature::Feature;
 pub use conclave_replica::Room;
@@ -223,6 +224,12 @@ pub trait Backend: Send + Sync {
     /// of the store `default`.
     fn store_id(&self) -> u64 {
         conclave_catalog::DEFAULT.0
+    }
+
+    /// The memory budget of the node. The account of this store has the id
+    /// [`store_id`](Self::store_id). By default, the server creates a budget from its settings.
+    fn budget(&self) -> Option<Budget> {
+        None
     }
 
     /// The maximum size of the store in bytes, if the store has its own quota. Otherwise,

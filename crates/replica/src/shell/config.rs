@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use conclave_consensus::{Entry, Epoch, GroupId, NodeId};
+use conclave_fair::Budget;
 
 use crate::{CheckpointPolicy, HostConfig};
 
@@ -40,6 +41,9 @@ pub struct ShellConfig {
     pub unload_after: Option<Duration>,
     /// Receives events of the groups, for example for metrics.
     pub observer: Option<Arc<dyn ShellObserver>>,
+    /// The memory budget of the node. The account with the id of a group has the group's weight,
+    /// and records what the group uses. By default, the memory has no limit.
+    pub budget: Budget,
 }
 
 /// Receives events of the groups, for example for metrics. The shell's threads call the observer,
@@ -67,6 +71,7 @@ impl ShellConfig {
             serve_bytes_per_second: None,
             unload_after: None,
             observer: None,
+            budget: Budget::default(),
         }
     }
 }
