@@ -16,6 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_catalog::DEFAULT;
+use conclave_fair::Account;
 use conclave_kv::Reader;
 use conclave_kv::auth::{Caller, ROOT};
 use http::HeaderValue;
@@ -80,7 +81,12 @@ pub fn member() -> Caller {
 
 impl Authenticator {
     /// The authenticator of the store `default`.
-    pub fn new(config: &Config, reader: &Reader, known: Option<Arc<SimpleTokens>>) -> Self {
+    pub fn new(
+        config: &Config,
+        reader: &Reader,
+        account: &Account,
+        known: Option<Arc<SimpleTokens>>,
+    ) -> Self {
         if let AuthTokens::Jwt(jwt) = &config.auth_tokens
             && let Some(doubt) = jwt.doubt()
         {
@@ -90,7 +96,7 @@ impl Authenticator {
             reader: reader.clone(),
             tokens: Tokens::new(config, reader, DEFAULT.0, known),
             trusts_certificates: config.client_tls.client_cert_auth,
-            passwords: Passwords::new(config.bcrypt_cost),
+            passwords: Passwords::new(config.bcrypt_cost).of_store(account),
         }
     }
 
@@ -100,14 +106,14 @@ impl Authenticator {
         &self,
         config: &Config,
         reader: &Reader,
-        store: u64,
+        account: &Account,
         known: Option<Arc<SimpleTokens>>,
     ) -> Self {
         Self {
             reader: reader.clone(),
-            tokens: Tokens::new(config, reader, store, known),
+            tokens: Tokens::new(config, reader, account.id(), known),
             trusts_certificates: self.trusts_certificates,
-            passwords: self.passwords.of_store(),
+            passwords: self.passwords.of_store(account),
         }
     }
 

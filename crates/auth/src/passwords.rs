@@ -1,8 +1,8 @@
 //! Hashes passwords with bcrypt.
 //!
 //! bcrypt is slow on purpose: one password takes about 50 ms at the default cost. The hash function
-//! runs on separate threads, which use at most half of the CPU cores. So logins do not slow down
-//! other requests. The stores take turns.
+//! runs on separate threads, of which a store gets one for every two CPU cores. So logins do not
+//! slow down other requests. One spare thread serves the single logins of other stores.
 //!
 //! A request waits for a thread as long as its client does. After a restart, all clients log in at
 //! once, and a time limit would refuse most of them. If a client gives up, its request leaves the
@@ -11,8 +11,8 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use conclave_api::errors::EtcdError;
-use conclave_runtime::{limiter::Limiter, thread::cores};
+use conclave_fair::{Account, Limit, Resource};
+use conclave_runtime::{limiter::Limiter, limits::refuse, thread::cores};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -52,17 +52,17 @@ impl Passwords {
         }
         Self {
             cost: if is_supported { cost } else { COST_DEFAULT },
-            limiter: Limiter::new((cores() / 2).max(1)).of_user(),
+            limiter: Limiter::new((cores() / 2).max(1)).with_spares(1),
             places: Semaphore::new(PLACES),
             decoy: Arc::default(),
         }
     }
 
     /// Creates a separate queue for another store. All queues share the threads.
-    pub(crate) fn of_store(&self) -> Self {
+    pub(crate) fn of_store(&self, account: &Account) -> Self {
         Self {
             cost: self.cost,
-            limiter: self.limiter.of_user(),
+            limiter: self.limiter.of_store(account, Resource::Passwords),
             places: Semaphore::new(PLACES),
             decoy: Arc::clone(&self.decoy),
         }
@@ -114,8 +114,10 @@ impl Passwords {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let places = u32::try_from(1 + request_bytes / PLACE_BYTES).unwrap_or(u32::MAX);
-        let _places =
-            self.places.try_acquire_many(places).map_err(|_| EtcdError::TooManyRequests)?;
+        let _places = self
+            .places
+            .try_acquire_many(places)
+            .map_err(|_| refuse(self.limiter.account(), Limit::Logins))?;
         Ok(self.limiter.next().await.run(work).await?)
     }
 }
@@ -125,6 +127,8 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
     use std::time::Duration;
 
+    use conclave_api::errors::EtcdError;
+    use conclave_fair::Budget;
     use futures::FutureExt as _;
     use tokio::time::timeout;
 
@@ -189,7 +193,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_login_waits_as_long_as_its_client_in_a_bounded_queue_of_its_store() {
         let node = Passwords { limiter: Limiter::new(1), ..Passwords::new(4) };
-        let (busy, quiet) = (node.of_store(), node.of_store());
+        let [busy, quiet] = [1, 2].map(|id| node.of_store(&Budget::default().account(id)));
         let hashes = Arc::new(AtomicUsize::new(0));
         let hash = || {
             let hashes = Arc::clone(&hashes);

@@ -133,6 +133,8 @@ impl Config {
             snapshot_catchup_entries: number_or_default("snapshot-catchup-entries")?,
             snapshot_serve_bytes_per_second: Some(number("snapshot-serve-bytes-per-second")?)
                 .filter(|bytes| *bytes > 0),
+            memory_limit: crate::sizes::parse_size(settings.value("memory-limit").0)
+                .filter(|bytes| *bytes > 0),
             max_txn_ops: bounded(settings, "max-txn-ops", 0, TXN_OPS_MAX)?,
             max_request_bytes: bounded(settings, "max-request-bytes", 1, REQUEST_BYTES_MAX)?,
             // Zero means unlimited.

@@ -81,7 +81,10 @@ pub(super) fn read(path: &Path, settings: &mut Settings) -> Result<(), ConfigErr
 /// Decodes the file's text from UTF-8 or UTF-16 (either byte order). A byte order mark is optional.
 /// A YAML file begins with an ASCII character, which has a zero byte in UTF-16. So without a mark,
 /// the position of this zero byte shows the encoding.
-fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+///
+/// # Errors
+/// Says why the bytes are not text, and what to do.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     let wide = |unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();
         let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();

@@ -1,6 +1,8 @@
 //! Describes a flag: its name, its section of the help text, and the values that it accepts.
 
+use super::MEMORY_LIMIT_MIN;
 use super::gates;
+use super::sizes::{SIZE_EXPECTED, format_size, parse_size};
 use super::values::{items, parse_bool, parse_duration, parse_number};
 
 /// The sections of the help text, in order.
@@ -160,6 +162,12 @@ impl Flag {
                 Kind::Duration => "expected a duration such as 5s, 100ms or 1h30m",
             };
             return Err(expected.to_owned());
+        }
+        if self.name == "memory-limit"
+            && !value.is_empty()
+            && (1..MEMORY_LIMIT_MIN).contains(&parse_size(value).ok_or(SIZE_EXPECTED)?)
+        {
+            return Err(format!("expected at least {}", format_size(MEMORY_LIMIT_MIN)));
         }
         if self.name == "feature-gates" {
             gates::missing(value)?;

@@ -20,6 +20,7 @@ pub mod layout;
 mod maintenance;
 mod rotation;
 mod settings;
+pub mod sizes;
 mod sources;
 mod table;
 mod tls;
@@ -41,6 +42,7 @@ use conclave_tls::Protocol;
 use crate::engine::Engine;
 pub use conflict::Conflict;
 pub use error::{ConfigError, Source};
+pub use file::decode as decode_text;
 pub use help::{API_VERSION, CLUSTER_VERSION, CONCLAVE_VERSION, DOWNGRADE_VERSION, help, version};
 pub use maintenance::{AutoCompaction, Backup, Quota};
 pub use rotation::LogRotation;
@@ -61,6 +63,9 @@ const REQUEST_OVERHEAD_BYTES: u32 = 512 * 1024;
 /// Minimum `snapshot_serve_bytes_per_second`: one piece of a snapshot per second. At a much lower
 /// rate, the receiver would assume that the sender has failed.
 pub const SNAPSHOT_SERVE_MIN: u64 = 1024 * 1024;
+
+/// Minimum `memory_limit`. The program and its fixed buffers would fill a lower limit.
+pub const MEMORY_LIMIT_MIN: u64 = 128 << 20;
 
 /// What the command line asks the process to do.
 #[derive(Debug)]
@@ -208,6 +213,9 @@ pub struct Config {
     /// together. The minimum is [`SNAPSHOT_SERVE_MIN`]. `None` means that there is no maximum rate.
     /// Default: 100 MiB.
     pub snapshot_serve_bytes_per_second: Option<u64>,
+    /// Maximum memory of the process in bytes, at least [`MEMORY_LIMIT_MIN`]. Default: `None`,
+    /// which means 90 % of the memory of the container or the machine.
+    pub memory_limit: Option<u64>,
     /// Maximum number of operations in one branch of a transaction. Default: 128.
     pub max_txn_ops: u32,
     /// Maximum size of one request in bytes. Default: 1.5 MiB.
@@ -344,6 +352,10 @@ impl Config {
         {
             let (flag, least, most) =
                 ("snapshot-serve-bytes-per-second", SNAPSHOT_SERVE_MIN, u64::MAX);
+            return Err(ConfigError::OutOfBounds { flag, least, most, value });
+        }
+        if let Some(value) = self.memory_limit.filter(|bytes| *bytes < MEMORY_LIMIT_MIN) {
+            let (flag, least, most) = ("memory-limit", MEMORY_LIMIT_MIN, u64::MAX);
             return Err(ConfigError::OutOfBounds { flag, least, most, value });
         }
         // As in etcd, the members and the quorum sizes of a new cluster matter only at the first

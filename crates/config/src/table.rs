@@ -135,6 +135,15 @@ pub static FLAGS: &[Flag] = &[
          if all its members are running.",
     ),
     served(
+        "memory-limit",
+        Member,
+        Text,
+        "",
+        "Maximum memory of this member for all stores together, such as 4GiB or 512Mi. Near the \
+         limit, the requests of the stores that use most wait or are refused. By default, 90 % of \
+         the memory of the container or the machine.",
+    ),
+    served(
         "snapshot-serve-bytes-per-second",
         Member,
         Number,

@@ -57,6 +57,16 @@ fn the_snapshot_rate_is_limited_unless_the_flag_is_zero() {
     assert_eq!(rate(&["--snapshot-serve-bytes-per-second=0"]), None);
 }
 
+#[test]
+fn the_memory_limit_is_a_size() {
+    let limit = |argument| serve(&[argument], &[]).0.memory_limit;
+    let flags = ["--memory-limit=", "--memory-limit=0", "--memory-limit=2Gi"];
+    assert_eq!(flags.map(limit), [None, None, Some(2 << 30)]);
+    let error = |value| flags::find("memory-limit").unwrap().check(value).unwrap_err();
+    assert_eq!(error("512"), "expected at least 128 MiB");
+    assert_eq!(error("much"), sizes::SIZE_EXPECTED);
+}
+
 /// In etcd, `extensive` adds histograms. Conclave always has these histograms.
 #[test]
 fn both_levels_of_metrics_are_accepted() {

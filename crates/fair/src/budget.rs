@@ -1,7 +1,4 @@
 //! Limits the memory of all tenants together.
-//!
-//! Requests of any tenant can fill three quarters of the limit. The next eighth is only for tenants
-//! whose requests hold little. The last eighth is the reserve for work that cannot be refused.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 
-use crate::Account;
+use crate::admission::oversized_bytes_max;
+use crate::waiting::Lines;
+use crate::{Account, Limit};
 
 /// The memory budget of a process, with an [`Account`] for each tenant. Clones share the budget.
 /// The default budget has no limit.
@@ -19,11 +18,20 @@ pub struct Budget {
     accounts: Arc<Mutex<BTreeMap<u64, Account>>>,
 }
 
-#[derive(Debug)]
+#[derive(Default)]
 pub(crate) struct Totals {
-    limit_bytes: usize,
+    pub(crate) limit_bytes: usize,
     pub(crate) counted_bytes: AtomicUsize,
-    uncounted_bytes: AtomicUsize,
+    pub(crate) uncounted_bytes: AtomicUsize,
+    pub(crate) keys_bytes: AtomicUsize,
+    pub(crate) lines: Lines,
+}
+
+// The lines refer to accounts, which refer to the totals again.
+impl std::fmt::Debug for Totals {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of {} bytes", self.used_bytes(), self.limit_bytes)
+    }
 }
 
 impl Totals {
@@ -31,17 +39,26 @@ impl Totals {
         self.counted_bytes.load(Relaxed).saturating_add(self.uncounted_bytes.load(Relaxed))
     }
 
-    /// Counts `bytes` if they fit. The tenant's requests hold `held_bytes` already.
-    pub(crate) fn take(&self, bytes: usize, held_bytes: usize) -> bool {
-        let eighth = self.limit_bytes / 8;
-        let taken = self.counted_bytes.fetch_update(Relaxed, Relaxed, |counted| {
-            let counted = counted.checked_add(bytes)?;
-            let used = counted.checked_add(self.uncounted_bytes.load(Relaxed))?;
-            let free = (7 * eighth).checked_sub(used)?;
-            // Each tenant leaves much more than it holds, so the next tenant always finds room.
-            (free >= eighth || held_bytes.saturating_add(bytes) <= free / 16).then_some(counted)
-        });
-        taken.is_ok()
+    pub(crate) fn excess_bytes(&self) -> usize {
+        let wanted = self.used_bytes().saturating_add(self.lines.wanted_bytes());
+        wanted.saturating_sub(self.limit_bytes / 2)
+    }
+
+    pub(crate) fn can_ever_fit(&self, bytes: usize) -> bool {
+        bytes.saturating_add(self.keys_bytes.load(Relaxed)) <= oversized_bytes_max(self.limit_bytes)
+    }
+
+    /// Checks whether a tenant whose keys need `own_bytes` can add keys.
+    pub(crate) fn check_growth(&self, own_bytes: usize) -> Result<(), Limit> {
+        let (keys, sixteenth) = (self.keys_bytes.load(Relaxed), self.limit_bytes / 16);
+        // The size of keys is an estimate. If it is too low, the rest shows as uncounted memory.
+        let with_uncounted = keys.saturating_add(self.uncounted_bytes.load(Relaxed));
+        // Tenants with few keys can grow longer than those that have filled the memory.
+        let fits = |used: usize, end: usize| {
+            let free = (end * sixteenth).saturating_sub(used);
+            free > sixteenth || own_bytes < free / 2
+        };
+        if fits(keys, 11) && fits(with_uncounted, 14) { Ok(()) } else { Err(Limit::Keys) }
     }
 }
 
@@ -55,7 +72,7 @@ impl Budget {
     /// Creates a budget without accounts.
     #[must_use]
     pub fn new(limit_bytes: usize) -> Self {
-        let totals = Totals { limit_bytes, counted_bytes: 0.into(), uncounted_bytes: 0.into() };
+        let totals = Totals { limit_bytes, ..Totals::default() };
         Self { totals: Arc::new(totals), accounts: Arc::default() }
     }
 
@@ -65,6 +82,13 @@ impl Budget {
     pub fn account(&self, id: u64) -> Account {
         let new = || Account::new(id, Arc::clone(&self.totals));
         self.accounts.lock().entry(id).or_insert_with(new).clone()
+    }
+
+    /// Creates an account for work whose tenant is not known. Its id is `u64::MAX`, and
+    /// [`accounts`](Self::accounts) does not list it.
+    #[must_use]
+    pub fn anonymous_account(&self) -> Account {
+        Account::new(u64::MAX, Arc::clone(&self.totals))
     }
 
     /// All accounts, ordered by id.
@@ -96,12 +120,25 @@ impl Budget {
     pub fn report_resident(&self, bytes: usize) {
         let counted = self.totals.counted_bytes.load(Relaxed);
         self.totals.uncounted_bytes.store(bytes.saturating_sub(counted), Relaxed);
+        self.totals.lines.wake();
+    }
+
+    /// The resident memory that no account explained at the last report.
+    #[must_use]
+    pub fn uncounted_bytes(&self) -> usize {
+        self.totals.uncounted_bytes.load(Relaxed)
     }
 
     /// How much memory the process should free now, for example from caches. This becomes positive
     /// before the budget refuses requests.
     #[must_use]
     pub fn excess_bytes(&self) -> usize {
-        self.used_bytes().saturating_sub(self.limit_bytes() / 2)
+        self.totals.excess_bytes()
+    }
+
+    /// Whether this value has a clone.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.accounts) > 1
     }
 }

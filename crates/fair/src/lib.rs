@@ -2,9 +2,13 @@
 #![forbid(unsafe_code)]
 
 mod account;
+mod admission;
 mod budget;
+#[cfg(test)]
+mod budget_tests;
 mod names;
 mod queue;
+mod waiting;
 
 pub use self::account::{Account, Reservation};
 pub use self::budget::Budget;

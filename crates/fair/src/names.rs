@@ -44,6 +44,8 @@ named! {
         Checkpoints = "checkpoints",
         /// The memory budget.
         Memory = "memory",
+        /// The threads that serve connections, and the conversion of JSON.
+        Requests = "requests",
     }
 }
 

@@ -1,5 +1,6 @@
 //! Runs the conversions between JSON and protobuf.
 
+use conclave_fair::{Account, Resource};
 use conclave_runtime::{limiter::Limiter, thread::cores};
 use tonic::Status;
 
@@ -7,8 +8,7 @@ use tonic::Status;
 /// would delay the other connections of that thread.
 const SHORT_BYTES: usize = 64 << 10;
 
-/// Converts large messages on separate threads, at most one message per CPU core at a time. This
-/// limit also bounds the memory for conversions.
+/// Converts large messages on separate threads, at most one message of a store per CPU core.
 ///
 /// Further messages wait without a timeout. A waiting message can be the response to a successful
 /// write, and a timeout would turn this response into an error. The wait is short, because a
@@ -20,15 +20,24 @@ pub(super) struct Converter {
 
 impl Converter {
     pub(super) fn new() -> Self {
-        Self { limiter: Limiter::new(cores()) }
+        Self { limiter: Limiter::new(cores()).with_spares(2) }
+    }
+
+    /// The converter of a store. All stores share the threads.
+    pub(super) fn of_store(&self, account: &Account) -> Self {
+        Self { limiter: self.limiter.of_store(account, Resource::Requests) }
+    }
+
+    pub(super) fn account(&self) -> &Account {
+        self.limiter.account()
     }
 
     /// Runs a conversion between JSON and protobuf. `bytes` is the size of the message.
-    pub(super) async fn convert(
+    pub(super) async fn convert<T: Send + 'static>(
         &self,
         bytes: usize,
-        conversion: impl FnOnce() -> Result<Vec<u8>, Status> + Send + 'static,
-    ) -> Result<Vec<u8>, Status> {
+        conversion: impl FnOnce() -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
         if bytes <= SHORT_BYTES {
             return conversion();
         }

@@ -4,6 +4,7 @@
 //! writes the fields of both versions, so that the clients of both versions understand the error.
 
 use bytes::Bytes;
+use conclave_runtime::limits::TRAILER;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::Full;
@@ -63,6 +64,9 @@ fn stream_error(status: &Status) -> Value {
 fn respond(status: &Status, body: impl Into<Bytes>) -> Response<Body> {
     let body = Body::new(Full::new(body.into()));
     let mut response = json_response(http_status(status.code()), body);
+    if let Some(limit) = status.metadata().as_ref().get(TRAILER) {
+        response.headers_mut().insert("grpc-metadata-conclave-limit", limit.clone());
+    }
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(status.message())
     {

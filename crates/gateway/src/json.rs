@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 use conclave_api::FILE_DESCRIPTOR_SET;
 use prost::Message as _;
 use prost::bytes::Bytes;
+use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
     SerializeOptions,
@@ -91,6 +92,22 @@ impl MessageType {
         let mut json = Vec::new();
         message.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &OUTPUT)?;
         Ok(json)
+    }
+
+    /// The number of messages in an encoded message, including itself.
+    pub(crate) fn count_messages(&self, mut message: &[u8]) -> usize {
+        let mut count = 1;
+        while let Ok((tag, wire)) = decode_key(&mut message) {
+            let mut field = message;
+            if skip_field(wire, tag, &mut message, DecodeContext::default()).is_err() {
+                break;
+            }
+            if let Some(Kind::Message(kind)) = self.0.get_field(tag).map(|field| field.kind()) {
+                let length = decode_varint(&mut field).unwrap_or(0) as usize;
+                count += Self(kind).count_messages(field.get(..length).unwrap_or_default());
+            }
+        }
+        count
     }
 }
 

@@ -16,7 +16,7 @@
 //! Limits:
 //! - The maximum size of a request is `JSON_SHARE` times the maximum size of a gRPC message.
 //! - Objects and arrays are nested at most 127 levels deep.
-//! - As in etcd, all calls of the gateway together count as one connection for
+//! - As in etcd, all gateway calls of a store together count as one connection for
 //!   `max_concurrent_streams`. Further calls wait, but no longer than the timeout of a request.
 
 #![forbid(unsafe_code)]
@@ -30,19 +30,23 @@ mod requests;
 mod responses;
 mod routes;
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_config::Config;
-use conclave_runtime::body_limits::LimitedBody;
+use conclave_fair::{Account, Limit};
+use conclave_runtime::answers::{Kind, send};
+use conclave_runtime::body_limits::{CallMemory, LimitedBody};
+use conclave_runtime::limits::refuse_with;
 use http::header::{CONTENT_TYPE, EXPECT, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body_util::{Full, StreamBody};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tonic::Status;
@@ -50,13 +54,22 @@ use tonic::body::Body;
 
 use self::converter::Converter;
 use self::requests::{Requests, framed, only_request};
-use self::responses::{Lines, Responses, response_to_json};
+use self::responses::{Lines, Responses};
+pub use self::routes::method_at;
 
 /// Maximum size of a JSON request, as a multiple of the maximum size of a gRPC message. Base64
 /// makes values a third longer, and JSON escapes can add more bytes.
 const JSON_SHARE: usize = 2;
 
+/// At this number of stores, the gateway forgets those without calls.
+const IDLE_STORES_MAX: usize = 1_024;
+
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// All paths of the gateway without the prefix `/v3/`, each with the path of its gRPC method.
+pub fn routes() -> impl Iterator<Item = (&'static str, &'static str)> {
+    routes::ROUTES.into_iter()
+}
 
 /// Whether a path belongs to the gateway.
 pub fn serves(path: &str) -> bool {
@@ -66,7 +79,9 @@ pub fn serves(path: &str) -> bool {
 /// Answers requests to the gateway.
 pub struct Gateway {
     request_timeout: Duration,
-    places: Arc<Semaphore>,
+    places: usize,
+    /// The places and the converter of each store, by its id.
+    stores: Mutex<HashMap<u64, (Arc<Semaphore>, Converter)>>,
     converter: Converter,
     json_bytes_max: usize,
 }
@@ -77,86 +92,101 @@ impl Gateway {
         let places = (config.max_concurrent_streams as usize).min(Semaphore::MAX_PERMITS);
         Self {
             request_timeout: config.request_timeout(),
-            places: Arc::new(Semaphore::new(places)),
+            places,
+            stores: Mutex::default(),
             converter: Converter::new(),
             json_bytes_max: JSON_SHARE * config.message_bytes_max(),
         }
     }
 
     /// Answers a JSON request. The gateway converts the request to a gRPC request, and the closure
-    /// `call` answers this gRPC request.
+    /// `call` answers this gRPC request. `memory` is the outcome of the admission of the call.
     pub async fn answer<A>(
         &self,
         request: Request<Incoming>,
+        memory: Result<CallMemory, Status>,
         call: impl FnOnce(Request<Body>) -> A,
     ) -> Response<Body>
     where
         A: Future<Output = Result<Response<Body>, Infallible>>,
     {
-        let answer = self.serve(request, call).await;
+        let answer = self.serve(request, memory, call).await;
         answer.unwrap_or_else(|status| failure::response(&status))
     }
 
     async fn serve<A>(
         &self,
         request: Request<Incoming>,
+        memory: Result<CallMemory, Status>,
         call: impl FnOnce(Request<Body>) -> A,
     ) -> Result<Response<Body>, Status>
     where
         A: Future<Output = Result<Response<Body>, Infallible>>,
     {
         // These errors have the same texts and codes as in etcd.
-        let path = routes::method_at(request.uri().path())
-            .ok_or_else(|| Status::not_found("Not Found"))?;
+        let path = method_at(request.uri().path()).ok_or_else(|| Status::not_found("Not Found"))?;
         if request.method() != Method::POST {
             return Err(Status::unimplemented("Method Not Allowed"));
         }
         let method = json::Method::at(path);
+        let memory = memory?;
+        let (places, converter) = self.of_store(memory.account());
         let (head, body) = request.into_parts();
         let body = if method.takes_stream() {
-            let (arriving, converter) = (LimitedBody::of_json(body, false), self.converter.clone());
+            let arriving = LimitedBody::of_json(body, false).counted_in(&memory);
             let requests =
-                Requests::new(arriving, method.request(), self.json_bytes_max, converter);
+                Requests::new(arriving, method.request(), self.json_bytes_max, converter.clone());
             Body::new(StreamBody::new(requests.into_frames()))
         } else {
-            let mut arriving = LimitedBody::of_json(body, true);
+            let mut arriving = LimitedBody::of_json(body, true).counted_in(&memory);
             let expects = head.headers.contains_key(EXPECT);
             let text = only_request(&mut arriving, expects, self.json_bytes_max).await?;
             let (kind, bytes) = (method.request(), text.len());
             let conversion = move || kind.from_json(&text).map_err(requests::invalid);
-            let message = self.converter.convert(bytes, conversion).await?;
-            drop(arriving);
+            let message = converter.convert(bytes, conversion).await?;
+            // From here on, the gRPC call counts the request.
+            arriving.stop_counting();
             Body::new(Full::new(framed(&message)))
         };
-        let place = self.place().await?;
+        let place = self.place(places, memory.account()).await?;
 
         let Ok(answer) = call(grpc_request(path, &head.headers, body)).await;
 
         let metadata = answer.headers().clone();
-        let (mut responses, kind) = (Responses::new(answer), method.response());
+        let only_reads = path.ends_with("/Range") || method.returns_stream();
+        let responses =
+            Responses::new(answer, method.response(), converter, self.request_timeout, only_reads);
         let mut response = if method.returns_stream() {
-            let converter = self.converter.clone();
-            let lines = Lines { responses, kind, converter, _place: place };
+            let lines = Lines { responses, _place: place };
             match lines.into_body().await {
                 Ok(body) => json_response(StatusCode::OK, body),
                 Err(status) => return Ok(failure::stream_response(&status)),
             }
         } else {
-            let message = responses.next().await?.unwrap_or_default();
-            // Wait for the end of the call, because an error can follow the message.
-            responses.next().await?;
-            let json = response_to_json(&self.converter, &kind, message).await?;
-            json_response(StatusCode::OK, Body::new(Full::new(Bytes::from(json))))
+            send(json_response(StatusCode::OK, responses.into_body().await?), memory, Kind::Json)
         };
         response.headers_mut().extend(metadata::to_headers(&metadata));
         Ok(response)
     }
 
-    async fn place(&self) -> Result<OwnedSemaphorePermit, Status> {
-        let place = self.places.clone().acquire_owned();
+    fn of_store(&self, account: &Account) -> (Arc<Semaphore>, Converter) {
+        let mut stores = self.stores.lock();
+        if stores.len() >= IDLE_STORES_MAX && !stores.contains_key(&account.id()) {
+            stores.retain(|_, (places, _)| Arc::strong_count(places) > 1);
+        }
+        let new = || (Arc::new(Semaphore::new(self.places)), self.converter.of_store(account));
+        stores.entry(account.id()).or_insert_with(new).clone()
+    }
+
+    async fn place(
+        &self,
+        places: Arc<Semaphore>,
+        account: &Account,
+    ) -> Result<OwnedSemaphorePermit, Status> {
+        let place = places.acquire_owned();
         match timeout(self.request_timeout, place).await {
             Ok(Ok(place)) => Ok(place),
-            _ => Err(EtcdError::TooManyRequests.into()),
+            _ => Err(refuse_with(account, Limit::Connections, EtcdError::TooManyRequests.into())),
         }
     }
 }

@@ -47,9 +47,6 @@ fn too_large(bytes_max: usize) -> Status {
 ///
 /// `expects` is true if the client waits for `100 Continue` before it sends the body. If the body
 /// is too large, this client gets the error before it sends anything.
-///
-/// Keep `body` alive while you use the returned text, because `body` holds the text's memory
-/// reservation.
 pub(super) async fn only_request(
     body: &mut LimitedBody<Incoming>,
     expects: bool,

@@ -2,7 +2,7 @@
 //! HTTP annotations of etcd's services.
 
 /// The gRPC method of each path. The paths in this list are without the prefix `/v3/`.
-const ROUTES: [(&str, &str); 75] = [
+pub(super) const ROUTES: [(&str, &str); 76] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -69,6 +69,7 @@ const ROUTES: [(&str, &str); 75] = [
     ("transactions/txn", "/conclave.v1.Transactions/Txn"),
     ("transactions/list", "/conclave.v1.Transactions/List"),
     ("console/caller", "/conclave.v1.Console/Caller"),
+    ("console/fleet", "/conclave.v1.Console/Fleet"),
     ("console/now", "/conclave.v1.Console/Now"),
     ("console/series", "/conclave.v1.Console/Series"),
     ("console/busy", "/conclave.v1.Console/Busy"),
@@ -87,7 +88,8 @@ pub(super) fn strip_gateway_prefix(path: &str) -> Option<&str> {
 }
 
 /// Converts a gateway path to the path of the matching gRPC method.
-pub(super) fn method_at(path: &str) -> Option<&'static str> {
+#[must_use]
+pub fn method_at(path: &str) -> Option<&'static str> {
     let path = strip_gateway_prefix(path)?;
     ROUTES.iter().find(|(known, _)| *known == path).map(|(_, method)| *method)
 }

@@ -215,6 +215,7 @@ impl Node {
         let backend = Arc::clone(&running.backend) as Arc<dyn Backend>;
         let stores = Arc::clone(&running.stores) as _;
         let server = Server::serve_stores(listeners, config, backend, stores);
+        peering.exclude(server.store_authorities());
         network.serve_forwarded(Arc::new(Tunnels(server.forwarded())));
         Ok(Self { server, running, network, data_dir })
     }

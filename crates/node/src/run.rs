@@ -63,6 +63,7 @@ fn remedy(error: &NodeError) -> &'static str {
 /// The reason why the node did not start or had to halt. The last log line contains the same
 /// reason.
 pub fn run(config: Config, notices: &[String]) -> Result<(), RunError> {
+    conclave_storage::scheduling::limit_allocator();
     logging::init_with_rotation(&config.log, config.log_rotation.as_ref())?;
     for notice in notices {
         tracing::warn!("{notice}");

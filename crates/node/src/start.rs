@@ -7,6 +7,7 @@ use conclave_across::InTransactions;
 use conclave_config::{CHECKPOINT_BYTES, Config};
 use conclave_consensus::{Epoch, NodeId};
 use conclave_datadir::{DataDir, DefaultQuota, RequiredLevel, identity::Bootstrap};
+use conclave_fair::Budget;
 use conclave_kv::{Machine, feature::LEVEL_FIRST};
 use conclave_membership::{
     KnownPeers, Members, PeerAdmission, Promises, RegistryChanges, features::Features,
@@ -105,7 +106,7 @@ pub(crate) async fn start(
     }
 
     let groups = vec![boot_group(config, bootstrap, storage, data, machine)?];
-    let shell_config = shell_config(config, bootstrap, storage.epoch, observer);
+    let shell_config = shell_config(config, bootstrap, storage.epoch, observer, &opened.budget);
     let peer_router = Arc::new(PeerRouter::new(Arc::clone(&opened.tokens)));
     let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&peer_router) as _));
     let inbound = prepared.inbound();
@@ -122,6 +123,7 @@ pub(crate) async fn start(
 
 /// The parts of a node that exist before the node has contact with its peers.
 struct Opened {
+    budget: Budget,
     storage: NodeStorage,
     /// The log and the state of the store `default`.
     data: GroupStorage,
@@ -141,6 +143,7 @@ fn open(
     bootstrap: &Bootstrap,
     data_dir: &mut DataDir,
 ) -> Result<(Opened, Machine), NodeError> {
+    let budget = conclave_runtime::memory::budget(config.memory_limit);
     let observer = Arc::new(Observer::default());
     let storage = NodeStorage::open(bootstrap, data_dir, Some(Arc::clone(&observer) as _))?;
     let data = storage.group(DATA)?;
@@ -162,9 +165,11 @@ fn open(
         in_transactions: Arc::clone(&in_transactions),
     });
     let tokens = Arc::new(SharedTokens::new(config.auth_token_ttl));
-    let (store, machine) =
+    let (store, mut machine) =
         OpenStore::open(DATA, &tokens, Arc::clone(&data.state), of_default, LEVEL_FIRST)?;
+    machine.reserve_answers_in(budget.account(DATA.0));
     let opened = Opened {
+        budget,
         storage,
         data,
         observer,
@@ -190,6 +195,7 @@ fn begin_tasks(
     accept_packets: impl FnOnce(),
 ) -> Running {
     let Opened {
+        budget,
         storage,
         observer,
         admission,
@@ -222,8 +228,16 @@ fn begin_tasks(
         HashChecker::new(own, config, group.clone(), Arc::clone(&members), Arc::clone(&features));
     peer_router.set_parts(&members, &features, &hash_checker);
     let config = config.clone();
-    let node =
-        Arc::new(NodeParts { config, members, features, storage, transport, observer, tokens });
+    let node = Arc::new(NodeParts {
+        config,
+        members,
+        features,
+        storage,
+        transport,
+        observer,
+        tokens,
+        budget,
+    });
     let (backend, store_tasks) = store.serve(&node, &peer_router, group, 0);
     accept_packets();
     let mut tasks = node.members.begin();
@@ -285,6 +299,7 @@ fn shell_config(
     bootstrap: &Bootstrap,
     epoch: Epoch,
     observer: &Arc<Observer>,
+    budget: &Budget,
 ) -> ShellConfig {
     let node = NodeId(bootstrap.identity.member_id);
     ShellConfig {
@@ -305,6 +320,8 @@ fn shell_config(
         serve_bytes_per_second: config.snapshot_serve_bytes_per_second,
         unload_after: Some(config.unload_after),
         observer: Some(Arc::clone(observer) as _),
+        budget: budget.clone(),
+        urgent_groups: vec![conclave_catalog::CATALOG],
         ..ShellConfig::of(node, epoch)
     }
 }

@@ -1,5 +1,4 @@
-//! Limits how long an arriving request can stall, and how much memory all arriving requests use
-//! together.
+//! Limits how long an arriving request can stall, and counts its memory in its store's account.
 //!
 //! The server holds a message in memory until its last byte has arrived. A client that is slow, or
 //! stops in the middle of a message, must not occupy this memory forever. Many large messages that
@@ -8,59 +7,64 @@
 
 use std::error::Error;
 use std::pin::Pin;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
+use conclave_fair::{Account, Memory, Reservation};
 use hyper::body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
-use crate::memory;
+use crate::limits::refuse;
 
 /// Maximum pause between two parts of one message.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Memory limit for all arriving requests together: the machine's memory divided by `SHARE`.
+/// The memory of any call: its HTTP/2 stream, its future, a short request and a short answer.
+const CALL_BYTES: usize = 12 << 10;
+
+/// [`CALL_BYTES`] includes a message of this size.
+const UNCOUNTED_BYTES: usize = 1 << 10;
+
+/// The memory for each received byte. The server holds the message, and what it makes of it.
+const FACTOR: usize = 3;
+
+/// The memory of a call and of its request. It counts until the last clone is dropped.
 ///
-/// A much lower limit would refuse normal load. For example, a client sends 1,000 writes of 1 MB at
-/// once. Their bytes arrive interleaved, so the server holds about 1 GB before the first write is
-/// complete.
-const SHARE: usize = 4;
+/// A request that does not fit is refused, and cannot wait. Its unread bytes would fill the HTTP/2
+/// window of its connection, and then the connection's other requests would never arrive.
+#[derive(Clone, Debug)]
+pub struct CallMemory(Arc<(Account, Mutex<Reservation>)>);
 
-/// Lower bound for the memory limit of arriving requests, in bytes. It matters on machines with
-/// little memory.
-const SHARE_BYTES_MIN: usize = 256 << 20;
+impl CallMemory {
+    /// Reserves the memory for a new call whose headers have `head_bytes`.
+    ///
+    /// # Errors
+    /// The refusal for the client.
+    pub fn admit(account: &Account, memory: Memory, head_bytes: usize) -> Result<Self, Status> {
+        let reservation = account.try_reserve(memory, CALL_BYTES + head_bytes);
+        let reservation = reservation.map_err(|limit| refuse(account, limit))?;
+        Ok(Self(Arc::new((account.clone(), Mutex::new(reservation)))))
+    }
 
-/// The memory limit ignores this many bytes at the start of each message. Most messages are
-/// shorter, so the server does not have to track their memory.
-const UNCOUNTED_BYTES: usize = 64 << 10;
+    /// The account of the call's store.
+    #[must_use]
+    pub fn account(&self) -> &Account {
+        &self.0.0
+    }
 
-/// Counts the memory of all arriving requests of this process.
-static MEMORY: LazyLock<Memory> = LazyLock::new(|| Memory::new(memory_share(memory::limit())));
+    fn grow(&self, bytes: usize) -> Result<(), Status> {
+        self.0.1.lock().try_grow(bytes).map_err(|limit| refuse(self.account(), limit))
+    }
 
-fn memory_share(limit: Option<usize>) -> usize {
-    limit.map_or(SHARE_BYTES_MIN, |bytes| (bytes / SHARE).max(SHARE_BYTES_MIN))
-}
-
-/// Counts the bytes of all arriving requests together.
-///
-/// If a request would exceed the limit for all requests together, the server refuses this request.
-/// The server cannot make the request wait for memory instead. The request's unread bytes would
-/// fill the HTTP/2 window of its connection, and then the connection's other requests would never
-/// arrive.
-#[derive(Debug)]
-struct Memory {
-    used_bytes: AtomicUsize,
-    bytes_max: usize,
-}
-
-impl Memory {
-    fn new(bytes_max: usize) -> Self {
-        Self { used_bytes: AtomicUsize::new(0), bytes_max }
+    fn shrink(&self, bytes: usize) {
+        let mut reservation = self.0.1.lock();
+        let left = reservation.bytes() - bytes;
+        reservation.resize(left);
     }
 }
 
@@ -87,10 +91,8 @@ pub struct LimitedBody<B> {
     messages: Messages,
     /// Number of received bytes of the current message.
     received_bytes: usize,
-    /// Number of bytes of memory that the server needs for each received byte.
-    factor: usize,
     counted_bytes: usize,
-    memory: &'static Memory,
+    memory: Option<CallMemory>,
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
@@ -98,32 +100,21 @@ impl<B> LimitedBody<B> {
     /// Wraps the body of a call. If `single` is true, the body is one message. If `single` is
     /// false, the body is a sequence of gRPC messages.
     pub fn new(body: B, single: bool) -> Self {
-        Self::within(&MEMORY, body, single)
-    }
-
-    /// Wraps the body of a call whose requests are JSON objects. Each byte of the text counts as
-    /// two bytes of memory, for two reasons. The gateway's buffer can be larger than the text. The
-    /// gateway also needs memory to convert the text.
-    pub fn of_json(body: B, single: bool) -> Self {
-        let mut limited = Self::new(body, single);
-        limited.factor = 2;
-        if !single {
-            limited.messages = Messages::Json;
-        }
-        limited
-    }
-
-    fn within(memory: &'static Memory, body: B, single: bool) -> Self {
         let messages = if single { Messages::One } else { Messages::Grpc([0; PREFIX_BYTES]) };
-        Self {
-            body,
-            messages,
-            received_bytes: 0,
-            factor: 1,
-            counted_bytes: 0,
-            memory,
-            stalled: None,
-        }
+        Self { body, messages, received_bytes: 0, counted_bytes: 0, memory: None, stalled: None }
+    }
+
+    /// Wraps the body of a call whose requests are JSON objects.
+    pub fn of_json(body: B, single: bool) -> Self {
+        let messages = if single { Messages::One } else { Messages::Json };
+        Self { messages, ..Self::new(body, single) }
+    }
+
+    /// Counts the messages in the memory of their call. A single message counts until the call
+    /// ends, and a message of a stream until it is complete.
+    #[must_use]
+    pub fn counted_in(self, memory: &CallMemory) -> Self {
+        Self { memory: Some(memory.clone()), ..self }
     }
 
     /// Releases the counted memory, and stops counting. Use this if the server ignores the rest of
@@ -139,16 +130,16 @@ impl<B> LimitedBody<B> {
         self.received_bytes = bytes;
         let counted_bytes = self.needed_bytes().min(self.counted_bytes);
         let released = self.counted_bytes - counted_bytes;
-        if released > 0 {
+        if let Some(memory) = self.memory.as_ref().filter(|_| released > 0) {
             self.counted_bytes = counted_bytes;
-            self.memory.used_bytes.fetch_sub(released, Relaxed);
+            memory.shrink(released);
         }
     }
 
     /// Number of bytes of memory that the current message needs. Its first [`UNCOUNTED_BYTES`] do
     /// not count.
     fn needed_bytes(&self) -> usize {
-        self.received_bytes.saturating_sub(UNCOUNTED_BYTES) * self.factor
+        self.received_bytes.saturating_sub(UNCOUNTED_BYTES) * FACTOR
     }
 
     /// Whether a message is incomplete. If so, its next bytes must arrive soon.
@@ -173,17 +164,11 @@ impl<B> LimitedBody<B> {
             Messages::Ignored => return Ok(()),
         }
         let more = self.needed_bytes().saturating_sub(self.counted_bytes);
-        if more == 0 {
-            return Ok(());
+        if let Some(memory) = self.memory.as_ref().filter(|_| more > 0) {
+            memory.grow(more)?;
+            self.counted_bytes += more;
         }
-        self.counted_bytes += more;
-        let used_bytes = self.memory.used_bytes.fetch_add(more, Relaxed) + more;
-        if used_bytes <= self.memory.bytes_max {
-            return Ok(());
-        }
-        // etcd sends the same error text, but with the code `Unknown`. Conclave uses the code
-        // `ResourceExhausted`, which tells every gRPC client that it can retry.
-        Err(Status::resource_exhausted(EtcdError::TooManyRequests.text()))
+        Ok(())
     }
 }
 
@@ -210,14 +195,6 @@ fn after(mut data: &[u8], prefix: &mut [u8; PREFIX_BYTES], mut received_bytes: u
         received_bytes = 0;
     }
     received_bytes
-}
-
-impl<B> Drop for LimitedBody<B> {
-    fn drop(&mut self) {
-        if self.counted_bytes > 0 {
-            self.memory.used_bytes.fetch_sub(self.counted_bytes, Relaxed);
-        }
-    }
 }
 
 impl<B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin> Body
@@ -263,6 +240,7 @@ impl<B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin> B
 mod tests {
     use std::convert::Infallible;
 
+    use conclave_fair::Budget;
     use futures::{StreamExt, stream};
     use http_body_util::{BodyExt, StreamBody};
     use tokio::time::Instant;
@@ -270,37 +248,34 @@ mod tests {
 
     use super::*;
 
-    const BYTES_MAX: usize = 64 * UNCOUNTED_BYTES;
+    const BYTES_MAX: usize = 256 * UNCOUNTED_BYTES;
 
     /// A body that sends `part` several times, each time after a pause. After that, the body sends
     /// nothing, but does not end.
     fn repeated(
-        memory: &'static Memory,
+        memory: &Account,
         part: &'static [u8],
         times: usize,
         pause: Duration,
         single: bool,
-    ) -> LimitedBody<impl Body<Data = Bytes, Error = Infallible> + Unpin> {
+    ) -> LimitedBody<impl Body<Data = Bytes, Error = Infallible> + Unpin + use<>> {
         let parts = stream::iter(0..times).then(move |_| async move {
             sleep(pause).await;
             Ok(Frame::data(Bytes::from_static(part)))
         });
-        LimitedBody::within(
-            memory,
-            StreamBody::new(Box::pin(parts.chain(stream::pending()))),
-            single,
-        )
+        LimitedBody::new(StreamBody::new(Box::pin(parts.chain(stream::pending()))), single)
+            .counted_in(&CallMemory::admit(memory, Memory::Requests, 0).unwrap())
     }
 
-    /// A body that sends the start of a message in parts of 64 KiB, up to a total of `bytes`. After
+    /// A body that sends the start of a message in parts of 1 KiB, up to a total of `bytes`. After
     /// that, the body sends nothing, but does not end. The prefix of the message contains the
     /// highest possible length, so the message never becomes complete.
     fn endless(
-        memory: &'static Memory,
+        memory: &Account,
         bytes: usize,
         pause: Duration,
         single: bool,
-    ) -> LimitedBody<impl Body<Data = Bytes, Error = Infallible> + Unpin> {
+    ) -> LimitedBody<impl Body<Data = Bytes, Error = Infallible> + Unpin + use<>> {
         let times = bytes.div_ceil(UNCOUNTED_BYTES);
         repeated(memory, &[u8::MAX; UNCOUNTED_BYTES], times, pause, single)
     }
@@ -321,7 +296,8 @@ mod tests {
         for single in [true, false] {
             let began = Instant::now();
             let pause = STALL_MAX - Duration::from_secs(1);
-            let status = failure(endless(&MEMORY, 4 * UNCOUNTED_BYTES, pause, single)).await;
+            let status =
+                failure(endless(&Account::default(), 4 * UNCOUNTED_BYTES, pause, single)).await;
             assert_eq!(status.message(), "etcdserver: request timed out");
             assert_eq!(began.elapsed().as_secs(), (4 * pause + STALL_MAX).as_secs());
         }
@@ -329,29 +305,30 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn ignored_bytes_use_no_memory() {
-        let memory: &'static Memory = Box::leak(Box::new(Memory::new(BYTES_MAX)));
+        let memory = &Budget::new(5 * BYTES_MAX).account(1);
         let mut body = endless(memory, 3 * BYTES_MAX, Duration::ZERO, true);
         for _ in 0..3 {
             body.frame().await.unwrap().unwrap();
         }
-        assert_ne!(memory.used_bytes.load(Relaxed), 0);
+        assert_ne!(memory.bytes() - CALL_BYTES, 0);
         body.stop_counting();
         for _ in 0..2 * BYTES_MAX / UNCOUNTED_BYTES {
             body.frame().await.unwrap().unwrap();
-            assert_eq!(memory.used_bytes.load(Relaxed), 0);
+            assert_eq!(memory.bytes() - CALL_BYTES, 0);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_of_messages_may_be_idle_for_any_time() {
         let empty_messages = &[0; 2 * PREFIX_BYTES];
-        let silent = failure(repeated(&MEMORY, empty_messages, 3, Duration::ZERO, false));
+        let silent =
+            failure(repeated(&Account::default(), empty_messages, 3, Duration::ZERO, false));
         assert!(tokio::time::timeout(100 * STALL_MAX, silent).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn messages_beyond_the_memory_limit_are_refused_and_others_continue() {
-        let memory: &'static Memory = Box::leak(Box::new(Memory::new(BYTES_MAX)));
+        let memory = &Budget::new(5 * BYTES_MAX).account(1);
         let mut small = endless(memory, UNCOUNTED_BYTES, Duration::ZERO, true);
         for single in [true, false] {
             let status = failure(endless(memory, 2 * BYTES_MAX, Duration::ZERO, single)).await;
@@ -359,7 +336,7 @@ mod tests {
             assert_eq!(status.message(), "etcdserver: too many requests");
         }
         small.frame().await.unwrap().unwrap();
-        // The refused request has released its memory, so the next request can use the whole limit.
+        // The refused request has released its memory, so the next request can use it.
         let mut large = endless(memory, BYTES_MAX, Duration::ZERO, true);
         for _ in 0..BYTES_MAX / UNCOUNTED_BYTES {
             large.frame().await.unwrap().unwrap();
@@ -368,7 +345,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_releases_the_memory_of_complete_messages() {
-        let memory: &'static Memory = Box::leak(Box::new(Memory::new(BYTES_MAX)));
+        let memory = &Budget::new(5 * BYTES_MAX).account(1);
         // The body sends each message in three parts.
         let length = 3 * UNCOUNTED_BYTES - PREFIX_BYTES;
         let mut part = vec![0; UNCOUNTED_BYTES];
@@ -376,7 +353,7 @@ mod tests {
         let mut body = repeated(memory, part.leak(), 6, Duration::ZERO, false);
         for used_bytes in [0, UNCOUNTED_BYTES, 0, 0, UNCOUNTED_BYTES, 0] {
             body.frame().await.unwrap().unwrap();
-            assert_eq!(memory.used_bytes.load(Relaxed), used_bytes);
+            assert_eq!(memory.bytes() - CALL_BYTES, FACTOR * used_bytes);
         }
     }
 
@@ -395,12 +372,5 @@ mod tests {
             }
             assert_eq!(received_bytes, 7, "parts of {part_bytes} bytes");
         }
-    }
-
-    #[test]
-    fn arriving_requests_get_a_quarter_of_the_memory() {
-        assert_eq!(memory_share(Some(8 << 30)), 2 << 30);
-        assert_eq!(memory_share(Some(512 << 20)), 256 << 20);
-        assert_eq!(memory_share(None), 256 << 20);
     }
 }

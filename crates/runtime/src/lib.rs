@@ -1,9 +1,11 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+pub mod answers;
 pub mod body_limits;
 pub mod limiter;
-mod memory;
+pub mod limits;
+pub mod memory;
 pub mod open_files;
 pub mod refusals;
 pub mod thread;

@@ -1,32 +1,90 @@
-//! Finds out how much memory this process is allowed to use.
+//! Creates the memory budget of this process, and tells it how much memory is resident.
 
-use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use conclave_fair::Budget;
+use conclave_storage::scheduling::release_memory;
+
+/// Time between two measurements while much memory is free, and near the limit.
+const CALM_INTERVAL: Duration = Duration::from_millis(200);
+const TIGHT_INTERVAL: Duration = Duration::from_millis(20);
+/// The allocator must return its unused memory when the uncounted memory has grown by this much.
+const RELEASE_BYTES: usize = 32 << 20;
+/// Minimum time between two releases while much memory is free.
+const CALM_RELEASE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The directory where Linux mounts the control groups. Control groups limit the memory of
 /// containers and services.
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
+/// Creates the budget of a node. Without `limit_bytes`, the limit is 90 % of the memory of the
+/// container or the machine. A thread reports the resident memory until the budget is dropped.
+///
+/// Other systems than Linux have no default limit, and only counted memory is limited.
+#[must_use]
+pub fn budget(limit_bytes: Option<u64>) -> Budget {
+    let (given, available) = (limit_bytes.and_then(|bytes| bytes.try_into().ok()), limit());
+    if available.is_some() && given > available {
+        tracing::warn!(
+            available_bytes = available,
+            "--memory-limit exceeds the memory of the container or the machine: lower it"
+        );
+    }
+    let budget = Budget::new(given.or(available.map(|all| all / 10 * 9)).unwrap_or(usize::MAX));
+    let (measured, thread) = (budget.clone(), thread::Builder::new().name("memory".to_owned()));
+    if let Err(error) = thread.spawn(move || measure(&measured)) {
+        tracing::warn!(%error, "cannot start the thread that measures the memory");
+    }
+    budget
+}
+
+fn measure(budget: &Budget) {
+    let report = || {
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        budget.report_resident(field_bytes(&status, "VmRSS:").unwrap_or(0));
+        budget.uncounted_bytes()
+    };
+    let (mut lowest, mut released, mut took) = (report(), Instant::now(), Duration::ZERO);
+    // The uncounted memory can also be in use at one release, and be freed afterwards.
+    let mut repeats = 0_u8;
+    while budget.is_shared() {
+        let (uncounted, is_tight) = (report(), budget.excess_bytes() > 0);
+        lowest = lowest.min(uncounted);
+        let has_grown = uncounted - lowest >= RELEASE_BYTES;
+        // A release locks the allocator, so releases must take only a small part of the time.
+        let pause = match (is_tight, has_grown) {
+            (true, true) => 4 * took,
+            (true, false) => (100 * took).max(CALM_INTERVAL),
+            (false, _) => CALM_RELEASE_PAUSE,
+        };
+        if (has_grown || is_tight || repeats > 0) && released.elapsed() >= pause {
+            let began = Instant::now();
+            release_memory();
+            (lowest, released, took) = (report(), Instant::now(), began.elapsed());
+            repeats = if has_grown { 6 } else { repeats.saturating_sub(1) };
+        }
+        let is_calm = !is_tight && budget.used_bytes() < budget.limit_bytes() / 4;
+        thread::sleep(if is_calm { CALM_INTERVAL } else { TIGHT_INTERVAL });
+    }
+}
+
 /// The memory of the machine in bytes, or the limit of a control group if that is lower. Returns
 /// `None` on systems other than Linux.
-///
-/// With the feature `testing`, the environment variable `CONCLAVE_TEST_MEMORY_BYTES` replaces the
-/// result.
-pub(crate) fn limit() -> Option<usize> {
-    #[cfg(feature = "testing")]
-    if let Some(bytes) =
-        std::env::var("CONCLAVE_TEST_MEMORY_BYTES").ok().and_then(|text| text.parse().ok())
-    {
-        return Some(bytes);
-    }
+fn limit() -> Option<usize> {
     let machine = machine_bytes(&fs::read_to_string("/proc/meminfo").ok()?)?;
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     Some(group_bytes(&groups, Path::new(CONTROL_GROUPS)).unwrap_or(machine).min(machine))
 }
 
 fn machine_bytes(meminfo: &str) -> Option<usize> {
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    total.trim().strip_suffix(" kB")?.parse::<usize>().ok()?.checked_mul(1024)
+    field_bytes(meminfo, "MemTotal:")
+}
+
+fn field_bytes(text: &str, label: &str) -> Option<usize> {
+    let field = text.lines().find_map(|line| line.strip_prefix(label))?;
+    field.trim().strip_suffix(" kB")?.parse::<usize>().ok()?.checked_mul(1024)
 }
 
 /// The lowest limit of this process's control groups. Each line of `groups` has the form

@@ -22,10 +22,11 @@ const PORTABLE_LIMIT: u64 = 10_240;
 /// every other member.
 pub const PEERS_RESERVE: usize = 128;
 
-/// File descriptors reserved for files that the log and the state open later. The state opens up to
-/// 128 tables, a snapshot in transfer opens up to 128 more, and merges use about 40. The rest is
-/// for new segments of the log.
-const STORAGE_RESERVE: u64 = 320;
+/// File descriptors reserved for files that the log and the state open later. The state's cache of
+/// open tables grows with the limit. The rest is for merges, and for new segments of the log.
+fn storage_reserve(limit: u64) -> u64 {
+    (limit / 8).clamp(128, 8_192) + 192
+}
 
 /// Minimum share of the free file descriptors for clients, as a divisor: 4 means a quarter. Clients
 /// get this share even if it leaves too few descriptors for the peers and the storage.
@@ -81,7 +82,9 @@ pub fn clients_max() -> usize {
 
 fn divide(limit: u64, in_use: u64) -> u64 {
     let free = limit.saturating_sub(in_use);
-    free.saturating_sub(PEERS_RESERVE as u64 + STORAGE_RESERVE).max(free / CLIENTS_SHARE_MIN).max(1)
+    free.saturating_sub(PEERS_RESERVE as u64 + storage_reserve(limit))
+        .max(free / CLIENTS_SHARE_MIN)
+        .max(1)
 }
 
 #[cfg(test)]
@@ -93,7 +96,7 @@ mod tests {
     #[test]
     fn clients_get_the_descriptors_that_log_state_and_peers_do_not_need() {
         assert_eq!(divide(1_024, 40), 536);
-        assert_eq!(divide(524_288, 40), 523_800);
+        assert_eq!(divide(524_288, 40), 515_736);
         assert_eq!(divide(256, 40), 54);
         assert_eq!(divide(20, 40), 1);
     }

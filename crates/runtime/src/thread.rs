@@ -37,6 +37,8 @@ impl Thread {
     pub fn start(name: &str) -> io::Result<Self> {
         let mut builder = Builder::new_current_thread();
         builder.thread_name(name).enable_all();
+        // Each runtime has its own threads for blocking work, so unused ones must end soon.
+        builder.thread_keep_alive(WAKE_INTERVAL);
         // The runtime starts extra threads for blocking work. `reset_policy` gives them the normal
         // scheduling policy.
         builder.on_thread_unpark(scheduling::on_wakeup).on_thread_start(scheduling::reset_policy);

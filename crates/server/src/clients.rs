@@ -13,6 +13,9 @@
 //!
 //! The server also closes a connection if its client loses access to a store (`store_access`).
 
+pub(super) mod tenants;
+
+use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -20,12 +23,15 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use conclave_fair::Account;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
+use self::tenants::Seat;
+use super::connection::NO_STORE;
 use super::sockets::{Accepted, Acceptor};
 use super::store_access::StoreAccess;
 
@@ -101,10 +107,27 @@ pub(super) struct Client {
     task: OnceLock<AbortHandle>,
     /// Which stores the client can use. Empty until the TLS handshake has ended.
     access: OnceLock<StoreAccess>,
+    /// The id of the store that the client has used last.
+    store: AtomicU64,
+    seats: Mutex<BTreeMap<u64, Seat>>,
+    seated: OnceLock<Arc<()>>,
+    /// Whether the client's store has no seat for this connection.
+    is_unwanted: AtomicBool,
+    places_max: usize,
     _place: OwnedSemaphorePermit,
 }
 
 impl Client {
+    /// The id of the store that pays for the work of this connection.
+    pub(super) fn store(&self) -> u64 {
+        self.store.load(Relaxed)
+    }
+
+    /// The account of [`store`](Self::store), if the connection has a seat there.
+    pub(super) fn account(&self) -> Option<Account> {
+        self.seats.lock().get(&self.store()).map(|seat| seat.account.clone())
+    }
+
     /// Stores the task that serves the connection. The server aborts this task if the client does
     /// not close the connection.
     pub(super) fn set_task(&self, task: AbortHandle) {
@@ -227,6 +250,11 @@ impl Clients {
             closing: Notify::new(),
             task: OnceLock::new(),
             access: OnceLock::new(),
+            store: NO_STORE.into(),
+            seats: Mutex::default(),
+            seated: OnceLock::new(),
+            is_unwanted: false.into(),
+            places_max: self.places_max,
             _place: place,
         });
         self.accepted.lock().push(Arc::downgrade(&client));
@@ -274,11 +302,13 @@ struct ConnectionState {
     /// a response.
     closing_since: Option<Instant>,
     writes: u64,
+    /// Number of checks in a row at which the connection was unwanted.
+    unwanted: u64,
 }
 
 impl ConnectionState {
     fn new(client: Weak<Client>) -> Self {
-        Self { client, begun: 0, idle_since: None, closing_since: None, writes: 0 }
+        Self { client, begun: 0, idle_since: None, closing_since: None, writes: 0, unwanted: 0 }
     }
 
     /// The time at which the connection became idle, or `None` if the connection is busy.
@@ -305,7 +335,12 @@ impl Sweep {
         let used_idle_max = if self.unused == 0 { limits.idle } else { NORMAL.idle };
         self.seen.retain_mut(|seen| {
             let Some(client) = seen.client.upgrade() else { return false };
-            if client.access().is_some_and(StoreAccess::is_lost)
+            // An unwanted client has one interval to send a call, and to learn the reason.
+            seen.unwanted = if client.is_unwanted.load(Relaxed) { seen.unwanted + 1 } else { 0 };
+            if seen.unwanted == 2 {
+                client.closing.notify_one();
+            }
+            if (seen.unwanted > 2 || client.access().is_some_and(StoreAccess::is_lost))
                 && let Some(task) = client.task.get()
             {
                 task.abort();
@@ -393,160 +428,4 @@ impl Listener {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    struct Harness {
-        clients: Arc<Clients>,
-        sweep: Sweep,
-        now: Instant,
-    }
-
-    impl Harness {
-        fn new() -> Self {
-            Self {
-                clients: Clients::new(2 * CLOSED_PER_SWEEP_MAX, ""),
-                sweep: Sweep::default(),
-                now: Instant::now(),
-            }
-        }
-
-        async fn client(&mut self) -> (Arc<Client>, tokio::task::JoinHandle<()>) {
-            let client = self.clients.register(self.clients.admit().await);
-            let task = tokio::spawn(std::future::pending());
-            client.set_task(task.abort_handle());
-            (client, task)
-        }
-
-        /// Advances the time, and runs one check for idle connections per second.
-        fn pass(&mut self, limits: IdleLimits, time: Duration) {
-            for _ in 0..=time.as_secs() {
-                self.sweep
-                    .seen
-                    .extend(self.clients.accepted.lock().drain(..).map(ConnectionState::new));
-                self.sweep.run(limits, self.now);
-                self.now += Duration::from_secs(1);
-            }
-        }
-    }
-
-    async fn is_told_to_close(client: &Client) -> bool {
-        let at_once = tokio::time::timeout(Duration::ZERO, client.closing.notified());
-        at_once.await.is_ok()
-    }
-
-    #[tokio::test]
-    async fn a_connection_that_sends_nothing_is_closed() {
-        for limits in [NORMAL, FULL] {
-            let mut harness = Harness::new();
-            let (_client, task) = harness.client().await;
-            harness.pass(limits, limits.silent - Duration::from_secs(1));
-            tokio::task::yield_now().await;
-            assert!(!task.is_finished());
-            harness.pass(limits, Duration::from_secs(1));
-            assert!(task.await.unwrap_err().is_cancelled());
-        }
-    }
-
-    #[tokio::test]
-    async fn an_idle_connection_is_asked_to_end_and_then_closed() {
-        let mut harness = Harness::new();
-        let (client, task) = harness.client().await;
-        client.record_protocol();
-        client.streams(1, 1);
-        harness.pass(FULL, FULL.idle * 2);
-        client.streams(0, 0);
-        harness.pass(FULL, FULL.idle - Duration::from_secs(1));
-        assert!(!is_told_to_close(&client).await);
-        harness.pass(FULL, Duration::from_secs(1));
-        assert!(is_told_to_close(&client).await && !task.is_finished());
-        harness.pass(FULL, CLOSE_LIMIT);
-        assert!(task.await.unwrap_err().is_cancelled());
-    }
-
-    #[tokio::test]
-    async fn a_connection_with_a_stream_or_a_request_is_not_idle() {
-        let mut harness = Harness::new();
-        let (watching, _watch) = harness.client().await;
-        watching.record_protocol();
-        watching.streams(1, 1);
-        let (asking, _ask) = harness.client().await;
-        asking.record_protocol();
-        let request = asking.request();
-        harness.pass(NORMAL, NORMAL.idle * 2);
-        assert!(!is_told_to_close(&watching).await && !is_told_to_close(&asking).await);
-        drop(request);
-        harness.pass(NORMAL, NORMAL.idle + Duration::from_secs(1));
-        assert!(!is_told_to_close(&watching).await && is_told_to_close(&asking).await);
-    }
-
-    #[tokio::test]
-    async fn short_requests_between_two_checks_keep_a_connection() {
-        let mut harness = Harness::new();
-        let (client, _task) = harness.client().await;
-        client.record_protocol();
-        for _ in 0..5 {
-            drop(client.request());
-            harness.pass(FULL, FULL.idle / 2);
-        }
-        assert!(!is_told_to_close(&client).await);
-    }
-
-    #[tokio::test]
-    async fn connections_without_requests_are_closed_before_active_clients() {
-        let mut harness = Harness::new();
-        let (client, _task) = harness.client().await;
-        drop(client.request());
-        let (stranger, _task) = harness.client().await;
-        stranger.record_protocol();
-        harness.pass(FULL, FULL.idle * 2);
-        assert!(!is_told_to_close(&client).await && is_told_to_close(&stranger).await);
-    }
-
-    #[tokio::test]
-    async fn only_a_few_idle_connections_are_closed_at_once() {
-        let mut harness = Harness::new();
-        let mut crowd = Vec::new();
-        for _ in 0..2 * CLOSED_PER_SWEEP_MAX {
-            let (client, _task) = harness.client().await;
-            client.record_protocol();
-            crowd.push(client);
-        }
-        harness.pass(FULL, FULL.unused);
-        let mut told = 0;
-        for client in &crowd {
-            told += usize::from(is_told_to_close(client).await);
-        }
-        assert_eq!(told, CLOSED_PER_SWEEP_MAX);
-    }
-
-    #[tokio::test]
-    async fn a_place_is_free_again_when_its_connection_ends() {
-        let clients = Clients::new(1, "");
-        let listening =
-            conclave_transport::Listening::open(([127, 0, 0, 1], 0).into(), false).unwrap();
-        let address = listening.address;
-        let listener = Listener::new(Acceptor::Tcp(listening), clients);
-        let [_one, _two] = [(); 2].map(|()| std::net::TcpStream::connect(address).unwrap());
-        let (_, first) = listener.accept().await;
-        let mut second = std::pin::pin!(listener.accept());
-        assert!(tokio::time::timeout(Duration::from_millis(50), second.as_mut()).await.is_err());
-        drop(first);
-        second.await;
-    }
-
-    #[test]
-    fn pauses_after_failures_to_accept_grow_up_to_a_bound() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let _entered = runtime.enter();
-        let listening =
-            conclave_transport::Listening::open(([127, 0, 0, 1], 0).into(), false).unwrap();
-        let listener = Listener::new(Acceptor::Tcp(listening), Clients::new(1, ""));
-        let error = io::Error::from(io::ErrorKind::OutOfMemory);
-        let pauses: Vec<_> = (0..40).map(|_| listener.failed(&error)).collect();
-        assert_eq!(
-            (pauses[0], pauses[1], pauses[39]),
-            (ACCEPT_PAUSES[0], ACCEPT_PAUSES[0] * 2, ACCEPT_PAUSES[1])
-        );
-    }
-}
+mod tests;

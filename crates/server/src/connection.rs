@@ -3,6 +3,7 @@
 mod authorities;
 mod frames;
 mod heads;
+mod turns;
 
 use std::io;
 use std::pin::pin;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use conclave_config::Config;
 use conclave_runtime::thread::{Thread, cores};
 use conclave_services::ServiceContext;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::runtime::Handle;
@@ -21,6 +23,8 @@ use tokio::time::timeout;
 
 use self::frames::Frames;
 use self::heads::HeadTimer;
+pub(super) use self::turns::NO_STORE;
+use self::turns::Turns;
 use super::DRAIN_LIMIT;
 use super::clients::{Client, Listener};
 use super::dispatch::Dispatch;
@@ -154,15 +158,29 @@ impl Connections {
         accepted: Accepted,
         client: Arc<Client>,
         dispatch: Dispatch,
+        stopping: watch::Receiver<bool>,
+        turns: ConnectionToken,
+    ) {
+        let tenants = Arc::clone(dispatch.tenants());
+        let store = || Some(client.store()).filter(|id| *id != NO_STORE);
+        let account = || client.account().unwrap_or_else(|| tenants.account(store()));
+        let work = pin!(self.converse(accepted, Arc::clone(&client), dispatch, stopping));
+        turns.run(|| client.store(), account, work).await;
+    }
+
+    async fn converse(
+        self,
+        accepted: Accepted,
+        client: Arc<Client>,
+        dispatch: Dispatch,
         mut stopping: watch::Receiver<bool>,
-        _token: ConnectionToken,
     ) {
         let opened = tokio::select! {
-            opened = self.security.open(accepted) => opened,
+            opened = self.security.open(accepted, dispatch.authorities()) => opened,
             () = client.wait_for_close(stopped(&mut stopping)) => None,
         };
-        let Some(Opened { stream, from, secured, names }) = opened else { return };
-        client.set_access(dispatch.access_of(names));
+        let Some(Opened { stream, from, secured, presented }) = opened else { return };
+        client.set_access(dispatch.access_of(presented));
         let dispatch = dispatch.opened(from, secured);
         let socket = Socket::new(stream, self.context.clone(), client.clone());
         let heads = HeadTimer::default();
@@ -191,14 +209,20 @@ impl Connections {
         stream: Tunnel,
         dispatch: Dispatch,
         mut stopping: watch::Receiver<bool>,
-        _token: ConnectionToken,
+        turns: ConnectionToken,
     ) {
         let streams = Streams::default();
         // Do not limit the number of HTTP/2 streams. The configured limit is meant for a single
         // client, but this connection carries the calls of many clients.
         let options = Options { max_concurrent_streams: u32::MAX, ..self.options };
         let http = options.http(streams.clone(), HeadTimer::default());
-        let mut connection = pin!(http.serve_connection(TokioIo::new(stream), dispatch));
+        // The connection carries the calls of many stores, so each call takes its own turns.
+        let service = service_fn(move |request| {
+            let account = dispatch.tenants().account(dispatch.store_of(&request));
+            let (answer, turns) = (dispatch.call(request), Arc::clone(&turns));
+            async move { turns.run(|| account.id(), || account.clone(), pin!(answer)).await }
+        });
+        let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
         let mut streams = streams.running();
         let ended = tokio::select! {
             ended = streams.drive(connection.as_mut()) => ended,
@@ -219,7 +243,7 @@ impl Connections {
 pub(super) struct Threads(Vec<(Thread, ConnectionToken)>);
 
 /// A connection holds a clone of its thread's token until it ends.
-pub(super) type ConnectionToken = Arc<()>;
+pub(super) type ConnectionToken = Arc<Turns>;
 
 impl Threads {
     pub(super) fn start() -> io::Result<Self> {

@@ -11,17 +11,21 @@ use std::task::{Context, Poll, ready};
 
 use conclave_api::conclave::v1::nodes_server::NodesServer;
 use conclave_api::conclave::v1::stores_server::StoresServer;
+use conclave_api::conclave::v1::tenants_server::TenantsServer;
 use conclave_api::conclave::v1::transactions_server::TransactionsServer;
 use conclave_api::grpc::health::v1::health_server::HealthServer;
 use conclave_auth::Secured;
 use conclave_backend::{Backend, Stores};
-use conclave_catalog::DEFAULT_NAME;
+use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_config::Config;
 use conclave_console::{Console, page};
+use conclave_fair::Memory;
 use conclave_gateway::Gateway;
 use conclave_load::Connected;
+use conclave_runtime::answers::{self, Kind};
+use conclave_runtime::body_limits::{CallMemory, LimitedBody};
 use conclave_services::{
-    HealthService, NodesService, PartStores, ServiceContext, StoresService, TransactionsService,
+    HealthService, NodesService, ServiceContext, StoresService, TransactionsService,
     methods::{self, Calls, METHODS, Need, Server},
 };
 use http::header::CONTENT_TYPE;
@@ -35,14 +39,17 @@ use super::Offer;
 use super::access::{self, Access};
 use super::call::{Call, Records};
 use super::clients::Client;
+use super::clients::tenants::{self, Tenants};
 use super::console;
 use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
+use super::handshake::Presented;
 use super::leaderless::ResponseFuture;
 use super::retries;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::slow::SlowCalls;
 use super::store_access::StoreAccess;
+use super::store_authorities::StoreAuthorities;
 use super::stores::{self, NamedByHost, OtherStores};
 use super::transactions::{self, TransactionRouter};
 
@@ -68,14 +75,15 @@ struct Shared {
     /// The servers of the store `default`.
     default: Arc<Servers>,
     others: Arc<OtherStores>,
+    tenants: Arc<Tenants>,
     transactions: Arc<TransactionsService>,
     records: Arc<Records>,
     endpoints: Endpoints,
     access: Access,
     /// The JSON gateway. `None` if it is turned off.
     gateway: Option<Gateway>,
-    /// `None` if the console is turned off.
-    console: Option<Arc<Console>>,
+    /// Reports the health of stores, even if the console is turned off.
+    console: Arc<Console>,
     message_bytes_max: usize,
 }
 
@@ -104,17 +112,16 @@ impl Dispatch {
         );
         let transactions = Arc::new(transactions);
         tokio::spawn(Arc::clone(&transactions).recover(stopping.clone()));
-        let console = config.console.then(|| {
+        let console = {
             let (stores, transactions) = (Arc::clone(&stores), Arc::clone(&transactions));
-            let peers = Arc::clone(&router) as _;
-            Console::new(config, context.clone(), stores, transactions, peers)
-        });
-        if let Some(console) = &console {
-            tokio::spawn(Arc::clone(console).measure(stopping.clone()));
-        }
+            Console::new(config, context.clone(), stores, transactions, Arc::clone(&router) as _)
+        };
+        tokio::spawn(Arc::clone(&console).measure(stopping.clone()));
+        let administration = Arc::new(administration);
         let node = NodeServers {
             health: HealthServer::new(HealthService::new(stopping.clone())),
-            stores: StoresServer::new(administration),
+            stores: StoresServer::from_arc(Arc::clone(&administration)),
+            tenants: TenantsServer::from_arc(administration),
             nodes: NodesServer::new(NodesService::new(context.clone(), Arc::clone(&stores))),
             transactions: TransactionsServer::from_arc(Arc::clone(&transactions))
                 .max_decoding_message_size(config.message_bytes_max()),
@@ -125,13 +132,16 @@ impl Dispatch {
             Arc::clone(&stores),
             calls.clone(),
             Arc::clone(&transactions),
-        );
+        )
+        .with_fleet(Arc::clone(&console));
         let default = Arc::new(Servers::new(config, context.clone(), node.clone()));
+        let tenants = Arc::new(Tenants::new(context.budget.clone(), Arc::clone(&stores)));
         let others = OtherStores::new(stores, config, context, node, stopping);
         router.set_stores(&others);
         let shared = Shared {
             default,
             others,
+            tenants,
             transactions,
             endpoints,
             access: Access::new(config),
@@ -139,7 +149,7 @@ impl Dispatch {
             records: Arc::new(Records {
                 calls,
                 slow: SlowCalls::new(config.warning_unary_request_duration),
-                load: console.as_ref().map(|console| Arc::clone(&console.load)),
+                load: config.console.then(|| Arc::clone(&console.load)),
             }),
             console,
             message_bytes_max: config.message_bytes_max(),
@@ -172,14 +182,36 @@ impl Dispatch {
     /// A copy of this dispatcher for a connection from the address `from`. `secured` is set if the
     /// connection uses TLS.
     pub(super) fn opened(self, from: Option<SocketAddr>, secured: Option<Secured>) -> Self {
-        let console = self.shared.console.as_ref();
-        let connected = console.map(|console| Connected::new(from, Arc::clone(&console.load)));
+        let connected = self.shared.records.load.clone().map(|load| Connected::new(from, load));
+        // If the certificate belongs to a store, the connection counts there even without calls.
+        if let Some(own) = self.store_of(&Request::new(())).filter(|id| *id != DEFAULT.0) {
+            self.seat(Some(own));
+        }
         Self { from, secured, connected, ..self }
     }
 
-    /// Returns which stores a client can use. `names` are the names in the client's certificate.
-    pub(super) fn access_of(&self, names: Vec<String>) -> StoreAccess {
-        self.shared.others.access_of(names)
+    pub(super) fn tenants(&self) -> &Arc<Tenants> {
+        &self.shared.tenants
+    }
+
+    /// The id of the store that pays for a request.
+    pub(super) fn store_of<B>(&self, request: &Request<B>) -> Option<u64> {
+        self.shared.others.id_of(request, self.client.as_deref())
+    }
+
+    fn seat(&self, store: Option<u64>) {
+        if let Some(client) = self.client.as_ref().filter(|_| self.offer != Offer::Metrics) {
+            self.tenants().seat(store, client);
+        }
+    }
+
+    /// Returns which stores a client can use.
+    pub(super) fn access_of(&self, presented: Presented) -> StoreAccess {
+        self.shared.others.access_of(presented)
+    }
+
+    pub(super) fn authorities(&self) -> &Arc<StoreAuthorities> {
+        &self.shared.others.authorities
     }
 
     /// A copy of this dispatcher for the calls that another member forwards.
@@ -209,34 +241,38 @@ impl Dispatch {
     }
 
     /// Answers a call. `by_host` is the store that the request chooses by its host name.
-    fn grpc(&self, mut request: Request<CallBody>, by_host: Option<NamedByHost>) -> Answer {
+    fn grpc(
+        &self,
+        request: Request<CallBody>,
+        payer: Option<u64>,
+        by_host: Option<NamedByHost>,
+    ) -> Answer {
         let Shared { default, others, records, message_bytes_max, .. } = &*self.shared;
         let Some(method) = methods::find(request.uri().path()) else {
             return Answer::ready(unknown(request.uri().path()));
         };
         let call = Call::start(method, records.clone(), self.from);
+        let (of, called) = (Some((call, *message_bytes_max)), &METHODS[method]);
+        let account = self.tenants().enter(payer, Some(called), self.client.as_deref());
+        let (memory, kind) =
+            match account.and_then(|it| tenants::admit(&it, called, request.headers())) {
+                Ok(admitted) => admitted,
+                Err(status) => return Answer { of, ..Answer::ready(status) },
+            };
+        let limited = |body| LimitedBody::new(body, called.takes_one_message()).counted_in(&memory);
+        let mut request = request.map(|body| CallBody::Limited(Box::new(limited(body))));
         self.mark(method, &mut request);
-        if METHODS[method].server == Server::Stores
-            && let Some(access) = self.client.as_deref().and_then(Client::access)
-        {
-            request.extensions_mut().insert(access.own_names());
+        // The log of changes names the client.
+        if matches!(METHODS[method].need, Need::Admin | Need::Root) {
+            if let Some(access) = self.client.as_deref().and_then(Client::access) {
+                request.extensions_mut().insert(access.own_names());
+            }
+            if let Some(address) = self.from {
+                request.extensions_mut().insert(address);
+            }
         }
-        let store = match METHODS[method].server {
-            // This service reports the health of the node, so the store does not matter.
-            Server::Health => Ok(None),
-            _ if METHODS[method].need == Need::Parts => self.choose_parts(&mut request, by_host),
-            _ => stores::choose(&mut request, by_host).and_then(|store| match store {
-                None => self.check_default().map(|()| None),
-                // Access to stores other than `default` is checked later, in `OtherStores`.
-                store => Ok(store),
-            }),
-        };
-        let future = match store {
-            Ok(None) => default.answer(method, request),
-            Ok(Some(store)) => others.answer(store, method, request, self.client.clone()),
-            Err(status) => stores::refused(status),
-        };
-        Answer { future, of: Some((call, *message_bytes_max)), go_method: None }
+        let future = others.enter(default, method, request, by_host, self.client.as_ref());
+        Answer { future, of, admitted: Some((memory, kind)), go_method: None }
     }
 
     /// Attaches data for the console to a request. Watch, lease, lock and election calls get the
@@ -255,25 +291,6 @@ impl Dispatch {
         }
     }
 
-    /// Prepares a request for a transaction across stores. Attaches two values to the request: the
-    /// name of the selected store, and a function that checks the client's access to a store. On
-    /// success, the result is always `None`, which means that this member serves the request. Every
-    /// member can serve a transaction without forwarding it.
-    fn choose_parts(
-        &self,
-        request: &mut Request<CallBody>,
-        by_host: Option<NamedByHost>,
-    ) -> Result<Option<String>, Status> {
-        let chosen = stores::choose(request, by_host)?;
-        let client = self.client.clone();
-        let check = move |store: &str| stores::check_access(client.as_deref(), store);
-        request.extensions_mut().insert(PartStores {
-            chosen: chosen.unwrap_or_else(|| DEFAULT_NAME.to_owned()),
-            check: Arc::new(check),
-        });
-        Ok(None)
-    }
-
     fn http(&self, request: Request<Incoming>) -> Answer {
         let dispatch = self.clone();
         // This code counts only HTTP/1.1 requests. The module `streams` counts the HTTP/2 requests.
@@ -288,15 +305,19 @@ impl Dispatch {
     }
 
     async fn answer_http(&self, request: Request<Incoming>) -> Response<Body> {
-        let Shared { others, endpoints, access, gateway, console, .. } = &*self.shared;
+        let Shared { others, endpoints, access, gateway, records, .. } = &*self.shared;
         // The console needs the JSON gateway, because its web page sends requests through it.
-        let has_console = gateway.is_some() && console.is_some();
+        let has_console = gateway.is_some() && records.load.is_some();
         if self.offer == Offer::Metrics
             && !(has_console && page::is_served_with_metrics(request.uri().path()))
         {
-            return endpoints.answer(request.method(), request.uri(), Shown::Metrics).await;
+            let shown = self.check_default().map_or(Shown::AllButMetrics, |()| Shown::Metrics);
+            return endpoints.answer(request.method(), request.uri(), shown).await;
         }
         let is_call = gateway.is_some() && conclave_gateway::serves(request.uri().path());
+        if !is_call {
+            self.seat(None);
+        }
         let known = if is_call && others.must_wait(&request, self.client.as_deref()) {
             others.know_domain(self.from_member).await
         } else {
@@ -328,11 +349,18 @@ impl Dispatch {
         let mut answer = match gateway {
             _ if request.method() == Method::OPTIONS => Response::default(),
             Some(gateway) if is_call => {
+                let (payer, bytes) =
+                    (self.store_of(&request), tenants::head_bytes(request.headers()));
+                let method =
+                    conclave_gateway::method_at(request.uri().path()).and_then(methods::find);
+                let client = self.client.as_deref();
+                let account = self.tenants().enter(payer, method.map(|it| &METHODS[it]), client);
+                let memory = account.and_then(|it| CallMemory::admit(&it, Memory::Requests, bytes));
                 let call = |call: Request<Body>| match known {
-                    Ok(()) => self.grpc(call.map(CallBody::Gateway), by_host),
+                    Ok(()) => self.grpc(call.map(CallBody::Gateway), payer, by_host),
                     Err(status) => Answer::ready(status),
                 };
-                gateway.answer(request, call).await
+                gateway.answer(request, memory, call).await
             }
             _ => {
                 // Show the metrics only to clients that can use the store `default`, because the
@@ -387,10 +415,8 @@ impl Dispatch {
                 Ok(transactions::answer(others, transactions, request).await)
             });
         }
-        if self.from_member
-            && console::is_peer_request(request.uri().path())
-            && let Some(console) = self.shared.console.clone()
-        {
+        if self.from_member && console::is_peer_request(request.uri().path()) {
+            let console = Arc::clone(&self.shared.console);
             return Answer::other(async move { Ok(console::answer(console, request).await) });
         }
         match (is_grpc, self.offer) {
@@ -411,7 +437,8 @@ impl Dispatch {
                 // requests can come from a proxy that uses one certificate for many users.
                 self.add_identity(&mut request);
                 let by_host = self.shared.others.named_by_host(&request);
-                self.grpc(request.map(CallBody::Client), by_host)
+                let payer = self.store_of(&request);
+                self.grpc(request.map(CallBody::Client), payer, by_host)
             }
             (true, Offer::Http | Offer::Metrics) => {
                 Answer::ready(Status::unimplemented("this address serves HTTP only"))
@@ -428,6 +455,7 @@ pub(super) struct Answer {
     future: ResponseFuture,
     /// The gRPC call, and the maximum size of its messages in bytes.
     of: Option<(Call, usize)>,
+    admitted: Option<(CallMemory, Kind)>,
     /// The index of the method in [`METHODS`], if the call comes from etcd's Go client.
     go_method: Option<usize>,
 }
@@ -441,7 +469,7 @@ impl Answer {
     fn other(
         future: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     ) -> Self {
-        Self { future: Box::pin(future), of: None, go_method: None }
+        Self { future: Box::pin(future), of: None, admitted: None, go_method: None }
     }
 }
 
@@ -450,6 +478,9 @@ impl Future for Answer {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(mut response) = ready!(self.future.as_mut().poll(cx));
+        if let Some((memory, kind)) = self.admitted.take() {
+            response = answers::send(response, memory, kind);
+        }
         if let Some(method) = self.go_method {
             response = retries::for_go_client(&METHODS[method], response);
         }

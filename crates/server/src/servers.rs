@@ -7,8 +7,10 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use conclave_api::conclave::v1::console_server::ConsoleServer;
+use conclave_api::conclave::v1::following_server::FollowingServer;
 use conclave_api::conclave::v1::nodes_server::NodesServer;
 use conclave_api::conclave::v1::stores_server::StoresServer;
+use conclave_api::conclave::v1::tenants_server::TenantsServer;
 use conclave_api::conclave::v1::transactions_server::TransactionsServer;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::auth_server::AuthServer;
@@ -23,8 +25,8 @@ use conclave_config::Config;
 use conclave_console::{Console, ConsoleService};
 use conclave_runtime::body_limits::LimitedBody;
 use conclave_services::{
-    AuthService, ClusterService, ElectionService, HealthService, KvService, LeaseService,
-    LockService, MaintenanceService, NodesService, ServiceContext, StoresService,
+    AuthService, ClusterService, ElectionService, FollowingService, HealthService, KvService,
+    LeaseService, LockService, MaintenanceService, NodesService, ServiceContext, StoresService,
     TransactionsService, WatchService,
     methods::{METHODS, Server},
 };
@@ -47,6 +49,8 @@ const START_PAUSE: Duration = Duration::from_millis(10);
 pub(super) enum CallBody {
     Client(Incoming),
     Gateway(Body),
+    /// One of the other kinds, after the admission of its call.
+    Limited(Box<LimitedBody<Self>>),
 }
 
 impl hyper::body::Body for CallBody {
@@ -59,6 +63,7 @@ impl hyper::body::Body for CallBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         match self.get_mut() {
             Self::Client(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::Limited(body) => Pin::new(&mut **body).poll_frame(cx),
             Self::Gateway(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
         }
     }
@@ -66,6 +71,7 @@ impl hyper::body::Body for CallBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Client(body) => body.is_end_stream(),
+            Self::Limited(body) => body.is_end_stream(),
             Self::Gateway(body) => body.is_end_stream(),
         }
     }
@@ -73,6 +79,7 @@ impl hyper::body::Body for CallBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Client(body) => body.size_hint(),
+            Self::Limited(body) => body.size_hint(),
             Self::Gateway(body) => body.size_hint(),
         }
     }
@@ -83,10 +90,10 @@ impl hyper::body::Body for CallBody {
 pub(super) struct NodeServers {
     pub(super) health: HealthServer<HealthService>,
     pub(super) stores: StoresServer<StoresService>,
+    pub(super) tenants: TenantsServer<StoresService>,
     pub(super) nodes: NodesServer<NodesService>,
     pub(super) transactions: TransactionsServer<TransactionsService>,
-    /// `None` if the console is turned off.
-    pub(super) console: Option<Arc<Console>>,
+    pub(super) console: Arc<Console>,
 }
 
 /// The servers of one store.
@@ -101,8 +108,7 @@ pub(super) struct Servers {
     election: ElectionServer<ElectionService>,
     watch: WatchService,
     auth: AuthServer<AuthService>,
-    /// `None` if the console is turned off.
-    console: Option<ConsoleServer<ConsoleService>>,
+    console: ConsoleServer<ConsoleService>,
     leaderless: Arc<LeaderMonitor>,
 }
 
@@ -112,10 +118,9 @@ impl Servers {
         // configured maximum request size. So a request that is only a little too large reaches the
         // service, and gets etcd's error.
         let message_bytes_max = config.message_bytes_max();
-        let console =
-            node.console.clone().map(|console| ConsoleService::new(context.clone(), console));
+        let console = ConsoleService::new(context.clone(), Arc::clone(&node.console));
         Self {
-            console: console.map(ConsoleServer::new),
+            console: ConsoleServer::new(console),
             node,
             kv: KvServer::new(KvService(context.clone()))
                 .max_decoding_message_size(message_bytes_max),
@@ -176,35 +181,33 @@ impl Servers {
     }
 
     fn answer_now(&self, method: usize, request: Request<CallBody>) -> ResponseFuture {
-        let one_message = METHODS[method].takes_one_message();
-        let arriving =
-            |request: Request<CallBody>| request.map(|body| LimitedBody::new(body, one_message));
         let requires_leader = leaderless::requires_leader(request.headers());
         let admission = self.context.admission(METHODS[method].need, &request);
         // These clones are cheap, because a server contains only an `Arc` and a few settings.
         let future: ResponseFuture = match METHODS[method].server {
-            Server::Kv => self.kv.clone().call(arriving(request)),
-            Server::Cluster => self.cluster.clone().call(arriving(request)),
-            Server::Maintenance => self.maintenance.clone().call(arriving(request)),
-            Server::Lease => self.lease.clone().call(arriving(request)),
-            Server::Lock => self.lock.clone().call(arriving(request)),
-            Server::Election => self.election.clone().call(arriving(request)),
+            Server::Kv => self.kv.clone().call(request),
+            Server::Cluster => self.cluster.clone().call(request),
+            Server::Maintenance if METHODS[method].path.starts_with("/conclave.v1.Following/") => {
+                FollowingServer::new(FollowingService(self.context.clone())).call(request)
+            }
+            Server::Maintenance => self.maintenance.clone().call(request),
+            Server::Lease => self.lease.clone().call(request),
+            Server::Lock => self.lock.clone().call(request),
+            Server::Election => self.election.clone().call(request),
             // The health service does not check for a leader itself. The other services do.
             Server::Health if requires_leader && self.context.backend.is_leaderless() => {
                 refused(EtcdError::NoLeader.into())
             }
-            Server::Health => self.node.health.clone().call(arriving(request)),
-            Server::Watch => self.watch.call(arriving(request)),
-            Server::Auth => self.auth.clone().call(arriving(request)),
-            Server::Stores => self.node.stores.clone().call(arriving(request)),
-            Server::Nodes => self.node.nodes.clone().call(arriving(request)),
-            Server::Transactions => self.node.transactions.clone().call(arriving(request)),
-            Server::Console => match &self.console {
-                Some(console) => console.clone().call(arriving(request)),
-                None => {
-                    refused(Status::unimplemented("the console is turned off (--console=false)"))
-                }
-            },
+            Server::Health => self.node.health.clone().call(request),
+            Server::Watch => self.watch.call(request),
+            Server::Auth => self.auth.clone().call(request),
+            Server::Stores if METHODS[method].path.starts_with("/conclave.v1.Tenants/") => {
+                self.node.tenants.clone().call(request)
+            }
+            Server::Stores => self.node.stores.clone().call(request),
+            Server::Nodes => self.node.nodes.clone().call(request),
+            Server::Transactions => self.node.transactions.clone().call(request),
+            Server::Console => self.console.clone().call(request),
             Server::Unimplemented => refused(unserved(METHODS[method].path)),
         };
         // Wait for the `admission` check before `future` is polled. The call starts only with the

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
+use conclave_fair::Limit;
 use conclave_kv::command;
 use conclave_kv::feature::Feature;
 use tonic::Status;
@@ -27,11 +28,12 @@ impl ServiceContext {
         if let Some(full) = self.disk_full(&command) {
             return Err(Status::resource_exhausted(full));
         }
+        self.check_growth(&command, false)?;
         self.wait_for_token(user).await?;
         let command = match self.auth.caller(user)? {
             Some(caller) => command::called_by(&command, &caller),
             None => command,
         };
-        Ok(self.propose(command).await?)
+        self.propose(command).await.map_err(|error| self.at_limit(error, Limit::Writes))
     }
 }

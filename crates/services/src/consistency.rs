@@ -56,8 +56,10 @@ pub(super) fn unknown_revision(asked: i64, newest: i64) -> Status {
 }
 
 /// Adds metadata that says how fresh the answer is. If the age is unknown, adds nothing.
-pub(super) fn with_freshness<T>(answer: T, fresh_within: Option<Duration>) -> Response<T> {
-    let mut response = Response::new(answer);
+pub(super) fn with_freshness<T>(
+    mut response: Response<T>,
+    fresh_within: Option<Duration>,
+) -> Response<T> {
     // Round up, because the answer must not look fresher than it is.
     let text = fresh_within.map(|age| format!("{}ms", age.as_nanos().div_ceil(1_000_000)));
     if let Some(value) = text.and_then(|text| AsciiMetadataValue::try_from(text).ok()) {
@@ -109,10 +111,10 @@ mod tests {
     #[test]
     fn an_answer_never_looks_fresher_than_it_is() {
         let told = |nanos| {
-            let response = with_freshness((), Some(Duration::from_nanos(nanos)));
+            let response = with_freshness(Response::new(()), Some(Duration::from_nanos(nanos)));
             response.metadata().get(FRESH_WITHIN).unwrap().to_str().unwrap().to_owned()
         };
         assert_eq!([0, 1, 1_000_000, 1_000_001].map(told), ["0ms", "1ms", "1ms", "2ms"]);
-        assert!(with_freshness((), None).metadata().is_empty());
+        assert!(with_freshness(Response::new(()), None).metadata().is_empty());
     }
 }

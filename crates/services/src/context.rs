@@ -10,15 +10,16 @@ use conclave_api::etcdserverpb::{RangeRequest, ResponseHeader};
 use conclave_auth::{Authenticator, Credentials};
 use conclave_backend::{Backend, BarrierError, ProposeError};
 use conclave_config::{Config, Quota};
+use conclave_fair::{Account, Budget, Limit, Resource};
 use conclave_kv::alarms::takes_space;
 use conclave_kv::auth::{Access, Caller, Permit};
-use conclave_kv::{KvError, Limits, Reader, Reply, RequestId, command};
+use conclave_kv::{KvError, Limits, Reply, RequestId, command};
 use conclave_load::{Busy, KnownLocks, LeaseClients, Timeline};
 use conclave_metrics::Metrics;
-use conclave_runtime::{limiter::Limiter, thread::cores};
+use conclave_runtime::{limiter::Limiter, memory, thread::cores};
 use conclave_tasks::Reads;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
@@ -81,10 +82,17 @@ impl Origin {
 /// Maximum number of attempts to replicate a command if the permissions keep changing.
 const PERMISSION_ATTEMPTS_MAX: usize = 8;
 
+/// Number of threads for the long reads of other stores, while some stores use all cores.
+const SPARE_READS: usize = 4;
+
 /// The state that all services of a store share.
 pub struct ServiceContext {
     /// Replicates the commands of the store, and holds its data.
     pub backend: Arc<dyn Backend>,
+    /// The memory budget of the node.
+    pub budget: Budget,
+    /// What the store uses of the node.
+    pub account: Account,
     /// Counts the requests to the store.
     pub metrics: Metrics,
     pub(crate) limits: Limits,
@@ -99,7 +107,7 @@ pub struct ServiceContext {
     /// Identifies the users of the store.
     pub auth: Authenticator,
     /// Limits the number of long reads that run at the same time.
-    long_reads: Limiter,
+    pub(crate) long_reads: Limiter,
     /// The reads that wait for a revision, or for the locks of a transaction.
     pub(super) reads: Reads,
     pub(crate) snapshots: Snapshots,
@@ -121,9 +129,11 @@ impl ServiceContext {
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let lease_ttl_min = config.election_timeout * 3 / 2;
+        let budget = backend.budget().unwrap_or_else(|| memory::budget(config.memory_limit));
+        let account = budget.account(backend.store_id());
         Self {
-            watches: Watches::new(config, backend.reader()),
-            auth: Authenticator::new(config, backend.reader(), backend.tokens()),
+            watches: Watches::first(config, backend.reader(), &account),
+            auth: Authenticator::new(config, backend.reader(), &account, backend.tokens()),
             backend,
             metrics: Metrics::default(),
             quota: config.quota,
@@ -135,13 +145,17 @@ impl ServiceContext {
             lease_ttl_min_seconds: i64::try_from(lease_ttl_min.as_millis().div_ceil(1_000))
                 .unwrap_or(i64::MAX),
             stopping,
-            long_reads: Limiter::new(cores()).of_user(),
+            long_reads: Limiter::new(cores())
+                .with_spares(SPARE_READS)
+                .of_store(&account, Resource::Reads),
             reads: Reads::default(),
-            snapshots: Snapshots::new(config.data_dir.clone()),
+            snapshots: Snapshots::new(config.data_dir.clone()).of_store(&account),
             busy: Busy::default(),
             timeline: Timeline::default(),
             lease_clients: config.console.then(LeaseClients::default),
             known_locks: KnownLocks::default(),
+            budget,
+            account,
         }
     }
 
@@ -153,14 +167,10 @@ impl ServiceContext {
         backend: Arc<dyn Backend>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
+        let account = self.budget.account(backend.store_id());
         Self {
-            watches: Watches::new(config, backend.reader()),
-            auth: self.auth.of_store(
-                config,
-                backend.reader(),
-                backend.store_id(),
-                backend.tokens(),
-            ),
+            watches: self.watches.of_store(config, backend.reader(), &account),
+            auth: self.auth.of_store(config, backend.reader(), &account, backend.tokens()),
             backend,
             metrics: Metrics::default(),
             quota: self.quota,
@@ -168,13 +178,15 @@ impl ServiceContext {
             request_timeout: self.request_timeout,
             lease_ttl_min_seconds: self.lease_ttl_min_seconds,
             stopping,
-            long_reads: self.long_reads.of_user(),
+            long_reads: self.long_reads.of_store(&account, Resource::Reads),
             reads: Reads::default(),
-            snapshots: self.snapshots.clone(),
+            snapshots: self.snapshots.of_store(&account),
             busy: Busy::default(),
             timeline: Timeline::default(),
             lease_clients: config.console.then(LeaseClients::default),
             known_locks: KnownLocks::default(),
+            budget: self.budget.clone(),
+            account,
         }
     }
 
@@ -203,7 +215,10 @@ impl ServiceContext {
 
     /// Whether a call has failed because the replica left. Another replica can then serve the call.
     pub fn has_left_before(&self, failure: &Status) -> bool {
-        failure.message() == EtcdError::Stopped.text() && self.backend.has_left()
+        // Only reads report damage: a replica that finds damage in a write gives no answer.
+        let is_damaged = failure.code() == tonic::Code::Internal
+            && failure.message().starts_with("state is damaged");
+        (is_damaged || failure.message() == EtcdError::Stopped.text()) && self.backend.has_left()
     }
 
     /// Fills in the header fields that the store does not set: the ids and the term.
@@ -271,23 +286,24 @@ impl ServiceContext {
                 None => Status::resource_exhausted(full),
             });
         }
+        self.check_growth(&command, origin.id.is_some())?;
         let mut caller = self.auth.caller(&origin.credentials)?;
         for _ in 1..PERMISSION_ATTEMPTS_MAX {
             let outcome = self.apply_as(caller.as_ref(), &command).await?;
             let Err(KvError::Etcd(EtcdError::AuthOldRevision | EtcdError::UserEmpty)) = outcome
             else {
-                return outcome.map_err(refusal);
+                return outcome.map_err(|error| self.write_refusal(error));
             };
             // The permissions changed before the store applied the command, so the store refused
             // it. Look up the caller again. No wait is needed: this member has applied the log up
             // to the refused command, so it knows the new permissions.
             let now = self.auth.caller(&origin.credentials)?;
             if now == caller {
-                return outcome.map_err(refusal);
+                return outcome.map_err(|error| self.write_refusal(error));
             }
             caller = now;
         }
-        self.apply_as(caller.as_ref(), &command).await?.map_err(refusal)
+        self.apply_as(caller.as_ref(), &command).await?.map_err(|error| self.write_refusal(error))
     }
 
     /// Returns the error text if there is no disk space for the command.
@@ -302,12 +318,14 @@ impl ServiceContext {
         &self,
         caller: Option<&Caller>,
         command: &Bytes,
-    ) -> Result<Result<Reply, KvError>, EtcdError> {
+    ) -> Result<Result<Reply, KvError>, Status> {
         let command = match caller {
             Some(caller) => command::called_by(command, caller),
             None => command.clone(),
         };
-        Ok(Reply::decode(self.propose(command).await?))
+        let reply = self.propose(command).await;
+        let reply = reply.map_err(|error| self.at_limit(error, Limit::Writes))?;
+        self.convert(reply.len(), move || Reply::decode(reply)).await
     }
 
     /// Checks whether the sender of a request has permission for an access. Call this after the
@@ -376,19 +394,6 @@ impl ServiceContext {
         }
     }
 
-    /// Runs a long read on a separate thread, which is allowed to block. The number of such reads
-    /// is limited to the number of CPU cores. At this limit, a new read waits, but no longer than
-    /// the request's timeout.
-    pub async fn blocking<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&Reader) -> Result<T, KvError> + Send + 'static,
-    ) -> Result<T, Status> {
-        let turn = timeout(self.request_timeout, self.long_reads.next()).await;
-        let turn = turn.map_err(|_| self.timed_out())?;
-        let reader = self.backend.reader().clone();
-        turn.run(move || read(&reader)).await?.map_err(refusal)
-    }
-
     async fn pause(&self, deadline: Instant) -> Result<(), EtcdError> {
         if Instant::now() + RETRY_PAUSE >= deadline {
             return Err(self.timed_out());
@@ -399,7 +404,7 @@ impl ServiceContext {
 
     /// The error for a request that has timed out. As in etcd, the error shows whether the cluster
     /// is slow or has lost its quorum.
-    fn timed_out(&self) -> EtcdError {
+    pub(crate) fn timed_out(&self) -> EtcdError {
         match self.backend.raft().leader {
             Some(_) => EtcdError::Timeout,
             None => EtcdError::TimeoutDueToConnectionLost,

@@ -48,7 +48,7 @@ impl Observer {
     /// stops.
     async fn next(&mut self) -> Option<Result<LeaderResponse, Status>> {
         loop {
-            match self.queue.first() {
+            match self.queue.first().await {
                 Err(status) => return Some(Err(status)),
                 Ok((Some(kv), header))
                     if self.told != Some((kv.create_revision, kv.mod_revision)) =>
@@ -134,7 +134,7 @@ impl Election for ElectionService {
         self.0.admit(request.metadata(), false)?;
         let queue = Queue::new(&self.0, &Origin::of(&request)?, &request.get_ref().name);
         self.0.read_barrier().await?;
-        let (kv, header) = queue.first()?;
+        let (kv, header) = queue.first().await?;
         let kv = Some(kv.ok_or_else(|| Status::unknown(NO_LEADER))?);
         Ok(Response::new(LeaderResponse { header: Some(header), kv }))
     }

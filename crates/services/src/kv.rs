@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status, async_trait};
 use super::ServiceContext;
 use super::consistency::with_freshness;
 use super::context::{Origin, mismatched, refusal};
+use super::encoding::SHORT_BYTES;
 use super::reading::access;
 
 type Parts = BoxStream<'static, Result<RangeStreamResponse, Status>>;
@@ -54,10 +55,9 @@ impl KvService {
         Origin::of(&request)?;
         let request = request.into_inner();
         validate_txn(&request, &self.0.limits).map_err(refusal)?;
-        let (mut response, fresh_within) = self.0.read(&read, request).await?;
+        let response = self.0.read(&read, request).await?;
         self.0.metrics.txns.increment();
-        self.fill(&mut response.header);
-        Ok(with_freshness(response, fresh_within))
+        Ok(response)
     }
 }
 
@@ -85,10 +85,9 @@ impl Kv for KvService {
         self.examine(&request, Kind::Read, |range| &range.key);
         let request = request.into_inner();
         validate_range(&request).map_err(refusal)?;
-        let (mut response, fresh_within) = self.0.read(&read, request).await?;
+        let response = self.0.read(&read, request).await?;
         self.0.metrics.ranges.increment();
-        self.fill(&mut response.header);
-        Ok(with_freshness(response, fresh_within))
+        Ok(response)
     }
 
     async fn range_stream(
@@ -106,15 +105,22 @@ impl Kv for KvService {
         let context = self.0.clone();
         // Each part of the answer is read only when HTTP/2 has room for it. So the server holds at
         // most one part in memory for a slow client.
-        let parts = stream::iter(parts).map(move |part| {
-            let mut part = part.map_err(refusal)?;
+        let parts = stream::try_unfold((parts, context.clone()), |(mut parts, context)| async {
+            let room = context.room_for(SHORT_BYTES).await?;
+            let read = context.blocking(move |_| Ok((parts.next().transpose()?, parts)));
+            let (part, parts) = read.await?;
+            drop(room);
+            Ok::<_, Status>(part.map(|part| (part, (parts, context))))
+        });
+        let parts = parts.map(move |part| {
+            let mut part = part?;
             context.confirm(permit)?;
             if let Some(header) = &mut part.header {
                 context.fill(header);
             }
             Ok(RangeStreamResponse { range_response: Some(part) })
         });
-        Ok(with_freshness(parts.boxed(), fresh_within))
+        Ok(with_freshness(Response::new(parts.boxed()), fresh_within))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -127,7 +133,7 @@ impl Kv for KvService {
             Reply::Put(mut response) => {
                 self.0.metrics.puts.increment();
                 self.fill(&mut response.header);
-                Ok(Response::new(response))
+                self.0.respond(response).await
             }
             _ => Err(mismatched(origin.id)),
         }
@@ -146,7 +152,7 @@ impl Kv for KvService {
             Reply::DeleteRange(mut response) => {
                 self.0.metrics.deletes.increment();
                 self.fill(&mut response.header);
-                Ok(Response::new(response))
+                self.0.respond(response).await
             }
             _ => Err(mismatched(origin.id)),
         }
@@ -169,7 +175,7 @@ impl Kv for KvService {
         };
         self.0.metrics.txns.increment();
         self.fill(&mut response.header);
-        Ok(Response::new(response))
+        self.0.respond(response).await
     }
 
     async fn compact(

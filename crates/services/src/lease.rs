@@ -16,12 +16,14 @@ use conclave_kv::auth::Access;
 use conclave_kv::command::{self, Revision};
 use conclave_kv::{Granted, LEASE_TTL_MAX_SECONDS, Reply};
 use conclave_load::{Connected, LeaseClient, LeaseUse};
+use conclave_runtime::answers::PIECE_BYTES;
 use conclave_runtime::utc::now_ms;
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::ServiceContext;
 use super::context::{Origin, mismatched};
+use super::encoding::{Answer, encode};
 
 /// Maximum number of renewals in progress on one stream. The server answers the renewals in the
 /// order of their requests.
@@ -87,6 +89,19 @@ impl ServiceContext {
     }
 }
 
+impl LeaseService {
+    /// Builds an answer with a list that needs `bytes` of memory.
+    async fn list<A: Answer>(
+        &self,
+        bytes: usize,
+        build: impl FnOnce(&ServiceContext) -> Result<A, EtcdError> + Send + 'static,
+    ) -> Result<Response<A>, Status> {
+        // The list and its encoding exist at the same time.
+        let (room, context) = (self.0.room_for(2 * bytes).await?, self.0.clone());
+        self.0.run_read(bytes <= PIECE_BYTES, move |_| Ok(encode(build(&context)?, room))).await?
+    }
+}
+
 /// Returns a random positive lease id.
 fn random_lease_id() -> i64 {
     let random = RandomState::new().build_hasher().finish();
@@ -100,6 +115,7 @@ async fn renew(
     request: Result<LeaseKeepAliveRequest, Status>,
 ) -> Result<LeaseKeepAliveResponse, Status> {
     let id = request?.id;
+    context.load().await?;
     let permit = context.permit_after_barrier(&credentials, Access::RenewLease(id)).await?;
     // As in etcd, create the header before the renewal. A successful renewal then proves that the
     // lease existed at the header's revision.
@@ -186,14 +202,21 @@ impl Lease for LeaseService {
         let mut response =
             LeaseTimeToLiveResponse { id, ttl: -1, ..LeaseTimeToLiveResponse::default() };
         if let Some(left) = left {
+            self.0.load().await?;
             // The leader knows the lease. Wait for a read barrier, because this member may not have
             // applied the grant of the lease yet.
             self.0.read_barrier().await?;
             if let Some(lease) = reader.lease(id) {
                 (response.ttl, response.granted_ttl) = (left, lease.ttl_seconds);
                 if keys {
-                    response.keys = reader.lease_keys(lease.granted).unwrap_or_default();
-                    let _ = self.0.permit(&credentials, Access::ReadKeys(&response.keys))?;
+                    let build = move |context: &ServiceContext| {
+                        let keys =
+                            context.backend.reader().lease_keys(lease.granted).unwrap_or_default();
+                        let _ = context.permit(&credentials, Access::ReadKeys(&keys))?;
+                        let header = Some(context.header());
+                        Ok(LeaseTimeToLiveResponse { header, keys, ..response })
+                    };
+                    return self.list(reader.lease_keys_size(id), build).await;
                 }
             }
         }
@@ -208,13 +231,17 @@ impl Lease for LeaseService {
         self.0.admit(request.metadata(), false)?;
         self.0.read_barrier().await?;
         let credentials = Credentials::of(&request);
-        let permit = self.0.permit(&credentials, Access::ListLeases)?;
-        let mut leases = self.0.backend.reader().leases();
-        self.0.confirm(permit)?;
-        // etcd sorts the leases by expiry time, which only the leader knows exactly. This service
-        // sorts the leases by the time of their grant, so all members return the same order.
-        leases.sort_by_key(|lease| lease.granted.slot);
-        let leases = leases.iter().map(|lease| LeaseStatus { id: lease.granted.id }).collect();
-        Ok(Response::new(LeaseLeasesResponse { header: Some(self.0.header()), leases }))
+        self.0.load().await?;
+        let build = move |context: &ServiceContext| {
+            let permit = context.permit(&credentials, Access::ListLeases)?;
+            let mut leases = context.backend.reader().leases();
+            context.confirm(permit)?;
+            // etcd sorts the leases by expiry time, which only the leader knows exactly. This
+            // service sorts them by the time of their grant, so all members return the same order.
+            leases.sort_by_key(|lease| lease.granted.slot);
+            let leases = leases.iter().map(|lease| LeaseStatus { id: lease.granted.id }).collect();
+            Ok(LeaseLeasesResponse { header: Some(context.header()), leases })
+        };
+        self.list(self.0.backend.reader().leases_size(), build).await
     }
 }

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod across;
+mod administrators;
 mod admission;
 mod alarms;
 mod auth;
@@ -10,16 +11,20 @@ mod consistency;
 mod context;
 mod downgrade;
 mod election;
+mod encoding;
+mod following;
 mod health;
 mod kv;
 mod lease;
 mod lock;
 mod maintenance;
 pub mod methods;
+mod new_authority;
 mod new_snapshot;
 mod nodes;
 mod queue;
 mod reading;
+mod shares;
 mod snapshot;
 mod stores;
 mod transaction_metrics;
@@ -29,9 +34,10 @@ mod watch;
 
 pub(crate) use alarms::text as alarm_text;
 pub use auth::AuthService;
-pub use cluster::{ClusterService, StoreHost};
+pub use cluster::{ClusterService, StoreCertificate, StoreHost};
 pub use context::{DISK_FULL, ServiceContext, check_read};
 pub use election::ElectionService;
+pub use following::FollowingService;
 pub use health::HealthService;
 pub use kv::KvService;
 pub use lease::LeaseService;

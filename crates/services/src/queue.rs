@@ -27,13 +27,14 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_api::mvccpb::KeyValue;
 use conclave_backend::awaited::{Awaited, Waiting};
+use conclave_fair::Limit;
 use conclave_kv::auth::{Access, Permit};
 use conclave_kv::command::{self, Revision};
 use conclave_kv::queue::{
     TURN_AGE_MAX, Turn, Waiter, created_at, keys_of, withdrawal, withdrawal_of_waiter,
 };
 use conclave_kv::validate::{validate_put, validate_txn};
-use conclave_kv::{KvError, Reply};
+use conclave_kv::{KvError, Reader, Reply};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -44,6 +45,9 @@ use super::uncancellable::Uncancellable;
 /// Duration of a session in seconds, as in etcd. A session is a lease that the server creates for a
 /// caller that has none.
 const SESSION_SECONDS: i64 = 60;
+
+/// Maximum number of keys in a queue that the thread of a connection searches itself.
+const SHORT_QUEUE_KEYS: usize = 20_000;
 
 /// Response metadata with the fencing token. The token is the creation revision of the owner's key.
 /// Each new owner has a higher token than the owner before it.
@@ -130,7 +134,8 @@ impl ServiceContext {
     /// Returns a handle with which the caller can wait for the `awaited` change in this member's
     /// store.
     pub(super) fn begin_waiting(&self, awaited: Awaited) -> Result<Waiting, Status> {
-        self.backend.awaited_keys().begin(awaited).ok_or_else(|| EtcdError::TooManyRequests.into())
+        let waiting = self.backend.awaited_keys().begin(awaited);
+        waiting.ok_or_else(|| self.at_limit(EtcdError::TooManyRequests, Limit::Reads))
     }
 }
 
@@ -164,6 +169,11 @@ impl Queue {
         &self.folder
     }
 
+    fn is_short(&self) -> bool {
+        let RangeRequest { key, range_end, .. } = &keys_of(&self.folder);
+        self.context.backend.reader().has_at_most(key, range_end, SHORT_QUEUE_KEYS)
+    }
+
     fn permit(&self) -> Result<Permit, EtcdError> {
         let RangeRequest { key, range_end, .. } = &keys_of(&self.folder);
         self.context.permit(&self.origin.credentials, Access::Read { key, range_end })
@@ -178,7 +188,7 @@ impl Queue {
     }
 
     /// The first key of the queue in this member's store, and a header with the store's revision.
-    pub(super) fn first(&self) -> Result<(Option<KeyValue>, ResponseHeader), Status> {
+    pub(super) async fn first(&self) -> Result<(Option<KeyValue>, ResponseHeader), Status> {
         let oldest = RangeRequest {
             sort_order: SortOrder::Ascend.into(),
             sort_target: SortTarget::Create.into(),
@@ -186,7 +196,8 @@ impl Queue {
             ..keys_of(&self.folder)
         };
         let permit = self.permit()?;
-        let mut response = self.context.backend.reader().range(&oldest).map_err(refusal)?;
+        let read = self.context.run_read(self.is_short(), move |reader| reader.range(&oldest));
+        let mut response = read.await?;
         self.context.confirm(permit)?;
         let mut header = response.header.unwrap_or_default();
         self.context.fill(&mut header);
@@ -272,7 +283,10 @@ impl Queue {
         // queue, and that previous key.
         let mut waiting: Option<(Waiting, Waiting, Bytes)> = None;
         let owned = loop {
-            match waiter.look(reader).map_err(refusal)? {
+            let look = move |reader: &Reader| Ok((waiter.look(reader)?, waiter));
+            let turn;
+            (turn, waiter) = self.context.run_read(self.is_short(), look).await?;
+            match turn {
                 Turn::Owns(revision) => break Some(revision),
                 Turn::Lost => break None,
                 Turn::Confirm => {

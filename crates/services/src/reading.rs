@@ -10,21 +10,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{
-    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
+    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, request_op,
 };
 use conclave_auth::Credentials;
 use conclave_backend::BoxFuture;
+use conclave_fair::{Limit, Memory, Reservation};
 use conclave_kv::auth::{Access, Caller, Permit};
 use conclave_kv::validate::ends_at_limit;
 use conclave_kv::{KvError, Reader, Reply, View};
-use conclave_storage::scheduling::release_memory;
+use conclave_runtime::{answers::UNCOUNTED_BYTES, limits::refuse};
 use conclave_tasks::{Consistency, ReadError, ReadSource, Reason};
 use tokio::time::Instant;
-use tonic::{Request, Status};
+use tonic::{Request, Response, Status};
 
 use super::ServiceContext;
-use super::consistency::{chosen_level, unknown_revision};
+use super::consistency::{chosen_level, unknown_revision, with_freshness};
 use super::context::{Origin, refusal};
+use super::encoding::{ANSWER_TOO_LARGE, Answer, SHORT_BYTES, encode};
 
 /// Maximum number of attempts to read the newest revision. A read starts again if a compaction has
 /// removed the chosen revision in the meantime.
@@ -39,8 +41,12 @@ const SHORT_TXN_OPS: usize = 16;
 /// `limit`.
 const COUNTED_KEYS: u64 = 200_000;
 
-const ANSWER_TOO_LARGE: &str =
-    "etcdserver: the answer is too large: read the ranges in separate requests, or with a limit";
+/// A read can grow to this part of the memory limit, as a divisor. A larger answer is measured
+/// first, so that it is not built if it cannot fit.
+const UNMEASURED_SHARE: usize = 16;
+
+/// Says whether an answer can grow to a size in bytes.
+type Room<'a> = &'a mut dyn FnMut(usize) -> bool;
 
 /// The metadata of a read.
 pub(super) struct Read {
@@ -52,7 +58,7 @@ pub(super) struct Read {
 
 /// A request that reads keys at a single revision, and gets its answer in one message.
 pub(super) trait ReadRequest: Clone + Send + Sync + 'static {
-    type Answer: Send + 'static;
+    type Answer: Answer;
 
     /// Whether the read is short enough to run on the thread that serves the connection. A longer
     /// read would delay the other connections of that thread.
@@ -64,7 +70,18 @@ pub(super) trait ReadRequest: Clone + Send + Sync + 'static {
 
     fn authorize(&self, reader: &Reader, caller: Option<&Caller>) -> Result<Permit, EtcdError>;
 
-    fn read(&self, reader: &Reader, view: View) -> Result<Self::Answer, KvError>;
+    /// Returns `None` if the answer has no room.
+    fn read(
+        &self,
+        reader: &Reader,
+        view: View,
+        room: Room<'_>,
+    ) -> Result<Option<Self::Answer>, KvError>;
+
+    /// The room that the answer needs.
+    fn size(&self, reader: &Reader, view: View) -> Result<usize, KvError>;
+
+    fn header(answer: &mut Self::Answer) -> &mut ResponseHeader;
 }
 
 pub(super) fn access(RangeRequest { key, range_end, .. }: &RangeRequest) -> Access<'_> {
@@ -88,8 +105,21 @@ impl ReadRequest for RangeRequest {
         reader.authorize(caller, access(self))
     }
 
-    fn read(&self, reader: &Reader, view: View) -> Result<RangeResponse, KvError> {
-        reader.range_at(self, view)
+    fn read(
+        &self,
+        reader: &Reader,
+        view: View,
+        room: Room<'_>,
+    ) -> Result<Option<RangeResponse>, KvError> {
+        reader.range_within(self, view, room)
+    }
+
+    fn size(&self, reader: &Reader, view: View) -> Result<usize, KvError> {
+        reader.range_size(self, view)
+    }
+
+    fn header(answer: &mut RangeResponse) -> &mut ResponseHeader {
+        answer.header.get_or_insert_default()
     }
 }
 
@@ -126,15 +156,47 @@ impl ReadRequest for TxnRequest {
         reader.authorize_txn(caller, self)
     }
 
-    fn read(&self, reader: &Reader, view: View) -> Result<TxnResponse, KvError> {
-        let outcome = reader.read_txn(self, view);
-        if matches!(outcome, Err(KvError::AnswerNotKept { .. })) {
-            // The allocator would keep the memory of the dropped answer for this thread. Repeated
-            // requests run on different threads, so this memory would add up.
-            release_memory();
-        }
-        outcome
+    fn read(
+        &self,
+        reader: &Reader,
+        view: View,
+        room: Room<'_>,
+    ) -> Result<Option<TxnResponse>, KvError> {
+        reader.read_txn_within(self, view, room)
     }
+
+    fn size(&self, reader: &Reader, view: View) -> Result<usize, KvError> {
+        reader.read_txn_size(self, view)
+    }
+
+    fn header(answer: &mut TxnResponse) -> &mut ResponseHeader {
+        answer.header.get_or_insert_default()
+    }
+}
+
+/// The outcome of one attempt to read.
+enum Attempt<A> {
+    Answered(Result<Response<A>, Status>),
+    NeedsBytes(usize),
+}
+
+/// Builds an answer. Returns `None` if it needs more than `bytes_max`, or if `room` cannot grow.
+fn build<R: ReadRequest>(
+    request: &R,
+    (reader, view): (&Reader, View),
+    ids: ResponseHeader,
+    mut room: Reservation,
+    bytes_max: usize,
+) -> Result<Option<Attempt<R::Answer>>, KvError> {
+    let answer = request.read(reader, view, &mut |bytes| {
+        bytes <= room.bytes().max(UNCOUNTED_BYTES)
+            || (bytes <= bytes_max && room.try_grow(bytes - room.bytes()).is_ok())
+    })?;
+    Ok(answer.map(|mut answer| {
+        let header = R::header(&mut answer);
+        *header = ResponseHeader { revision: header.revision, ..ids };
+        Attempt::Answered(encode(answer, room))
+    }))
 }
 
 impl ServiceContext {
@@ -154,25 +216,20 @@ impl ServiceContext {
         Ok(Read { credentials: Credentials::of(request), consistency, arrived })
     }
 
-    /// Answers a request that the caller has validated. Also returns how fresh the answer is, if
-    /// the client has asked for this and the member knows it.
+    /// Answers a request that the caller has validated. If the answer has no room, the read waits
+    /// for memory without a thread, and then starts again.
     pub(super) async fn read<R: ReadRequest>(
         &self,
         read: &Read,
         request: R,
-    ) -> Result<(R::Answer, Option<Duration>), Status> {
+    ) -> Result<Response<R::Answer>, Status> {
         let reader = self.backend.reader();
-        let mut attempts = 1;
+        let (mut attempts, mut reserved) = (1, None);
         loop {
             let (view, fresh_within) = self.choose_view(read, &request).await?;
             let caller = self.auth.caller(&read.credentials)?;
             let permit = request.authorize(reader, caller.as_ref())?;
-            let outcome = if request.is_short(reader) {
-                request.read(reader, view)
-            } else {
-                let request = request.clone();
-                self.blocking(move |reader| Ok(request.read(reader, view))).await?
-            };
+            let outcome = self.attempt(&request, view, reserved.take()).await?;
             // A compaction removed the revision during the read. The client asked only for the
             // newest data and is not at fault, so read again.
             if matches!(outcome, Err(KvError::Etcd(EtcdError::Compacted)))
@@ -182,13 +239,52 @@ impl ServiceContext {
                 attempts += 1;
                 continue;
             }
-            let answer = outcome.map_err(|error| match error {
+            let attempt = outcome.map_err(|error| match error {
                 KvError::AnswerNotKept { .. } => Status::resource_exhausted(ANSWER_TOO_LARGE),
                 error => refusal(error),
             })?;
-            self.confirm(permit)?;
-            return Ok((answer, fresh_within));
+            match attempt {
+                Attempt::Answered(response) => {
+                    self.confirm(permit)?;
+                    return Ok(with_freshness(response?, fresh_within));
+                }
+                Attempt::NeedsBytes(_) if attempts >= ATTEMPTS_MAX => {
+                    return Err(refuse(&self.account, Limit::Memory));
+                }
+                // The range can grow during the wait.
+                Attempt::NeedsBytes(bytes) => {
+                    reserved = Some(Box::pin(self.room_for(bytes + bytes / 64)).await?);
+                }
+            }
+            attempts += 1;
         }
+    }
+
+    async fn attempt<R: ReadRequest>(
+        &self,
+        request: &R,
+        view: View,
+        reserved: Option<Reservation>,
+    ) -> Result<Result<Attempt<R::Answer>, KvError>, Status> {
+        let (reader, mut ids) = (self.backend.reader(), ResponseHeader::default());
+        self.fill(&mut ids);
+        let empty = || self.account.count(Memory::Answers, 0);
+        if reserved.is_none()
+            && reader.is_loaded()
+            && request.is_short(reader)
+            && let Some(outcome) =
+                build(request, (reader, view), ids, empty(), SHORT_BYTES).transpose()
+        {
+            return Ok(outcome);
+        }
+        let (request, room) = (request.clone(), reserved.unwrap_or_else(empty));
+        let bytes_max = room.bytes() + self.budget.limit_bytes() / UNMEASURED_SHARE;
+        // Most reads are short, so their futures should not contain this one.
+        Box::pin(self.blocking(move |reader| {
+            let outcome = build(&request, (reader, view), ids, room, bytes_max).transpose();
+            Ok(outcome.unwrap_or_else(|| request.size(reader, view).map(Attempt::NeedsBytes)))
+        }))
+        .await
     }
 
     /// Waits until this member's copy of the store is recent enough, and chooses the revision of
@@ -199,7 +295,9 @@ impl ServiceContext {
         read: &Read,
         request: &impl ReadRequest,
     ) -> Result<(View, Option<Duration>), Status> {
+        let status = |error| status(self, error);
         let promised = self.reads.until_recent(self, read.consistency).await.map_err(status)?;
+        self.load().await?;
         // Get the age first, then the revision. In the opposite order, a read barrier could
         // complete between the two steps, and the old revision would look fresher than it is.
         let fresh_within = read.arrived.and_then(|arrived| {
@@ -232,9 +330,9 @@ impl ReadSource for ServiceContext {
     }
 }
 
-fn status(error: ReadError) -> Status {
+fn status(context: &ServiceContext, error: ReadError) -> Status {
     match error {
-        ReadError::Etcd(error) => error.into(),
+        ReadError::Etcd(error) => context.at_limit(error, Limit::Reads),
         ReadError::UnknownRevision { revision, newest } => unknown_revision(revision, newest),
         ReadError::Command(status) => Status::from_error(status),
         ReadError::Malformed => refusal(KvError::Malformed),

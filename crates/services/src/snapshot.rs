@@ -3,23 +3,31 @@
 //! The member reads only its own state, and the snapshot shows this state at a single point in
 //! time. So a snapshot also works on a learner and without a leader. Without a leader, the snapshot
 //! can lack the newest writes.
+//!
+//! A slow client keeps no thread and no shared turn: the rest of its snapshot goes to a temporary
+//! file, the *spool*.
 
-use std::io::{self, Write};
-use std::path::PathBuf;
+use std::io::{self, Read, Seek, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use conclave_api::etcdserverpb::SnapshotResponse;
 use conclave_backend::Backend;
-use conclave_datadir::snapshot_file;
+use conclave_datadir::snapshot_file::{self, Bounded};
+use conclave_fair::{Account, Limit, Memory, Resource};
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
 use conclave_runtime::limiter::{Limiter, WorkPermit};
+use conclave_runtime::limits::{refuse, refuse_with};
+use conclave_storage::DiskSpace;
 use futures::stream::{BoxStream, StreamExt as _, unfold};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::mpsc::{Sender, channel};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -31,8 +39,12 @@ const PIECES_WAITING_MAX: usize = 16;
 /// Maximum time that a message waits for space in the queue. After this time, the snapshot fails,
 /// so that a stalled client does not block other snapshots.
 const PLACE_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of snapshots that are sent at the same time. Further snapshots wait. The limit
-/// exists because each snapshot can need as much disk space as the store's data.
+/// Total time that a snapshot waits for its client before it uses a spool.
+const PATIENCE: Duration = Duration::from_millis(300);
+/// The memory in which a snapshot sorts its data.
+const SORT_BYTES: usize = 32 << 20;
+/// Maximum number of snapshots of one store that are sent at the same time. Further snapshots wait.
+/// The limit exists because each snapshot can need as much disk space as the store's data.
 const SNAPSHOTS_MAX: usize = 2;
 /// Maximum time that a snapshot waits for its turn. After this time, the snapshot fails.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(300);
@@ -47,13 +59,22 @@ pub(crate) type Parts = BoxStream<'static, Result<SnapshotResponse, Status>>;
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshots {
     limiter: Limiter,
+    /// Limits the store's open snapshots.
+    open: Arc<Semaphore>,
     /// A directory for data that does not fit into memory.
     directory: Arc<PathBuf>,
 }
 
 impl Snapshots {
     pub(crate) fn new(directory: PathBuf) -> Self {
-        Self { limiter: Limiter::new(SNAPSHOTS_MAX), directory: Arc::new(directory) }
+        let limiter = Limiter::new(SNAPSHOTS_MAX).with_spares(2);
+        Self { limiter, open: Semaphore::new(SNAPSHOTS_MAX).into(), directory: directory.into() }
+    }
+
+    /// Creates the value for a store. All stores share the threads.
+    pub(crate) fn of_store(&self, account: &Account) -> Self {
+        let limiter = self.limiter.of_store(account, Resource::Snapshots);
+        Self { limiter, open: Semaphore::new(SNAPSHOTS_MAX).into(), ..self.clone() }
     }
 
     /// Starts a snapshot. The member continues to read the store while the client receives the
@@ -62,25 +83,37 @@ impl Snapshots {
         let (pieces, received) = channel(PIECES_WAITING_MAX);
         let (this, backend) = (self.clone(), Arc::clone(backend));
         tokio::spawn(async move {
+            let _ = timeout(CATCH_UP_MAX, backend.read_barrier(Duration::ZERO)).await;
             // Stop waiting for a turn if the client disconnects.
             let permit = tokio::select! {
                 permit = this.permit() => permit,
                 () = pieces.closed() => return,
             };
-            let permit = match permit {
+            let (open, permit) = match permit {
                 Ok(permit) => permit,
                 Err(status) => return drop(pieces.send(Err(status)).await),
             };
-            let _ = timeout(CATCH_UP_MAX, backend.read_barrier(Duration::ZERO)).await;
             let raft = backend.raft();
             let log = LogPosition { index: raft.applied_index, term: raft.term };
             let reader = backend.reader().clone();
             drop(backend);
-            let out = pieces.clone();
-            let written = permit.run(move || write(&reader, log, &this.directory, &out)).await;
-            // The snapshot has already released its turn. So even if a stalled client blocks this
-            // `send`, the next snapshot can start.
-            if let Err(status) = written.unwrap_or_else(|error| Err(error.into())) {
+            let (out, directory) = (pieces.clone(), Arc::clone(&this.directory));
+            let sorting = this.limiter.account().count(Memory::Answers, SORT_BYTES);
+            let written = permit.run(move || write(&reader, log, &directory, &out)).await;
+            drop(sorting);
+            let sent = match written.unwrap_or_else(|error| Err(error.into())) {
+                Ok(Some(spool)) => spool
+                    .send(&pieces)
+                    .await
+                    .map_err(|error| status(&ExportError::File(error.into()))),
+                outcome => outcome.map(drop),
+            };
+            // Even if a stalled client blocks the next `send`, the next snapshot can start.
+            drop(open);
+            if let Err(mut status) = sent {
+                if status.code() == tonic::Code::DeadlineExceeded {
+                    status = refuse_with(this.limiter.account(), Limit::Answers, status);
+                }
                 let _ = pieces.send(Err(status)).await;
             }
         });
@@ -88,20 +121,62 @@ impl Snapshots {
             .boxed()
     }
 
-    async fn permit(&self) -> Result<WorkPermit, Status> {
-        timeout(TURN_WAIT_MAX, self.limiter.next()).await.map_err(|_| {
-            Status::resource_exhausted("this member is still sending snapshots to other clients")
-        })
+    async fn permit(&self) -> Result<(Option<SemaphorePermit<'_>>, WorkPermit), Status> {
+        let both = async { (self.open.acquire().await.ok(), self.limiter.next().await) };
+        let late = |_| refuse(self.limiter.account(), Limit::Snapshots);
+        timeout(TURN_WAIT_MAX, both).await.map_err(late)
     }
+}
+
+type Pieces = Sender<Result<SnapshotResponse, Status>>;
+
+/// The messages that a slow client has not received yet.
+struct Spool {
+    blobs: Bounded,
+    /// For each message, the length of its blob and its `remaining_bytes`.
+    messages: Vec<(usize, u64)>,
+    version: &'static str,
+}
+
+impl Spool {
+    async fn send(self, pieces: &Pieces) -> io::Result<()> {
+        let Self { mut blobs, messages, version } = self;
+        blobs.rewind()?;
+        for batch in messages.chunks(PIECES_WAITING_MAX) {
+            let mut read = BytesMut::zeroed(batch.iter().map(|(bytes, _)| bytes).sum());
+            let reading = move || blobs.read_exact(&mut read).map(|()| (blobs, read));
+            (blobs, read) = spawn_blocking(reading).await??;
+            for &(bytes, remaining_bytes) in batch {
+                let message = message(read.split_to(bytes).freeze(), remaining_bytes, version);
+                deliver(pieces, message, PLACE_WAIT_MAX).await?;
+            }
+        }
+        tracing::info!("sent a snapshot to a client");
+        Ok(())
+    }
+}
+
+fn message(blob: Bytes, remaining_bytes: u64, version: &str) -> SnapshotResponse {
+    SnapshotResponse { header: None, remaining_bytes, blob, version: version.to_owned() }
+}
+
+async fn deliver(pieces: &Pieces, message: SnapshotResponse, wait_max: Duration) -> io::Result<()> {
+    pieces.send_timeout(Ok(message), wait_max).await.map_err(|error| match error {
+        SendTimeoutError::Timeout(_) => {
+            let why = format!("the client received nothing for {wait_max:?}");
+            io::Error::new(io::ErrorKind::TimedOut, why)
+        }
+        SendTimeoutError::Closed(_) => io::ErrorKind::BrokenPipe.into(),
+    })
 }
 
 /// Reads the store and sends it piece by piece. Returns the error that the client must get.
 fn write(
     reader: &Reader,
     log: LogPosition,
-    directory: &std::path::Path,
-    pieces: &Sender<Result<SnapshotResponse, Status>>,
-) -> Result<(), Status> {
+    directory: &Path,
+    pieces: &Pieces,
+) -> Result<Option<Spool>, Status> {
     let began = Instant::now();
     let outcome = snapshot_file::export(reader, log, directory).and_then(|mut export| {
         let (size_bytes, revision) = (export.size_bytes(), export.revision());
@@ -109,11 +184,14 @@ fn write(
         let version = export.version();
         let (remaining_bytes, piece) = (size_bytes, BytesMut::new());
         let wait_max = PLACE_WAIT_MAX;
-        let mut out = Output { remaining_bytes, version, piece, pieces, wait_max };
-        snapshot_file::write(&mut export, &mut out)
+        let patience = Some((PATIENCE, directory));
+        let mut out =
+            Output { remaining_bytes, version, piece, pieces, wait_max, patience, spool: None };
+        snapshot_file::write(&mut export, &mut out).map(|()| out.spool)
     });
     match outcome {
-        Ok(()) => tracing::info!(took = ?began.elapsed(), "sent a snapshot to a client"),
+        Ok(Some(spool)) => return Ok(Some(spool)),
+        Ok(None) => tracing::info!(took = ?began.elapsed(), "sent a snapshot to a client"),
         Err(_) if pieces.is_closed() => {
             tracing::info!("a client disconnected before it received the whole snapshot");
         }
@@ -122,7 +200,7 @@ fn write(
             return Err(status(&error));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 fn status(error: &ExportError) -> Status {
@@ -143,29 +221,37 @@ struct Output<'a> {
     remaining_bytes: u64,
     version: &'static str,
     piece: BytesMut,
-    pieces: &'a Sender<Result<SnapshotResponse, Status>>,
+    pieces: &'a Pieces,
     /// Maximum time that a message waits for space in the queue.
     wait_max: Duration,
+    /// The rest of [`PATIENCE`], and the directory for the spool.
+    patience: Option<(Duration, &'a Path)>,
+    spool: Option<Spool>,
 }
 
 impl Output<'_> {
     fn send(&mut self, blob: Bytes) -> io::Result<()> {
         // As in etcd, `remaining_bytes` does not include the checksum.
         self.remaining_bytes = self.remaining_bytes.saturating_sub(blob.len() as u64);
-        let response = SnapshotResponse {
-            header: None,
-            remaining_bytes: self.remaining_bytes,
-            blob,
-            version: self.version.to_owned(),
-        };
-        let sending = self.pieces.send_timeout(Ok(response), self.wait_max);
-        Handle::current().block_on(sending).map_err(|error| match error {
-            SendTimeoutError::Timeout(_) => {
-                let why = format!("the client received nothing for {:?}", self.wait_max);
-                io::Error::new(io::ErrorKind::TimedOut, why)
+        let Self { remaining_bytes, version, pieces, .. } = *self;
+        if let Some((left, directory)) = self.patience.take_if(|_| pieces.capacity() == 0) {
+            let began = Instant::now();
+            let _ = Handle::current().block_on(timeout(left, pieces.reserve()));
+            self.patience = left.checked_sub(began.elapsed()).map(|left| (left, directory));
+            // On a disk without room, the snapshot keeps its turn and waits for the client.
+            let has_room =
+                || DiskSpace::of(directory).is_ok_and(|it| it.free_bytes / 4 > remaining_bytes);
+            if self.patience.is_none() && has_room() {
+                let blobs = Bounded::scratch(directory).ok();
+                self.spool = blobs.map(|blobs| Spool { blobs, messages: Vec::new(), version });
             }
-            SendTimeoutError::Closed(_) => io::ErrorKind::BrokenPipe.into(),
-        })
+        }
+        if let Some(spool) = self.spool.as_mut().filter(|_| !pieces.is_closed()) {
+            spool.messages.push((blob.len(), remaining_bytes));
+            return spool.blobs.write_all(&blob);
+        }
+        let message = message(blob, remaining_bytes, version);
+        Handle::current().block_on(deliver(pieces, message, self.wait_max))
     }
 }
 
@@ -187,14 +273,13 @@ impl Write for Output<'_> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::task::spawn_blocking;
     use tonic::Code;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn a_snapshot_does_not_wait_forever_for_its_turn() {
-        let snapshots = Snapshots { limiter: Limiter::new(0), directory: Arc::default() };
+        let snapshots = Snapshots { limiter: Limiter::new(0), ..Snapshots::new(PathBuf::new()) };
         let permit = timeout(2 * TURN_WAIT_MAX, snapshots.permit()).await.unwrap();
         assert_eq!(permit.unwrap_err().code(), Code::ResourceExhausted);
     }
@@ -209,6 +294,8 @@ mod tests {
                 piece: BytesMut::new(),
                 pieces: &pieces,
                 wait_max: Duration::from_millis(10),
+                patience: None,
+                spool: None,
             };
             out.send(Bytes::new()).unwrap();
             out.send(Bytes::new()).unwrap_err()

@@ -21,6 +21,7 @@ use conclave_backend::{
 use conclave_config::Config;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_datadir::identity::Identity;
+use conclave_fair::Budget;
 use conclave_kv::{Reader, feature::Feature};
 use conclave_membership::{Members, features::Features, leadership};
 use conclave_metrics::{
@@ -77,6 +78,8 @@ pub struct NodeParts {
     pub observer: Arc<Observer>,
     /// The simple tokens of all stores.
     pub tokens: Arc<SharedTokens>,
+    /// The memory budget, with the account of each store.
+    pub budget: Budget,
 }
 
 /// The backend of a store on this node.
@@ -390,6 +393,10 @@ impl Backend for ReplicatedBackend {
 
     fn store_id(&self) -> u64 {
         self.store.group.id().0
+    }
+
+    fn budget(&self) -> Option<Budget> {
+        Some(self.node.budget.clone())
     }
 
     fn quota_bytes(&self) -> Option<u64> {

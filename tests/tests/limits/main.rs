@@ -9,3 +9,4 @@ mod answers;
 mod crowds;
 mod listening;
 mod memory;
+mod stores;

@@ -87,8 +87,8 @@ async fn half_sent(address: SocketAddr, path: &str) -> Result<TcpStream> {
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_requests_use_bounded_memory_and_delay_no_client() -> Result<()> {
     open_files::raise_limit()?;
-    // The node uses at most a quarter of this memory limit for incomplete requests.
-    let mut solo = Solo(Launch::nodes(1).env("CONCLAVE_TEST_MEMORY_BYTES", 1 << 30).start()?);
+    // One store gets only a part of this limit.
+    let mut solo = Solo(Launch::nodes(1).env("CONCLAVE_MEMORY_LIMIT", "1GiB").start()?);
     let mut kv = solo.client()?;
     let mut connections = Vec::new();
     for nth in 0..CONNECTIONS {

@@ -113,3 +113,26 @@ pub fn release_memory() {
         libc::malloc_trim(0);
     }
 }
+
+/// Limits how much freed memory the allocator keeps. Call this before the process starts threads.
+/// Has an effect only with glibc, and only if the environment does not configure the allocator.
+///
+/// By default, glibc has eight arenas for each core. Each arena can keep 64 MiB at its end, which
+/// [`release_memory`] does not return.
+pub fn limit_allocator() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    for (variable, setting, value) in [
+        ("MALLOC_ARENA_MAX", libc::M_ARENA_MAX, 16),
+        ("MALLOC_MMAP_THRESHOLD_", libc::M_MMAP_THRESHOLD, 4 << 20),
+        ("MALLOC_TRIM_THRESHOLD_", libc::M_TRIM_THRESHOLD, 4 << 20),
+    ] {
+        if std::env::var_os(variable).is_none() {
+            #[expect(unsafe_code, reason = "the allocator has no other way to be configured")]
+            // SAFETY: the call takes no pointer, and only changes a number under the allocator's
+            // lock.
+            unsafe {
+                libc::mallopt(setting, value);
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Encodes large answers in pieces.
+//!
+//! Tonic would encode an answer into one buffer, on the thread of the connection. That would delay
+//! other connections, and double the memory. This module frees each key as soon as it is encoded.
+
+use std::mem::take;
+
+use conclave_api::etcdserverpb::{
+    DeleteRangeResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse, PutResponse, RangeResponse,
+    TxnResponse, response_op::Response as Op,
+};
+use conclave_fair::{Memory, Reservation};
+use conclave_runtime::answers::{Encoded, PIECE_BYTES, Pieces};
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, message};
+use tonic::{Response, Status};
+
+use crate::ServiceContext;
+
+/// Maximum size of an answer that the thread of a connection reads, decodes or encodes itself.
+pub(crate) const SHORT_BYTES: usize = 4 << 20;
+
+pub(crate) const ANSWER_TOO_LARGE: &str =
+    "etcdserver: the answer is too large: read the ranges in separate requests, or with a limit";
+
+/// An answer that can be large.
+pub(crate) trait Answer: Message + Default + Send + 'static {
+    /// Writes the same bytes as [`Message::encode`].
+    fn write(self, out: &mut Pieces) {
+        whole(&self, out);
+    }
+}
+
+fn whole(message: &impl Message, out: &mut Pieces) {
+    out.push_with(message.encoded_len(), |piece| message.encode_raw(piece));
+}
+
+fn repeated(tag: u32, items: Vec<impl Message>, out: &mut Pieces) {
+    for item in items {
+        out.push_with(message::encoded_len(tag, &item), |piece| message::encode(tag, &item, piece));
+    }
+}
+
+/// Writes the tag and the length of a field.
+fn begin(tag: u32, field: &impl Message, out: &mut Pieces) {
+    let mut head = Vec::new();
+    encode_key(tag, WireType::LengthDelimited, &mut head);
+    encode_varint(field.encoded_len() as u64, &mut head);
+    out.push(&head);
+}
+
+fn nested(tag: u32, field: impl Answer, out: &mut Pieces) {
+    begin(tag, &field, out);
+    field.write(out);
+}
+
+impl Answer for PutResponse {}
+impl Answer for LeaseLeasesResponse {}
+impl Answer for LeaseTimeToLiveResponse {}
+
+impl Answer for RangeResponse {
+    fn write(mut self, out: &mut Pieces) {
+        whole(&Self { header: self.header.take(), ..Self::default() }, out);
+        repeated(2, take(&mut self.kvs), out);
+        whole(&self, out);
+    }
+}
+
+impl Answer for DeleteRangeResponse {
+    fn write(mut self, out: &mut Pieces) {
+        let deleted = take(&mut self.prev_kvs);
+        whole(&self, out);
+        repeated(3, deleted, out);
+    }
+}
+
+impl Answer for TxnResponse {
+    fn write(mut self, out: &mut Pieces) {
+        let responses = take(&mut self.responses);
+        whole(&self, out);
+        for op in responses {
+            begin(3, &op, out);
+            match op.response {
+                Some(Op::ResponseRange(range)) => nested(1, range, out),
+                Some(Op::ResponsePut(put)) => nested(2, put, out),
+                Some(Op::ResponseDeleteRange(delete)) => nested(3, delete, out),
+                Some(Op::ResponseTxn(txn)) => nested(4, txn, out),
+                None => {}
+            }
+        }
+    }
+}
+
+/// Creates the response for an answer whose memory is `room`. If the answer is large, the response
+/// has an empty message, which the server replaces with the extension [`Encoded`].
+pub(crate) fn encode<A: Answer>(answer: A, room: Reservation) -> Result<Response<A>, Status> {
+    if room.bytes() <= PIECE_BYTES {
+        return Ok(Response::new(answer));
+    }
+    let length = u32::try_from(answer.encoded_len());
+    let length = length.map_err(|_| Status::resource_exhausted(ANSWER_TOO_LARGE))?;
+    let mut pieces = Pieces::new(room);
+    pieces.push(&[0]);
+    pieces.push(&length.to_be_bytes());
+    answer.write(&mut pieces);
+    let mut response = Response::new(A::default());
+    response.extensions_mut().insert(Encoded::new(pieces.finish(Some(&Status::ok("")))));
+    Ok(response)
+}
+
+impl ServiceContext {
+    /// Creates the response for a write. The write has taken effect, so nothing can refuse it.
+    pub(crate) async fn respond<A: Answer>(&self, answer: A) -> Result<Response<A>, Status> {
+        let bytes = answer.encoded_len();
+        if bytes <= PIECE_BYTES {
+            return Ok(Response::new(answer));
+        }
+        let room = self.account.count(Memory::Answers, bytes);
+        self.convert(bytes, move || encode(answer, room)).await?
+    }
+
+    /// Decodes or encodes `bytes` of the answer to a write. Waits without a time limit.
+    pub(crate) async fn convert<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        if bytes <= SHORT_BYTES {
+            return Ok(work());
+        }
+        // Few answers are large, so the futures of the others should not contain this one.
+        Ok(Box::pin(async { self.long_reads.next().await.run(work).await }).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_api::etcdserverpb::{ResponseHeader, ResponseOp};
+    use conclave_api::mvccpb::KeyValue;
+    use conclave_fair::Account;
+    use hyper::body::Body as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_pieces_have_the_bytes_of_the_whole_message() {
+        let header = Some(ResponseHeader { revision: 7, ..ResponseHeader::default() });
+        let pair = |bytes| KeyValue { value: vec![1; bytes].into(), ..KeyValue::default() };
+        let kvs = [0, 40_000, 40_000, 200_000, 3, PIECE_BYTES - 8].map(pair).to_vec();
+        let txn = |ops: Vec<Op>| TxnResponse {
+            header,
+            succeeded: true,
+            responses: ops.into_iter().map(|op| ResponseOp { response: Some(op) }).collect(),
+        };
+        let ops = vec![
+            Op::ResponseRange(RangeResponse { header, kvs: kvs.clone(), more: true, count: 9 }),
+            Op::ResponseRange(RangeResponse::default()),
+            Op::ResponsePut(PutResponse { header, prev_kv: Some(pair(70_000)) }),
+            Op::ResponseDeleteRange(DeleteRangeResponse { header, deleted: 6, prev_kvs: kvs }),
+        ];
+        let answer = txn([ops.clone(), vec![Op::ResponseTxn(txn(ops))]].concat());
+        let mut pieces = Pieces::new(Account::default().count(Memory::Answers, 0));
+        answer.clone().write(&mut pieces);
+        let (mut body, mut sent) = (Box::pin(pieces.finish(None)), Vec::new());
+        while let Some(frame) = std::future::poll_fn(|cx| body.as_mut().poll_frame(cx)).await {
+            let piece = frame.unwrap().into_data().unwrap();
+            assert!(piece.len() <= PIECE_BYTES);
+            sent.extend_from_slice(&piece);
+        }
+        assert!(sent == answer.encode_to_vec());
+    }
+}
