@@ -4,7 +4,7 @@
 //! A member that does not know a field answers with its name and addresses, in the fields 1 to 4.
 
 use bytes::Bytes;
-use conclave_consensus::NodeId;
+use conclave_consensus::{GroupId, NodeId};
 use conclave_replica::{Handle, Responder};
 use prost::{Message, encoding};
 
@@ -25,6 +25,8 @@ pub enum Field {
     Removal = 16,
     /// Asks for the token of a user.
     Token = 17,
+    /// Asks whether a replica of a store is healthy.
+    Soundness = 24,
 }
 
 /// A request from one member to another.
@@ -61,6 +63,17 @@ pub fn decode<C: Call>(bytes: &Bytes) -> Option<C> {
 /// The caller must limit the wait.
 pub async fn ask<C: Call>(handle: &Handle, member: NodeId, request: &C) -> Option<C::Answer> {
     let answer = handle.ask(member, encode(request)).await?;
+    Some(C::Answer::decode(answer).unwrap_or_default())
+}
+
+/// Like [`ask`], but the request waits in the queue of this group.
+pub async fn ask_for<C: Call>(
+    handle: &Handle,
+    group: GroupId,
+    member: NodeId,
+    request: &C,
+) -> Option<C::Answer> {
+    let answer = handle.ask_for(group, member, encode(request)).await?;
     Some(C::Answer::decode(answer).unwrap_or_default())
 }
 

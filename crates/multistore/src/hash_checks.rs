@@ -8,8 +8,9 @@
 //! 2. The replica's node destroys the data.
 //! 3. The catalog's leader adds a new replica, which copies its data from the others.
 //!
-//! Each node compares one store at a time, and calculates one checksum at a time. So the load does
-//! not depend on the number of stores. The node does not compare an unchanged store again.
+//! A node begins the next comparison when the previous one ends or is slow. The calculations of
+//! checksums take turns in small steps. So the load does not depend on the number of stores, and a
+//! large store delays no other. The node does not compare an unchanged store again.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -22,6 +23,7 @@ use futures::future::join;
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
+    task::{AbortHandle, JoinSet},
     time::{Instant, sleep, timeout},
 };
 
@@ -33,6 +35,11 @@ const TICK_MAX: Duration = Duration::from_secs(10);
 /// Normally, the store's leader asks several times a second.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
+/// If no comparison ends within this time, the next one begins beside the others.
+const SLOW: Duration = Duration::from_secs(2);
+/// Maximum number of comparisons that this node leads at the same time. Further stores wait.
+const COMPARISONS_MAX: usize = 8;
+
 /// The comparisons of replicas in which this node takes part.
 pub(super) struct HashChecks {
     /// The running comparisons in which this node answers a store's leader. Each entry includes the
@@ -40,7 +47,7 @@ pub(super) struct HashChecks {
     asked: Mutex<HashMap<GroupId, (Arc<HashChecker>, Instant)>>,
     /// The time of each store's last comparison, and the end of the store's log at that time.
     last: Mutex<HashMap<GroupId, (Instant, Slot)>>,
-    /// Ensures that this node calculates only one checksum at a time.
+    /// Ensures that this node runs only one step of a checksum at a time.
     turns: Arc<Semaphore>,
     /// Number of replicas with wrong data that this node has removed, as the leader of their
     /// stores.
@@ -100,20 +107,33 @@ impl NodeStores {
         }
     }
 
-    async fn compare_regularly(&self) {
+    async fn compare_regularly(self: &Arc<Self>) {
         let Some(interval) = self.node.config.corrupt_check_time else { return };
         let hash_checks = &self.maintenance.hash_checks;
+        let (mut comparisons, mut running) = (JoinSet::new(), HashMap::<_, AbortHandle>::new());
         loop {
             sleep((interval / 10).min(TICK_MAX)).await;
             let (mut stores, now) = (self.active(), Instant::now());
             hash_checks.forget_gone(&stores);
+            running.retain(|_, task| !task.is_finished());
+            while comparisons.try_join_next().is_some() {}
             stores.retain(|(_, hosted)| {
                 let group = &hosted.group;
                 group.role().serving
+                    && !running.contains_key(&group.id())
                     && hash_checks.is_due(group.id(), group.committed(), interval, now)
             });
-            for (store, hosted) in stores {
-                self.compare_store(&store, &hosted).await;
+            // A reference to a waiting replica would prevent its destruction.
+            let due: Vec<Arc<Store>> = stores.into_iter().map(|(store, _)| store).collect();
+            for store in due {
+                if comparisons.len() >= COMPARISONS_MAX {
+                    comparisons.join_next().await;
+                }
+                let (group, node) = (GroupId(store.group), Arc::clone(self));
+                let Some(hosted) = self.hosted.read().get(&group).cloned() else { continue };
+                let comparison = async move { node.compare_store(&store, &hosted).await };
+                running.insert(group, comparisons.spawn(comparison));
+                let _ = timeout(SLOW, comparisons.join_next()).await;
             }
         }
     }

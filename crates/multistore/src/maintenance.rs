@@ -15,6 +15,7 @@ use super::{NodeStores, catalog_backups::SavedList, hash_checks::HashChecks, usa
 pub(super) struct Maintenance {
     pub(super) usage: Mutex<Usage>,
     pub(super) hash_checks: HashChecks,
+    pub(super) repairs: Arc<crate::replicas::Repairs>,
     pub(super) backups: BackupCounts,
     pub(super) list: Arc<tokio::sync::Mutex<SavedList>>,
 }

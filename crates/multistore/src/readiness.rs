@@ -102,6 +102,10 @@ impl NodeStores {
         nodes: &[Node],
         hosted: &HashMap<GroupId, Arc<HostedReplica>>,
     ) -> bool {
+        // This node forwards the calls for a damaged replica, and serves all other stores.
+        if self.damage(GroupId(store.group)).is_some() {
+            return true;
+        }
         let own = store.voting().find(|replica| replica.place() == self.place);
         let votes = own.is_none_or(|replica| {
             let hosted = hosted.get(&GroupId(store.group));
@@ -122,7 +126,7 @@ pub(super) fn is_receiving(hosted: &HostedReplica) -> bool {
 }
 
 /// Whether enough replicas of a store vote. Replicas whose data is lost do not count.
-fn has_voters(store: &Store, nodes: &[Node]) -> bool {
+pub(super) fn has_voters(store: &Store, nodes: &[Node]) -> bool {
     let usable = nodes.iter().filter(|node| node.is_usable()).count();
     let exists = |at: &&Replica| nodes.iter().any(|of| !of.lost && of.place() == at.place());
     store.voting().filter(exists).count() >= usable.min(store.wanted_replicas())

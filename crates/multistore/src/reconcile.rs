@@ -11,6 +11,7 @@ use conclave_catalog::{Action, Here};
 use conclave_consensus::GroupId;
 use conclave_membership::has_no_data;
 use conclave_storage::{LogStore as _, is_destroyed};
+use futures::future::join;
 use tokio::{
     task::{Id, JoinSet},
     time::{MissedTickBehavior, interval},
@@ -33,8 +34,12 @@ const DUTY_TICK: Duration = Duration::from_millis(250);
 
 impl NodeStores {
     /// Calls `visit` for every group once after the node starts, and later for each group that has
-    /// changed. Runs until the task is aborted.
+    /// changed. Also repairs damaged replicas. Runs until the task is aborted.
     pub(super) async fn reconcile(self: Arc<Self>) {
+        join(self.repair_stores(), self.visit_groups()).await;
+    }
+
+    async fn visit_groups(self: &Arc<Self>) {
         let mut pending: BTreeSet<GroupId> = self.all_groups().await;
         let mut failed = BTreeSet::new();
         let mut with_duty = BTreeSet::new();
@@ -49,7 +54,7 @@ impl NodeStores {
                 let is_free = |group: &&GroupId| !visited.values().any(|busy| busy == *group);
                 let Some(group) = pending.iter().find(is_free).copied() else { break };
                 pending.remove(&group);
-                let stores = Arc::clone(&self);
+                let stores = Arc::clone(self);
                 let visit = visits.spawn(async move { stores.visit(group).await });
                 visited.insert(visit.id(), group);
             }
@@ -134,7 +139,8 @@ impl NodeStores {
 
     /// The state of this node's replica of a group.
     fn here(&self, group: GroupId) -> Here {
-        if self.hosted.read().contains_key(&group) {
+        // A replica that is too damaged to start counts as started and ended.
+        if self.hosted.read().contains_key(&group) || self.maintenance.repairs.has(group) {
             return Here::Started;
         }
         let log = self.node.storage.wal.state(group);

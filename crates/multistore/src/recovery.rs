@@ -106,10 +106,11 @@ fn force(
 /// Whether the error means that the data of a single group is damaged. The member then continues
 /// without this group. Any other error concerns the whole node, so the start of the node fails, and
 /// the operator can try it again.
-fn is_damaged(error: &OpenError) -> bool {
+pub(super) fn is_damaged(error: &OpenError) -> bool {
     matches!(
         error,
         OpenError::State(StateError::Damaged(_) | StateError::NoGeneration(_))
+            | OpenError::Store(conclave_kv::OpenError::Engine(StateError::Damaged(_)))
             | OpenError::Boot(BootError::Gap { .. } | BootError::LogBehind { .. })
     )
 }

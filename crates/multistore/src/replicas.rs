@@ -11,6 +11,8 @@
 //! request loads them again. All other parts of the replica continue to run, so the deadlines of
 //! leases stay valid.
 
+mod repair;
+
 use std::{
     pin::pin,
     sync::{
@@ -36,9 +38,12 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use self::repair::Condition;
+pub(crate) use self::repair::Repairs;
 use super::{
     NodeStores, ReplicaError,
     changes::{Changes, SealObserver},
+    recovery::is_damaged,
 };
 
 /// Maximum time that the removal of a replica waits for requests that still read the replica's
@@ -54,6 +59,7 @@ pub struct HostedReplica {
     pub group: Group,
     open: OpenStore,
     replica: ReplicaId,
+    condition: Arc<Condition>,
     /// Whether the replica is one of the store's first replicas, which vote from their start.
     is_founder: bool,
     /// The replica serves no clients before this time, because its removal is announced.
@@ -115,9 +121,11 @@ impl HostedReplica {
         self.runs() && if is_unknown { self.is_founder } else { membership.is_voter(self.replica) }
     }
 
-    /// Whether the replica can serve clients. An arriving or a leaving replica cannot.
+    /// Whether the replica can serve clients. An arriving, leaving or damaged replica cannot.
     pub(super) fn can_serve(&self) -> bool {
-        self.votes() && *self.suspended_until.lock() <= Instant::now()
+        self.votes()
+            && self.condition.allows_clients()
+            && *self.suspended_until.lock() <= Instant::now()
     }
 }
 
@@ -156,22 +164,13 @@ async fn watch(
             },
         }
     };
+    let Some(hosted) = hosted.upgrade() else { return };
     match end {
         GroupEnd::Stopped => return,
         GroupEnd::Removed => {}
-        failure => {
-            let error = &failure as &dyn std::error::Error;
-            tracing::error!(
-                group = group.0,
-                error,
-                "a replica of a store has failed; the node serves all other stores, and starts \
-                 this replica again when the node restarts"
-            );
-        }
+        failure => hosted.condition.report(&failure),
     }
-    if let Some(hosted) = hosted.upgrade() {
-        hosted.close();
-    }
+    hosted.close();
     changes.add(&[group]);
 }
 
@@ -195,8 +194,11 @@ impl NodeStores {
         let engine = Engine::from(store.engine());
         let node = Arc::clone(&self.node);
         let observer = SealObserver { group: id, changes: Arc::clone(&self.changes) };
+        let condition = self.maintenance.repairs.condition(id, replica.id);
+        let account = self.node.budget.account(id.0);
         let opening = spawn_blocking(move || {
             let data = node.storage.group(id)?;
+            data.state.set_account(account);
             let mut boot = data.boot_replica(ReplicaId(replica.id), &initial)?;
             if leads_first {
                 boot = hurried(boot, node.config.election_timeout);
@@ -204,19 +206,28 @@ impl NodeStores {
             let (state, level) = (Arc::clone(&data.state), Feature::Stores.level());
             let (open, mut machine) =
                 OpenStore::open(id, &node.tokens, state, Arc::new(observer), level)?;
+            machine.reserve_answers_in(node.budget.account(id.0));
             // Remove the keys from memory. Right after the start of the node, most stores have no
             // clients.
             machine.unload();
             let setup = data.setup(boot, machine, engine, sleeping(&node.config))?;
             Ok::<_, OpenError>((setup, open))
         });
-        let (setup, open) = opening.await??;
+        let opened = opening.await;
+        match &opened {
+            Ok(Err(error)) if is_damaged(error) => condition.report(error),
+            Err(error) if error.is_panic() => condition.report(error),
+            _ => {}
+        }
+        let (setup, open) = opened??;
+        condition.observe(&*open.state);
         self.handle.add_group(setup).await?;
         let group = open.group(id, self.handle.clone()).ok_or(AddError::Stopped)?;
         let hosted = Arc::new(HostedReplica {
             group,
             open,
             replica: ReplicaId(replica.id),
+            condition,
             is_founder,
             suspended_until: Mutex::new(Instant::now()),
             has_ended: AtomicBool::new(false),
@@ -249,10 +260,12 @@ impl NodeStores {
         }
         let serves = entry.filter(|entry| entry.state() == State::Active && !is_sealed);
         let is_changed = match (&mut *service, serves) {
-            (None, Some(entry)) if can_serve => {
+            // A damaged replica can lead, so it needs the tasks that renew leases.
+            (None, Some(entry)) if can_serve || votes && !hosted.condition.allows_clients() => {
                 let (group, quota) = (hosted.group.clone(), entry.quota_bytes);
                 let (backend, tasks) =
                     hosted.open.serve(&self.node, &self.peer_router, group, quota);
+                *hosted.condition.backend.lock() = Arc::downgrade(&backend);
                 *service = Some(Service { backend, tasks });
                 true
             }
@@ -266,6 +279,9 @@ impl NodeStores {
             }
             _ => false,
         };
+        if let Some(service) = service.as_ref().filter(|_| !hosted.condition.allows_clients()) {
+            service.backend.leave();
+        }
         drop(service);
         if is_changed {
             // Wake the requests that wait for the store.
@@ -303,6 +319,8 @@ impl NodeStores {
     async fn remove_state(&self, group: GroupId) -> Result<(), ReplicaError> {
         let node = Arc::clone(&self.node);
         let removing = spawn_blocking(move || node.storage.remove_state(group));
-        Ok(removing.await?.map_err(OpenError::State)?)
+        removing.await?.map_err(OpenError::State)?;
+        self.maintenance.repairs.destroyed(group);
+        Ok(())
     }
 }

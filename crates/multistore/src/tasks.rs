@@ -130,6 +130,10 @@ impl tasks::Node for NodeStores {
         Box::pin(self.ask_for_seal(member, group, seal))
     }
 
+    fn is_healthy_at(&self, group: GroupId, replica: catalog::Replica) -> BoxFuture<'_, bool> {
+        Box::pin(self.ask_for_health(group, replica))
+    }
+
     fn prepare_removal_at(&self, member: NodeId, group: GroupId) -> BoxFuture<'_, ()> {
         Box::pin(self.announce_removal(member, group))
     }

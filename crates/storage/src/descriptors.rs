@@ -11,7 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::io::Errno;
+use rustix::{
+    io::Errno,
+    process::{Resource, getrlimit},
+};
 
 /// Pause between two attempts to open a file.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -20,6 +23,11 @@ const PAUSE: Duration = Duration::from_millis(10);
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Maximum number of files that a checkpoint or a small merge has open at the same time.
 const FILES_OF_A_CHANGE: usize = 16;
+
+/// Maximum number of tables that the state engine keeps open for all groups together.
+pub(crate) fn tables_max() -> usize {
+    (getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 8).clamp(128, 8192) as usize
+}
 
 /// Whether the error reports a shortage of descriptors.
 pub(crate) fn is_shortage(error: &io::Error) -> bool {

@@ -144,6 +144,15 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     /// Frees the memory and closes the files of an unused store, if this is possible immediately.
     /// The next use of the store opens the files again. By default, this does nothing.
     fn unload(&self) {}
+
+    /// Calls `listener` when a read or a merge first finds damage, or at once if this has happened.
+    /// The listener runs before the reader gets its error, so it must neither wait nor use the
+    /// store. By default, this does nothing.
+    fn on_damage(&self, _listener: Box<dyn FnOnce(&StateError) + Send>) {}
+
+    /// Sets the account for the memory and the background work of the store. By default, this does
+    /// nothing.
+    fn set_account(&self, _account: conclave_fair::Account) {}
 }
 
 /// A view of the state that never changes.

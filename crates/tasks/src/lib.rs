@@ -15,6 +15,7 @@ mod moving;
 mod node;
 mod purging;
 mod reading;
+mod repairing;
 mod sealing;
 
 pub use self::{
@@ -25,6 +26,7 @@ pub use self::{
     node::{Config, Error, Node, Reason, Replica},
     purging::{is_lost, purge},
     reading::{Consistency, ReadError, ReadSource, Reads},
+    repairing::{Repair, repair},
     sealing::{seal, seal_here},
 };
 

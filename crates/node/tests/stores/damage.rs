@@ -1,6 +1,10 @@
 //! Tests members that have a damaged replica of an individual store.
 
+use std::path::PathBuf;
+
+use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_catalog::CATALOG;
+use conclave_config::engine::Engine;
 
 use super::*;
 
@@ -47,4 +51,123 @@ async fn a_damaged_catalog_does_not_keep_the_survivor_of_a_lost_quorum_from_star
     cluster.create(0, "a").await;
     cluster.survive_with_damage(CATALOG).await;
     put(&cluster.open(0, "default").await, "k", "1").await;
+}
+
+impl Cluster {
+    /// Creates the store `a`. Stops all members when each has two values of `k` on its disk.
+    async fn with_saved_key(size: usize, engine: Engine) -> (Self, GroupId) {
+        let mut cluster = Self::start_with(size, |config| {
+            (config.engine, config.snapshot_count) = (engine, 1);
+        })
+        .await;
+        cluster.create(0, "a").await;
+        let group = GroupId(cluster.open(0, "a").await.store_id());
+        put(&cluster.open(0, "a").await, "k", &value()).await;
+        for at in 0..size {
+            let store = cluster.open(at, "a").await;
+            put(&store, "k", "new").await;
+            let slot = store.raft().committed_index;
+            let backend = cluster.stores(at).hosted.read()[&group].backend().unwrap();
+            let saved = async {
+                while backend.store.state.checkpoint().is_none_or(|last| last.meta.slot.0 < slot) {
+                    put(&store, "other", "").await;
+                }
+            };
+            within("a checkpoint has the key", saved).await;
+        }
+        for at in 0..size {
+            cluster.stop(at).await;
+        }
+        (cluster, group)
+    }
+
+    fn files(&self, at: usize, group: GroupId) -> PathBuf {
+        let state = self.configs[at].data_dir.join(format!("state/group-{}", group.0));
+        std::fs::read_dir(state).unwrap().next().unwrap().unwrap().path()
+    }
+
+    /// Flips a bit in the first value of `k`.
+    fn damage_value(&self, at: usize, group: GroupId) {
+        for table in std::fs::read_dir(self.files(at, group).join("tables")).unwrap() {
+            let path = table.unwrap().path();
+            let mut bytes = std::fs::read(&path).unwrap();
+            if let Some(found) = bytes.windows(6).position(|part| part == b"needle") {
+                bytes[found] ^= 1;
+                std::fs::write(path, bytes).unwrap();
+            }
+        }
+    }
+
+    async fn first_value(&self, at: usize) -> Result<bytes::Bytes, tonic::Status> {
+        let client = self.plain_client(at, "a");
+        let range = RangeRequest { key: "k".into(), revision: 2, ..RangeRequest::default() };
+        let found = KvClient::new(client.channel.clone()).range(client.request(range)).await?;
+        Ok(found.into_inner().kvs.remove(0).value)
+    }
+
+    async fn wait_until_rebuilt(&self, at: usize, group: GroupId) {
+        let stores = self.stores(at);
+        let rebuilt = async {
+            loop {
+                let entry = stores.catalog().await.reader.store(group).unwrap();
+                let own = entry.voting().find(|replica| replica.place() == stores.place);
+                let is_new = own.is_some_and(|own| !entry.first_replicas().contains(own));
+                if is_new && stores.damage(group).is_none() {
+                    return;
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        within("the replica is rebuilt", rebuilt).await;
+        self.open(at, "a").await;
+        assert_eq!(self.first_value(at).await.unwrap(), value());
+    }
+}
+
+fn value() -> String {
+    format!("needle{}", "-".repeat(20_000))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_replicas_are_rebuilt_on_three_nodes_and_fail_no_read() {
+    for engine in Engine::ALL {
+        let (mut cluster, group) = Cluster::with_saved_key(3, engine).await;
+        cluster.damage_value(0, group);
+        cluster.start_all().await;
+        get(&cluster.open(1, "a").await, "k").await;
+        assert_eq!(cluster.first_value(0).await.unwrap(), value());
+        cluster.wait_until_rebuilt(0, group).await;
+
+        cluster.stop(1).await;
+        std::fs::remove_file(cluster.files(1, group).join("current")).unwrap();
+        cluster.start_all().await;
+        cluster.wait_until_rebuilt(1, group).await;
+        cluster.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_copy_stays_and_its_node_is_ready() {
+    let (mut cluster, group) = Cluster::with_saved_key(1, Engine::Raft).await;
+    let pointer = cluster.files(0, group).join("current");
+    let intact = std::fs::read(&pointer).unwrap();
+    std::fs::remove_file(&pointer).unwrap();
+    cluster.start_all().await;
+    let ready = async {
+        while !NodeStores::is_ready(cluster.stores(0), Instant::now()) {
+            sleep(PAUSE).await;
+        }
+    };
+    within("the node is ready", ready).await;
+    assert!(cluster.stores(0).damage(group).unwrap().contains("current is missing"));
+
+    cluster.stop(0).await;
+    std::fs::write(pointer, intact).unwrap();
+    cluster.damage_value(0, group);
+    cluster.start_all().await;
+    get(&cluster.open(0, "a").await, "other").await;
+    let refused = cluster.first_value(0).await.unwrap_err();
+    assert!(refused.message().contains("damaged"), "{refused}");
+    assert!(cluster.stores(0).damage(group).is_some());
+    assert_eq!(get(&cluster.open(0, "a").await, "k").await.unwrap(), "new");
 }

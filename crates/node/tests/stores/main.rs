@@ -21,6 +21,7 @@ mod planned_work;
 mod purging;
 mod readiness;
 mod sealing;
+mod trust;
 mod users;
 
 use std::{
@@ -394,7 +395,7 @@ async fn a_damaged_store_does_not_affect_the_others() {
     cluster.start_all().await;
     put(&cluster.open(0, "b").await, "k", "1").await;
     put(&cluster.open(1, "a").await, "k", "1").await;
-    assert!(cluster.stores(0).running("a").is_none());
+    assert_eq!(get(&cluster.open(0, "a").await, "k").await.unwrap(), "1", "it is rebuilt");
 }
 
 #[tokio::test(flavor = "multi_thread")]

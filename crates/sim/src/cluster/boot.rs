@@ -17,7 +17,7 @@ use conclave_storage::{
     StateStore, Wal, WalOptions,
 };
 
-use super::{Context, Life, Node, Running, Scenario, tasks::Tasks};
+use super::{Context, Life, Node, Running, Scenario, pool::Pool, tasks::Tasks};
 use crate::{
     check::Violation,
     clock::{NodeClock, SECOND, SimTime},
@@ -176,7 +176,7 @@ impl<S: Scenario> Node<S> {
             log_room: Room::default(),
             looks_again: false,
             room: Room::default(),
-            apply_busy: false,
+            pool: Pool::default(),
             catchups: VecDeque::new(),
             catchup_busy: false,
             transfers: SnapshotTransfers::new(options.serve_bytes_per_second)

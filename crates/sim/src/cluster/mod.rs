@@ -10,6 +10,7 @@ mod effects;
 mod endings;
 mod faults;
 mod node;
+mod pool;
 mod queue;
 mod scenario;
 mod tasks;

@@ -7,7 +7,7 @@ use conclave_consensus::{Epoch, GroupId, NodeId, ProposalId, ReadId, ReplicaId, 
 use conclave_replica::{Applier, ApplyWork, Host, HostEffect, LogBatch, Room, SnapshotTransfers};
 use conclave_storage::{MemoryEngine, Wal};
 
-use super::{Context, Job, Scenario, tasks::Tasks};
+use super::{Context, Job, Scenario, pool::Pool, tasks::Tasks};
 use crate::{
     check::Violation,
     clock::{NodeClock, SimTime},
@@ -76,7 +76,7 @@ pub(crate) struct Life<S: Scenario> {
     pub(crate) looks_again: bool,
     /// Whether the disks have enough free space, as last reported to the node's `Host`.
     pub(crate) room: Room,
-    pub(crate) apply_busy: bool,
+    pub(crate) pool: Pool,
     /// Effects for the catch-up thread.
     pub(crate) catchups: VecDeque<HostEffect>,
     pub(crate) catchup_busy: bool,

@@ -112,4 +112,9 @@ pub(crate) trait Scenario: Sized + 'static {
 
     /// Whether a task of the node may be waiting for a timer.
     fn has_timers(life: &Life<Self>) -> bool;
+
+    /// How much longer than usual the next apply work of a group takes.
+    fn extra_apply_time(_context: &mut Context<Self>, _group: GroupId) -> SimTime {
+        0
+    }
 }

@@ -1,6 +1,6 @@
 //! Simulates the log, apply and checkpoint threads of a node.
 //!
-//! A real node has a thread for each of these jobs. The simulator instead has a queue of work and
+//! A real node has threads for each of these jobs. The simulator instead has a queue of work and
 //! an event for each job. The event processes all queued work together, and passes the results to
 //! the node's `Host`. As in the real threads, [`LogBatch`](conclave_replica::LogBatch) and
 //! [`Applier`](conclave_replica::Applier) make the decisions.
@@ -117,31 +117,6 @@ impl<S: Scenario> Node<S> {
             .try_for_each(|(group, mark)| self.input(context, HostInput::Logged { group, mark }))
     }
 
-    pub(crate) fn start_apply(&mut self, context: &mut Context<S>) {
-        let Some(life) = &mut self.life else { return };
-        let has_work = |of: &Running<_>| of.delayed.is_none() && !of.applies.is_empty();
-        if !life.apply_busy && life.groups.values().any(has_work) {
-            life.apply_busy = true;
-            self.later(context, context.options.node.apply, Self::apply);
-        }
-    }
-
-    fn apply(&mut self, context: &mut Context<S>) -> Result<(), Violation> {
-        let Some(life) = &mut self.life else { return Ok(()) };
-        life.apply_busy = false;
-        let mut due = Vec::new();
-        for (group, running) in &mut life.groups {
-            for work in running.applies.drain(..) {
-                running.applier.add(work);
-                due.push(*group);
-            }
-        }
-        due.dedup();
-        due.into_iter().try_for_each(|group| self.proceed(context, group).map(drop))?;
-        self.start_apply(context);
-        Ok(())
-    }
-
     /// Does the work that the apply thread has delayed, and then the work that is queued after it.
     fn apply_delayed(
         &mut self,
@@ -159,7 +134,11 @@ impl<S: Scenario> Node<S> {
 
     /// Does the queued work of a group until the queue is empty or some work must wait. Returns
     /// whether there was any work.
-    fn proceed(&mut self, context: &mut Context<S>, group: GroupId) -> Result<bool, Violation> {
+    pub(super) fn proceed(
+        &mut self,
+        context: &mut Context<S>,
+        group: GroupId,
+    ) -> Result<bool, Violation> {
         let mut worked = false;
         while let Some(running) = self.running(group).filter(|of| of.delayed.is_none()) {
             let Some((work, delay)) = running.applier.next_work() else { break };

@@ -126,6 +126,8 @@ pub(super) enum Event {
     Reveal { machine: u64 },
     /// A machine returns with an empty disk.
     Replace { machine: u64 },
+    /// The state of one replica gets damaged.
+    Damage,
     /// A new member begins to vote.
     Promote { node: u64 },
     /// A client sends a write.

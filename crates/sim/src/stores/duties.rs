@@ -57,6 +57,7 @@ impl Node {
     pub(super) fn lead_stores(&mut self, context: &mut Context) -> Result<(), Violation> {
         self.start_checkpoints(context);
         self.unload_stores(context)?;
+        self.repair_stores();
         self.at(context, DUTY_TICK, NodeEvent::Lead);
         let Some(catalog) = self.catalog() else { return Ok(()) };
         let Some(life) = &mut self.life else { return Ok(()) };

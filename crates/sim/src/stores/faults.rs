@@ -105,7 +105,7 @@ impl World {
     /// conditions:
     ///
     /// * It has at least three voters. A joint configuration also has at least three old voters.
-    /// * All its members still have their disks.
+    /// * All its members still have their disks, and no replica is damaged.
     /// * The catalog plans at least three replicas for it. Otherwise, a membership change that
     ///   leaves fewer than three replicas could already be in the group's log.
     ///
@@ -131,6 +131,7 @@ impl World {
         let keeps_data = |store: &Store| store.place_count > 2 && can_lose(store);
         let (members, nodes) = (&self.context.run.members, self.context.checks.catalog.nodes());
         nodes.iter().filter(|node| node.is_usable()).count() >= 3
+            && self.nodes.iter().all(|node| node.identity.damaged.is_empty())
             && members.at(members.newest()).values().all(|member| member.votes)
             && self.context.checks.needed(CATALOG).is_some_and(|mut needed| needed.all(affords))
             && self.context.checks.catalog.stores().iter().all(|store| keeps_data(store))
@@ -154,7 +155,7 @@ impl World {
         let new = members.replace(node.member.0);
         (node.member, node.directory) = (NodeId(new.node), new.incarnation);
         node.identity =
-            Identity { replica: new.replica, is_founder: false, known: members.newest() };
+            Identity { replica: new.replica, known: members.newest(), ..Identity::default() };
         let at = self.context.now + self.faults.between(100 * MS, 2 * SECOND);
         self.context.queue.push(at, Event::Promote { node: node.member.0 });
         node.boot(&mut self.context)

@@ -234,6 +234,16 @@ impl tasks::Node for Link {
         Box::pin(self.at(member, async move |link| tasks::seal_here(&link, group, seal).await))
     }
 
+    fn is_healthy_at(&self, group: GroupId, replica: catalog::Replica) -> BoxFuture<'_, bool> {
+        let check = move |node: &mut Node, _: &mut Context| {
+            let runs = node.running(group)?.replica.0 == replica.id;
+            (runs && !node.identity.damaged.contains_key(&group)).then_some(())
+        };
+        Box::pin(self.at(NodeId(replica.node), async move |link| {
+            link.get(check).await.is_some() && link.barrier(group).await.is_ok()
+        }))
+    }
+
     fn prepare_removal_at(&self, member: NodeId, group: GroupId) -> BoxFuture<'_, ()> {
         Box::pin(self.at(member, async move |link| tasks::prepare_removal(&link, group).await))
     }

@@ -7,7 +7,8 @@
 //! drain moves all replicas away from a node. Nodes crash, lose their disks and return with empty
 //! ones. A node can be down for so long that its catalog is very old. If bit 4 of the seed is set,
 //! nodes also unload stores from memory. If the bits 5 to 7 are set, some hosts gather commands
-//! into batches. The library offers this setting, but a real node does not use it.
+//! into batches. The library offers this setting, but a real node does not use it. If bit 8 is
+//! clear, single replicas get damaged, and must be rebuilt.
 //!
 //! # Invariants
 //!
@@ -42,6 +43,7 @@
 
 mod across;
 mod context;
+mod damage;
 mod duties;
 mod effects;
 mod facts;
@@ -118,6 +120,8 @@ pub struct Counters {
     pub unknown: u64,
     /// Number of power cuts and killed processes.
     pub crashes: u64,
+    /// Number of damaged replicas that were destroyed.
+    pub repairs: u64,
     /// Number of lost disks.
     pub lost: u64,
     /// Number of lost disks on which the log had found a flipped bit.
@@ -210,6 +214,7 @@ impl Counters {
         self.refused += refused;
         self.unknown += unknown;
         self.crashes += other.crashes;
+        self.repairs += other.repairs;
         self.lost += other.lost;
         self.damaged += other.damaged;
         self.lies += other.lies;

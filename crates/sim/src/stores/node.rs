@@ -18,6 +18,7 @@ use tokio::task::AbortHandle;
 use super::{
     across::{Across, Keeping, LeaseNews},
     context::{Context, ManyStores, NodeEvent, Proposed, Ready, Task},
+    damage::Damage,
     link::Link,
 };
 use crate::{
@@ -36,6 +37,7 @@ const WAKE_UP: SimTime = 50_000;
 const GATHER_FOR: Duration = Duration::from_millis(5);
 
 /// What a node keeps after a crash, in addition to its disks.
+#[derive(Default)]
 pub(super) struct Identity {
     /// The id of the member's replica of the store `default`.
     pub(super) replica: u64,
@@ -43,6 +45,7 @@ pub(super) struct Identity {
     pub(super) is_founder: bool,
     /// The version of the member list that the node knows.
     pub(super) known: usize,
+    pub(super) damaged: BTreeMap<GroupId, Damage>,
 }
 
 /// What a process keeps to serve its stores.
@@ -58,6 +61,7 @@ pub(super) struct Service {
     pub(super) link: Link,
     /// The task that moves and purges stores while this node leads the catalog.
     pub(super) keeper: Option<AbortHandle>,
+    pub(super) repairs: BTreeMap<GroupId, AbortHandle>,
 }
 
 /// What a process keeps for each replica.
@@ -196,6 +200,7 @@ impl Node {
             link: Link::new(self.member, context, &tasks.mailbox, &across.pending),
             across,
             keeper: None,
+            repairs: BTreeMap::new(),
         })
     }
 

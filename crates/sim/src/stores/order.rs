@@ -78,11 +78,14 @@ impl World {
 
     /// Returns a problem that the cluster has not repaired yet, such as a missing replica. `None`
     /// if there is no problem.
-    fn disorder(&self) -> Option<String> {
+    pub(super) fn disorder(&self) -> Option<String> {
         let catalog = &self.context.checks.catalog;
         let members = self.context.run.members.at(self.context.run.members.newest());
         if let Some(node) = self.nodes.iter().find(|node| node.life.is_none()) {
             return Some(format!("machine {} is down", node.id));
+        }
+        if let Some(node) = self.nodes.iter().find(|node| !node.identity.damaged.is_empty()) {
+            return Some(format!("machine {} still has {:?}", node.id, node.identity.damaged));
         }
         let Some(membership) = self.context.checks.membership(CATALOG) else {
             return Some("there is no catalog".to_owned());

@@ -164,7 +164,11 @@ impl Node {
     }
 
     /// Stops running a group on this node, and drops the work that waits for the group.
-    fn end_group(&mut self, context: &mut Context, group: GroupId) -> Result<(), Violation> {
+    pub(super) fn end_group(
+        &mut self,
+        context: &mut Context,
+        group: GroupId,
+    ) -> Result<(), Violation> {
         let Some(life) = &mut self.life else { return Ok(()) };
         life.host.remove_group(group);
         life.untold.remove(&group);
@@ -222,6 +226,8 @@ impl Node {
         let log = life.log.state(group);
         if is_destroyed(&log) {
             Here::Destroyed
+        } else if self.identity.damaged.get(&group).is_some_and(|damage| damage.is_fatal) {
+            Here::Started
         } else if log.meta.is_empty() && log.last == Slot(0) {
             Here::Nothing
         } else {
@@ -302,7 +308,7 @@ impl Node {
             false => life.log.try_append(&[(group, destruction())]).map(|done| done.elements > 0),
         };
         match is_recorded.and_then(|is_recorded| life.log.sync().map(|()| is_recorded)) {
-            Ok(true) => self.remove_state(group)?,
+            Ok(true) => self.remove_state(context, group)?,
             Ok(false) | Err(LogError::Full) => return Ok(false),
             Err(error) => self.log_failed(context, &error)?,
         }
@@ -313,7 +319,7 @@ impl Node {
     /// log. Returns false if the disk is full.
     fn forget(&mut self, context: &mut Context, group: GroupId) -> Result<bool, Violation> {
         context.trace.note(context.now, self.id, "forget", group.0, 0);
-        self.remove_state(group)?;
+        self.remove_state(context, group)?;
         let Some(life) = &mut self.life else { return Ok(true) };
         match life.log.sync().map(|()| life.log.forget(group)) {
             Ok(true) => Ok(true),
@@ -323,7 +329,8 @@ impl Node {
         }
     }
 
-    fn remove_state(&self, group: GroupId) -> Result<(), Violation> {
+    fn remove_state(&mut self, context: &mut Context, group: GroupId) -> Result<(), Violation> {
+        context.run.counters.repairs += u64::from(self.identity.damaged.remove(&group).is_some());
         self.engine.remove(group).map_err(|error| self.violation("state", error))
     }
 }

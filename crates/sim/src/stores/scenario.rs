@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     check::{Violation, check_seal},
-    clock::{SECOND, SimTime},
+    clock::{MS, SECOND, SimTime},
     cluster::{Fault, Scenario, StartError},
 };
 
@@ -107,6 +107,12 @@ impl Scenario for ManyStores {
             .collect();
         ended.into_iter().for_each(|event| node.soon(context, event));
         node.advanced(context, group)
+    }
+
+    fn extra_apply_time(context: &mut Context, group: GroupId) -> SimTime {
+        let can_be_long = !context.healed && group >= conclave_catalog::FIRST;
+        let is_long = can_be_long && context.rng.chance(2_000);
+        if is_long { *context.rng.pick(&[20, 20, 100, 400]) * MS } else { 0 }
     }
 
     fn installed(

@@ -93,7 +93,8 @@ impl World {
         options.nodes = options.nodes.max(u64::from(largest) + 1);
         let members = Members::found(options.nodes);
         let nodes = members.at(0).values().map(|member| {
-            let identity = Identity { replica: member.replica, is_founder: true, known: 0 };
+            let identity =
+                Identity { replica: member.replica, is_founder: true, ..Identity::default() };
             Node::new(member.node, member.incarnation, identity, &mut rng)
         });
         let nodes = nodes.collect();
@@ -121,6 +122,9 @@ impl World {
         let mut world = Self::boot(context, nodes, users, rng.fork())?;
         world.context.queue.push(0, Event::Write);
         world.context.queue.push(SECOND, Event::Operate);
+        if run.seed & 256 == 0 && !run.calm {
+            world.context.queue.push(SECOND, Event::Damage);
+        }
         Ok(world)
     }
 
@@ -146,6 +150,7 @@ impl World {
             }
             Event::Reveal { machine } => self.reveal(machine),
             Event::Replace { machine } => return self.replace(machine),
+            Event::Damage => return self.damage_one(),
             Event::Promote { node } => context.run.members.promote(node),
             Event::Write => {
                 if !context.healed && !context.run.has_transactions {

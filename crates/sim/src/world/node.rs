@@ -195,7 +195,7 @@ impl Node {
     pub(super) fn describe(&self) -> String {
         let Some(life) = &self.life else { return format!("node {} is down", self.id) };
         format!(
-            "node {}: applied {}, log {:?} syncs {:?}, apply {:?} busy {} delayed {:?}, catch-up \
+            "node {}: applied {}, log {:?} syncs {:?}, apply {:?} in {:?} delayed {:?}, catch-up \
              {:?} busy {}, checkpoint {}, waits {}, {:?}, host due {:?} at \
              {:?}, {:?}",
             self.id,
@@ -203,7 +203,7 @@ impl Node {
             life.logs,
             life.syncing,
             life.groups[&GROUP].applies,
-            life.apply_busy,
+            life.pool,
             life.groups[&GROUP].delayed,
             life.catchups,
             life.catchup_busy,

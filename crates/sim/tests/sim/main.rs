@@ -78,6 +78,17 @@ fn stores_survive_moves_and_lost_disks() {
     assert!(total.elections_in_moves > 5, "{total:?}");
 }
 
+#[test]
+fn damaged_replicas_are_rebuilt_among_all_other_faults() {
+    let mut total = stores::Counters::default();
+    for seed in 5124..5128 {
+        let outcome = stores::run_twice(&stores::Run::of(seed));
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        total.add(&outcome.counters);
+    }
+    assert!(total.repairs > 3, "{total:?}");
+}
+
 /// The log that all stores of a node share runs out of space, fails to sync, and is damaged. Half
 /// of the runs have transactions over several stores.
 #[test]

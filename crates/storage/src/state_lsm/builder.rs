@@ -6,6 +6,7 @@
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
+use conclave_fair::{Memory, Reservation};
 use parking_lot::Mutex;
 
 use super::{generation::Generation, store::Finished};
@@ -22,11 +23,13 @@ pub(super) struct LsmBuilder {
     order: Order,
     run: Vec<(Bytes, Option<Bytes>)>,
     run_bytes: usize,
+    memory: Reservation,
 }
 
 impl LsmBuilder {
     pub(super) fn new(generation: Arc<Generation>, finished: Arc<Mutex<Finished>>) -> Self {
         Self {
+            memory: generation.group().account().count(Memory::Unsaved, 0),
             generation: Some(generation),
             finished,
             order: Order::default(),
@@ -55,6 +58,7 @@ impl StateBuilder for LsmBuilder {
                 self.flush()?;
             }
         }
+        self.memory.resize(self.run_bytes);
         Ok(())
     }
 

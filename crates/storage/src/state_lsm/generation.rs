@@ -8,7 +8,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, fs, io,
     ops::Bound,
-    path::{Path, PathBuf},
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -17,18 +18,22 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
+use conclave_fair::{Memory, Reservation};
 use lsm_tree::{
     AbstractTree, AnyIngestion, AnyTree, Config, DescriptorTable, Guard as _, SeqNo,
-    SequenceNumberCounter, Slice,
+    SequenceNumberCounter,
     config::{BlockSizePolicy, PinningPolicy},
 };
 use parking_lot::Mutex;
 
 use super::{
     OpenGroup, Shared,
+    claim::Claim,
     effort::{Effort, Output, Watching},
-    from_io, from_tree, manifest,
+    from_io, from_read, from_tree,
+    keys::{RECORD_KEY, lower_bound, upper_bound, user_key},
+    manifest,
     merging::Merging,
 };
 use crate::{
@@ -37,18 +42,11 @@ use crate::{
     state_record,
 };
 
-/// The key of the checkpoint record. This key sorts before all user keys.
-const RECORD_KEY: [u8; 1] = [0];
-/// The prefix of all user keys.
-const USER_PREFIX: u8 = 1;
-
 /// Maximum number of runs in level 0. This number is safely less than the tree's hard limit of 255
 /// runs per level. At `RUNS_MAX`, an ingestion must merge some runs before it adds another.
 /// Ingestions start to slow down much earlier.
 const RUNS_MAX: usize = 160;
 const BLOCK_BYTES: u32 = 4096;
-/// Maximum number of files that a [`Generation`] keeps open.
-const FILES_OPEN_MAX: usize = 128;
 
 /// Maximum number of pauses while a reclamation waits to begin. A reclamation frees the space of
 /// removed pairs. Old views can still read these pairs, so the reclamation first waits until those
@@ -59,6 +57,11 @@ const VIEW_PAUSE: Duration = Duration::from_millis(10);
 /// A generation: one tree with its files.
 pub(super) struct Generation {
     tree: AnyTree,
+    files: Arc<DescriptorTable>,
+    /// The size of the tables. The tree's own figure is locked while its manifest is synced.
+    size_bytes: AtomicU64,
+    /// The indexes and filters that the tree keeps in memory.
+    pinned: Mutex<Option<Reservation>>,
     visible: SequenceNumberCounter,
     effort: Arc<Effort>,
     /// Locked during a merge. A thread that needs this lock and `ingesting` must take this lock
@@ -94,35 +97,11 @@ struct Instant {
     pinned: BTreeMap<SeqNo, usize>,
 }
 
-/// Reserves the number and the directory of a generation. On drop, the claim first deletes the
-/// directory if `delete` is set. Then the claim releases the number. This order ensures that the
-/// deletion never hits a later generation with the same number.
-pub(super) struct Claim {
-    group: Arc<OpenGroup>,
-    number: u64,
-    path: PathBuf,
-    delete: AtomicBool,
-}
-
-impl Claim {
-    /// Claims the generation with this number.
-    ///
-    /// # Errors
-    /// [`StateError::InUse`] if a generation with this number is still in use.
-    pub(super) fn new(group: &Arc<OpenGroup>, number: u64) -> Result<Self, StateError> {
-        if !group.generations.lock().insert(number) {
-            return Err(StateError::InUse(number));
-        }
-        let path = group.directory.generation(group.id, number);
-        Ok(Self { group: group.clone(), number, path, delete: AtomicBool::new(false) })
-    }
-}
-
 /// A scan, together with the generation that it reads. Rust drops `items` first, so the scan ends
 /// before the generation's directory can be deleted.
 struct Scanned<I> {
     items: I,
-    _generation: Arc<Generation>,
+    generation: Arc<Generation>,
 }
 
 impl Generation {
@@ -140,7 +119,7 @@ impl Generation {
         let tree = Config::new(path, next.clone(), visible.clone())
             .use_cache(shared.cache.clone())
             .with_compaction_filter_factory(Some(Arc::new(Watching(effort.clone()))))
-            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(FILES_OPEN_MAX))))
+            .use_descriptor_table(Some(shared.files.clone()))
             .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
             // Split the index of each table. A read from a large ingested run then loads only a
             // part of the index.
@@ -148,17 +127,20 @@ impl Generation {
             .index_block_pinning_policy(PinningPolicy::new([true, true, false]))
             .filter_block_pinning_policy(PinningPolicy::new([true, false]))
             .open()
-            .map_err(from_tree)?;
+            .map_err(from_read)?;
         // The tree does not store its sequence counter, so continue after the newest item.
         let first = tree.get_highest_persisted_seqno().map_or(0, |highest| highest + 1);
         next.fetch_max(first);
         visible.fetch_max(first);
-        let checkpoint = match tree.get(RECORD_KEY, SeqNo::MAX).map_err(from_tree)? {
+        let checkpoint = match tree.get(RECORD_KEY, SeqNo::MAX).map_err(from_read)? {
             Some(record) => Some(state_record::decode(&record)?),
             None => None,
         };
-        Ok(Arc::new(Self {
+        let generation = Arc::new(Self {
             tree,
+            files: shared.files.clone(),
+            size_bytes: AtomicU64::new(0),
+            pinned: Mutex::default(),
             visible,
             effort,
             merging: Mutex::default(),
@@ -171,7 +153,21 @@ impl Generation {
             is_reclaiming: AtomicBool::new(false),
             reclamation_lacks_bytes: AtomicU64::new(0),
             claim,
-        }))
+        });
+        generation.measure();
+        Ok(generation)
+    }
+
+    /// Updates the figures for disk space and memory.
+    pub(super) fn measure(&self) {
+        let mut pinned = self.pinned.lock();
+        self.size_bytes.store(self.tree.disk_space(), Ordering::SeqCst);
+        let bytes = self.tree.pinned_filter_size() + self.tree.pinned_block_index_size();
+        *pinned = Some(self.group().account().count(Memory::Keys, bytes));
+    }
+
+    fn read_failed(&self, error: lsm_tree::Error) -> StateError {
+        self.group().damage.note(from_read(error))
     }
 
     pub(super) fn group(&self) -> &OpenGroup {
@@ -191,7 +187,7 @@ impl Generation {
     }
 
     pub(super) fn size_bytes(&self) -> u64 {
-        self.tree.disk_space()
+        self.size_bytes.load(Ordering::SeqCst)
     }
 
     /// Lets the engine delete the directory as soon as the generation is no longer used.
@@ -203,7 +199,8 @@ impl Generation {
         if key.len() > STATE_KEY_BYTES_MAX {
             return Ok(None);
         }
-        let value = self.tree.get(user_key(key), SeqNo::MAX).map_err(from_tree)?;
+        let value =
+            self.tree.get(user_key(key), SeqNo::MAX).map_err(|error| self.read_failed(error))?;
         Ok(value.map(Bytes::from))
     }
 
@@ -240,14 +237,15 @@ impl Generation {
         }
         let range = (lower_bound(from), upper_bound(to));
         let items = self.tree.range(range, at.unwrap_or(SeqNo::MAX), None);
-        let mut scanned = Scanned { items, _generation: self.clone() };
+        let mut scanned = Scanned { items, generation: self.clone() };
         Box::new(std::iter::from_fn(move || {
             // This line makes the closure own the whole `scanned`. Without this line, the closure
             // would own only `items`, and the directory could be deleted during the scan.
             let scanned = &mut scanned;
             let items = &mut scanned.items;
             let item = if reverse { items.next_back() } else { items.next() }?;
-            Some(item.into_inner().map_err(from_tree).map(|(key, value)| {
+            let pair = item.into_inner().map_err(|error| scanned.generation.read_failed(error));
+            Some(pair.map(|(key, value)| {
                 let mut key = Bytes::from(key);
                 key.advance(1);
                 (key, Bytes::from(value))
@@ -273,6 +271,7 @@ impl Generation {
             drop(ingesting);
             return Err(self.clean_up_failed_change(before, error));
         }
+        self.measure();
         let mut instant = self.instant.lock();
         instant.now = self.visible.get();
         if checkpoint.is_some() {
@@ -326,6 +325,14 @@ impl Generation {
             || self.is_reclaiming.load(Ordering::SeqCst)
     }
 
+    /// Estimates how many bytes the next merge step writes.
+    pub(super) fn next_merge_bytes(&self) -> u64 {
+        match self.merging.try_lock() {
+            Some(merging) if !self.is_reclaiming() => merging.next_bytes(&self.tree),
+            _ => self.size_bytes(),
+        }
+    }
+
     /// Runs one merge step if necessary. Returns whether it ran a step. Ingestions continue during
     /// the merge.
     ///
@@ -355,7 +362,7 @@ impl Generation {
         let merged = match merging.step(&self.tree, oldest, free_bytes) {
             Ok(merged) => merged,
             Err(error) => {
-                let error = from_tree(error);
+                let error = from_read(error);
                 // End the incomplete reclamation, so that callers stop waiting for it. If the disk
                 // is full, the reclamation begins again as soon as there is room.
                 merging.end_reclaiming();
@@ -370,6 +377,7 @@ impl Generation {
         };
         self.effort.set_fresh_runs(self.tree.l0_run_count());
         if merged {
+            self.measure();
             self.merges.fetch_add(1, Ordering::Relaxed);
             // If an ingestion is running, wait until it ends. Without this wait, the data of the
             // ingestion could become visible before its checkpoint.
@@ -473,25 +481,21 @@ impl Generation {
     }
 }
 
-impl fmt::Debug for Generation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Generation").field("path", &self.path()).finish_non_exhaustive()
+impl Drop for Generation {
+    /// Closes the tables, which would otherwise stay open in the shared cache.
+    fn drop(&mut self) {
+        // A panic in a merge can poison the tree's locks.
+        let _ = catch_unwind(AssertUnwindSafe(|| {
+            for table in self.tree.current_version().iter_tables() {
+                self.files.remove_for_table(&(self.tree.id(), table.id()).into());
+            }
+        }));
     }
 }
 
-impl Drop for Claim {
-    fn drop(&mut self) {
-        if self.delete.load(Ordering::SeqCst)
-            && let Err(error) = fs::remove_dir_all(&self.path)
-        {
-            // The engine deletes the directory when it opens the group again.
-            tracing::warn!(
-                path = %self.path.display(),
-                %error,
-                "a replaced state generation could not be deleted"
-            );
-        }
-        self.group.generations.lock().remove(&self.number);
+impl fmt::Debug for Generation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Generation").field("path", &self.path()).finish_non_exhaustive()
     }
 }
 
@@ -514,37 +518,5 @@ fn permanent(error: StateError) -> StateError {
             StateError::Engine(Arc::new(io::Error::other(why)))
         }
         other => other,
-    }
-}
-
-fn user_key(key: &[u8]) -> Slice {
-    let mut prefixed = BytesMut::with_capacity(1 + key.len());
-    prefixed.put_u8(USER_PREFIX);
-    prefixed.put_slice(key);
-    Slice::from(prefixed.freeze())
-}
-
-/// Converts a bound on user keys to a bound on the tree's keys. A bound that exceeds the maximum
-/// key length is truncated. Truncation changes no result, because no key sorts between the
-/// truncated bound and the full bound.
-fn lower_bound(from: Bound<&[u8]>) -> Bound<Slice> {
-    match from {
-        Bound::Unbounded => Bound::Included(user_key(&[])),
-        Bound::Included(key) | Bound::Excluded(key) if key.len() > STATE_KEY_BYTES_MAX => {
-            Bound::Excluded(user_key(&key[..STATE_KEY_BYTES_MAX]))
-        }
-        Bound::Included(key) => Bound::Included(user_key(key)),
-        Bound::Excluded(key) => Bound::Excluded(user_key(key)),
-    }
-}
-
-fn upper_bound(to: Bound<&[u8]>) -> Bound<Slice> {
-    match to {
-        Bound::Unbounded => Bound::Excluded(Slice::from([USER_PREFIX + 1])),
-        Bound::Included(key) | Bound::Excluded(key) if key.len() > STATE_KEY_BYTES_MAX => {
-            Bound::Included(user_key(&key[..STATE_KEY_BYTES_MAX]))
-        }
-        Bound::Included(key) => Bound::Included(user_key(key)),
-        Bound::Excluded(key) => Bound::Excluded(user_key(key)),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{fs, io, path::Path};
 
-use super::from_io;
+use super::from_read;
 use crate::StateError;
 
 /// Returns the number and the checksum of a tree's current manifest, or `None` if there is no tree
@@ -41,14 +41,21 @@ pub(super) fn remove_temporary_files(path: &Path) -> io::Result<()> {
 /// Verifies the manifest's checksum. The crate `lsm_tree` writes this checksum but does not check
 /// it. Without a check, a flipped bit could reorder runs.
 pub(super) fn check(path: &Path) -> Result<(), StateError> {
-    let Some((manifest, checksum)) = current(path).map_err(from_io)? else { return Ok(()) };
+    let unreadable = |error: io::Error| from_read(error.into());
+    let Some((manifest, checksum)) = current(path).map_err(unreadable)? else {
+        // `lsm_tree` would begin an empty tree here, and later delete the tables.
+        if fs::read_dir(path.join("tables")).is_ok_and(|mut tables| tables.next().is_some()) {
+            return Err(StateError::Damaged(format!("{}/current is missing", path.display())));
+        }
+        return Ok(());
+    };
     let file = path.join(format!("v{manifest}"));
     let bytes = match fs::read(&file) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(StateError::Damaged(format!("{} is missing", file.display())));
         }
-        Err(error) => return Err(from_io(error)),
+        Err(error) => return Err(unreadable(error)),
     };
     if xxhash_rust::xxh3::xxh3_128(&bytes) != checksum {
         return Err(StateError::Damaged(format!("{} does not match its checksum", file.display())));

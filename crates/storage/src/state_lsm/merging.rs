@@ -237,6 +237,12 @@ impl Merging {
         self.needed_bytes.max(1)
     }
 
+    /// Estimates how many bytes the next step writes, if no reclamation runs.
+    pub(super) fn next_bytes(&self, tree: &AnyTree) -> u64 {
+        let (levels, _) = look_at(tree);
+        next_step(&levels, self.is_levelled).map_or(0, |step| written_bytes(&levels, step))
+    }
+
     /// Chooses the next step. A *reclamation* moves all data to the last level. If level 0 is full,
     /// the reclamation waits until level 0 is merged.
     fn choose(&mut self, levels: &Levels) -> Option<Step> {

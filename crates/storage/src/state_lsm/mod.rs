@@ -43,10 +43,13 @@
 //!   when it reads the block.
 
 mod builder;
+mod claim;
 mod compactor;
+mod damage;
 mod directory;
 mod effort;
 mod generation;
+mod keys;
 mod manifest;
 mod merging;
 mod store;
@@ -64,16 +67,19 @@ use std::{
 };
 
 use conclave_consensus::GroupId;
-use lsm_tree::Cache;
+use conclave_fair::Account;
+use lsm_tree::{Cache, DescriptorTable};
 use parking_lot::Mutex;
 
 use self::{
+    claim::Claim,
     compactor::Compactor,
+    damage::Damage,
     directory::Directory,
-    generation::{Claim, Generation},
+    generation::Generation,
     store::{LsmState, Present},
 };
-use crate::{StateEngine, StateError, StateStore};
+use crate::{StateEngine, StateError, StateStore, descriptors};
 
 /// Memory options of an [`LsmEngine`].
 #[derive(Clone, Debug)]
@@ -101,6 +107,8 @@ pub struct LsmEngine {
 struct Shared {
     directory: Arc<Directory>,
     cache: Arc<Cache>,
+    /// The open tables of all trees. A tree opens a table again if this cache has closed it.
+    files: Arc<DescriptorTable>,
     compactor: Compactor,
     open: Mutex<BTreeMap<GroupId, Weak<OpenGroup>>>,
 }
@@ -116,11 +124,24 @@ struct OpenGroup {
     /// Whether the store was dropped. After that, only views, scans and the compactor can still use
     /// the group.
     is_closed: Arc<AtomicBool>,
+    damage: Damage,
+    account: Mutex<Account>,
+}
+
+impl OpenGroup {
+    fn new(id: GroupId, directory: Arc<Directory>) -> Arc<Self> {
+        let (generations, is_closed, damage, account) = Default::default();
+        Arc::new(Self { id, directory, generations, is_closed, damage, account })
+    }
+
+    fn account(&self) -> Account {
+        self.account.lock().clone()
+    }
 }
 
 impl LsmEngine {
     /// Opens a state directory. Creates a new state directory if the directory does not exist or is
-    /// empty. Starts one thread for merges.
+    /// empty. Starts the threads for merges.
     ///
     /// # Errors
     ///
@@ -132,6 +153,7 @@ impl LsmEngine {
         let shared = Shared {
             directory: Arc::new(Directory::open(directory.as_ref())?),
             cache: Arc::new(Cache::with_capacity_bytes(options.cache_bytes)),
+            files: Arc::new(DescriptorTable::new(descriptors::tables_max())),
             compactor: Compactor::start()?,
             open: Mutex::default(),
         };
@@ -167,12 +189,7 @@ impl StateEngine for LsmEngine {
         self.shared.check_closed(&open, group)?;
         let directory = self.shared.directory.clone();
         directory.retain_generation(group, generation)?;
-        let handle = Arc::new(OpenGroup {
-            id: group,
-            directory,
-            generations: Mutex::default(),
-            is_closed: Arc::default(),
-        });
+        let handle = OpenGroup::new(group, directory);
         let present = if generation == 0 && !handle.directory.has_generation(group, 0)? {
             Present::new()
         } else {
@@ -211,6 +228,20 @@ fn from_io(error: std::io::Error) -> StateError {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StateError::Full,
         ErrorKind::UnexpectedEof => StateError::Damaged(error.to_string()),
         _ => StateError::Engine(Arc::new(error)),
+    }
+}
+
+/// Like [`from_tree`], for a read of existing files. A missing or unreadable file is damage too.
+fn from_read(error: lsm_tree::Error) -> StateError {
+    use std::io::ErrorKind::{InvalidData, InvalidInput, NotFound};
+    match error {
+        lsm_tree::Error::Io(error)
+            if matches!(error.kind(), NotFound | InvalidData | InvalidInput)
+                || matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG)) =>
+        {
+            StateError::Damaged(error.to_string())
+        }
+        other => from_tree(other),
     }
 }
 

@@ -13,20 +13,19 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_fair::Account;
 use lsm_tree::SeqNo;
 use parking_lot::{Mutex, RwLock};
 
-use super::{
-    OpenGroup, Shared,
-    builder::LsmBuilder,
-    generation::{Claim, Generation},
-};
+use super::{OpenGroup, Shared, builder::LsmBuilder, claim::Claim, generation::Generation};
 use crate::{Checkpoint, Scan, StateBuilder, StateError, StateStore, StateView, descriptors};
 
 /// The state of a group in an [`LsmEngine`](super::LsmEngine).
 pub(super) struct LsmState {
     group: Arc<OpenGroup>,
     present: RwLock<Present>,
+    /// Locked while the files are opened. So the callers that need only figures never wait.
+    opening: Mutex<()>,
     finished: Arc<Mutex<Finished>>,
     shared: Arc<Shared>,
 }
@@ -66,7 +65,13 @@ pub(super) type Finished = BTreeMap<u64, Arc<Generation>>;
 
 impl LsmState {
     pub(super) fn new(shared: Arc<Shared>, group: Arc<OpenGroup>, present: Present) -> Self {
-        Self { group, present: RwLock::new(present), finished: Arc::default(), shared }
+        Self {
+            group,
+            present: RwLock::new(present),
+            opening: Mutex::default(),
+            finished: Arc::default(),
+            shared,
+        }
     }
 
     /// The current generation, which is the tree that holds the group's state. Opens or creates its
@@ -75,18 +80,23 @@ impl LsmState {
         if let Present::Loaded(generation) = &*self.present.read() {
             return Ok(generation.clone());
         }
-        // The other users of the group wait for this lock while the files are opened.
-        let mut present = self.present.write();
-        let (number, is_new) = match &*present {
+        let _opening = self.opening.lock();
+        let (number, is_new) = match &*self.present.read() {
             Present::Loaded(generation) => return Ok(generation.clone()),
             Present::Unloaded(unloaded) => (unloaded.number, unloaded.is_new),
         };
         let open = || Generation::open(&self.shared, Claim::new(&self.group, number)?);
-        let generation = descriptors::wait(open, lacks_descriptors)?;
+        let note = |error| self.group.damage.note(error);
+        let generation = descriptors::wait(open, lacks_descriptors).map_err(note)?;
+        let slot = |of: &Checkpoint| of.meta.slot;
+        if generation.checkpoint().as_ref().map(slot) != self.checkpoint().as_ref().map(slot) {
+            let why = "its files were deleted or replaced while they were closed";
+            return Err(note(StateError::Damaged(why.to_owned())));
+        }
         if is_new {
             self.group.directory.sync_group(self.group.id)?;
         }
-        *present = Present::Loaded(generation.clone());
+        *self.present.write() = Present::Loaded(generation.clone());
         Ok(generation)
     }
 
@@ -192,6 +202,7 @@ impl StateStore for LsmState {
         for (_, passed_over) in std::mem::take(&mut *finished) {
             passed_over.delete_after_use();
         }
+        let _opening = self.opening.lock();
         let last = std::mem::replace(&mut *self.present.write(), Present::Loaded(next.clone()));
         match last {
             Present::Loaded(last) => last.delete_after_use(),
@@ -218,6 +229,17 @@ impl StateStore for LsmState {
         }
     }
 
+    fn on_damage(&self, listener: Box<dyn FnOnce(&StateError) + Send>) {
+        self.group.damage.listen(listener);
+    }
+
+    fn set_account(&self, account: Account) {
+        *self.group.account.lock() = account;
+        if let Present::Loaded(generation) = &*self.present.read() {
+            generation.measure();
+        }
+    }
+
     fn reclaim(&self) {
         // If the files cannot be opened, the next read or ingestion reports the error.
         let Ok(Some(present)) = self.existing() else { return };
@@ -233,10 +255,7 @@ impl StateStore for LsmState {
     }
 
     fn unload(&self) {
-        // Do not wait for the lock. The thread that holds the lock may be opening the files, and
-        // may be waiting for free file descriptors. The caller of this method frees such
-        // descriptors by closing the files of other groups, so the caller must not block.
-        let Some(mut present) = self.present.try_write() else { return };
+        let mut present = self.present.write();
         let unloaded = match &*present {
             Present::Loaded(generation) if generation.may_unload() => Unloaded {
                 number: generation.number(),
@@ -336,14 +355,10 @@ mod tests {
     fn unloading_does_not_wait_for_files_that_another_thread_opens() {
         let directory = TempDir::new().unwrap();
         let engine = LsmEngine::open(directory.path(), &LsmOptions::default()).unwrap();
-        let group = OpenGroup {
-            id: GroupId(1),
-            directory: engine.shared.directory.clone(),
-            generations: Mutex::default(),
-            is_closed: Arc::default(),
-        };
-        let state = LsmState::new(engine.shared.clone(), Arc::new(group), Present::new());
-        let _opening = state.present.write();
+        let group = OpenGroup::new(GroupId(1), engine.shared.directory.clone());
+        let state = LsmState::new(engine.shared.clone(), group, Present::new());
+        let _opening = state.opening.lock();
         state.unload();
+        assert_eq!(state.size_bytes(), 0);
     }
 }

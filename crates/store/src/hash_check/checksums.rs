@@ -10,7 +10,7 @@
 use std::{
     path::PathBuf,
     sync::{Arc, OnceLock},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
     task::{JoinHandle, spawn_blocking},
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 use super::wire::Progress;
@@ -37,6 +37,8 @@ const STEP_BYTES: usize = 1 << 20;
 /// Duration of the pause after each step, as a multiple of the step's duration. So the calculation
 /// keeps a processor and the disk busy for at most a tenth of the time.
 const REST: u32 = 9;
+/// After this wait, a step runs without a turn, because the store with the turn may be stuck.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The calculation stops if the free space falls below `initial free space / FREE_SHARE`.
 const FREE_SHARE: u64 = 2;
 
@@ -46,8 +48,7 @@ pub(super) struct Checksums {
     group: Group,
     data_dir: PathBuf,
     quota_bytes: u64,
-    /// Limits the number of stores that calculate a checksum at the same time. `None` means no
-    /// limit.
+    /// Limits the number of stores that run a step at the same time. `None` means no limit.
     turns: Option<Arc<Semaphore>>,
     last: Mutex<Option<Calculation>>,
 }
@@ -82,17 +83,9 @@ impl Checksums {
         }
         match self.group.reader.last_mark() {
             Some(known) if known == mark => {
-                let calculation =
-                    calculate(self.group.reader.clone(), mark, after.clone(), self.space());
-                let turns = self.turns.clone();
-                let in_turn = async move {
-                    let _turn = match turns {
-                        Some(turns) => turns.acquire_owned().await.ok(),
-                        None => None,
-                    };
-                    calculation.await
-                };
-                *last = Some(Calculation::begin(mark, in_turn));
+                let (reader, turns) = (self.group.reader.clone(), self.turns.clone());
+                let calculation = calculate(reader, mark, after.clone(), turns, self.space());
+                *last = Some(Calculation::begin(mark, calculation));
                 Some(Progress::Reading(()))
             }
             _ => (!has_applied).then_some(Progress::Behind(())),
@@ -171,6 +164,7 @@ async fn calculate(
     reader: Reader,
     mark: Slot,
     after: Bytes,
+    turns: Option<Arc<Semaphore>>,
     space: impl Fn() -> Space,
 ) -> Option<Checksum> {
     let mut last = space();
@@ -178,6 +172,11 @@ async fn calculate(
     let begin = spawn_blocking(move || reader.checksum(mark, &after, PART_BYTES));
     let mut running = begin.await.ok()?.ok()?;
     loop {
+        // The turn includes the pause. The semaphore serves the stores in the order of arrival.
+        let _turn = match &turns {
+            Some(turns) => timeout(TURN_WAIT_MAX, turns.acquire()).await.ok(),
+            None => None,
+        };
         let began = Instant::now();
         let step = spawn_blocking(move || {
             let step = running.advance(STEP_BYTES);
@@ -208,7 +207,7 @@ async fn calculate(
 
 #[cfg(test)]
 mod tests {
-    use std::{cell::Cell, time::Duration};
+    use std::cell::Cell;
 
     use conclave_api::etcdserverpb::PutRequest;
     use conclave_consensus::{Ballot, Entry, GroupId, Kind, ProposalId};
@@ -250,10 +249,19 @@ mod tests {
             calls.set(calls.get() + 1);
             Space { free_bytes: 100, is_merging: false }
         };
-        calculate(marked(), Slot(3), Bytes::new(), space).await.expect("nothing stops it");
+        calculate(marked(), Slot(3), Bytes::new(), None, space).await.expect("nothing stops it");
         let steps = calls.get() - 1;
         assert!(steps >= 2, "only {steps} steps for two MiB");
         assert!(began.elapsed() >= steps * 9 * WORK, "{steps} steps, {:?}", began.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_keeps_its_turn_stops_no_other() {
+        let turns = Arc::new(Semaphore::new(1));
+        let _stuck = turns.acquire().await.unwrap();
+        let space = || Space { free_bytes: 100, is_merging: false };
+        let other = calculate(marked(), Slot(3), Bytes::new(), Some(Arc::clone(&turns)), space);
+        assert!(timeout(100 * TURN_WAIT_MAX, other).await.unwrap().is_some());
     }
 
     #[tokio::test]
@@ -271,7 +279,7 @@ mod tests {
                 .map(|(free_bytes, is_merging)| Space { free_bytes, is_merging });
             let space = Cell::new(first);
             let space = || space.replace(later);
-            let checksum = calculate(reader.clone(), Slot(3), Bytes::new(), space).await;
+            let checksum = calculate(reader.clone(), Slot(3), Bytes::new(), None, space).await;
             assert_eq!(checksum.is_some(), is_complete, "{later:?} after {first:?}");
         }
     }

@@ -1,0 +1,272 @@
+//! Records which replicas of this node are damaged, and has them rebuilt
+//! ([`conclave_tasks::repair`]).
+//!
+//! A damaged replica serves no clients, so the node forwards their calls. The replica votes as long
+//! as it can, because its log is intact. If no other replica is healthy, the damaged one serves
+//! what it can still read.
+
+use std::{
+    collections::BTreeMap,
+    fmt::Display,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use conclave_backend::Backend as _;
+use conclave_catalog::{CATALOG, FIRST, Reader, Replica};
+use conclave_consensus::{GroupId, NodeId};
+use conclave_membership::{
+    calls::{self, Call, Field},
+    leadership,
+};
+use conclave_replica::GroupEnd;
+use conclave_storage::StateStore;
+use conclave_store::{
+    replicated::ReplicatedBackend,
+    storage::{DATA, OpenError},
+};
+use conclave_tasks::Repair;
+use futures::future::{join, join_all};
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
+
+use crate::{NodeStores, catalog::catch_up, recovery::is_damaged};
+
+/// Each earlier repair of a store on this node delays the next one by this time, up to
+/// [`DELAY_MAX`]. So a broken disk does not keep the other nodes busy with snapshots.
+const DELAY: Duration = Duration::from_secs(5);
+const DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// The damaged replicas of this node.
+#[derive(Default)]
+pub(crate) struct Repairs {
+    /// The last case of each group. A case stays until its store is purged.
+    cases: Mutex<BTreeMap<GroupId, Case>>,
+    found: Notify,
+}
+
+struct Case {
+    condition: Arc<Condition>,
+    stage: Stage,
+    found: Instant,
+    delay: Duration,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Damaged,
+    Destroyed,
+    Rebuilt,
+}
+
+/// Whether one replica is damaged.
+#[derive(Default)]
+pub(crate) struct Condition {
+    group: u64,
+    replica: u64,
+    repairs: Weak<Repairs>,
+    cause: OnceLock<String>,
+    /// Whether no other replica is healthy.
+    is_alone: AtomicBool,
+    /// The backend that must leave when damage is found.
+    pub(super) backend: Mutex<Weak<ReplicatedBackend>>,
+}
+
+impl Condition {
+    /// Records damage, and stops serving. Any thread can call this, also under the store's locks.
+    pub(crate) fn report(self: &Arc<Self>, cause: &dyn Display) {
+        let Some(repairs) = self.repairs.upgrade() else { return };
+        if self.cause.set(cause.to_string()).is_err() {
+            return;
+        }
+        if let Some(backend) = self.backend.lock().upgrade() {
+            backend.leave();
+        }
+        let group = GroupId(self.group);
+        let remedy = match group >= FIRST {
+            true => "the cluster rebuilds it if most replicas are healthy",
+            false => "empty this member's directories, and start it with --rejoin",
+        };
+        tracing::error!(%group, %cause, "a replica of a store has failed: check the disk; {remedy}");
+        let mut cases = repairs.cases.lock();
+        let delay =
+            cases.get(&group).map_or(Duration::ZERO, |last| DELAY_MAX.min(last.delay + DELAY));
+        let (condition, found) = (Arc::clone(self), Instant::now());
+        cases.insert(group, Case { condition, stage: Stage::Damaged, found, delay });
+        repairs.found.notify_one();
+    }
+
+    /// Reports the damage that the state engine finds.
+    pub(crate) fn observe(self: &Arc<Self>, state: &dyn StateStore) {
+        let condition = Arc::clone(self);
+        state.on_damage(Box::new(move |error| condition.report(error)));
+    }
+
+    pub(super) fn allows_clients(&self) -> bool {
+        self.cause.get().is_none() || self.is_alone.load(Ordering::Acquire)
+    }
+}
+
+impl Repairs {
+    /// The condition of a replica that is about to start.
+    pub(crate) fn condition(self: &Arc<Self>, group: GroupId, replica: u64) -> Arc<Condition> {
+        let repairs = Arc::downgrade(self);
+        Arc::new(Condition { group: group.0, replica, repairs, ..Condition::default() })
+    }
+
+    /// Whether this node has a damaged replica of the group.
+    pub(crate) fn has(&self, group: GroupId) -> bool {
+        self.cases.lock().get(&group).is_some_and(|case| case.stage == Stage::Damaged)
+    }
+
+    pub(super) fn destroyed(&self, group: GroupId) {
+        self.advance(group, Stage::Damaged, Stage::Destroyed);
+    }
+
+    fn advance(&self, group: GroupId, from: Stage, to: Stage) {
+        if let Some(case) = self.cases.lock().get_mut(&group).filter(|case| case.stage == from) {
+            case.stage = to;
+        }
+    }
+
+    /// The unfinished cases of stores, each with the time at which its repair can begin.
+    fn open(&self, catalog: &Reader) -> Vec<(Arc<Condition>, Stage, Instant)> {
+        let mut cases = self.cases.lock();
+        cases.retain(|group, case| case.stage == Stage::Damaged || catalog.store(*group).is_some());
+        let open = cases.range(FIRST..).filter(|(_, case)| case.stage != Stage::Rebuilt);
+        open.map(|(_, of)| (Arc::clone(&of.condition), of.stage, of.found + of.delay)).collect()
+    }
+}
+
+/// Asks a member whether its replica of a store is healthy.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct Question {
+    #[prost(uint64, tag = "1")]
+    group: u64,
+    #[prost(fixed64, tag = "2")]
+    replica: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct Answer {
+    /// A member of an older version never sets this field. The removal still needs a quorum.
+    #[prost(bool, tag = "24")]
+    is_unhealthy: bool,
+}
+
+impl Call for Question {
+    const FIELD: Field = Field::Soundness;
+    type Answer = Answer;
+}
+
+impl NodeStores {
+    /// Why this node's replica of a group is damaged. `None` again after the rebuild.
+    #[doc(hidden)]
+    pub fn damage(&self, group: GroupId) -> Option<String> {
+        let cases = self.maintenance.repairs.cases.lock();
+        cases
+            .get(&group)
+            .filter(|case| case.stage != Stage::Rebuilt)?
+            .condition
+            .cause
+            .get()
+            .cloned()
+    }
+
+    /// Records why this node's replica of the catalog cannot start, if the reason is damage.
+    pub(crate) fn report_catalog(&self, error: &OpenError) {
+        if is_damaged(error) && !self.maintenance.repairs.has(CATALOG) {
+            self.maintenance.repairs.condition(CATALOG, 0).report(error);
+        }
+    }
+
+    async fn watch_catalog(&self) {
+        // An earlier attempt to start the catalog may have failed.
+        self.maintenance.repairs.advance(CATALOG, Stage::Damaged, Stage::Rebuilt);
+        match self.handle.ended(CATALOG).await {
+            GroupEnd::Stopped | GroupEnd::Removed => {}
+            failure => self.maintenance.repairs.condition(CATALOG, 0).report(&failure),
+        }
+    }
+
+    pub(crate) async fn ask_for_health(&self, GroupId(group): GroupId, replica: Replica) -> bool {
+        let question = Question { group, replica: replica.id };
+        let answer = calls::ask(&self.handle, NodeId(replica.node), &question).await;
+        answer.is_some_and(|answer| !answer.is_unhealthy)
+    }
+
+    async fn is_healthy(&self, Question { group, replica }: Question) -> bool {
+        let hosted = self.hosted.read().get(&GroupId(group)).cloned();
+        let Some(hosted) = hosted.filter(|hosted| hosted.replica.0 == replica) else {
+            return false;
+        };
+        // The barrier wakes a sleeping group. It also shows that this replica can apply the entry
+        // at which the other replica may have failed.
+        timeout(3 * self.node.config.election_timeout, catch_up(&hosted.group)).await == Ok(true)
+            && hosted.condition.cause.get().is_none()
+    }
+
+    /// Has the damaged replicas of this node rebuilt. Runs until the task is aborted.
+    pub(crate) async fn repair_stores(self: &Arc<Self>) {
+        self.peer_router.route(self, |stores, question: Question, respond| {
+            tokio::spawn(async move {
+                calls::reply(respond, &Answer { is_unhealthy: !stores.is_healthy(question).await });
+            });
+        });
+        let (repairs, default) = (&self.maintenance.repairs, &*self.default.store.state);
+        repairs.condition(DATA, 0).observe(default);
+        default.set_account(self.node.budget.account(self.default.store_id()));
+        let catalog = &self.catalog().await.reader;
+        join(self.watch_catalog(), self.repair_regularly(catalog)).await;
+    }
+
+    async fn repair_regularly(&self, catalog: &Reader) {
+        let repairs = &self.maintenance.repairs;
+        loop {
+            let open = repairs.open(catalog);
+            if open.is_empty() {
+                repairs.found.notified().await;
+                continue;
+            }
+            let mut attempts = Vec::new();
+            for (condition, stage, due) in open {
+                match stage {
+                    Stage::Damaged if due > Instant::now() => {}
+                    Stage::Damaged => attempts.push(self.give_up(catalog, condition)),
+                    Stage::Destroyed | Stage::Rebuilt => self.end_if_rebuilt(catalog, &condition),
+                }
+            }
+            join_all(attempts).await;
+            let _ = timeout(self.node.config.election_timeout, repairs.found.notified()).await;
+        }
+    }
+
+    async fn give_up(&self, catalog: &Reader, condition: Arc<Condition>) {
+        let group = GroupId(condition.group);
+        let repair = conclave_tasks::repair(self, catalog, group, condition.replica).await;
+        let is_alone = repair == Repair::Alone;
+        condition.is_alone.store(is_alone, Ordering::Release);
+        self.update_service(group);
+        // A new replica copies the data of the leader, which fails if this data is damaged.
+        let is_copied = catalog.store(group).is_some_and(|store| !store.arriving.is_empty());
+        let hosted = self.hosted.read().get(&group).cloned();
+        if let Some(hosted) = hosted.filter(|_| is_copied && !is_alone) {
+            leadership::hand_over(&hosted.group, NodeId(self.place.node)).await;
+        }
+    }
+
+    fn end_if_rebuilt(&self, catalog: &Reader, condition: &Condition) {
+        let group = GroupId(condition.group);
+        let Some(store) = catalog.store(group) else { return };
+        if crate::readiness::has_voters(&store, &catalog.nodes()) {
+            tracing::info!(store = store.name, "a damaged replica is rebuilt");
+            self.maintenance.repairs.advance(group, Stage::Destroyed, Stage::Rebuilt);
+        }
+    }
+}
