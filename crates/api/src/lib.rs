@@ -90,11 +90,14 @@ pub mod grpc {
 
 /// Conclave's own services and messages.
 pub mod conclave {
-    /// The services `Stores`, `Nodes`, `Transactions` and `Console`. The first two administer the
-    /// stores and the nodes of a cluster.
+    /// The services that administer and show the stores and the nodes of a cluster, and the service
+    /// for transactions across stores.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
         include!("generated/conclave.v1.rs");
+
+        // prost derives no `Eq` for a message that has a list of messages.
+        impl Eq for SettingsChange {}
     }
 
     /// The internal messages of a store's replicas, such as the commands in their log.

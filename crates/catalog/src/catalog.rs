@@ -11,17 +11,19 @@ use std::{
     sync::Arc,
 };
 
+use bytes::Bytes;
 use conclave_consensus::{GroupId, ReplicaId};
 use rustc_hash::FxHashSet;
 
 use crate::{
-    Changed, Command, FIRST, Node, Place, REPLICAS_MAX, Refusal, Replica, State, Store,
-    check_domain, check_name, check_replicas,
+    Changed, ClusterSettings, Command, FIRST, Node, Place, REPLICAS_MAX, Refusal, Replica, State,
+    Store, StoreSettings, check_domain, check_name, check_replicas,
     clients::{Listed, sort_names},
     layout::Key,
     node::{WEIGHT_MAX, ZONE_BYTES_MAX},
     place::Loads,
     reply::{TOO_MANY_NODES, TOO_MANY_REPLICAS, TOO_MANY_STORES},
+    tombstones::Tombstones,
 };
 
 /// Maximum number of stores in a cluster, including deleted stores. The planner of
@@ -47,8 +49,17 @@ pub(crate) struct Catalog {
     /// The stores that are not deleted, by name. Every request to a store searches this set.
     pub(crate) names: FxHashSet<Named>,
     pub(crate) loads: Loads,
-    /// For each [client name](Store::client_names), the number of stores that allow it.
+    /// For each [client name](Store::client_names), the stores that allow it.
     pub(crate) listed: Listed,
+    /// `None` until the first amendment.
+    pub(crate) cluster: Option<ClusterSettings>,
+    /// The settings of the stores that have any, by group.
+    pub(crate) settings: BTreeMap<u64, Arc<StoreSettings>>,
+    /// For the key of each authority, the group of its store.
+    pub(crate) owners: BTreeMap<Bytes, u64>,
+    pub(crate) tombstones: Tombstones,
+    /// The version of the catalog after the last change of an authority or of its tombstone.
+    pub(crate) authorities_version: u64,
     /// Whether the catalog needs a checkpoint so that nodes can remove their traces.
     ///
     /// A *trace* is a mark in a node's log that stops a destroyed replica from starting again. A
@@ -74,6 +85,11 @@ impl Default for Catalog {
             names: FxHashSet::default(),
             loads: Loads::default(),
             listed: Listed::default(),
+            cluster: None,
+            settings: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            tombstones: Tombstones::default(),
+            authorities_version: 0,
             has_traces: false,
             changed: BTreeSet::new(),
             untold: Vec::new(),
@@ -164,6 +180,8 @@ impl Catalog {
                 self.stores.remove(&group);
                 self.loads.remove(&store);
                 self.listed.remove(&store);
+                self.bury_names(&store, false);
+                self.purge_settings(&store);
                 self.purged = self.touch(Key::Store(group));
                 self.has_traces = true;
             }
@@ -276,12 +294,14 @@ impl Catalog {
     }
 
     /// Records that an entry has changed, and returns the new version of the catalog.
-    fn touch(&mut self, key: Key) -> u64 {
+    pub(crate) fn touch(&mut self, key: Key) -> u64 {
         self.version += 1;
-        self.changed.insert(key);
-        if let Key::Store(group) = key {
-            self.untold.push(GroupId(group));
+        match key {
+            Key::Store(group) | Key::Settings(group) => self.untold.push(GroupId(group)),
+            Key::BuriedKey(_) => self.authorities_version = self.version,
+            Key::Node(_) | Key::BuriedName(_) => {}
         }
+        self.changed.insert(key);
         self.version
     }
 
@@ -289,14 +309,14 @@ impl Catalog {
         self.stores.get(&group).map(|store| Store::clone(store)).ok_or(Refusal::NotFound)
     }
 
-    fn store_in(&self, group: u64, state: State) -> Result<Store, Refusal> {
+    pub(crate) fn store_in(&self, group: u64, state: State) -> Result<Store, Refusal> {
         self.store(group).and_then(|store| {
             if store.state() == state { Ok(store) } else { Err(Refusal::NotFound) }
         })
     }
 
     /// Replaces the entry of a store, unless the new entry is equal to the old entry.
-    fn replace(&mut self, mut store: Store) -> Result<Changed, Refusal> {
+    pub(crate) fn replace(&mut self, mut store: Store) -> Result<Changed, Refusal> {
         let group = store.group;
         if let Some(old) = self.stores.get(&group) {
             if **old == store {
@@ -322,11 +342,14 @@ impl Catalog {
         if store.state() == State::Active {
             self.names.insert(Named(Arc::clone(&entry)));
         }
-        self.stores.insert(group, entry);
+        if let Some(old) = self.stores.insert(group, entry) {
+            self.bury_names(&old, true);
+        }
+        self.revive_names(&store);
         Ok(Some(store))
     }
 
-    fn check_new_name(&self, name: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_new_name(&self, name: &str) -> Result<(), Refusal> {
         check_name(name)?;
         if self.names.contains(name) { Err(Refusal::Exists) } else { Ok(()) }
     }

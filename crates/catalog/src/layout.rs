@@ -8,22 +8,30 @@ use conclave_storage::{StateError, StateView};
 use prost::Message;
 
 use crate::{
-    Engine, Node, REPLICAS_MAX, State, Store,
+    ClusterSettings, Engine, Node, REPLICAS_MAX, State, Store, StoreSettings, Tombstone,
     catalog::{Catalog, Named},
-    check_domain, check_name, check_replicas,
+    check_domain, check_name, check_replicas, tombstones,
 };
 
-/// The number of the layout that this version of Conclave writes.
-pub(crate) const FORMAT: u32 = 1;
+/// The number of the layout before the first amendment.
+const FORMAT: u32 = 1;
+/// The number of the layout that also has settings and tombstones.
+const FORMAT_AMENDED: u32 = 2;
 
 const NODE: u8 = b'n';
 const STORE: u8 = b's';
+const SETTINGS: u8 = b't';
+const BURIED_KEY: u8 = b'u';
+const BURIED_NAME: u8 = b'v';
 
 /// Identifies an entry of the catalog. Keys have the same order as their encoded forms.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     Node(u64),
     Store(u64),
+    Settings(u64),
+    BuriedKey(Bytes),
+    BuriedName(String),
 }
 
 /// The data of the catalog that belongs to no single store or node.
@@ -41,25 +49,33 @@ struct Record {
     domain: String,
     #[prost(bool, tag = "6")]
     moves_are_stopped: bool,
+    #[prost(message, optional, tag = "7")]
+    cluster: Option<ClusterSettings>,
+    #[prost(uint64, tag = "8")]
+    authorities_version: u64,
 }
 
 impl Key {
-    fn encode(self) -> Bytes {
-        let (kind, id) = match self {
-            Self::Node(id) => (NODE, id),
-            Self::Store(group) => (STORE, group),
-        };
-        let mut key = [kind; 9];
-        key[1..].copy_from_slice(&id.to_be_bytes());
-        Bytes::copy_from_slice(&key)
+    fn encode(&self) -> Bytes {
+        let join = |kind: u8, rest: &[u8]| Bytes::from([&[kind][..], rest].concat());
+        match self {
+            Self::Node(id) => join(NODE, &id.to_be_bytes()),
+            Self::Store(group) => join(STORE, &group.to_be_bytes()),
+            Self::Settings(group) => join(SETTINGS, &group.to_be_bytes()),
+            Self::BuriedKey(key) => join(BURIED_KEY, key),
+            Self::BuriedName(name) => join(BURIED_NAME, name.as_bytes()),
+        }
     }
 
     fn decode(key: &[u8]) -> Option<Self> {
-        let (kind, id) = key.split_first()?;
-        let id = u64::from_be_bytes(id.try_into().ok()?);
+        let (kind, rest) = key.split_first()?;
+        let id = rest.try_into().ok().map(u64::from_be_bytes);
         match *kind {
-            NODE => Some(Self::Node(id)),
-            STORE => Some(Self::Store(id)),
+            NODE => id.map(Self::Node),
+            STORE => id.map(Self::Store),
+            SETTINGS => id.map(Self::Settings),
+            BURIED_KEY => Some(Self::BuriedKey(Bytes::copy_from_slice(rest))),
+            BURIED_NAME => String::from_utf8(rest.to_vec()).ok().map(Self::BuriedName),
             _ => None,
         }
     }
@@ -69,22 +85,27 @@ impl Catalog {
     /// Encodes the [`Record`], which a checkpoint stores in addition to the entries.
     pub(crate) fn record(&self) -> Bytes {
         let record = Record {
-            format: FORMAT,
+            format: if self.cluster.is_some() { FORMAT_AMENDED } else { FORMAT },
             version: self.version,
             purged: self.purged,
             next_group: self.next_group,
             domain: self.domain.as_deref().unwrap_or_default().to_owned(),
             moves_are_stopped: self.moves_are_stopped,
+            cluster: self.cluster,
+            authorities_version: self.authorities_version,
         };
         record.encode_to_vec().into()
     }
 
     /// The key and the value of an entry in the state engine. The value is `None` if the catalog no
     /// longer has the entry.
-    pub(crate) fn pair(&self, key: Key) -> (Bytes, Option<Bytes>) {
+    pub(crate) fn pair(&self, key: &Key) -> (Bytes, Option<Bytes>) {
         let value = match key {
-            Key::Node(id) => self.nodes.get(&id).map(Message::encode_to_vec),
-            Key::Store(group) => self.stores.get(&group).map(|store| store.encode_to_vec()),
+            Key::Node(id) => self.nodes.get(id).map(Message::encode_to_vec),
+            Key::Store(group) => self.stores.get(group).map(|store| store.encode_to_vec()),
+            Key::Settings(group) => self.settings.get(group).map(|of| of.encode_to_vec()),
+            Key::BuriedKey(key) => self.tombstones.keys.get(key).map(Message::encode_to_vec),
+            Key::BuriedName(name) => self.tombstones.names.get(name).map(Message::encode_to_vec),
         };
         (key.encode(), value.map(Bytes::from))
     }
@@ -98,6 +119,8 @@ impl Catalog {
             purged: record.purged,
             next_group: record.next_group,
             moves_are_stopped: record.moves_are_stopped,
+            cluster: record.cluster,
+            authorities_version: record.authorities_version,
             domain: Some(Arc::from(record.domain)).filter(|domain: &Arc<str>| !domain.is_empty()),
             ..Self::default()
         };
@@ -106,6 +129,10 @@ impl Catalog {
             let is_sound = match Key::decode(&key) {
                 Some(Key::Node(id)) => catalog.load_node(id, value),
                 Some(Key::Store(group)) => catalog.load_store(group, value),
+                Some(Key::Settings(group)) => catalog.load_settings(group, &value),
+                Some(key) => Tombstone::decode(&*value).is_ok_and(|tombstone| {
+                    tombstones::is_valid(&tombstone) && catalog.tombstones.insert(tombstone) == key
+                }),
                 None => false,
             };
             if !is_sound {
@@ -120,6 +147,14 @@ impl Catalog {
         let is_sound = node.id == id && node.version <= self.version;
         self.nodes.insert(id, node);
         is_sound
+    }
+
+    fn load_settings(&mut self, group: u64, value: &[u8]) -> bool {
+        let Ok(settings) = StoreSettings::decode(value) else { return false };
+        let mut keys = settings.authorities.iter().map(|authority| authority.key.clone());
+        let are_free = keys.all(|key| self.owners.insert(key, group).is_none());
+        self.settings.insert(group, Arc::new(settings));
+        are_free && self.stores.contains_key(&group)
     }
 
     fn load_store(&mut self, group: u64, value: Bytes) -> bool {
@@ -154,9 +189,15 @@ pub(crate) fn check_snapshot(format: u32, record: &[u8]) -> Result<(), StateErro
     if record.format == format { Ok(()) } else { Err(damaged("the snapshot has two layouts")) }
 }
 
+/// The layout of the checkpoint with this record.
+pub(crate) fn format_of(record: &[u8]) -> u32 {
+    read_record(record).map_or(FORMAT, |record| record.format)
+}
+
 fn read_record(record: &[u8]) -> Result<Record, StateError> {
     let record = Record::decode(record).map_err(|_| damaged("the record is malformed"))?;
-    if record.format != FORMAT {
+    let expected = if record.cluster.is_some() { FORMAT_AMENDED } else { FORMAT };
+    if record.format != expected {
         return Err(damaged("this version does not support the layout"));
     }
     if record.purged > record.version || check_domain(&record.domain).is_err() {

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod absence;
+mod amendment;
 mod catalog;
 mod clients;
 mod command;
@@ -13,11 +14,15 @@ mod node;
 mod place;
 mod reader;
 mod reply;
+mod settings;
 pub mod steward;
 pub mod store;
+mod tombstones;
 
 pub use absence::{Contact, next_lost};
+pub use amendment::{AmendError, Amendment};
 pub use catalog::{NODES_MAX, STORES_MAX};
+pub use clients::Choice;
 pub use command::{Changed, Command, Refusal};
 pub use machine::Machine;
 pub use moves::{Move, Share, due, plan, reduced_by_drains, shares};
@@ -25,12 +30,17 @@ pub use name::{NameError, check_domain, check_name};
 pub use node::{Node, WEIGHT_MAX, ZONE_BYTES_MAX};
 pub use place::{PlaceError, check_replicas};
 pub use reader::{CatalogObserver, Listing, Reader};
-pub use reply::read_reply;
+pub use reply::{read_amendment_reply, read_reply};
+pub use settings::{AUTHORITIES_MAX, STORE_WEIGHT_MAX, check_settings};
 #[doc(inline)]
 pub use steward::{Action, Here, Step, Steward, member_step, must_change, next_step};
 #[doc(inline)]
 pub use store::{Engine, Place, Replica, Stage, State, Store};
+pub use tombstones::TOMBSTONES_MAX;
 
+pub use conclave_api::conclave::v1::{
+    Authority, ClusterChange, ClusterSettings, Retention, SettingsChange, StoreSettings, Tombstone,
+};
 use conclave_consensus::{GroupId, ReplicaId};
 pub use conclave_hashring::PlanError;
 

@@ -10,13 +10,7 @@ use conclave_storage::{
 };
 use parking_lot::RwLock;
 
-use crate::{
-    CatalogObserver, Command, Reader,
-    catalog::Catalog,
-    layout::{self, FORMAT},
-    reader::Shared,
-    reply,
-};
+use crate::{CatalogObserver, Reader, catalog::Catalog, layout, reader::Shared, reply};
 
 /// Maximum number of log entries that the apply thread applies without releasing the catalog's
 /// lock. Readers can take the lock between two such batches.
@@ -82,8 +76,7 @@ impl StateMachine for Machine {
                 if entry.kind != Kind::Command {
                     continue;
                 }
-                let outcome = Command::decode(&entry.payload)
-                    .and_then(|command| shared.catalog.apply(command));
+                let outcome = shared.catalog.execute(&entry.payload);
                 if !entry.id.is_none() && waits(entry.id) {
                     replies.push((entry.id, reply::encode(outcome)));
                 }
@@ -125,7 +118,7 @@ impl StateMachine for Machine {
         Some(Box::new(CheckpointJob {
             store: Arc::clone(&self.store),
             checkpoint: Checkpoint { meta, record: catalog.record() },
-            pairs: changed.into_iter().map(|key| catalog.pair(key)).collect(),
+            pairs: changed.into_iter().map(|key| catalog.pair(&key)).collect(),
         }))
     }
 
@@ -139,9 +132,9 @@ impl StateMachine for Machine {
 
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
         let view = self.store.view();
-        let record = Ok(view.checkpoint()?.record);
+        let record = view.checkpoint()?.record;
         let pairs = view.scan(std::ops::Bound::Unbounded);
-        let source = PieceSource::new(view, FORMAT, record, pairs)?;
+        let source = PieceSource::new(view, layout::format_of(&record), Ok(record), pairs)?;
         Some(Box::new(source))
     }
 

@@ -5,7 +5,10 @@ use std::{fmt, sync::Arc};
 use conclave_consensus::GroupId;
 use parking_lot::RwLock;
 
-use crate::{FIRST, Node, Place, PlaceError, Store, catalog::Catalog, clients, place};
+use crate::{
+    Authority, Choice, FIRST, Node, Place, PlaceError, State, Store, StoreSettings, Tombstone,
+    catalog::Catalog, clients, place,
+};
 
 /// Receives notifications about changes. The apply thread calls the observer, so the observer must
 /// not block. The observer can read the changed catalog.
@@ -81,13 +84,68 @@ impl Reader {
     /// and is empty without a certificate.
     ///
     /// - A store that [lists names](Store::client_names) serves only clients with one of these
-    ///   names.
+    ///   names. The same holds for a store that has ever had an authority.
     /// - If one or more stores list a name of the client, the client can use only these stores.
+    ///   A tombstone counts like the list of a deleted store.
     /// - If this node does not know the store yet, the result is `true`. The caller must check
     ///   again when the store is known.
     #[must_use]
     pub fn admits(&self, store: &str, client: &[String]) -> bool {
         clients::admits(&self.shared.read().catalog, store, client)
+    }
+
+    /// The store to which the names in a certificate of the cluster's authorities lead.
+    #[must_use]
+    pub fn choice(&self, client: &[String]) -> Choice {
+        clients::choice(&self.shared.read().catalog, client)
+    }
+
+    /// The active store that has the authority with this key.
+    #[must_use]
+    pub fn owner(&self, key: &[u8]) -> Option<Arc<Store>> {
+        let catalog = &self.shared.read().catalog;
+        let store = catalog.stores.get(catalog.owners.get(key)?)?;
+        (store.state() == State::Active).then(|| Arc::clone(store))
+    }
+
+    /// The settings of a store. `None` if it has only had the defaults, or does not exist.
+    #[must_use]
+    pub fn settings(&self, group: GroupId) -> Option<Arc<StoreSettings>> {
+        self.shared.read().catalog.settings.get(&group.0).cloned()
+    }
+
+    /// The authorities of all stores, including deleted stores.
+    #[must_use]
+    pub fn authorities(&self) -> Vec<Authority> {
+        let catalog = &self.shared.read().catalog;
+        catalog.settings.values().flat_map(|of| of.authorities.iter().cloned()).collect()
+    }
+
+    /// A number that rises when an authority or the tombstone of an authority changes. It is 0
+    /// until the first store gets an authority.
+    #[must_use]
+    pub fn authorities_version(&self) -> u64 {
+        self.shared.read().catalog.authorities_version
+    }
+
+    /// All tombstones: first the names, then the authorities.
+    #[must_use]
+    pub fn tombstones(&self) -> Vec<Tombstone> {
+        let tombstones = &self.shared.read().catalog.tombstones;
+        tombstones.names.values().chain(tombstones.keys.values()).cloned().collect()
+    }
+
+    /// Whether the catalog keeps tombstones. It does so from its first
+    /// [`Amendment`](crate::Amendment) on.
+    #[must_use]
+    pub fn keeps_tombstones(&self) -> bool {
+        self.shared.read().catalog.cluster.is_some()
+    }
+
+    /// Whether only administrators can use the store `default`.
+    #[must_use]
+    pub fn is_default_closed(&self) -> bool {
+        self.shared.read().catalog.cluster.as_ref().is_some_and(|cluster| cluster.default_closed)
     }
 
     /// The store of a group, even if it is deleted.

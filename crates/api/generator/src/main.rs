@@ -25,6 +25,14 @@ const SECRETS: [&str; 9] = [
     ".conclave.v1.Part",
 ];
 
+/// The files whose messages can get new fields without breaking programs.
+const GROWING: &[&str] = &[
+    "conclave/following.proto",
+    "conclave/v1/fleet.proto",
+    "conclave/v1/following.proto",
+    "conclave/v1/tenants.proto",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     let api = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let (sources, generated) = (api.join("proto"), api.join("src").join("generated"));
@@ -54,7 +62,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         .client_mod_attribute(".", r#"#[cfg(feature = "clients")]"#)
         .generate_default_stubs(true)
         .codec_path("crate::codec::ExactCodec");
-    prost_build::Config::new()
+    let mut config = prost_build::Config::new();
+    for file in files.file.iter().filter(|file| GROWING.contains(&file.name())) {
+        for message in &file.message_type {
+            let path = format!(".{}.{}", file.package(), message.name());
+            config.message_attribute(path, "#[non_exhaustive]");
+        }
+    }
+    config
         .bytes(["."])
         .skip_debug(SECRETS)
         // Box the large variant to keep `Command` small, because a store decodes a `Command` for

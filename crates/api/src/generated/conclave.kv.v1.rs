@@ -544,6 +544,24 @@ pub struct RoleRecord {
     #[prost(message, repeated, tag = "1")]
     pub permissions: ::prost::alloc::vec::Vec<super::super::super::authpb::Permission>,
 }
+/// A piece of a batch for a store that follows another cluster. The store collects the pieces, and
+/// applies the whole batch with the last piece. `conclave_kv::following::Batch` defines the batch.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowPiece {
+    /// The CRC-32 of the encoded batch.
+    #[prost(fixed32, tag = "1")]
+    pub checksum: u32,
+    /// The position of this piece in the batch, from 0.
+    #[prost(uint32, tag = "2")]
+    pub index: u32,
+    /// Whether the batch ends with this piece.
+    #[prost(bool, tag = "3")]
+    pub is_last: bool,
+    /// The next bytes of the encoded batch.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub data: ::prost::bytes::Bytes,
+}
 /// An entry of a key-value group's log. All replicas apply it in the same way.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Command {
@@ -565,7 +583,10 @@ pub struct Command {
     /// An operation that the first released version does not know. A command has either this field or
     /// `operation`. A new variant of `operation` would break programs that match on all its variants,
     /// so new operations go here.
-    #[prost(oneof = "command::FeatureOperation", tags = "13, 20, 22, 23, 24, 25, 26")]
+    #[prost(
+        oneof = "command::FeatureOperation",
+        tags = "13, 20, 22, 23, 24, 25, 26, 27"
+    )]
     pub feature_operation: ::core::option::Option<command::FeatureOperation>,
 }
 /// Nested message and enum types in `Command`.
@@ -617,6 +638,8 @@ pub mod command {
         Seal(super::Seal),
         #[prost(message, tag = "26")]
         TransactionStep(::prost::alloc::boxed::Box<super::TransactionStep>),
+        #[prost(message, tag = "27")]
+        Follow(super::FollowPiece),
     }
 }
 /// The id of a client's request.

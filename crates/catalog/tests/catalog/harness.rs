@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_catalog::{
-    CATALOG, Changed, Command, Engine, Machine, Node, Place, Reader, Refusal, Store, read_reply,
+    AmendError, Amendment, CATALOG, Changed, Command, Engine, Machine, Node, Place, Reader,
+    Refusal, Store, read_amendment_reply, read_reply,
 };
 use conclave_consensus::{
     Ballot, Entry, Epoch, GroupId, Kind, NodeId, ProposalId, Slot, SnapshotMeta,
@@ -41,11 +42,19 @@ impl Catalog {
     }
 
     pub(crate) fn apply(&mut self, payload: Bytes) -> Result<Changed, Refusal> {
+        read_reply(&self.reply(payload))
+    }
+
+    pub(crate) fn amend(&mut self, amendment: Amendment) -> Result<Changed, AmendError> {
+        read_amendment_reply(&self.reply(amendment.encode()))
+    }
+
+    fn reply(&mut self, payload: Bytes) -> Bytes {
         let entry = entry(self.machine.applied().next(), payload);
         let mut replies = Vec::new();
         self.machine.apply(&[entry], &|_| true, &mut replies);
         assert_eq!(replies.len(), 1, "a waiting client gets a reply");
-        read_reply(&replies[0].1)
+        replies.remove(0).1
     }
 
     pub(crate) fn command(&mut self, command: Command) -> Result<Changed, Refusal> {

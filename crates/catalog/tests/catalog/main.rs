@@ -10,6 +10,7 @@ mod harness;
 mod largest;
 mod moves;
 mod places;
+mod settings;
 mod size;
 mod steward;
 mod world;

@@ -1,0 +1,190 @@
+//! Tests the settings of stores, their authorities, and the tombstones.
+
+use conclave_catalog::{
+    AmendError, Amendment, Authority, Choice, ClusterChange, Command, Refusal, SettingsChange,
+};
+use conclave_consensus::{GroupId, Random};
+use conclave_storage::StateMachine as _;
+
+use crate::harness::{Catalog, create, everything, on};
+
+fn adding(key: u8) -> SettingsChange {
+    let mut authority = Authority::default();
+    authority.key = vec![key].into();
+    let mut change = SettingsChange::default();
+    change.add_authorities.push(authority);
+    change
+}
+
+fn revoking(key: u8) -> SettingsChange {
+    let mut change = SettingsChange::default();
+    change.revoke_keys.push(vec![key].into());
+    change
+}
+
+fn listing(group: u64, names: &str) -> Command {
+    Command::SetClients { group, client_names: names.chars().map(String::from).collect() }
+}
+
+impl Catalog {
+    fn tenant(&mut self, name: &str, settings: SettingsChange) -> Result<u64, AmendError> {
+        let create = create(name, on([1]));
+        Ok(self.amend(Amendment::Create { create, settings })?.unwrap().group)
+    }
+
+    fn change(&mut self, group: u64, settings: SettingsChange) -> Result<(), AmendError> {
+        self.amend(Amendment::Store { group, commands: Vec::new(), settings }).map(drop)
+    }
+
+    fn delete(&mut self, group: u64) -> bool {
+        self.command(Command::Delete { group, purge_at: 1 }).is_ok()
+    }
+
+    fn purge(&mut self, group: u64) -> bool {
+        let version = self.reader.store(GroupId(group)).map_or(0, |store| store.version);
+        self.command(Command::Purge { group, version }).is_ok()
+    }
+
+    fn release_all(&mut self) -> bool {
+        let mut change = ClusterChange::default();
+        change.release = self.reader.tombstones();
+        self.amend(Amendment::Cluster(change)).is_ok()
+    }
+
+    fn owner(&self, key: u8) -> Option<u64> {
+        self.reader.owner(&[key]).map(|store| store.group)
+    }
+
+    /// Where the client `x` arrives if it names no store.
+    fn arrival(&self) -> String {
+        let client = ["x".to_owned()];
+        let choice = self.reader.choice(&client);
+        assert_eq!(self.reader.admits("default", &client), choice == Choice::Free);
+        match choice {
+            Choice::Store(store) => store.name.clone(),
+            other => format!("{other:?}"),
+        }
+    }
+
+    fn dump(&self) -> String {
+        let reader = &self.reader;
+        let stores = reader.stores();
+        let settings: Vec<_> = stores.iter().map(|of| reader.settings(GroupId(of.group))).collect();
+        let cluster = (reader.keeps_tombstones(), reader.is_default_closed(), reader.tombstones());
+        let owners = ([0, 1, 2].map(|key| self.owner(key)), reader.authorities_version());
+        format!("{:?}", (everything(reader), settings, cluster, owners, self.arrival()))
+    }
+}
+
+#[test]
+fn a_revoked_authority_stays_revoked_and_its_store_stays_closed() {
+    let mut catalog = Catalog::with_nodes(1);
+    let a = catalog.tenant("a", adding(1)).unwrap();
+    assert_eq!(catalog.tenant("b", adding(1)), Err(AmendError::Taken("a".into())));
+    assert!(catalog.reader.named("b").is_none(), "b would be open to all clients");
+    let b = catalog.tenant("b", adding(2)).unwrap();
+    assert_eq!(catalog.change(b, revoking(1)), Err(AmendError::NoAuthority));
+    catalog.change(a, revoking(1)).unwrap();
+    assert_eq!(catalog.owner(1), None);
+    assert!(!catalog.reader.admits("a", &[]) && !catalog.reader.admits("a", &["x".into()]));
+    for group in [a, b] {
+        assert_eq!(catalog.change(group, adding(1)), Err(AmendError::Buried("a".into())));
+    }
+    assert!(catalog.release_all());
+    catalog.change(b, adding(1)).unwrap();
+    assert_eq!(catalog.owner(1), Some(b));
+}
+
+#[test]
+fn only_a_store_of_the_same_name_takes_over_an_authority() {
+    let mut catalog = Catalog::with_nodes(1);
+    let first = catalog.tenant("a", adding(1)).unwrap();
+    assert!(catalog.delete(first));
+    assert_eq!(catalog.owner(1), None);
+    assert_eq!(catalog.tenant("b", adding(1)), Err(AmendError::Taken("a".into())));
+    let second = catalog.tenant("a", adding(1)).unwrap();
+    assert!(catalog.purge(first));
+    assert_eq!(catalog.owner(1), Some(second), "the purge of the old store changes nothing");
+    assert!(catalog.delete(second) && catalog.purge(second));
+    assert_eq!(catalog.tenant("b", adding(1)), Err(AmendError::Buried("a".into())));
+    let third = catalog.tenant("a", adding(2)).unwrap();
+    assert_eq!(catalog.owner(1), None, "the name alone does not bring a former tenant back");
+    catalog.change(third, adding(1)).unwrap();
+    assert_eq!((catalog.owner(1), catalog.reader.tombstones()), (Some(third), vec![]));
+}
+
+#[test]
+fn a_name_leads_to_no_other_store_until_it_is_released() {
+    let mut catalog = Catalog::with_nodes(1);
+    let [a, b] = ["a", "b"].map(|name| catalog.create(name, 1).group);
+    catalog.store(listing(a, "x"));
+    catalog.store(listing(a, ""));
+    assert_eq!(catalog.arrival(), "Free", "an old log replays to the same state");
+    catalog.amend(Amendment::Cluster(ClusterChange::default())).unwrap();
+    let steps = [(a, "x", "a"), (a, "", "Gone"), (a, "x", "a"), (b, "x", "Several"), (b, "", "a")];
+    for (group, names, arrival) in steps {
+        catalog.store(listing(group, names));
+        assert_eq!(catalog.arrival(), arrival);
+    }
+    assert!(catalog.delete(a));
+    catalog.store(listing(b, "x"));
+    assert_eq!(catalog.arrival(), "Gone");
+    assert!(catalog.purge(a));
+    assert_eq!(catalog.arrival(), "Gone");
+    assert!(catalog.release_all());
+    assert_eq!(catalog.arrival(), "b");
+    assert!(catalog.delete(b) && catalog.purge(b));
+    assert_eq!(catalog.arrival(), "Gone");
+    assert!(catalog.release_all());
+    assert_eq!(catalog.arrival(), "Free");
+}
+
+#[test]
+fn an_older_version_does_not_create_a_store_without_its_settings() {
+    let amendment = Amendment::Create { create: create("a", on([1])), settings: adding(1) };
+    assert_eq!(Command::decode(&amendment.encode()), Err(Refusal::Invalid));
+}
+
+#[test]
+fn refusals_change_nothing_and_restarts_and_snapshots_lose_nothing() {
+    for seed in 0..30 {
+        let mut random = Random::new(seed);
+        let mut catalog = Catalog::with_nodes(1);
+        for _ in 0..60 {
+            let (stores, before) = (catalog.reader.stores(), catalog.dump());
+            let mut below = |count: usize| random.below(count as u64) as usize;
+            let group = stores.get(below(stores.len().max(1))).map_or(0, |store| store.group);
+            let (name, key) = (["a", "b"][below(2)], below(3) as u8);
+            let is_accepted = match below(9) {
+                0 | 1 => catalog.tenant(name, adding(key)).is_ok(),
+                2 => catalog.delete(group),
+                3 => catalog.purge(group),
+                4 => catalog.command(Command::Undelete { group, name: name.into() }).is_ok(),
+                5 => catalog.release_all(),
+                6 => {
+                    let mut change = ClusterChange::default();
+                    change.default_closed = Some(key == 0);
+                    catalog.amend(Amendment::Cluster(change)).is_ok()
+                }
+                kind => {
+                    let mut settings = if kind == 7 { adding(key) } else { revoking(key) };
+                    settings.weight = Some(below(12_000) as u32);
+                    let commands = vec![listing(group, ["", "x", "xy", "\n"][below(4)])];
+                    catalog.amend(Amendment::Store { group, commands, settings }).is_ok()
+                }
+            };
+            assert!(is_accepted || catalog.dump() == before, "seed {seed}");
+            catalog.checkpoint();
+            let after = catalog.dump();
+            catalog = Catalog::open(catalog.engine);
+            assert_eq!(catalog.dump(), after, "seed {seed}");
+        }
+        let (mut source, mut other) = (catalog.machine.snapshot().unwrap(), Catalog::new());
+        let mut sink = other.machine.receive(4).unwrap();
+        while let Some(piece) = source.next(50).unwrap() {
+            sink.piece(piece).unwrap();
+        }
+        other.machine.install(&sink.finish().unwrap()).unwrap();
+        assert_eq!(other.dump(), catalog.dump(), "seed {seed}");
+    }
+}
