@@ -23,7 +23,7 @@ pub(super) struct Flag {
 }
 
 /// The one-letter name and the full name of each flag that has both.
-const SHORT: &[(&str, &str)] = &[("h", "help"), ("w", "write-out")];
+const SHORT: &[(&str, &str)] = &[("f", "file"), ("h", "help"), ("w", "write-out")];
 
 impl Flag {
     /// A flag with a value. `value` is the word that the help text shows for the value, such as

@@ -44,12 +44,21 @@ const COMMANDS: &[Command] = &[
     import::COMMAND,
     store::CREATE,
     store::LIST,
+    top::STORES,
     store::SHOW,
     store::SET,
+    store::apply::COMMAND,
+    store::credentials::LIST,
+    store::credentials::ROTATE,
+    store::credentials::REVOKE,
+    store::credentials::RELEASE,
+    import::PROMOTE,
     store::DELETE,
     store::UNDELETE,
     store::PURGE,
     store::DOMAIN,
+    store::CLOSE_DEFAULT,
+    store::OPEN_DEFAULT,
     store::RESTORE,
     node::LIST,
     node::DRAIN,
@@ -157,7 +166,8 @@ impl Command {
             ["store ", "node ", "txn ", "top"].iter().any(|group| self.name.starts_with(group));
         let uses_store = self.connects && !administers;
         let store = if uses_store { connection::STORE_FLAGS } else { &[] };
-        let source = if self.name == import::COMMAND.name { import::SOURCE_FLAGS } else { &[] };
+        let copies = [import::COMMAND.name, import::PROMOTE.name, store::CREATE.name];
+        let source = if copies.contains(&self.name) { import::SOURCE_FLAGS } else { &[] };
         [
             ("Output", output::FLAGS),
             ("Connection", connection),

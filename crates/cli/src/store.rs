@@ -1,6 +1,11 @@
 //! `conclave store`: creates, lists, changes and deletes the stores of a cluster.
 
+pub(crate) mod apply;
+pub(crate) mod calls;
+pub(crate) mod credentials;
 mod restore;
+pub(crate) mod settings;
+pub(crate) mod shown;
 mod upload;
 
 use std::process::ExitCode;
@@ -10,42 +15,18 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::stores_client::StoresClient;
 use conclave_catalog::DEFAULT_NAME;
 use conclave_client::Client;
-use serde::Serialize;
 
 pub(super) use self::restore::COMMAND as RESTORE;
-use conclave_runtime::utc;
-
+use self::settings::{CLIENTS, COMPACTION, CONNECTIONS, QUOTA, REPLICAS, WATCHES, WEIGHT};
 use self::upload::Upload;
 use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::{Connection, block_on};
-use super::output::{Format, bytes, table};
-use super::{Command, Failure, Run};
+use super::output::{Format, print};
+use super::{Command, Failure, Run, import};
 
 /// Maximum time to wait for the answer to a change. Creating the first store of a cluster takes
 /// longest, because it needs an answer from every member.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-
-const QUOTA: &str = "quota-bytes";
-const QUOTA_FLAG: Flag = Flag::new(
-    QUOTA,
-    "BYTES",
-    "Maximum size of the store. 0 means the --quota-backend-bytes of the members.",
-);
-
-const CLIENTS: &str = "client-cert-name";
-const CLIENTS_FLAG: Flag = Flag::new(
-    CLIENTS,
-    "NAME,...",
-    "Serve only clients whose certificate has one of these common names or DNS names. These \
-     clients cannot use other stores.",
-);
-
-const REPLICAS: &str = "replicas";
-const REPLICAS_FLAG: Flag = Flag::new(
-    REPLICAS,
-    "NUMBER",
-    "Number of replicas: 1, 3, 5 or 7. 0 means three, or fewer in a smaller cluster.",
-);
 
 const SNAPSHOT: &str = "snapshot";
 const BUMP: &str = "bump-revision";
@@ -62,9 +43,18 @@ pub(super) const CREATE: Command = Command {
     connects: true,
     flags: &[
         Flag::new("engine", "ENGINE", "raft or paxos. Default: the engine of the store default."),
-        QUOTA_FLAG,
-        CLIENTS_FLAG,
-        REPLICAS_FLAG,
+        QUOTA,
+        CLIENTS,
+        REPLICAS,
+        WEIGHT,
+        CONNECTIONS,
+        WATCHES,
+        COMPACTION,
+        credentials::DIR_FLAG,
+        credentials::CA_FLAG,
+        credentials::DAYS_FLAG,
+        credentials::NAME_FLAG,
+        credentials::URLS_FLAG,
         Flag::new(SNAPSHOT, "FILE", "Fill the store from this snapshot of etcd or Conclave."),
         BUMP_FLAG,
     ],
@@ -94,7 +84,7 @@ pub(super) const SET: Command = Command {
     operands: &["NAME"],
     summary: "Change the settings of a store.",
     connects: true,
-    flags: &[QUOTA_FLAG, CLIENTS_FLAG, REPLICAS_FLAG],
+    flags: &[QUOTA, CLIENTS, REPLICAS, WEIGHT, CONNECTIONS, WATCHES, COMPACTION],
     run: Run::Plain(set),
 };
 
@@ -135,103 +125,29 @@ pub(super) const DOMAIN: Command = Command {
     run: Run::Plain(domain),
 };
 
-/// A store, as the JSON output shows it.
-#[derive(Serialize)]
-struct Store {
-    name: String,
-    id: u64,
-    state: String,
-    engine: String,
-    /// The maximum size of the store in bytes. `None` if there is no maximum.
-    quota_bytes: Option<u64>,
-    /// The number of replicas that the store gets if there are enough nodes.
-    replica_count: u32,
-    replicas: Vec<Replica>,
-    /// The names of the client certificates that can use the store.
-    client_cert_names: Vec<String>,
-    /// The time at which the data of a deleted store will be removed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    removal: Option<String>,
-}
+pub(super) const CLOSE_DEFAULT: Command = Command {
+    name: "store close-default",
+    operands: &[],
+    summary: "Close the store default to all but administrators, so that no client uses it by \
+              mistake.",
+    connects: true,
+    flags: &[],
+    run: Run::Plain(|arguments| close_default(arguments, true)),
+};
 
-#[derive(Serialize)]
-struct Replica {
-    /// The name of the replica's node. Empty if the node is no longer a member.
-    node: String,
-    /// The node's id in hexadecimal form.
-    node_id: String,
-}
-
-#[derive(Serialize)]
-struct List {
-    stores: Vec<Store>,
-    /// The DNS domain under which each store has a host name. Empty if no domain is set.
-    domain: String,
-}
-
-impl From<pb::Store> for Store {
-    fn from(store: pb::Store) -> Self {
-        let replica = |replica: pb::Replica| Replica {
-            node: replica.node_name,
-            node_id: format!("{:x}", replica.node_id),
-        };
-        Self {
-            name: store.name,
-            id: store.id,
-            state: store.state,
-            engine: store.engine,
-            quota_bytes: u64::try_from(store.quota_bytes).ok(),
-            replica_count: store.replica_count,
-            replicas: store.replicas.into_iter().map(replica).collect(),
-            client_cert_names: store.client_cert_names,
-            removal: (store.purge_at > 0).then(|| utc::timestamp(store.purge_at, 0)),
-        }
-    }
-}
-
-impl Store {
-    fn row(&self) -> [String; 8] {
-        let state = match &self.removal {
-            Some(time) => format!("{} until {}", self.state, time.replace(".000000", "")),
-            None => self.state.clone(),
-        };
-        let nodes = self.replicas.iter().map(|replica| match &*replica.node {
-            "" => &*replica.node_id,
-            name => name,
-        });
-        [
-            self.name.clone(),
-            self.id.to_string(),
-            state,
-            self.engine.clone(),
-            self.quota_bytes.map_or("none".to_owned(), bytes),
-            self.replica_count.to_string(),
-            nodes.collect::<Vec<_>>().join(","),
-            match &*self.client_cert_names {
-                [] => "any".to_owned(),
-                names => names.join(","),
-            },
-        ]
-    }
-}
-
-fn text(stores: &[Store]) -> String {
-    let header = ["NAME", "ID", "STATE", "ENGINE", "QUOTA", "REPLICAS", "NODES", "CLIENTS"];
-    let header = header.map(str::to_owned);
-    let rows: Vec<_> = [header].into_iter().chain(stores.iter().map(Store::row)).collect();
-    table(&rows)
-}
+pub(super) const OPEN_DEFAULT: Command = Command {
+    name: "store open-default",
+    operands: &[],
+    summary: "Let clients that choose no store use the store default again.",
+    connects: true,
+    flags: &[],
+    run: Run::Plain(|arguments| close_default(arguments, false)),
+};
 
 /// A client for the store `default`, whose users administer the stores and nodes.
 pub(super) async fn client(arguments: &Arguments) -> Result<Client, Failure> {
     let client = Connection::of(arguments)?.client().await?;
     Ok(client.in_store(DEFAULT_NAME)?.with_timeout(CHANGE_TIMEOUT))
-}
-
-fn show_one(store: pb::Store, format: Format) -> Result<ExitCode, Failure> {
-    let store = Store::from(store);
-    format.print(&store, || text(std::slice::from_ref(&store)))?;
-    Ok(ExitCode::SUCCESS)
 }
 
 /// Sends a request that returns one store, and prints this store.
@@ -244,24 +160,18 @@ where
     F: Future<Output = Result<tonic::Response<pb::Store>, tonic::Status>>,
 {
     let format = Format::of(arguments)?;
-    let store = block_on(async {
+    let tenant = block_on(async {
         let client = client(arguments).await?;
+        // The answer lacks the settings, and a purge removes them. So read them first.
+        let before = calls::list(&client, "").await?.tenants;
         let call = |channel, request| call(StoresClient::new(channel), request);
-        Ok(client.ask_once(request, call).await?)
+        let store = client.ask_once(request, call).await?;
+        let is_same = |of: &pb::Tenant| of.store.as_ref().is_some_and(|of| of.id == store.id);
+        let mut tenant = before.into_iter().find(is_same).unwrap_or_default();
+        tenant.store = Some(store);
+        Ok(tenant)
     })?;
-    show_one(store, format)
-}
-
-/// All stores of the cluster.
-async fn all(client: &Client) -> Result<pb::ListResponse, Failure> {
-    let list = |channel, request| async move { StoresClient::new(channel).list(request).await };
-    Ok(client.ask(pb::ListRequest {}, list).await?)
-}
-
-/// The names in the value of `--client-cert-name`. If the value is empty, returns one empty name.
-fn client_names(arguments: &Arguments) -> Vec<String> {
-    let names = arguments.text(CLIENTS).map(|names| names.split(',').map(str::to_owned));
-    names.into_iter().flatten().collect()
+    shown::print(tenant, format)
 }
 
 fn name(arguments: &Arguments) -> String {
@@ -269,46 +179,64 @@ fn name(arguments: &Arguments) -> String {
 }
 
 fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let request = pb::CreateRequest {
-        name: name(arguments),
-        engine: arguments.text("engine").unwrap_or_default().to_owned(),
-        quota_bytes: arguments.value(QUOTA)?.unwrap_or_default(),
-        client_cert_names: client_names(arguments),
-        replica_count: arguments.value(REPLICAS)?.unwrap_or_default(),
-    };
+    let format = Format::of(arguments)?;
+    let engine = arguments.text("engine").unwrap_or_default();
+    let request = settings::for_new(settings::of(arguments)?, engine);
     let bump_revision = arguments.value(BUMP)?.unwrap_or_default();
-    if let Some(file) = arguments.text(SNAPSHOT) {
-        let upload = Upload { store: request, file: file.into(), bump_revision };
-        let store = block_on(async {
+    let send = |upload: Option<Upload>| -> Result<ExitCode, Failure> {
+        let credentials = credentials::Credentials::prepare(arguments, &name(arguments))?;
+        let mut request = request.clone();
+        request.settings.get_or_insert_default().add_authorities = credentials.authorities();
+        let tenant = block_on(async {
             let client = client(arguments).await?;
+            let Some(upload) = upload else { return calls::create(&client, request).await };
             // First send a short request, to check that a member answers. Without this check, an
             // upload to an unreachable cluster would fail only after its long timeout.
-            all(&client).await?;
-            upload.send(&client).await
+            calls::list(&client, DEFAULT_NAME).await?;
+            upload.send(&client, request).await
         })?;
-        return show_one(store, Format::of(arguments)?);
+        shown::print(tenant, format)?;
+        if format == Format::Table {
+            print(&credentials.instructions())?;
+        }
+        Ok(ExitCode::SUCCESS)
+    };
+    if arguments.typed("from").is_some() {
+        if arguments.text(SNAPSHOT).is_some() || bump_revision > 0 {
+            let why = "--from copies the source's revisions: remove --snapshot and --bump-revision";
+            return Err(UsageError::Contradiction(why).into());
+        }
+        return import::create_store(arguments, &|file, source| {
+            send(Some(Upload { file: file.into(), bump_revision, source })).map(drop)
+        });
     }
-    if bump_revision > 0 {
-        return Err(UsageError::Contradiction("--bump-revision needs --snapshot").into());
+    match arguments.text(SNAPSHOT) {
+        Some(file) => send(Some(Upload::open(file.as_ref(), bump_revision)?)),
+        None if bump_revision > 0 => {
+            Err(UsageError::Contradiction("--bump-revision needs --snapshot").into())
+        }
+        None => send(None),
     }
-    change(arguments, request, |mut stores, request| async move { stores.create(request).await })
 }
 
 fn show(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let request = pb::ShowRequest { name: name(arguments) };
-    change(arguments, request, |mut stores, request| async move { stores.show(request).await })
+    let (format, name) = (Format::of(arguments)?, name(arguments));
+    if name.is_empty() {
+        return Err(UsageError::Operands(SHOW.usage()).into());
+    }
+    let found = block_on(async { calls::list(&client(arguments).await?, &name).await })?;
+    shown::print_only(found, format)
 }
 
 fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let (quota_bytes, client_cert_names) = (arguments.value(QUOTA)?, client_names(arguments));
-    let replica_count = arguments.value(REPLICAS)?;
-    if quota_bytes.is_none() && client_cert_names.is_empty() && replica_count.is_none() {
-        let why = "there is nothing to change: use --quota-bytes, --client-cert-name or --replicas";
+    let (format, request) = (Format::of(arguments)?, settings::of(arguments)?);
+    if SET.flags.iter().all(|flag| arguments.text(flag.name).is_none()) {
+        let why = "there is nothing to change: use --quota-bytes, --client-cert-name, --replicas, \
+                   --weight, --max-connections, --max-watches or --compaction";
         return Err(UsageError::Contradiction(why).into());
     }
-    let name = name(arguments);
-    let request = pb::SetRequest { name, quota_bytes, client_cert_names, replica_count };
-    change(arguments, request, |mut stores, request| async move { stores.set(request).await })
+    let tenant = block_on(async { calls::set(&client(arguments).await?, request).await })?;
+    shown::print(tenant, format)
 }
 
 fn delete(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -329,15 +257,18 @@ fn purge(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    let found = block_on(async { all(&client(arguments).await?).await })?;
-    let stores = found.stores.into_iter().map(Store::from).collect();
-    let list = List { stores, domain: found.domain };
-    format.print(&list, || {
-        let domain = match &*list.domain {
-            "" => String::new(),
-            domain => format!("\nClients can also choose a store by the host NAME.{domain}\n"),
-        };
-        text(&list.stores) + &domain
+    let found = block_on(async { calls::list(&client(arguments).await?, "").await })?;
+    shown::print_all(found, format)
+}
+
+fn close_default(arguments: &Arguments, closed: bool) -> Result<ExitCode, Failure> {
+    let format = Format::of(arguments)?;
+    let mut change = pb::ClusterChange::default();
+    change.default_closed = Some(closed);
+    block_on(async { calls::set_cluster(&client(arguments).await?, change).await })?;
+    format.print(&serde_json::json!({ "default_closed": closed }), || match closed {
+        true => "Only administrators can use the store default.\n".to_owned(),
+        false => "Clients that choose no store use the store default.\n".to_owned(),
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
+use conclave_api::conclave::v1::{ClusterChange, StoreSettings};
 use serde::{Deserialize, Serialize};
 
 /// The contents of a `catalog-*.json` file. Lists of older versions have only `domain` and
 /// `stores`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct List {
     /// The source of the list.
@@ -20,13 +21,18 @@ pub struct List {
     /// The DNS domain of the stores' host names.
     pub domain: Option<String>,
     /// The stores that serve clients, except `default`.
+    #[serde(flatten, with = "by_protection")]
     pub stores: Vec<Listed>,
     /// The deleted stores whose data the cluster still has.
     pub deleted: Vec<Listed>,
+    /// The change that gives a new cluster the settings and the tombstones of this cluster. Empty
+    /// if this cluster keeps no tombstones.
+    #[serde(with = "encoded")]
+    pub cluster: ClusterChange,
 }
 
 /// The settings of a store.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Listed {
     /// The id of the store's group.
@@ -41,6 +47,9 @@ pub struct Listed {
     pub client_names: Vec<String>,
     /// The number of replicas that the store should have.
     pub replica_count: u32,
+    /// All other settings.
+    #[serde(with = "encoded")]
+    pub settings: StoreSettings,
     /// The ids of the members that have a replica, and so save the store.
     pub members: BTreeSet<String>,
 }
@@ -72,5 +81,50 @@ impl List {
     /// Reads a list from its file.
     pub fn read(file: &Path) -> io::Result<Self> {
         Ok(serde_json::from_slice(&fs::read(file)?)?)
+    }
+}
+
+/// Writes a protobuf message in Base64. So a new field of the message needs no change here.
+mod encoded {
+    use base64::{Engine as _, engine::general_purpose::STANDARD};
+    use conclave_api::prost::Message;
+    use serde::{Deserialize as _, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(value: &impl Message, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&STANDARD.encode(value.encode_to_vec()))
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>, M: Message + Default>(
+        from: D,
+    ) -> Result<M, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(from)?).map_err(Error::custom)?;
+        M::decode(&*bytes).map_err(Error::custom)
+    }
+}
+
+/// Writes the stores that have had an authority into a field that older versions do not read. These
+/// versions would restore such a store for all clients.
+mod by_protection {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Listed;
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Fields {
+        stores: Vec<Listed>,
+        protected: Vec<Listed>,
+    }
+
+    pub(super) fn serialize<S: Serializer>(all: &[Listed], to: S) -> Result<S::Ok, S::Error> {
+        let (protected, stores) = all.iter().cloned().partition(|of| of.settings.had_authority);
+        Fields { stores, protected }.serialize(to)
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<Listed>, D::Error> {
+        let Fields { mut stores, protected } = Fields::deserialize(from)?;
+        stores.extend(protected);
+        stores.sort_by_key(|store| store.id);
+        Ok(stores)
     }
 }

@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_backend::StoreError;
-use conclave_catalog::{CATALOG, Changed, Command, Machine, catalog_replica, read_reply};
+use conclave_catalog::{CATALOG, Changed, Command, Machine, catalog_replica, read_amendment_reply};
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 use conclave_kv::{feature::Feature, stores::CatalogFounder};
 use conclave_membership::{group::Group, has_no_data};
@@ -123,7 +123,7 @@ impl NodeStores {
             let (engine, settings) = (node.config.engine, sleeping(&node.config));
             Ok::<_, OpenError>((data.setup(boot, machine, engine, settings)?, reader))
         });
-        let (setup, reader) = opening.await??;
+        let (setup, reader) = opening.await?.inspect_err(|error| self.report_catalog(error))?;
         self.handle.add_group(setup).await?;
         tracing::info!(is_founder, "the catalog of stores runs");
         Ok(Group::of(CATALOG, self.handle.clone(), reader).ok_or(AddError::Stopped)?)
@@ -142,12 +142,16 @@ impl NodeStores {
     /// is no answer in time.
     #[doc(hidden)]
     pub async fn change(&self, command: Command) -> Result<Changed, StoreError> {
+        self.propose_change(command.encode()).await
+    }
+
+    /// Like [`change`](Self::change), for an encoded command or amendment.
+    pub(super) async fn propose_change(&self, command: Bytes) -> Result<Changed, StoreError> {
         let deadline = Instant::now() + self.node.config.request_timeout();
         let late = |_| StoreError::Etcd(EtcdError::Timeout);
         let catalog = timeout_at(deadline, self.catalog()).await.map_err(late)?;
-        let command = command.encode();
         let reply = retry(deadline, || catalog.propose(command.clone())).await?;
-        Ok(read_reply(&reply)?)
+        Ok(read_amendment_reply(&reply)?)
     }
 
     /// Waits until this node's catalog shows every change that was acknowledged before the call.

@@ -6,8 +6,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use conclave_catalog::{Reader, State, Store};
+use conclave_catalog::{ClusterChange, Reader, State, Store};
 use conclave_config::{Backup, engine::Engine};
+use conclave_consensus::GroupId;
 use conclave_datadir::{
     backup_list::{List, Listed, Origin},
     backup_names::id,
@@ -104,12 +105,19 @@ impl NodeStores {
         let (stores, nodes) = (catalog.stores(), catalog.nodes());
         let in_state = |state: State| {
             let stores = stores.iter().filter(|store| store.state() == state);
-            stores.filter(|store| !store.awaits_snapshot).map(|store| listed(store)).collect()
+            stores
+                .filter(|store| !store.awaits_snapshot)
+                .map(|store| listed(catalog, store))
+                .collect()
         };
         let incarnations = nodes.iter().map(|node| node.incarnation);
         let members = self.node.members.list().into_iter();
         let members = members.filter(|member| nodes.iter().any(|node| node.id == member.id));
+        let mut cluster = ClusterChange::default();
+        cluster.default_closed = catalog.keeps_tombstones().then(|| catalog.is_default_closed());
+        cluster.restore = catalog.tombstones();
         List {
+            cluster,
             origin: Origin {
                 cluster: id(self.node.members.identity().cluster_id),
                 incarnations: incarnations.chain([self.place.incarnation]).map(id).collect(),
@@ -123,7 +131,7 @@ impl NodeStores {
     }
 }
 
-fn listed(store: &Store) -> Listed {
+fn listed(catalog: &Reader, store: &Store) -> Listed {
     let replicas = store.replicas.iter().chain(&store.leaving);
     Listed {
         id: store.group,
@@ -131,6 +139,7 @@ fn listed(store: &Store) -> Listed {
         engine: Engine::from(store.engine()).name().to_owned(),
         quota_bytes: store.quota_bytes,
         client_names: store.client_names.clone(),
+        settings: Arc::unwrap_or_clone(catalog.settings(GroupId(store.group)).unwrap_or_default()),
         replica_count: store.replica_count,
         members: replicas.map(|replica| id(replica.node)).collect(),
     }

@@ -15,11 +15,19 @@
 use std::{collections::BTreeSet, fs::File, path::Path, sync::Arc};
 
 use conclave_backend::{NewStore, StoreError};
-use conclave_catalog::{Command, DEFAULT_NAME, Refusal, Store, check_name, check_replicas};
+use conclave_catalog::{
+    Command, DEFAULT_NAME, Refusal, SettingsChange, Store, check_name, check_replicas,
+};
 use conclave_consensus::{Ballot, GroupId, Slot, SnapshotMeta};
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
-use conclave_kv::{feature::Feature, snapshot_file::import_at_level};
+use conclave_kv::{
+    feature::Feature,
+    following::{self, Source},
+    snapshot_file::import_at_level,
+};
+use conclave_runtime::utc;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::task::spawn_blocking;
 
 use super::NodeStores;
@@ -29,6 +37,11 @@ const SNAPSHOT: &str = "the snapshot";
 
 fn unusable(error: impl ToString) -> StoreError {
     StoreError::Snapshot(error.to_string())
+}
+
+/// The feature at whose level an imported store starts.
+fn first_feature(source: Option<&Source>) -> Feature {
+    if source.is_some() { Feature::Tenants } else { Feature::Stores }
 }
 
 /// The imports that run on this node.
@@ -62,7 +75,9 @@ impl NodeStores {
         check_replicas(replica_count)?;
         let check = || SnapshotFile::of(snapshot, Path::new(SNAPSHOT), HashCheck::Required);
         let snapshot = spawn_blocking(check).await.map_err(unusable)?.map_err(unusable)?;
-        self.node.features.require(Feature::Stores).await?;
+        let source = Some(request.source).filter(|source| !source.is_empty());
+        let source = source.map(Source::decode).transpose().map_err(unusable)?;
+        self.node.features.require(first_feature(source.as_ref())).await?;
         // Refuse the import if the store needs several replicas but an operator has stopped all
         // moves of replicas. The store starts with one replica on this node, and the catalog's
         // leader would be unable to add the others.
@@ -79,10 +94,10 @@ impl NodeStores {
             replica_count,
             snapshot_until: conclave_tasks::purge_time(self),
         };
-        let store = self.begin_import(create).await?;
+        let store = self.begin_import_with(create, request.settings).await?;
         let group = GroupId(store.group);
         let activated = async {
-            self.import(&store, snapshot, revision_bump).await?;
+            self.import(&store, snapshot, revision_bump, source).await?;
             match self.activate(&store, &store.name).await {
                 Err(StoreError::NotFound(_)) => Err(unusable("it was purged during the import")),
                 outcome => outcome,
@@ -101,8 +116,16 @@ impl NodeStores {
     /// [`end_import`](Self::end_import).
     #[doc(hidden)]
     pub async fn begin_import(&self, create: Command) -> Result<Store, StoreError> {
+        self.begin_import_with(create, SettingsChange::default()).await
+    }
+
+    async fn begin_import_with(
+        &self,
+        create: Command,
+        settings: SettingsChange,
+    ) -> Result<Store, StoreError> {
         let _adding = self.imports.adding.lock().await;
-        let store = self.change(create).await?.ok_or(Refusal::Invalid)?;
+        let store = self.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?;
         self.imports.groups.lock().insert(GroupId(store.group));
         Ok(store)
     }
@@ -120,6 +143,7 @@ impl NodeStores {
         store: &Store,
         mut snapshot: SnapshotFile,
         revision_bump: u64,
+        source: Option<Source>,
     ) -> Result<(), StoreError> {
         let group = GroupId(store.group);
         let meta = SnapshotMeta {
@@ -132,8 +156,11 @@ impl NodeStores {
         let node = Arc::clone(&self.node);
         let importing = spawn_blocking(move || {
             let state = node.storage.group(group).map_err(unusable)?.state;
-            let (database, level) = (&mut snapshot.database, Feature::Stores.level());
-            import_at_level(database, &state, meta, revision_bump, level).map_err(unusable)
+            let (database, level) =
+                (&mut snapshot.database, first_feature(source.as_ref()).level());
+            import_at_level(database, &state, meta, revision_bump, level).map_err(unusable)?;
+            let follow = |source| following::begin(&*state, source, utc::now().as_secs());
+            source.map(follow).transpose().map_err(unusable)
         });
         importing.await.map_err(unusable)?.map(drop)
     }

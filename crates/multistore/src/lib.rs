@@ -43,6 +43,7 @@ mod recovery;
 mod replicas;
 mod reports;
 mod requests;
+mod settings;
 mod tasks;
 mod usage;
 
@@ -194,6 +195,7 @@ impl NodeStores {
             tokio::spawn(Arc::clone(&stores).reconcile()),
             tokio::spawn(Arc::clone(&stores).lead_catalog()),
             tokio::spawn(Arc::clone(&stores).spread_leaders()),
+            tokio::spawn(Arc::clone(&stores).update_accounts()),
         ];
         tasks.extend(stores.begin_maintenance());
         (stores, tasks)

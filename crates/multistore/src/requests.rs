@@ -13,8 +13,8 @@ use conclave_backend::{
     Backend, BoxFuture, NewStore, NodeChange, NodeList, Replicas, StoreChange, StoreError, Stores,
 };
 use conclave_catalog::{
-    Command, DEFAULT_NAME, Node, PlaceError, REPLICAS_DEFAULT, Refusal, State, Store, check_name,
-    check_replicas,
+    ClusterChange, Command, DEFAULT_NAME, Node, PlaceError, REPLICAS_DEFAULT, Reader, Refusal,
+    State, Store, check_name, check_replicas,
 };
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::feature::Feature;
@@ -84,7 +84,7 @@ impl NodeStores {
 
     /// Like [`entry`](Self::entry), for the commands of operators. `conclave store list` also shows
     /// incomplete stores, so "there is no store" would confuse an operator.
-    async fn entry_to_change(&self, name: &str) -> Result<Arc<Store>, StoreError> {
+    pub(super) async fn entry_to_change(&self, name: &str) -> Result<Arc<Store>, StoreError> {
         let entry = self.entry(name).await;
         if let (Err(StoreError::NotFound(_)), Some(catalog)) = (&entry, self.catalog.get()) {
             let stores = catalog.reader.stores();
@@ -97,7 +97,11 @@ impl NodeStores {
 
     /// Changes the entry of a store. The caller has just read this entry. Returns an error if the
     /// store no longer exists.
-    async fn change_entry(&self, name: &str, command: Command) -> Result<Store, StoreError> {
+    pub(super) async fn change_entry(
+        &self,
+        name: &str,
+        command: Command,
+    ) -> Result<Store, StoreError> {
         match self.change(command).await {
             Ok(Some(store)) => {
                 self.save_list_before_answer().await;
@@ -111,7 +115,8 @@ impl NodeStores {
     }
 
     async fn create_store(&self, request: NewStore) -> Result<Store, StoreError> {
-        let NewStore { name, engine, quota_bytes, client_names, replica_count, .. } = request;
+        let NewStore { name, engine, quota_bytes, client_names, replica_count, settings, .. } =
+            request;
         if name == DEFAULT_NAME {
             return Err(StoreError::Default);
         }
@@ -134,7 +139,7 @@ impl NodeStores {
                     replica_count,
                     snapshot_until: 0,
                 };
-                match self.change(create).await {
+                match self.add_entry(create, settings.clone()).await {
                     Ok(Some(store)) => break store,
                     Ok(None) | Err(StoreError::Refused(Refusal::Outdated)) => {}
                     Err(error) => return Err(error),
@@ -344,6 +349,14 @@ impl Stores for NodeStores {
         self.catalog.get().map_or(0, |catalog| catalog.reader.version())
     }
 
+    fn catalog_reader(&self) -> Option<&Reader> {
+        self.catalog.get().map(|catalog| &catalog.reader)
+    }
+
+    fn change_cluster(&self, change: ClusterChange) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(self.set_cluster(change))
+    }
+
     fn is_ready(&self) -> bool {
         Self::is_ready(self, Instant::now())
     }
@@ -397,26 +410,7 @@ impl Stores for NodeStores {
 
     fn set(&self, name: &str, change: StoreChange) -> BoxFuture<'_, Result<Store, StoreError>> {
         let name = name.to_owned();
-        Box::pin(async move {
-            let mut store = Store::clone(&*self.entry_to_change(&name).await?);
-            let group = store.group;
-            if let Some(replica_count) = change.replica_count {
-                check_replicas(replica_count)?;
-                self.possible_replicas(replica_count).await?;
-            }
-            let quota = |quota_bytes| Command::SetQuota { group, quota_bytes };
-            let clients = |client_names| Command::SetClients { group, client_names };
-            let replicas = |replica_count| Command::SetReplicas { group, replica_count };
-            let commands = [
-                change.client_names.map(clients),
-                change.quota_bytes.map(quota),
-                change.replica_count.map(replicas),
-            ];
-            for command in commands.into_iter().flatten() {
-                store = self.change_entry(&name, command).await?;
-            }
-            Ok(store)
-        })
+        Box::pin(async move { self.set_store(&name, change).await })
     }
 
     fn delete(&self, name: &str) -> BoxFuture<'_, Result<Store, StoreError>> {

@@ -51,7 +51,7 @@ pub enum Server {
     Watch,
     /// `etcdserverpb.Auth`
     Auth,
-    /// `conclave.v1.Stores`
+    /// `conclave.v1.Stores` and `conclave.v1.Tenants`
     Stores,
     /// `conclave.v1.Nodes`
     Nodes,
@@ -117,7 +117,7 @@ use Server::{
 };
 
 /// All methods. The most frequent ones come first.
-pub static METHODS: [Method; 77] = [
+pub static METHODS: [Method; 85] = [
     method("/etcdserverpb.KV/Put", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Range", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Txn", Kv, Request, UNARY),
@@ -178,6 +178,13 @@ pub static METHODS: [Method; 77] = [
     method("/conclave.v1.Stores/Undelete", Stores, Admin, UNARY),
     method("/conclave.v1.Stores/Purge", Stores, Admin, UNARY),
     method("/conclave.v1.Stores/SetDomain", Stores, Admin, UNARY),
+    method("/conclave.v1.Tenants/Create", Stores, Admin, UNARY),
+    method("/conclave.v1.Tenants/CreateFromSnapshot", Stores, Admin, CLIENT_STREAM),
+    method("/conclave.v1.Tenants/List", Stores, Admin, UNARY),
+    method("/conclave.v1.Tenants/Set", Stores, Admin, UNARY),
+    method("/conclave.v1.Tenants/SetCluster", Stores, Admin, UNARY),
+    method("/conclave.v1.Following/Position", Maintenance, Root, UNARY),
+    method("/conclave.v1.Following/Apply", Maintenance, Root, UNARY),
     method("/conclave.v1.Nodes/List", Nodes, Overview, UNARY),
     method("/conclave.v1.Nodes/Set", Nodes, Admin, UNARY),
     method("/conclave.v1.Nodes/Preview", Nodes, Admin, UNARY),
@@ -192,6 +199,7 @@ pub static METHODS: [Method; 77] = [
     method("/conclave.v1.Console/Locks", Console, User, UNARY),
     method("/conclave.v1.Console/Watches", Console, User, UNARY),
     method("/conclave.v1.Console/Placement", Console, Overview, UNARY),
+    method("/conclave.v1.Console/Fleet", Console, User, UNARY),
     method("/conclave.v1.Console/Keys", Console, Request, UNARY),
     method("/conclave.v1.Console/History", Console, Request, UNARY),
     method("/grpc.health.v1.Health/List", Unimplemented, Nothing, UNARY),

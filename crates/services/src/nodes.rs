@@ -12,7 +12,7 @@ use conclave_config::flags::clean;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
-use super::uncancellable::Uncancellable;
+use super::stores::{Actor, Details};
 
 /// Serves `conclave.v1.Nodes`.
 pub struct NodesService {
@@ -132,12 +132,19 @@ impl nodes_server::Nodes for NodesService {
                 "is_new is only for a preview: use MemberAdd to add a node",
             ));
         }
+        let actor = Actor::of(&self.context, &request);
         let (member, change) = self.read(request.into_inner())?;
         // Read this list before the change. If the read failed after the change, the client would
         // think that the change had failed.
         let list = self.stores.nodes(Some((member.id, change.clone()))).await?;
         let (stores, id) = (Arc::clone(&self.stores), member.id);
-        let node = Uncancellable::new(async move { stores.set_node(id, change).await }).await?;
+        let details = Details::default()
+            .with("id", [format!("{id:x}")])
+            .with("zone", &change.zone)
+            .with("weight", change.weight)
+            .with("draining", change.draining);
+        let work = async move { stores.set_node(id, change).await };
+        let node = actor.record("node set", member.name.clone(), details.0, work).await?;
         let settings = pb::Node { weight: node.share(), zone: node.zone, ..shown(member, &list) };
         Ok(Response::new(pb::Node { draining: node.draining, ..settings }))
     }
@@ -159,8 +166,12 @@ impl nodes_server::Nodes for NodesService {
         &self,
         request: Request<pb::SetMovesRequest>,
     ) -> Result<Response<pb::SetMovesResponse>, Status> {
+        let actor = Actor::of(&self.context, &request);
         let (stores, stopped) = (Arc::clone(&self.stores), request.into_inner().stopped);
-        Uncancellable::new(async move { stores.stop_moves(stopped).await }).await?;
+        let work = async move { stores.stop_moves(stopped).await };
+        actor
+            .record("cluster set", String::new(), format!("moves-stopped={stopped}"), work)
+            .await?;
         Ok(Response::new(pb::SetMovesResponse { stopped }))
     }
 }

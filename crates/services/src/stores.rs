@@ -1,7 +1,8 @@
 //! `conclave.v1.Stores`: creates, lists, changes and deletes the stores of the cluster.
 
-use std::future::Future;
-use std::path::PathBuf;
+mod audit;
+mod tenants;
+
 use std::sync::Arc;
 
 use conclave_api::conclave::v1 as pb;
@@ -13,7 +14,7 @@ use conclave_config::{Config, engine::Engine, flags::clean, url::Url};
 use conclave_runtime::limiter::Limiter;
 use tonic::{Extensions, Request, Response, Status, Streaming, async_trait};
 
-use super::uncancellable::Uncancellable;
+pub(crate) use self::audit::{Actor, Details};
 use super::{ServiceContext, new_snapshot};
 
 /// Maximum length of a domain. A store's name, a dot and the domain must fit into a DNS name.
@@ -26,36 +27,58 @@ const SNAPSHOTS_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub struct OwnNames(pub Vec<String>);
 
-/// Serves `conclave.v1.Stores`.
+/// Serves `conclave.v1.Stores` and `conclave.v1.Tenants`.
 pub struct StoresService {
     /// The store `default`, whose users administer the cluster.
     context: Arc<ServiceContext>,
     stores: Arc<dyn Stores>,
-    /// The consensus engine of the store `default`.
-    engine: Engine,
-    /// The directory for received snapshots.
-    directory: PathBuf,
+    config: Arc<Config>,
     snapshots: Limiter,
 }
 
 impl StoresService {
     /// Creates the service. The users of the store `default` administer the stores.
     pub fn new(config: &Config, context: Arc<ServiceContext>, stores: Arc<dyn Stores>) -> Self {
-        let (engine, directory) = (config.engine, config.data_dir.clone());
-        Self { context, stores, engine, directory, snapshots: Limiter::new(SNAPSHOTS_MAX) }
+        let config = Arc::new(config.clone());
+        Self { context, stores, config, snapshots: Limiter::new(SNAPSHOTS_MAX) }
     }
 
-    /// Changes a store. The change continues even if the client disconnects, because it has several
-    /// steps and must not stop halfway.
-    async fn change<T, F>(
+    async fn create_empty(&self, actor: Actor, store: NewStore) -> Result<Store, StoreError> {
+        let (stores, name, details) =
+            (Arc::clone(&self.stores), store.name.clone(), Details::of_new(&store));
+        let work = async move { stores.create(store).await };
+        actor.record("store create", name, details.0, work).await
+    }
+
+    async fn create_filled(
         &self,
-        change: impl FnOnce(Arc<dyn Stores>) -> F + Send + 'static,
-    ) -> Result<T, StoreError>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T, StoreError>> + Send + 'static,
-    {
-        Uncancellable::new(change(Arc::clone(&self.stores))).await
+        actor: Actor,
+        store: NewStore,
+        first: pb::SnapshotPiece,
+        mut rest: impl new_snapshot::Pieces,
+    ) -> Result<Store, Status> {
+        let turn = self.snapshots.next().await;
+        let directory = self.config.data_dir.clone();
+        let snapshot = new_snapshot::receive(first.blob, &mut rest, directory).await?;
+        let (stores, name) = (Arc::clone(&self.stores), store.name.clone());
+        let details = Details::of_new(&store).with("bump-revision", [first.bump_revision]);
+        let work = async move {
+            let _turn = turn;
+            stores.create_from(store, snapshot, first.bump_revision).await
+        };
+        Ok(actor.record("store create from snapshot", name, details.0, work).await?)
+    }
+
+    async fn change(
+        &self,
+        actor: Actor,
+        name: String,
+        change: StoreChange,
+    ) -> Result<Store, StoreError> {
+        let (stores, object, details) =
+            (Arc::clone(&self.stores), name.clone(), Details::of_store(&change));
+        let work = async move { stores.set(&name, change).await };
+        actor.record("store set", object, details.0, work).await
     }
 
     /// Describes the store `default`, which has no entry in the catalog.
@@ -66,7 +89,7 @@ impl StoresService {
         pb::Store {
             name: DEFAULT_NAME.to_owned(),
             id: DEFAULT.0,
-            engine: self.engine.name().to_owned(),
+            engine: self.config.engine.name().to_owned(),
             state: state(State::Active).to_owned(),
             quota_bytes: self.context.quota.shown_bytes(),
             replica_count: members.len() as u32,
@@ -192,6 +215,39 @@ fn new_store(request: pb::CreateRequest, extensions: &Extensions) -> Result<NewS
     Ok(store)
 }
 
+fn store_change(
+    request: pb::SetRequest,
+    extensions: &Extensions,
+) -> Result<(String, StoreChange), Status> {
+    let pb::SetRequest { name, quota_bytes, client_cert_names, replica_count } = request;
+    let client_names = match &*client_cert_names {
+        [] => None,
+        [none] if none.is_empty() => Some(Vec::new()),
+        _ => Some(client_names(client_cert_names, extensions)?),
+    };
+    let mut change = StoreChange::default();
+    change.quota_bytes = quota_bytes;
+    change.client_names = client_names;
+    change.replica_count = replica_count;
+    check_other(&name)?;
+    Ok((name, change))
+}
+
+fn select(stores: &[Store], name: &str) -> Result<Store, StoreError> {
+    // `name` is a store's name or id. Several deleted stores can have the same name. The order
+    // of preference is:
+    //
+    // 1. the active store with this name;
+    // 2. the store with this id;
+    // 3. the newest deleted store with this name.
+    let found = stores
+        .iter()
+        .find(|store| store.name == name && store.state() == State::Active)
+        .or_else(|| stores.iter().find(|store| store.group.to_string() == name))
+        .or_else(|| stores.iter().rfind(|store| store.name == name));
+    found.cloned().ok_or_else(|| StoreError::NotFound(name.to_owned()))
+}
+
 /// Returns an error if `name` is `default`, because this store cannot be changed or deleted.
 fn check_other(name: &str) -> Result<(), StoreError> {
     if name == DEFAULT_NAME { Err(StoreError::Default) } else { Ok(()) }
@@ -203,9 +259,10 @@ impl stores_server::Stores for StoresService {
         &self,
         request: Request<pb::CreateRequest>,
     ) -> Result<Response<pb::Store>, Status> {
+        let actor = Actor::of(&self.context, &request);
         let (_, extensions, request) = request.into_parts();
         let store = new_store(request, &extensions)?;
-        let store = self.change(|stores| async move { stores.create(store).await }).await?;
+        let store = self.create_empty(actor, store).await?;
         Ok(Response::new(self.shown(store)))
     }
 
@@ -213,17 +270,11 @@ impl stores_server::Stores for StoresService {
         &self,
         request: Request<Streaming<pb::SnapshotPiece>>,
     ) -> Result<Response<pb::Store>, Status> {
+        let actor = Actor::of(&self.context, &request);
         let (_, extensions, mut pieces) = request.into_parts();
-        let first = new_snapshot::next(&mut pieces).await?.unwrap_or_default();
-        let store = new_store(first.store.unwrap_or_default(), &extensions)?;
-        let turn = self.snapshots.next().await;
-        let directory = self.directory.clone();
-        let snapshot = new_snapshot::receive(first.blob, &mut pieces, directory).await?;
-        let create = move |stores: Arc<dyn Stores>| async move {
-            let _turn = turn;
-            stores.create_from(store, snapshot, first.bump_revision).await
-        };
-        let store = self.change(create).await?;
+        let mut first = new_snapshot::next(&mut pieces).await?.unwrap_or_default();
+        let store = new_store(first.store.take().unwrap_or_default(), &extensions)?;
+        let store = self.create_filled(actor, store, first, pieces).await?;
         Ok(Response::new(self.shown(store)))
     }
 
@@ -246,37 +297,14 @@ impl stores_server::Stores for StoresService {
             return Ok(Response::new(self.default()));
         }
         let stores = self.stores.list().await?;
-        // `name` is a store's name or id. Several deleted stores can have the same name. The order
-        // of preference is:
-        //
-        // 1. the active store with this name;
-        // 2. the store with this id;
-        // 3. the newest deleted store with this name.
-        let found = stores
-            .iter()
-            .find(|store| store.name == name && store.state() == State::Active)
-            .or_else(|| stores.iter().find(|store| store.group.to_string() == name))
-            .or_else(|| stores.iter().rfind(|store| store.name == name));
-        match found {
-            Some(store) => Ok(Response::new(self.shown(store.clone()))),
-            None => Err(StoreError::NotFound(name).into()),
-        }
+        Ok(Response::new(self.shown(select(&stores, &name)?)))
     }
 
     async fn set(&self, request: Request<pb::SetRequest>) -> Result<Response<pb::Store>, Status> {
+        let actor = Actor::of(&self.context, &request);
         let (_, extensions, request) = request.into_parts();
-        let pb::SetRequest { name, quota_bytes, client_cert_names, replica_count } = request;
-        let client_names = match &*client_cert_names {
-            [] => None,
-            [none] if none.is_empty() => Some(Vec::new()),
-            _ => Some(client_names(client_cert_names, &extensions)?),
-        };
-        let mut change = StoreChange::default();
-        change.quota_bytes = quota_bytes;
-        change.client_names = client_names;
-        change.replica_count = replica_count;
-        check_other(&name)?;
-        let store = self.change(|stores| async move { stores.set(&name, change).await }).await?;
+        let (name, change) = store_change(request, &extensions)?;
+        let store = self.change(actor, name, change).await?;
         Ok(Response::new(self.shown(store)))
     }
 
@@ -284,9 +312,12 @@ impl stores_server::Stores for StoresService {
         &self,
         request: Request<pb::DeleteRequest>,
     ) -> Result<Response<pb::Store>, Status> {
+        let actor = Actor::of(&self.context, &request);
         let name = request.into_inner().name;
         check_other(&name)?;
-        let store = self.change(|stores| async move { stores.delete(&name).await }).await?;
+        let (stores, object) = (Arc::clone(&self.stores), name.clone());
+        let work = async move { stores.delete(&name).await };
+        let store = actor.record("store delete", object, String::new(), work).await?;
         Ok(Response::new(self.shown(store)))
     }
 
@@ -294,13 +325,16 @@ impl stores_server::Stores for StoresService {
         &self,
         request: Request<pb::UndeleteRequest>,
     ) -> Result<Response<pb::Store>, Status> {
+        let actor = Actor::of(&self.context, &request);
         let pb::UndeleteRequest { name, new_name } = request.into_inner();
         check_other(&name)?;
-        let restore = |stores: Arc<dyn Stores>| async move {
+        let (stores, object) = (Arc::clone(&self.stores), name.clone());
+        let details = format!("new-name={new_name}");
+        let work = async move {
             let new_name = Some(new_name.as_str()).filter(|name| !name.is_empty());
             stores.undelete(&name, new_name).await
         };
-        let store = self.change(restore).await?;
+        let store = actor.record("store undelete", object, details, work).await?;
         Ok(Response::new(self.shown(store)))
     }
 
@@ -308,10 +342,12 @@ impl stores_server::Stores for StoresService {
         &self,
         request: Request<pb::PurgeRequest>,
     ) -> Result<Response<pb::Store>, Status> {
+        let actor = Actor::of(&self.context, &request);
         let pb::PurgeRequest { name, force } = request.into_inner();
         check_other(&name)?;
-        let store =
-            self.change(move |stores| async move { stores.purge(&name, force).await }).await?;
+        let (stores, object) = (Arc::clone(&self.stores), name.clone());
+        let work = async move { stores.purge(&name, force).await };
+        let store = actor.record("store purge", object, format!("force={force}"), work).await?;
         let state = "purged".to_owned();
         Ok(Response::new(pb::Store {
             state,
@@ -325,11 +361,13 @@ impl stores_server::Stores for StoresService {
         &self,
         request: Request<pb::SetDomainRequest>,
     ) -> Result<Response<pb::SetDomainResponse>, Status> {
+        let actor = Actor::of(&self.context, &request);
         let domain = request.into_inner().domain;
         let domain = domain.trim_matches('.').to_ascii_lowercase();
         self.check_domain(&domain)?;
-        let new = domain.clone();
-        self.change(|stores| async move { stores.set_domain(&new).await }).await?;
+        let (stores, new) = (Arc::clone(&self.stores), domain.clone());
+        let work = async move { stores.set_domain(&new).await };
+        actor.record("cluster set", String::new(), format!("domain={domain}"), work).await?;
         Ok(Response::new(pb::SetDomainResponse { domain }))
     }
 }

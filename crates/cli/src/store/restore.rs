@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use self::plan::{Choices, Plan};
 use super::upload::Upload;
-use super::{BUMP, BUMP_FLAG, CHANGE_TIMEOUT, all};
+use super::{BUMP, BUMP_FLAG, CHANGE_TIMEOUT, calls};
 use crate::advice::with_connection;
 use crate::arguments::{Arguments, Flag};
 use crate::connection::{Connection, block_on};
@@ -25,6 +25,8 @@ use crate::{Command, Failure, Run};
 
 /// Maximum number of stores that the command creates at the same time.
 const UPLOADS_MAX: usize = 4;
+/// Maximum number of tombstones in one request.
+const TOMBSTONES_MAX: usize = 32;
 
 pub(crate) const COMMAND: Command = Command {
     name: "store restore",
@@ -60,12 +62,36 @@ async fn create(
     (store, file): (Listed, PathBuf),
     bump_revision: u64,
 ) -> Result<String, String> {
-    let Listed { name, engine, quota_bytes, client_names, replica_count, .. } = store;
+    let Listed { name, engine, quota_bytes, client_names, replica_count, settings, .. } = store;
     let client_cert_names = client_names;
     let store = pb::CreateRequest { name, engine, quota_bytes, client_cert_names, replica_count };
+    let mut request = pb::CreateTenantRequest::default();
+    request.store = Some(store);
+    let change = request.settings.get_or_insert_default();
+    let chosen = |number: u32| Some(number).filter(|number| *number > 0);
+    change.weight = chosen(settings.weight);
+    change.connections_max = chosen(settings.connections_max);
+    change.watches_max = chosen(settings.watches_max);
+    change.retention = settings.retention;
+    change.add_authorities = settings.authorities;
+    change.protect = settings.had_authority;
     let path = file.display().to_string();
-    let created = Upload { store, file, bump_revision }.send(client).await;
+    let created = async { Upload::open(&file, bump_revision)?.send(client, request).await }.await;
     created.map(|_| path).map_err(|error| error.to_string())
+}
+
+/// Restores the settings of the cluster and its tombstones. Never opens a closed store `default`.
+async fn restore_cluster(client: &Client, saved: pb::ClusterChange) -> Result<(), Failure> {
+    let Some(closed) = saved.default_closed else { return Ok(()) };
+    let mut change = pb::ClusterChange::default();
+    change.default_closed = closed.then_some(true);
+    calls::set_cluster(client, change).await?;
+    for tombstones in saved.restore.chunks(TOMBSTONES_MAX) {
+        let mut change = pb::ClusterChange::default();
+        change.restore = tombstones.to_vec();
+        calls::set_cluster(client, change).await?;
+    }
+    Ok(())
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -81,7 +107,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         ),
         _ => format!("cannot read the back-ups: {error}"),
     })?;
-    let Plan { domain, stores, warnings } = plan;
+    let Plan { domain, cluster, stores, warnings } = plan;
     for warning in &warnings {
         notice(warning);
     }
@@ -96,7 +122,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             clients.push(client.in_store(DEFAULT_NAME)?);
             endpoints.rotate_left(1);
         }
-        let known = all(&clients[0]).await?;
+        let known = calls::list(&clients[0], "").await?;
+        restore_cluster(&clients[0], cluster).await?;
         if let Some(domain) = domain.filter(|_| known.domain.is_empty()) {
             let set = |channel, request| async move {
                 StoresClient::new(channel).set_domain(request).await
@@ -104,7 +131,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             clients[0].ask_once(pb::SetDomainRequest { domain }, set).await?;
         }
         let exists = |name: &str| {
-            known.stores.iter().any(|store| store.name == name && store.state == "active")
+            let mut stores = known.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
+            stores.any(|store| store.name == name && store.state == "active")
         };
         // The stores with a list of clients come first, because a list also keeps its clients out
         // of the stores without a list.

@@ -1,18 +1,21 @@
 //! Creates a store from a snapshot.
 
 use std::fs::File;
-use std::io::{self, Read as _};
 use std::iter;
-use std::path::PathBuf;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use conclave_api::conclave::v1 as pb;
-use conclave_api::conclave::v1::stores_client::StoresClient;
+use conclave_api::conclave::v1::{stores_client::StoresClient, tenants_client::TenantsClient};
 use conclave_client::Client;
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
-use futures::stream::{self, Stream};
-use tonic::Status;
+use futures::stream::{self, Stream, StreamExt as _};
+use tonic::Request;
 
+use super::calls;
 use crate::Failure;
 
 /// Maximum time to send a snapshot and to create the store.
@@ -20,47 +23,69 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum number of the snapshot's bytes in one message.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// A new store, and the snapshot with its data.
-#[derive(Clone)]
+/// The snapshot with the data of a new store.
 pub(super) struct Upload {
-    pub(super) store: pb::CreateRequest,
-    pub(super) file: PathBuf,
+    pub(super) file: Arc<File>,
     pub(super) bump_revision: u64,
+    /// The encoded source that the store follows. Empty if it follows none.
+    pub(super) source: Bytes,
 }
 
 impl Upload {
+    /// # Errors
+    /// Fails if the file is not an intact snapshot.
+    pub(super) fn open(path: &Path, bump_revision: u64) -> Result<Self, Failure> {
+        SnapshotFile::open(path, HashCheck::Required)?;
+        Ok(Self { file: Arc::new(File::open(path)?), bump_revision, source: Bytes::new() })
+    }
+
     /// Sends the snapshot, and waits until the store serves clients.
     ///
     /// # Errors
-    /// Fails if the file is not an intact snapshot, or if the cluster refuses to create the store.
-    pub(super) async fn send(self, client: &Client) -> Result<pb::Store, Failure> {
-        SnapshotFile::open(&self.file, HashCheck::Required)?;
+    /// Fails if the cluster refuses to create the store.
+    pub(super) async fn send(
+        self,
+        client: &Client,
+        store: pb::CreateTenantRequest,
+    ) -> Result<pb::Tenant, Failure> {
         let client = client.with_timeout(UPLOAD_TIMEOUT);
-        let create = |channel, request: tonic::Request<Self>| async move {
-            let (metadata, extensions, upload) = request.into_parts();
-            let unreadable = |error: io::Error| Status::invalid_argument(error.to_string());
-            let pieces = upload.pieces().map_err(unreadable)?;
-            let request = tonic::Request::from_parts(metadata, extensions, pieces);
-            StoresClient::new(channel).create_from_snapshot(request).await
+        if self.source.is_empty() && calls::is_empty(store.settings.as_ref()) {
+            // Older members have only this service.
+            let create = |channel, request: Request<()>| {
+                let pieces = self.pieces(&store).map(|next| next.piece.unwrap_or_default());
+                let request = request.map(|()| pieces);
+                async move { StoresClient::new(channel).create_from_snapshot(request).await }
+            };
+            return Ok(calls::plain(client.ask_once((), create).await?));
+        }
+        let create = |channel, request: Request<()>| {
+            let request = request.map(|()| self.pieces(&store));
+            async move { TenantsClient::new(channel).create_from_snapshot(request).await }
         };
-        Ok(client.ask_once(self, create).await?)
+        client.ask_once((), create).await.map_err(calls::explained)
     }
 
-    fn pieces(self) -> io::Result<impl Stream<Item = pb::SnapshotPiece> + Send + 'static> {
-        let mut file = File::open(&self.file)?;
-        let first = pb::SnapshotPiece {
-            store: Some(self.store),
-            bump_revision: self.bump_revision,
-            ..pb::SnapshotPiece::default()
-        };
+    fn pieces(
+        &self,
+        store: &pb::CreateTenantRequest,
+    ) -> impl Stream<Item = pb::TenantPiece> + Send + use<> {
+        let mut first = pb::TenantPiece::default();
+        first.settings = store.settings.clone();
+        first.source = self.source.clone();
+        let piece = first.piece.get_or_insert_default();
+        (piece.store, piece.bump_revision) = (store.store.clone(), self.bump_revision);
+        let (file, mut offset) = (Arc::clone(&self.file), 0);
         let rest = iter::from_fn(move || {
             let mut blob = vec![0; PIECE_BYTES];
             // If the file cannot be read, stop sending. The cluster then refuses the incomplete
             // snapshot.
-            let length = file.read(&mut blob).ok().filter(|length| *length > 0)?;
+            let length = file.read_at(&mut blob, offset).ok().filter(|length| *length > 0)?;
+            offset += length as u64;
             blob.truncate(length);
-            Some(pb::SnapshotPiece { blob: blob.into(), ..pb::SnapshotPiece::default() })
+            let mut next = pb::TenantPiece::default();
+            next.piece.get_or_insert_default().blob = blob.into();
+            Some(next)
         });
-        Ok(stream::iter(iter::once(first).chain(rest)))
+        stream::iter(iter::once(first).chain(rest))
     }
 }

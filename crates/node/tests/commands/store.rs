@@ -1,5 +1,7 @@
 //! Tests `conclave store` and the flag `--store`.
 
+mod settings;
+
 use std::time::Duration;
 
 use conclave_client::{Client, Error};

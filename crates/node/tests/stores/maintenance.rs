@@ -200,3 +200,45 @@ async fn a_wrong_replica_of_a_store_is_replaced_while_its_member_runs() {
     assert_eq!(get(&cluster.open(wrong, "a").await, "k").await, Some("right".to_owned()));
     put(&cluster.open(wrong, "default").await, "k", "1").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_settings_of_a_store_override_the_flags_and_only_they_raise_the_level() {
+    let cluster = Cluster::start_with(1, |config| {
+        config.auto_compaction = Some(AutoCompaction::Periodic(Duration::from_millis(100)));
+    })
+    .await;
+    let stores = cluster.stores(0);
+    let set = async |name: &str, edit: fn(&mut conclave_catalog::SettingsChange)| {
+        let mut change = conclave_backend::StoreChange::default();
+        change.quota_bytes = Some(1 << 30);
+        edit(&mut change.settings);
+        stores.set(name, change).await
+    };
+    let until = async |what: &'static str, holds: &dyn Fn() -> bool| {
+        within(what, async {
+            while !holds() {
+                sleep(PAUSE).await;
+            }
+        })
+        .await;
+    };
+    cluster.create(0, "timed").await;
+    set("timed", |_| {}).await.unwrap();
+    set("timed", |settings| settings.weight = Some(10_001)).await.unwrap_err();
+    assert!(stores.node.features.promised_level() < 6);
+    let mut new = NewStore::default();
+    new.name = "off".to_owned();
+    new.settings.retention.get_or_insert_default();
+    (new.settings.weight, new.settings.watches_max) = (Some(7), Some(3));
+    let account = stores.node.budget.account(stores.create(new).await.unwrap().group);
+    assert_eq!(stores.node.features.promised_level(), 6);
+    until("the account", &|| (account.weight().get(), account.watches_max()) == (7, Some(3))).await;
+
+    set("timed", |settings| settings.retention.get_or_insert_default().seconds = 1).await.unwrap();
+    let (off, timed) = (cluster.open(0, "off").await, cluster.open(0, "timed").await);
+    let (kept, compacted) = (put(&off, "k", "1").await, put(&timed, "k", "1").await);
+    until("a compaction", &|| timed.reader().compact_revision() == compacted).await;
+    assert!(off.reader().compact_revision() < 1);
+    set("off", |settings| settings.reset_retention = true).await.unwrap();
+    until("the flags apply", &|| off.reader().compact_revision() == kept).await;
+}

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use conclave_catalog::check_name;
+use conclave_catalog::{Authority, ClusterChange, StoreSettings, Tombstone, check_name};
 use conclave_config::layout::quoted;
 use conclave_datadir::{
     backup_list::{List, Listed},
@@ -26,6 +26,8 @@ pub(super) struct Choices<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) domain: Option<String>,
+    /// See [`List::cluster`].
+    pub(super) cluster: ClusterChange,
     /// The settings and the file of each store, or the reason why it is not restored.
     pub(super) stores: BTreeMap<String, Result<(Listed, PathBuf), String>>,
     pub(super) warnings: Vec<String>,
@@ -170,11 +172,20 @@ impl Plan {
             let is_deleted = |name: &str| list.deleted.iter().any(|store| store.name == name);
             for store in earlier.stores.iter().filter(|store| !is_deleted(&store.name)) {
                 let Ok(data) = saved.file(earlier, store, true) else { continue };
+                let command = match store.settings == StoreSettings::default() {
+                    true => command_to_create(store, &data),
+                    // Only the list has the certificates of the store's authorities.
+                    false => format!(
+                        "conclave store restore {} --list={}",
+                        quoted(root),
+                        quoted(&earlier_file.path)
+                    ),
+                };
                 let why = format!(
                     "only the earlier list {} has this store: restore it with `{}`, or leave it \
                      out with --list={}",
                     earlier_file.path.display(),
-                    command_to_create(store, &data),
+                    command,
                     quoted(&file.path)
                 );
                 plan.stores.entry(store.name.clone()).or_insert(Err(why));
@@ -198,7 +209,17 @@ impl Plan {
                 ));
             }
         }
-        for store in list.deleted.iter().filter(|store| !store.client_names.is_empty()) {
+        self.cluster = list.cluster.clone();
+        let keeps_tombstones = list.cluster.default_closed.is_some();
+        if keeps_tombstones {
+            // The clients of a store stay out of `default`, even if their store is not restored.
+            // A restored store takes its tombstones back.
+            self.cluster
+                .restore
+                .extend(list.deleted.iter().chain(&list.stores).flat_map(tombstones));
+        }
+        let forgotten = list.deleted.iter().filter(|_| !keeps_tombstones);
+        for store in forgotten.filter(|store| !store.client_names.is_empty()) {
             self.warnings.push(format!(
                 "the deleted store {} no longer keeps its clients out of other stores: revoke the \
                  certificates of {} if they have left",
@@ -239,6 +260,18 @@ impl Plan {
             }
         }
     }
+}
+
+/// The tombstones that a purge of this store would leave.
+fn tombstones(store: &Listed) -> impl Iterator<Item = Tombstone> {
+    let names = store.client_names.iter().map(|name| (name.clone(), Authority::default()));
+    let authorities = store.settings.authorities.iter().map(|of| (String::new(), of.clone()));
+    names.chain(authorities).map(|(name, authority)| {
+        let mut tombstone = Tombstone::default();
+        (tombstone.store, tombstone.client_name) = (store.name.clone(), name);
+        (tombstone.key, tombstone.certificate) = (authority.key, authority.certificate);
+        tombstone
+    })
 }
 
 /// The command that restores one store with its settings.

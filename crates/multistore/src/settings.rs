@@ -1,0 +1,123 @@
+//! Changes the settings of stores and of the cluster, and passes them to this node's accounts.
+//!
+//! A change without a newer setting uses the commands that older versions know. So it needs no new
+//! feature level, and the cluster can still return to such a version.
+
+use std::sync::Arc;
+
+use conclave_backend::{StoreChange, StoreError};
+use conclave_catalog::{
+    AmendError, Amendment, Changed, ClusterChange, Command, Listing, Refusal, SettingsChange,
+    Store, check_replicas, check_settings,
+};
+use conclave_consensus::GroupId;
+use conclave_fair::Weight;
+use conclave_kv::feature::Feature;
+use tokio::time::{Instant, sleep};
+
+use super::NodeStores;
+
+const _: () = assert!(conclave_catalog::STORE_WEIGHT_MAX == Weight::MAX.get());
+
+/// After a pass over all stores, a task rests this many times as long as the pass took.
+const REST: u32 = 20;
+
+impl NodeStores {
+    async fn amend(&self, amendment: Amendment) -> Result<Changed, StoreError> {
+        self.node.features.require(Feature::Tenants).await?;
+        let changed = self.propose_change(amendment.encode()).await?;
+        self.save_list_before_answer().await;
+        Ok(changed)
+    }
+
+    /// Adds a store to the catalog. One log entry has the store and its settings, so no member ever
+    /// sees the store without its authorities.
+    pub(super) async fn add_entry(
+        &self,
+        create: Command,
+        settings: SettingsChange,
+    ) -> Result<Changed, StoreError> {
+        if settings == SettingsChange::default() {
+            return self.change(create).await;
+        }
+        check_settings(&settings)?;
+        self.amend(Amendment::Create { create, settings }).await
+    }
+
+    pub(super) async fn set_store(
+        &self,
+        name: &str,
+        change: StoreChange,
+    ) -> Result<Store, StoreError> {
+        let mut store = Store::clone(&*self.entry_to_change(name).await?);
+        let (group, settings) = (store.group, change.settings);
+        if let Some(replica_count) = change.replica_count {
+            check_replicas(replica_count)?;
+            self.possible_replicas(replica_count).await?;
+        }
+        let quota = |quota_bytes| Command::SetQuota { group, quota_bytes };
+        let clients = |client_names| Command::SetClients { group, client_names };
+        let replicas = |replica_count| Command::SetReplicas { group, replica_count };
+        let commands = [
+            change.client_names.map(clients),
+            change.quota_bytes.map(quota),
+            change.replica_count.map(replicas),
+        ];
+        let commands = commands.into_iter().flatten();
+        if settings != SettingsChange::default() {
+            check_settings(&settings)?;
+            let amendment = Amendment::Store { group, commands: commands.collect(), settings };
+            return Ok(self.amend(amendment).await?.ok_or(Refusal::NotFound)?);
+        }
+        for command in commands {
+            store = self.change_entry(name, command).await?;
+        }
+        Ok(store)
+    }
+
+    pub(super) async fn set_cluster(&self, change: ClusterChange) -> Result<(), StoreError> {
+        // A request that cannot have an effect must not raise the feature level.
+        if !self.current_catalog().await?.is_some_and(|catalog| catalog.reader.keeps_tombstones()) {
+            if !change.release.is_empty() {
+                return Err(AmendError::NoTombstone.into());
+            }
+            if change.default_closed == Some(false) && change.restore.is_empty() {
+                return Ok(());
+            }
+        }
+        self.amend(Amendment::Cluster(change)).await.map(drop)
+    }
+
+    /// Waits until the catalog has another version than `seen`. The caller's last pass over all
+    /// stores has begun at the time `began`, and ends with this call.
+    pub(super) fn catalog_change(&self, seen: u64, began: Instant) -> impl Future<Output = ()> {
+        let rest = sleep(REST * began.elapsed());
+        async move {
+            rest.await;
+            let reader = &self.catalog().await.reader;
+            self.changes.wait_for(|| (reader.version() != seen).then_some(())).await;
+        }
+    }
+
+    /// Keeps the accounts equal to the catalog. This includes the stores without a replica on this
+    /// node, because the node forwards their calls. Runs until the task is aborted.
+    pub(super) async fn update_accounts(self: Arc<Self>) {
+        let (reader, budget) = (&self.catalog().await.reader, &self.node.budget);
+        loop {
+            let (version, began) = (reader.version(), Instant::now());
+            for store in reader.stores() {
+                let account = budget.account(store.group);
+                account.set_name(&store.name);
+                let Some(settings) = reader.settings(GroupId(store.group)) else { continue };
+                account.set_weight(Weight::new(settings.weight).unwrap_or_default());
+                account.set_limits(settings.connections_max, settings.watches_max);
+            }
+            for account in budget.accounts() {
+                if matches!(reader.listing(GroupId(account.id())), Listing::Purged { .. }) {
+                    budget.close(account.id());
+                }
+            }
+            self.catalog_change(version, began).await;
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Logs each change of stores, credentials and nodes, together with the client that requested it.
+
+use std::fmt::{Display, Write as _};
+use std::net::SocketAddr;
+
+use conclave_auth::{Credentials, Secured};
+use conclave_backend::{NewStore, StoreChange};
+use conclave_catalog::{ClusterChange, Tombstone};
+use tonic::Request;
+
+use super::OwnNames;
+use crate::ServiceContext;
+use crate::uncancellable::Uncancellable;
+
+/// The client that requests a change. Each text is empty if the member does not know it.
+pub(crate) struct Actor {
+    user: String,
+    certificate: String,
+    address: String,
+}
+
+impl Actor {
+    pub(crate) fn of<T>(context: &ServiceContext, request: &Request<T>) -> Self {
+        let extensions = request.extensions();
+        let caller = context.auth.caller(&Credentials::of(request)).ok().flatten();
+        let names = extensions.get::<OwnNames>().map(|names| names.0.join(","));
+        let common_name = || Some(extensions.get::<Secured>()?.common_name.as_deref()?.to_owned());
+        Self {
+            user: caller.map(|caller| caller.user).unwrap_or_default(),
+            certificate: names.or_else(common_name).unwrap_or_default(),
+            address: extensions.get().map(SocketAddr::to_string).unwrap_or_default(),
+        }
+    }
+
+    /// Makes a change, and logs its outcome. The work continues if the client disconnects: a change
+    /// must not stop halfway, and a client must not be able to avoid the log. A failure is logged
+    /// too, because a change can take effect after its timeout.
+    pub(crate) async fn record<T: Send + 'static, E: Display + Send + 'static>(
+        self,
+        change: &'static str,
+        object: String,
+        details: String,
+        work: impl Future<Output = Result<T, E>> + Send + 'static,
+    ) -> Result<T, E> {
+        Uncancellable::new(async move {
+            let result = work.await;
+            let outcome = result.as_ref().map_or_else(E::to_string, |_| "done".to_owned());
+            self.log(change, &object, &details, &outcome);
+            result
+        })
+        .await
+    }
+
+    fn log(self, change: &str, object: &str, details: &str, outcome: &str) {
+        let Self { user, certificate, address } = self;
+        tracing::info!(change, object, details, user, certificate, address, outcome, "audit");
+    }
+}
+
+/// Describes a change as pairs of a name and a value.
+#[derive(Default)]
+pub(crate) struct Details(pub(crate) String);
+
+impl Details {
+    /// Adds one pair for each of the values.
+    pub(crate) fn with(mut self, name: &str, values: impl IntoIterator<Item: Display>) -> Self {
+        for value in values {
+            let space = if self.0.is_empty() { "" } else { " " };
+            let _ = write!(self.0, "{space}{name}={value}");
+        }
+        self
+    }
+
+    pub(super) fn of_store(change: &StoreChange) -> Self {
+        let settings = &change.settings;
+        let retention = settings.retention.map(|kept| match (kept.seconds, kept.revisions) {
+            (0, 0) => "off".to_owned(),
+            (0, revisions) => format!("{revisions}revisions"),
+            (seconds, _) => format!("{seconds}s"),
+        });
+        Self::default()
+            .with("quota-bytes", change.quota_bytes)
+            .with("client-cert-name", change.client_names.as_ref().map(|names| names.join(",")))
+            .with("replicas", change.replica_count)
+            .with("weight", settings.weight)
+            .with("max-connections", settings.connections_max)
+            .with("max-watches", settings.watches_max)
+            .with("compaction", retention)
+            .with("compaction", settings.reset_retention.then_some("default"))
+            .with("add-authority", settings.add_authorities.iter().map(|new| hex(&new.key)))
+            .with("revoke-authority", settings.revoke_keys.iter().map(|key| hex(key)))
+            .with("protect", settings.protect.then_some(true))
+    }
+
+    pub(super) fn of_new(store: &NewStore) -> Self {
+        let mut change = StoreChange::default();
+        change.quota_bytes = Some(store.quota_bytes).filter(|bytes| *bytes > 0);
+        change.client_names = Some(store.client_names.clone()).filter(|names| !names.is_empty());
+        change.replica_count = Some(store.replica_count).filter(|count| *count > 0);
+        change.settings = store.settings.clone();
+        Self::of_store(&change).with("follows", (!store.source.is_empty()).then_some(true))
+    }
+
+    pub(super) fn of_cluster(change: &ClusterChange) -> Self {
+        let shown = |tombstone: &Tombstone| hex(&tombstone.key) + &tombstone.client_name;
+        Self::default()
+            .with("default-closed", change.default_closed)
+            .with("release", change.release.iter().map(shown))
+            .with("restore-tombstone", change.restore.iter().map(shown))
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

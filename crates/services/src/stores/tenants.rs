@@ -1,0 +1,155 @@
+//! `conclave.v1.Tenants`: administers stores together with their settings.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::tenants_server::Tenants;
+use conclave_api::errors::EtcdError;
+use conclave_api::etcdserverpb::Member;
+use conclave_backend::StoreError;
+use conclave_catalog::{AUTHORITIES_MAX, AmendError, DEFAULT_NAME, Reader, Store};
+use futures::TryStreamExt as _;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status, Streaming, async_trait};
+
+use super::{Actor, Details, StoresService, new_store, select, store_change};
+
+impl StoresService {
+    /// Describes a store. The certificates are left out, so that a list of all stores stays small.
+    fn tenant(&self, members: &[Member], store: Store) -> pb::Tenant {
+        let mut settings =
+            Arc::unwrap_or_clone(self.stores.settings(store.group).unwrap_or_default());
+        for authority in &mut settings.authorities {
+            authority.certificate = Bytes::new();
+        }
+        let mut tenant = pb::Tenant::default();
+        tenant.own_quota_bytes = store.quota_bytes;
+        tenant.own_replica_count = store.replica_count;
+        tenant.settings = Some(settings);
+        tenant.store = Some(self.shown_among(members, store));
+        tenant
+    }
+
+    fn answer(&self, store: Store) -> Response<pb::Tenant> {
+        Response::new(self.tenant(&self.context.backend.members(), store))
+    }
+
+    fn cluster(&self) -> pb::ClusterSettings {
+        let mut cluster = pb::ClusterSettings::default();
+        cluster.default_closed = self.stores.is_default_closed();
+        cluster
+    }
+
+    /// Checks the new authorities of a request, and takes their keys from their certificates.
+    async fn checked(
+        &self,
+        change: Option<pb::SettingsChange>,
+    ) -> Result<pb::SettingsChange, Status> {
+        let mut change = change.unwrap_or_default();
+        if change.add_authorities.is_empty() {
+            return Ok(change);
+        }
+        if change.add_authorities.len() > AUTHORITIES_MAX {
+            return Err(StoreError::from(AmendError::Authorities).into());
+        }
+        let config = Arc::clone(&self.config);
+        let checking = spawn_blocking(move || {
+            for authority in &mut change.add_authorities {
+                let given_expiry = authority.expires_at;
+                *authority = crate::new_authority::read(&config, &authority.certificate)?;
+                if given_expiry > 0 {
+                    authority.expires_at = authority.expires_at.min(given_expiry);
+                }
+            }
+            Ok(change)
+        });
+        checking.await.map_err(|_| EtcdError::Stopped)?
+    }
+}
+
+#[async_trait]
+impl Tenants for StoresService {
+    async fn create(
+        &self,
+        request: Request<pb::CreateTenantRequest>,
+    ) -> Result<Response<pb::Tenant>, Status> {
+        let actor = Actor::of(&self.context, &request);
+        let (_, extensions, request) = request.into_parts();
+        let mut store = new_store(request.store.unwrap_or_default(), &extensions)?;
+        store.settings = self.checked(request.settings).await?;
+        Ok(self.answer(self.create_empty(actor, store).await?))
+    }
+
+    async fn create_from_snapshot(
+        &self,
+        request: Request<Streaming<pb::TenantPiece>>,
+    ) -> Result<Response<pb::Tenant>, Status> {
+        let actor = Actor::of(&self.context, &request);
+        let (_, extensions, mut pieces) = request.into_parts();
+        let first = timeout(self.config.request_timeout(), pieces.message()).await;
+        let first = first.map_err(|_| EtcdError::Timeout)??.unwrap_or_default();
+        let mut piece = first.piece.unwrap_or_default();
+        let mut store = new_store(piece.store.take().unwrap_or_default(), &extensions)?;
+        store.settings = self.checked(first.settings).await?;
+        store.source = first.source;
+        let rest = pieces.map_ok(|next| next.piece.unwrap_or_default());
+        Ok(self.answer(self.create_filled(actor, store, piece, rest).await?))
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::ListTenantsRequest>,
+    ) -> Result<Response<pb::ListTenantsResponse>, Status> {
+        let name = request.into_inner().name;
+        let mut list = pb::ListTenantsResponse::default();
+        let stores = match &*name {
+            "" => self.stores.list().await?,
+            // Operators can look at `default` even if the catalog has no quorum.
+            DEFAULT_NAME => Vec::new(),
+            name => vec![select(&self.stores.list().await?, name)?],
+        };
+        if name.is_empty() || name == DEFAULT_NAME {
+            let mut default = pb::Tenant::default();
+            default.store = Some(self.default());
+            list.tenants.push(default);
+        }
+        list.tombstones = self.stores.catalog_reader().map(Reader::tombstones).unwrap_or_default();
+        list.tombstones.retain_mut(|tombstone| {
+            tombstone.certificate = Bytes::new();
+            name.is_empty() || stores.iter().any(|store| store.name == tombstone.store)
+        });
+        let members = self.context.backend.members();
+        list.tenants.extend(stores.into_iter().map(|store| self.tenant(&members, store)));
+        list.domain = self.stores.domain().as_deref().unwrap_or_default().to_owned();
+        list.cluster = Some(self.cluster());
+        Ok(Response::new(list))
+    }
+
+    async fn set(
+        &self,
+        request: Request<pb::SetTenantRequest>,
+    ) -> Result<Response<pb::Tenant>, Status> {
+        let actor = Actor::of(&self.context, &request);
+        let (_, extensions, request) = request.into_parts();
+        let (name, mut change) = store_change(request.store.unwrap_or_default(), &extensions)?;
+        change.settings = self.checked(request.settings).await?;
+        Ok(self.answer(self.change(actor, name, change).await?))
+    }
+
+    async fn set_cluster(
+        &self,
+        request: Request<pb::ClusterChange>,
+    ) -> Result<Response<pb::ClusterSettings>, Status> {
+        let actor = Actor::of(&self.context, &request);
+        let (_, extensions, change) = request.into_parts();
+        // A tombstone with the caller's own name would lock the caller out.
+        let names = change.restore.iter().map(|tombstone| tombstone.client_name.clone());
+        super::client_names(names.filter(|name| !name.is_empty()).collect(), &extensions)?;
+        let (stores, details) = (Arc::clone(&self.stores), Details::of_cluster(&change));
+        let work = async move { stores.change_cluster(change).await };
+        actor.record("cluster set", String::new(), details.0, work).await?;
+        Ok(Response::new(self.cluster()))
+    }
+}
