@@ -37,7 +37,7 @@ struct Picture {
 }
 
 /// The pictures of the cluster while all members run.
-const HEALTHY: [Picture; 6] = [
+const HEALTHY: [Picture; 7] = [
     Picture {
         name: "changes",
         view: "keys?key=config/checkout&as=changes",
@@ -72,6 +72,13 @@ const HEALTHY: [Picture; 6] = [
         // Wait until the charts have data over their whole width.
         ready: "pick('h1', 'All is well') && document.querySelector('.chart \
                 path').getAttribute('d')?.startsWith('M0')",
+        size: DESKTOP,
+        is_dark: false,
+    },
+    Picture {
+        name: "fleet",
+        view: "fleet",
+        ready: "pick('td a', 'sessions')",
         size: DESKTOP,
         is_dark: false,
     },

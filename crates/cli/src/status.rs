@@ -1,12 +1,11 @@
-//! `conclave status`: shows all members and the problems of the cluster.
+//! `conclave status`: shows all members and the problems of the cluster and its stores.
 
 use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_client::Error;
-use conclave_console::problems::problems;
-use conclave_runtime::utc;
-use futures::future::join;
+use conclave_console::problems::{CRITICAL, MEMBER, problems, sentence};
+use futures::future::join3;
 use serde::Serialize;
 
 use super::advice::with_connection;
@@ -14,13 +13,14 @@ use super::arguments::Arguments;
 use super::connection::{Connection, block_on};
 use super::members::{self, Member};
 use super::output::{Format, bytes, table};
+use super::top::{fleet, shown};
 use super::{Command, Failure, Run};
 
 pub(super) const COMMAND: Command = Command {
     name: "status",
     operands: &[],
-    summary: "Show all members of a cluster, and say what is wrong and what to do. The exit code \
-              is 0 if all is well.",
+    summary: "Show all members of a cluster, check all stores, and say what is wrong and what to \
+              do. The exit code is 0 if all is well.",
     connects: true,
     flags: &[],
     run: Run::Plain(run),
@@ -30,7 +30,22 @@ pub(super) const COMMAND: Command = Command {
 struct Problem {
     what: String,
     remedy: String,
+    kind: String,
+    severity: String,
+    /// The affected stores. Empty for a problem of a member or of the cluster.
+    stores: Vec<String>,
 }
+
+impl Problem {
+    fn of_members(severity: &str, what: String, remedy: String) -> Self {
+        let (kind, severity) = (MEMBER.to_owned(), severity.to_owned());
+        Self { what, remedy, kind, severity, stores: Vec::new() }
+    }
+}
+
+/// Kinds of problems that the members' own answers can show too, each with words of that problem.
+const SHOWN_BY_MEMBERS: [(&str, &str); 3] =
+    [("full", "NOSPACE"), ("almost-full", "of its quota"), ("corrupt", "CORRUPT")];
 
 /// The state of a cluster, as the JSON output shows it.
 #[derive(Serialize)]
@@ -40,26 +55,60 @@ struct Report {
     /// The id in hexadecimal form, as in etcd's tools.
     cluster_id: String,
     members: Vec<Member>,
+    /// The number of stores whose health was checked. `None` if the cluster does not report it.
+    checked_stores: Option<u32>,
+    /// The number of stores about which no member with a replica reports.
+    unknown_stores: u32,
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let connection = Connection::of(arguments)?;
     let format = Format::of(arguments)?;
-    let (found, clusters) = block_on(async {
-        let (found, clusters) =
-            join(members::find(&connection), members::clusters(&connection)).await;
-        Ok((found.map_err(|error| explain_silence(error, arguments))?, clusters))
+    let (found, clusters, fleet) = block_on(async {
+        let fleet = async { Ok::<_, Failure>(fleet(&connection.client().await?, true).await) };
+        let (found, clusters, fleet) =
+            join3(members::find(&connection), members::clusters(&connection), fleet).await;
+        Ok((found.map_err(|error| explain_silence(error, arguments))?, clusters, fleet?))
     })?;
-    let problems = problems(&found.members.iter().map(judged).collect::<Vec<_>>(), utc::now_ms());
+    let problems = problems(&found.members.iter().map(judged).collect::<Vec<_>>());
     let problems = problems
         .into_iter()
-        .map(|of| Problem { what: of.what, remedy: remedy(&of.remedy, arguments) });
-    let problems: Vec<Problem> = several_clusters(&clusters).into_iter().chain(problems).collect();
+        .map(|of| Problem::of_members(&of.severity, of.what, remedy(&of.remedy, arguments)));
+    let mut problems: Vec<_> = several_clusters(&clusters).into_iter().chain(problems).collect();
+    let (mut checked_stores, mut unknown_stores) = (None, 0);
+    match fleet {
+        Ok(Some(fleet)) => {
+            (checked_stores, unknown_stores) = (Some(fleet.checked_count), fleet.unknown_count);
+            let mut known = vec![MEMBER];
+            for (kind, words) in SHOWN_BY_MEMBERS {
+                if fleet.checked_count == 1 && problems.iter().any(|of| of.what.contains(words)) {
+                    known.push(kind);
+                }
+            }
+            let new = fleet.problems.into_iter().filter(|of| !known.contains(&&*of.kind));
+            problems.extend(new.map(|of| Problem {
+                what: sentence(&of, usize::MAX),
+                remedy: with_connection(&of.remedy, arguments),
+                kind: of.kind,
+                severity: of.severity,
+                stores: of.stores,
+            }));
+        }
+        Err(error) if problems.is_empty() => problems.push(Problem::of_members(
+            CRITICAL,
+            format!("The health of the stores is unknown: {}.", error.reason()),
+            "Check --user, and try again. If the error stays, see the members' logs.".to_owned(),
+        )),
+        Ok(None) | Err(_) => {}
+    }
+    problems.sort_by_key(|problem| problem.severity != CRITICAL);
     let report = Report {
         well: problems.is_empty(),
         problems,
         cluster_id: format!("{:x}", found.cluster_id),
         members: found.members,
+        checked_stores,
+        unknown_stores,
     };
     format.print(&report, || report.text())?;
     Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -84,16 +133,19 @@ fn explain_silence(error: Failure, arguments: &Arguments) -> Failure {
 fn several_clusters(clusters: &[(u64, Vec<&str>)]) -> Option<Problem> {
     let shown =
         clusters.iter().map(|(id, urls)| format!("cluster id {id:x} at {}", urls.join(", ")));
-    (clusters.len() > 1).then(|| Problem {
-        what: format!(
-            "The endpoints belong to {} different clusters: {}.",
-            clusters.len(),
-            shown.collect::<Vec<_>>().join("; ")
-        ),
-        remedy: "Check --endpoints. If these members should be one cluster, stop their clients, \
+    (clusters.len() > 1).then(|| {
+        Problem::of_members(
+            CRITICAL,
+            format!(
+                "The endpoints belong to {} different clusters: {}.",
+                clusters.len(),
+                shown.collect::<Vec<_>>().join("; ")
+            ),
+            "Check --endpoints. If these members should be one cluster, stop their clients, \
                  and save a snapshot of each, because each cluster may have writes of its own. \
                  Then restore all members from one snapshot, with the same --initial-cluster."
-            .to_owned(),
+                .to_owned(),
+        )
     })
 }
 
@@ -141,7 +193,8 @@ impl Report {
             (1, _) => "1 problem:\n".to_owned(),
             (count, _) => format!("{count} problems:\n"),
         };
-        for Problem { what, remedy } in &self.problems {
+        for Problem { what, remedy, .. } in &self.problems {
+            let (what, remedy) = (shown(what.as_bytes()), shown(remedy.as_bytes()));
             text.push_str(&format!("- {what}\n  {remedy}\n"));
         }
         let mut rows = vec![COLUMNS.map(|(title, _)| title.to_owned())];
@@ -149,7 +202,19 @@ impl Report {
             let filled = |cell: Cell| cell(member).filter(|text| !text.is_empty());
             COLUMNS.map(|(_, cell)| filled(cell).unwrap_or_else(|| "-".to_owned()))
         }));
-        text + "\n" + &table(&rows)
+        let is_conclave =
+            |of: &Member| of.state.as_ref().is_some_and(|of| of.feature_level.is_some());
+        let stores = match (self.checked_stores, self.unknown_stores) {
+            (None, _) if self.members.iter().any(is_conclave) => {
+                "\nThe health of the stores was not checked: no member has reported it.\n"
+            }
+            (None | Some(0 | 1), 0) => "",
+            (Some(checked), 0) => &format!("\n{checked} stores were checked.\n"),
+            (_, unknown) => {
+                &format!("\nStores whose members do not report their health: {unknown}.\n")
+            }
+        };
+        text + "\n" + &table(&rows) + stores
     }
 }
 

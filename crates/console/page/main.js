@@ -8,11 +8,13 @@ import { connection, readOnce } from './parts/request.js';
 import * as session from './parts/session.js';
 import * as busy from './views/busy.js';
 import * as cluster from './views/cluster.js';
+import * as fleet from './views/fleet.js';
 import * as held from './views/held.js';
 import * as keys from './views/keys.js';
 import * as now from './views/now.js';
 
 const VIEWS = {
+  fleet: { title: 'Stores', open: fleet.open },
   now: { title: 'Now', open: now.open },
   keys: { title: 'Keys', open: keys.open, hasStore: true },
   busy: { title: 'Busy', open: busy.open, hasStore: true },
@@ -61,7 +63,7 @@ function showFrame(address) {
 
 function go() {
   const address = read(location.hash);
-  if (!(address.view in VIEWS)) return location.replace('#/now');
+  if (!(address.view in VIEWS)) return location.replace(write({ ...address, view: 'fleet' }));
   showFrame(address);
   const isOpen = shown.view === address.view && shown.store === (address.store ?? 'default');
   if (isOpen && shown.move) return shown.move(address);

@@ -1,4 +1,4 @@
-//! Shows the health of the cluster: asks every member for its state, and lists the problems.
+//! Shows the health of the cluster: asks every member for its state.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::peer_requests::Topic;
-use super::problems::problems;
 use super::{Console, count, millis, now_ms};
 
 /// Time for which a member caches its own state. With the cache, the member does not have to
@@ -25,8 +24,8 @@ const CACHED_FOR: Duration = Duration::from_millis(500);
 pub(super) type Cached = (Instant, pb::MemberState);
 
 impl Console {
-    /// The state of the cluster.
-    pub(super) async fn now(&self) -> pb::NowResponse {
+    /// The state of the members, without their problems.
+    pub(super) async fn members(&self) -> pb::NowResponse {
         let backend = &self.default.backend;
         let (identity, listed) = (backend.identity(), backend.members());
         let states = join_all(listed.iter().map(|member| self.state_of(member))).await;
@@ -55,7 +54,7 @@ impl Console {
             state.lag = committed.saturating_sub(state.applied_index);
         }
         pb::NowResponse {
-            problems: problems(&members, now_ms()),
+            problems: Vec::new(),
             members,
             member_id: identity.member_id,
             cluster_id: identity.cluster_id,
@@ -83,6 +82,10 @@ impl Console {
         // moment, to get the difference between the clocks.
         let here = i64::try_from(now_ms().saturating_sub(millis(asked.elapsed() / 2)));
         state.clock_ahead_ms -= here.unwrap_or_default();
+        // A slow answer is no evidence of a wrong clock.
+        if state.clock_ahead_ms.unsigned_abs() <= millis(asked.elapsed()) {
+            state.clock_ahead_ms = 0;
+        }
         Ok(state)
     }
 
@@ -111,7 +114,7 @@ impl Console {
     async fn collect_state(&self) -> pb::MemberState {
         let (context, backend) = (&self.default, &self.default.backend);
         let (raft, storage, stats) = (backend.raft(), backend.storage(), backend.reader().stats());
-        let stores = self.stores.metrics().await;
+        let stores = self.stores_metrics().await;
         let parts = self.transactions.led_parts();
         let [sync_p50_us, sync_p99_us] = self.series.syncs_us();
         let others = self.peers.in_use();

@@ -38,13 +38,15 @@ fn combine(one: pb::LeaseClient, other: pb::LeaseClient) -> pb::LeaseClient {
 
 impl Console {
     /// The clients of these leases, as this member has seen them.
-    pub(super) fn own_lease_clients(&self, store: u64, asked: &LeaseIds) -> Seen {
+    pub(super) async fn own_lease_clients(&self, store: u64, asked: LeaseIds) -> Seen {
         let Some(context) = self.serving(store) else { return Seen::default() };
-        let seen = |id: &i64| {
-            let lease = context.backend.reader().lease(*id)?;
-            Some((*id, context.lease_clients.as_ref()?.seen(lease.granted)?))
-        };
-        Seen { clients: asked.ids.iter().filter_map(seen).collect() }
+        let leases = context.blocking(move |reader| {
+            Ok(asked.ids.iter().filter_map(|id| Some(reader.lease(*id)?.granted)).collect())
+        });
+        let leases: Vec<_> = leases.await.unwrap_or_default();
+        let known = context.lease_clients.as_ref();
+        let seen = leases.into_iter().filter_map(|lease| Some((lease.id, known?.seen(lease)?)));
+        Seen { clients: seen.collect() }
     }
 }
 
@@ -62,7 +64,7 @@ impl ConsoleService {
         let store = self.context.backend.store_id();
         let ask = |member: Member| async move {
             let asked = LeaseIds { ids: ids[..ids.len().min(LEASES_MAX)].to_vec() };
-            let here = |asked| async move { self.node.own_lease_clients(store, &asked) };
+            let here = |asked| self.node.own_lease_clients(store, asked);
             self.node.ask(member.id, (Topic::LeaseClients, store), asked, here).await
         };
         let (answers, _) = self.node.ask_all(ask).await;

@@ -25,31 +25,34 @@ impl ConsoleService {
             (0, page) => (page.map_or(i64::MIN, |[from]| from), rows_max(request.limit)?),
             (id, _) => (id, 1),
         };
-        let (backend, reader) = (&self.context.backend, self.context.backend.reader());
-        let mut found = reader.leases_from(from, leases_max);
-        found.retain(|(lease, _)| request.id == 0 || lease.granted.id == request.id);
-        let last = found.last().filter(|_| request.id == 0 && found.len() == leases_max);
-        let next = last.and_then(|(last, _)| last.granted.id.checked_add(1));
-        found.retain(|(lease, _)| reader.may_read_lease(caller, lease.granted.id));
-        let ids: Vec<i64> = found.iter().map(|(lease, _)| lease.granted.id).collect();
-        let left = timeout(WAIT_MAX, backend.leases_left(&ids));
-        let (left, mut clients) = futures::join!(left, self.find_lease_clients(caller, &ids));
-        let left = left.unwrap_or_default();
-        let describe = |(at, (lease, key_count)): (usize, (conclave_kv::LeaseInfo, usize))| {
-            let keys = reader.first_lease_keys(lease.granted, keys_max);
-            pb::Lease {
+        let (backend, only, user) = (&self.context.backend, request.id, caller.cloned());
+        let listing = self.context.blocking(move |reader| {
+            let mut found = reader.leases_from(from, leases_max);
+            found.retain(|(lease, _)| only == 0 || lease.granted.id == only);
+            let last = found.last().filter(|_| only == 0 && found.len() == leases_max);
+            let next = last.and_then(|(last, _)| last.granted.id.checked_add(1));
+            found.retain(|(lease, _)| reader.may_read_lease(user.as_ref(), lease.granted.id));
+            let leases = found.into_iter().map(|(lease, key_count)| pb::Lease {
                 id: lease.granted.id,
                 granted_ttl: lease.ttl_seconds,
-                ttl: left.get(at).copied().flatten(),
                 key_count: key_count as u64,
-                keys: keys.unwrap_or_default(),
-                client: clients.remove(&lease.granted.id),
-            }
-        };
+                keys: reader.first_lease_keys(lease.granted, keys_max).unwrap_or_default(),
+                ..pb::Lease::default()
+            });
+            Ok((leases.collect::<Vec<_>>(), next))
+        });
+        let (mut leases, next) = listing.await?;
+        let ids: Vec<i64> = leases.iter().map(|lease| lease.id).collect();
+        let left = timeout(WAIT_MAX, backend.leases_left(&ids));
+        let (left, mut clients) = futures::join!(left, self.find_lease_clients(caller, &ids));
+        let mut left = left.unwrap_or_default().into_iter();
+        for lease in &mut leases {
+            (lease.ttl, lease.client) = (left.next().flatten(), clients.remove(&lease.id));
+        }
         Ok(pb::LeasesResponse {
-            leases: found.into_iter().enumerate().map(describe).collect(),
+            leases,
             next_page: next.map(|next| next.to_string()).unwrap_or_default(),
-            count: reader.stats().leases as u64,
+            count: backend.reader().stats().leases as u64,
         })
     }
 }

@@ -11,13 +11,14 @@
 //! ([`Load`]), and `series` keeps the measurements of the last minutes in memory.
 //!
 //! # Limits
-//! - A request returns at most 1,000 rows (`paging`).
+//! - A request returns at most 1,000 rows (`paging`). Only `fleet` lists all stores at once.
 //! - Only `placement` needs a leader. All other requests also work in a cluster without a leader.
 
 #![forbid(unsafe_code)]
 
 mod busy;
 mod certificates;
+mod fleet;
 mod health;
 mod keys;
 mod lease_clients;
@@ -39,6 +40,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::certificates::Certificates;
+use self::fleet::{Collected, Meters};
 use self::health::Cached;
 pub use self::peer_requests::{PeerRequest, Peers, Reply};
 use self::series::Series;
@@ -65,6 +67,10 @@ pub struct Console {
     started_ms: u64,
     started: Instant,
     state: Mutex<Option<Cached>>,
+    collected: Collected,
+    meters: Mutex<Meters>,
+    /// False with `--console=false`. The node then reports only the health and usage of stores.
+    is_on: bool,
 }
 
 impl Console {
@@ -88,6 +94,9 @@ impl Console {
             started_ms: now_ms(),
             started: Instant::now(),
             state: Mutex::default(),
+            collected: Collected::default(),
+            meters: Mutex::new(Meters::new(Instant::now())),
+            is_on: config.console,
         })
     }
 }

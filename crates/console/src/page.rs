@@ -62,6 +62,7 @@ static FILES: &[(&str, &[u8])] = files![
     "views/comparison.js",
     "views/create.js",
     "views/editor.js",
+    "views/fleet.js",
     "views/held.js",
     "views/history.js",
     "views/key-list.js",
@@ -116,8 +117,13 @@ fn content_type(name: &str) -> &'static str {
 /// Whether `path` is also served on the metrics addresses. These addresses are often less protected
 /// than the client port. So the console shows only the state of the cluster on these addresses.
 pub fn is_served_with_metrics(path: &str) -> bool {
-    let calls =
-        ["/v3/console/caller", "/v3/console/now", "/v3/console/series", "/v3/auth/authenticate"];
+    let calls = [
+        "/v3/console/caller",
+        "/v3/console/fleet",
+        "/v3/console/now",
+        "/v3/console/series",
+        "/v3/auth/authenticate",
+    ];
     path.starts_with(FOLDER.trim_end_matches('/')) || calls.contains(&path)
 }
 

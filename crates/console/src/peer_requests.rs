@@ -15,7 +15,7 @@ use prost::Message;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::Console;
+use super::{Console, service::TURNED_OFF};
 
 /// Maximum time to wait for the answer of another member.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -36,6 +36,8 @@ pub(crate) enum Topic {
     Leads = 4,
     /// The clients that granted or renewed the given leases through the member.
     LeaseClients = 5,
+    /// The facts and the usage of a store, or of all stores.
+    Fleet = 6,
 }
 
 /// A request from another member for data that the console shows.
@@ -127,19 +129,22 @@ impl Console {
         let topic = Topic::try_from(topic).map_err(unknown)?;
         let answer = match topic {
             Topic::State => self.own_state().await.encode_to_vec(),
+            Topic::Fleet => self.own_report(store).await.encode_to_vec(),
+            _ if !self.is_on => return Err(Status::unimplemented(TURNED_OFF)),
             Topic::Series => {
                 self.own_series(Message::decode(request).map_err(invalid)?).encode_to_vec()
             }
             Topic::Busy => self.own_load(store).encode_to_vec(),
             Topic::Watches => {
-                self.own_watches(store, &Message::decode(request).map_err(invalid)?).encode_to_vec()
+                let asked = Message::decode(request).map_err(invalid)?;
+                self.own_watches(store, &asked).await.encode_to_vec()
             }
             Topic::Leads => {
                 self.own_leaderships(Message::decode(request).map_err(invalid)?).encode_to_vec()
             }
             Topic::LeaseClients => {
                 let asked = Message::decode(request).map_err(invalid)?;
-                self.own_lease_clients(store, &asked).encode_to_vec()
+                self.own_lease_clients(store, asked).await.encode_to_vec()
             }
         };
         Ok(Reply { answer: answer.into() })

@@ -1,5 +1,5 @@
-//! Finds the problems of a cluster, and tells the operator what to do. The console and the command
-//! `conclave status` use the same rules.
+//! Finds the problems of the members, and tells the operator what to do. The console and the
+//! command `conclave status` use the same rules.
 
 use std::time::Duration;
 
@@ -25,8 +25,10 @@ const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 const PREPARED_MAX: Duration = Duration::from_secs(30);
 
 /// The problem needs an operator now.
-const CRITICAL: &str = "critical";
-const WARNING: &str = "warning";
+pub const CRITICAL: &str = "critical";
+pub(crate) const WARNING: &str = "warning";
+/// The kind of the problems that [`problems`] finds.
+pub const MEMBER: &str = "member";
 
 /// The problems found so far, and the member that is being checked.
 struct Findings {
@@ -58,9 +60,23 @@ pub fn bytes(count: u64) -> String {
     format!("{value:.1} TiB")
 }
 
-/// All problems of a cluster, the most severe first. `now_ms` is the time in milliseconds since
-/// 1970.
-pub fn problems(members: &[pb::MemberNow], now_ms: u64) -> Vec<pb::Problem> {
+/// The cause of a problem, after the names of at most `names_max` affected stores.
+pub fn sentence(problem: &pb::FleetProblem, names_max: usize) -> String {
+    let names = &problem.stores[..problem.stores.len().min(names_max)];
+    let (more, cause) =
+        ((problem.store_count as usize).saturating_sub(names.len()), &problem.cause);
+    match (names, more) {
+        ([], 0) => cause.clone(),
+        ([], 1) => format!("1 store: {cause}"),
+        ([], _) => format!("{more} stores: {cause}"),
+        ([name], 0) => format!("Store {name}: {cause}"),
+        (_, 0) => format!("Stores {}: {cause}", names.join(", ")),
+        _ => format!("Stores {} and {more} more: {cause}", names.join(", ")),
+    }
+}
+
+/// The problems that etcd's API shows, the most severe first.
+pub fn problems(members: &[pb::MemberNow]) -> Vec<pb::Problem> {
     let mut states = members.iter().filter_map(|member| member.state.as_ref());
     let has_leader = states.any(|state| state.leader_id != 0);
     let mut findings = Findings { found: Vec::new(), member_id: 0 };
@@ -72,15 +88,10 @@ pub fn problems(members: &[pb::MemberNow], now_ms: u64) -> Vec<pb::Problem> {
         let name = shown(member);
         match &member.state {
             None => silent(&name, member, &mut findings),
-            Some(state) => {
-                of_data(&name, member, state, has_leader, &mut findings);
-                of_machine(&name, state, now_ms, &mut findings);
-            }
+            Some(state) => of_data(&name, member, state, has_leader, &mut findings),
         }
         member.alarms.iter().for_each(|alarm| of_alarm(&name, alarm, &mut findings));
     }
-    findings.member_id = 0;
-    of_stores(members, &mut findings);
     let mut found = findings.found;
     found.sort_by_key(|problem| problem.severity != CRITICAL);
     found
@@ -277,48 +288,17 @@ fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
     }
 }
 
-/// Checks the stores other than `default`. For each problem, takes the highest count of affected
-/// stores that any member reports. A sum would be wrong, because several members can report the
-/// same store.
-fn of_stores(members: &[pb::MemberNow], findings: &mut Findings) {
-    let states = || members.iter().filter_map(|member| member.state.as_ref());
-    let most = |of: fn(&pb::StoresNow) -> u32| {
-        states().filter_map(|state| state.stores.as_ref()).map(of).max().unwrap_or_default()
-    };
-    for (number, severity, what, remedy) in [
-        (
-            most(|of| of.without_leader),
-            CRITICAL,
-            "no leader",
-            "Start the members that have their replicas. The view of the stores names these \
-             stores.",
-        ),
-        (
-            most(|of| of.with_alarm),
-            CRITICAL,
-            "an alarm",
-            "`conclave status --store=NAME` shows the alarms of a store, and what to do.",
-        ),
-        (
-            most(|of| of.incomplete),
-            WARNING,
-            "too few replicas",
-            "Start the members that are down. If a member is lost, remove it, and the cluster \
-             replaces its replicas.",
-        ),
-        (
-            most(|of| of.almost_full),
-            WARNING,
-            "used more than 80 % of their quota",
-            "Delete keys and compact old revisions, or raise the quota: conclave store set NAME \
-             --quota-bytes=BYTES",
-        ),
-    ] {
-        if number > 0 {
-            let stores = if number == 1 { "1 store has" } else { &format!("{number} stores have") };
-            findings.add(severity, format!("At least {stores} {what}."), remedy);
+/// The problems that only Conclave's members report. `now_ms` counts from 1970.
+pub(crate) fn of_machines(members: &[pb::MemberNow], now_ms: u64) -> Vec<pb::Problem> {
+    let mut findings = Findings { found: Vec::new(), member_id: 0 };
+    for member in members {
+        if let Some(state) = &member.state {
+            findings.member_id = member.id;
+            of_machine(&shown(member), state, now_ms, &mut findings);
         }
     }
+    findings.member_id = 0;
+    let states = || members.iter().filter_map(|member| member.state.as_ref());
     let oldest = states().map(|state| state.oldest_prepared_ms).max().unwrap_or_default();
     if oldest > millis(PREPARED_MAX) {
         let parts: u32 = states().map(|state| state.prepared_parts).sum();
@@ -332,6 +312,7 @@ fn of_stores(members: &[pb::MemberNow], findings: &mut Findings) {
             "Make sure that all stores have a leader. `conclave txn list` shows the parts.",
         );
     }
+    findings.found
 }
 
 #[cfg(test)]
@@ -368,7 +349,7 @@ mod tests {
     fn after(change: impl FnOnce(&mut [pb::MemberNow])) -> Vec<String> {
         let mut members = healthy();
         change(&mut members);
-        let found = problems(&members, NOW_MS).into_iter();
+        let found = problems(&members).into_iter().chain(of_machines(&members, NOW_MS));
         found.map(|of| format!("{}: {} {}", of.severity, of.what, of.remedy)).collect()
     }
 
@@ -437,7 +418,7 @@ mod tests {
 
     #[test]
     fn each_fact_that_is_wrong_is_one_problem() {
-        let cases: [(Change, &str); 15] = [
+        let cases: [(Change, &str); 11] = [
             (|state| state.leader_id = 0, "critical: Member n2 has no leader"),
             (|state| state.lag = 10_001, "warning: Member n2 is 10001 entries behind"),
             (|state| state.in_use_bytes = 801, "warning: Member n2 uses 801 B of its quota"),
@@ -460,13 +441,6 @@ mod tests {
                 |state| state.backups.as_mut().unwrap().overdue = true,
                 "last back-up at 2027-01-15T07:59, and 3 back-ups have failed",
             ),
-            (
-                |state| state.stores.as_mut().unwrap().without_leader = 1,
-                "critical: At least 1 store has no leader",
-            ),
-            (|state| state.stores.as_mut().unwrap().with_alarm = 2, "2 stores have an alarm"),
-            (|state| state.stores.as_mut().unwrap().incomplete = 1, "warning: At least 1 store"),
-            (|state| state.stores.as_mut().unwrap().almost_full = 1, "more than 80 %"),
             (
                 |state| (state.prepared_parts, state.oldest_prepared_ms) = (2, 31_000),
                 "2 parts of transactions across stores wait",

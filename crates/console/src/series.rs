@@ -10,7 +10,7 @@ use conclave_metrics::HistogramSnapshot;
 use conclave_services::ServiceContext;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Console, count, now_ms};
 
@@ -21,6 +21,8 @@ const SYNCS_MAX: usize = 60;
 /// Interval of the timer that detects pauses of this process. A late tick shows how long the node
 /// could not run.
 const TICK: Duration = Duration::from_millis(100);
+/// Interval at which the node reads the counters of all stores.
+const METERS_SECONDS: u64 = 5;
 /// Number of ticks in a second.
 const TICKS: usize = 10;
 
@@ -73,8 +75,15 @@ impl Console {
         let measuring = async {
             let mut events = 0;
             loop {
-                let pause = longest_pause().await;
-                self.record(pause, &mut events);
+                if self.is_on {
+                    for _ in 0..METERS_SECONDS {
+                        let pause = longest_pause().await;
+                        self.record(pause, &mut events);
+                    }
+                } else {
+                    sleep(Duration::from_secs(METERS_SECONDS)).await;
+                }
+                self.read_meters();
             }
         };
         tokio::select! {

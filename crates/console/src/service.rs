@@ -14,6 +14,8 @@ use tonic::{Request, Response, Status, async_trait};
 use super::Console;
 use super::peer_requests::Topic;
 
+pub(super) const TURNED_OFF: &str = "the console is turned off (--console=false)";
+
 /// The console of one store.
 pub struct ConsoleService {
     pub(super) context: Arc<ServiceContext>,
@@ -29,6 +31,13 @@ impl ConsoleService {
     /// Returns the user who sent the request. Every member accepts requests of the console, even a
     /// learner.
     fn admit<T>(&self, request: &Request<T>) -> Result<Option<Caller>, Status> {
+        if !self.node.is_on {
+            return Err(Status::unimplemented(TURNED_OFF));
+        }
+        self.identify(request)
+    }
+
+    fn identify<T>(&self, request: &Request<T>) -> Result<Option<Caller>, Status> {
         self.context.admit(request.metadata(), true)?;
         Ok(self.context.auth.caller(&Credentials::of(request))?)
     }
@@ -66,8 +75,23 @@ impl console_server::Console for ConsoleService {
         request: Request<pb::NowRequest>,
     ) -> Result<Response<pb::NowResponse>, Status> {
         self.check_default()?;
-        self.admit(&request)?;
-        Ok(Response::new(self.node.now().await))
+        let sees_all = self.context.may_read_all(self.admit(&request)?.as_ref());
+        Ok(Response::new(self.node.fleet(sees_all).await.0))
+    }
+
+    async fn fleet(
+        &self,
+        request: Request<pb::FleetRequest>,
+    ) -> Result<Response<pb::FleetResponse>, Status> {
+        let (caller, id) = (self.identify(&request)?, self.context.backend.store_id());
+        let mut fleet = match id == DEFAULT.0 {
+            true => self.node.fleet(self.context.may_read_all(caller.as_ref())).await.1,
+            false => self.node.one_store(id).await,
+        };
+        if request.get_ref().only_problems {
+            fleet.stores.clear();
+        }
+        Ok(Response::new(fleet))
     }
 
     async fn series(

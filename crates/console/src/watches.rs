@@ -1,5 +1,7 @@
 //! Lists the open watches of a store on all members.
 
+use std::sync::Arc;
+
 use conclave_api::conclave::v1 as pb;
 use conclave_kv::auth::{Access, Caller};
 use conclave_load::Connected;
@@ -12,7 +14,7 @@ use super::{Console, ConsoleService, count};
 impl Console {
     /// Returns a page of the watches on this member. `request.page` identifies the last watch of
     /// the previous page.
-    pub(super) fn own_watches(
+    pub(super) async fn own_watches(
         &self,
         store: u64,
         request: &pb::WatchesRequest,
@@ -22,8 +24,14 @@ impl Console {
         let after = after.and_then(|[stream, id]| Some((usize::try_from(stream).ok()?, id)));
         let (member_id, newest) =
             (self.default.backend.identity().member_id, context.backend.reader().revision());
-        let watches = context.watches.list(after, request.limit as usize).into_iter();
-        let watches = watches.map(|(watch, connected, created_ms)| pb::OpenWatch {
+        let (shared, limit) = (Arc::clone(&context), request.limit as usize);
+        let Ok(watches) = context.blocking(move |_| Ok(shared.watches.list(after, limit))).await
+        else {
+            let members = self.default.backend.members().into_iter();
+            let own = members.filter(|member| member.id == member_id).map(|member| member.name);
+            return pb::WatchesResponse { silent_members: own.collect(), ..Default::default() };
+        };
+        let watches = watches.into_iter().map(|(watch, connected, created_ms)| pb::OpenWatch {
             member_id,
             stream: watch.stream.number() as u64,
             watch_id: watch.id,
@@ -79,12 +87,13 @@ impl ConsoleService {
             let left = watches_max - found.watches.len();
             let page = if member.id == first { std::mem::take(&mut page) } else { String::new() };
             let asked = pb::WatchesRequest { member_id: member.id, limit: count(left), page };
-            let here = |asked| async move { self.node.own_watches(store, &asked) };
+            let here = |asked| async move { self.node.own_watches(store, &asked).await };
             let answer: Result<pb::WatchesResponse, _> =
                 self.node.ask(member.id, (Topic::Watches, store), asked, here).await;
             match answer {
                 Ok(answer) => {
                     found.watches.extend(answer.watches);
+                    found.silent_members.extend(answer.silent_members);
                     if !answer.next_page.is_empty() {
                         found.next_page = format!("{:x}.{}", member.id, answer.next_page);
                         break;

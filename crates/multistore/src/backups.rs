@@ -115,6 +115,7 @@ impl NodeStores {
                 .chain([CATALOG])
                 .collect();
             saved.retain(|group, _| stores.contains(group));
+            self.maintenance.backups.errors.lock().retain(|group, _| stores.contains(group));
             let new = stores.into_iter().filter(|group| !saved.contains_key(group));
             let new: Vec<_> =
                 new.filter_map(|group| Some((group, self.files(settings, group)?))).collect();
@@ -173,10 +174,12 @@ impl NodeStores {
         if last.end != Some(end) || !renew(files.clone()).await {
             if let Err(error) = self.save_current(settings, files, group).await {
                 self.report_failed_backup(&name, &error);
+                self.maintenance.backups.errors.lock().insert(group, error.to_string());
                 return false;
             }
             tracing::debug!(store = name, "saved a back-up");
         }
+        self.maintenance.backups.errors.lock().remove(&group);
         (last.until, last.end) = (now, Some(end));
         true
     }

@@ -1,22 +1,19 @@
 //! Collects the metrics of the stores on this node, except `default`.
 //!
-//! A cluster can have thousands of stores. So only some stores get separate metrics: the stores
-//! with a problem, the busiest stores and the largest stores. The totals include all stores. This
-//! module does not read the data in a store, so it does not load idle stores into memory.
+//! A cluster can have thousands of stores. So only some stores get detailed metrics: the stores
+//! with a problem, the busiest stores and the largest stores. The totals and the `facts` include
+//! all stores. This module does not read the data in a store, so it loads no idle store.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeSet, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+mod facts;
+
+use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
 use conclave_catalog::{State, Store};
-use conclave_config::Quota;
-use conclave_consensus::{GroupId, NodeId};
-use conclave_metrics::{StoreMetrics, StoresMetrics};
+use conclave_consensus::GroupId;
+use conclave_metrics::{StoreFacts, StoreMetrics, StoresMetrics};
 use tokio::{task::yield_now, time::Instant};
 
+use self::facts::Survey;
 use super::{NodeStores, replicas::HostedReplica};
 
 /// Maximum number of stores with separate metrics.
@@ -122,56 +119,46 @@ impl NodeStores {
     /// function regularly yields to other tasks.
     #[doc(hidden)]
     pub async fn collect_metrics(&self) -> StoresMetrics {
-        let peers = self.node.transport.stats().peers;
-        let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
-        let mut reachable: BTreeSet<NodeId> = connected.map(|peer| peer.node).collect();
-        reachable.insert(NodeId(self.place.node));
+        let survey = Survey::new(self);
+        let mut facts = vec![survey.of_default()];
+        facts.extend(survey.of_catalog());
         let mut all = Vec::new();
-        for (at, (store, hosted)) in self.active().into_iter().enumerate() {
+        let stores = self.catalog.get().map(|of| of.reader.stores()).unwrap_or_default();
+        for (at, store) in stores.into_iter().enumerate() {
             if at % STORES_PER_TURN == STORES_PER_TURN - 1 {
                 yield_now().await;
             }
-            all.push((GroupId(store.group), self.metrics_of(&store, &hosted, &reachable)));
+            if store.state() == State::Active || store.awaits_snapshot {
+                let id = GroupId(store.group);
+                let hosted = self.hosted.read().get(&id).cloned();
+                let found = survey.of_store(&store, hosted.as_deref());
+                let hosted = hosted.filter(|_| store.state() == State::Active);
+                all.extend(hosted.map(|hosted| (id, metrics_of(&found, &hosted))));
+                facts.push(found);
+            }
         }
         let mut metrics = self.maintenance.usage.lock().collect(all, Instant::now());
+        metrics.facts = facts;
         metrics.wrong_replicas = self.maintenance.hash_checks.wrong_replicas.value();
         metrics.backups =
             self.node.config.backup.as_ref().map(|_| self.maintenance.backups.metrics());
         metrics
     }
+}
 
-    fn metrics_of(
-        &self,
-        store: &Store,
-        hosted: &HostedReplica,
-        reachable: &BTreeSet<NodeId>,
-    ) -> StoreMetrics {
-        let (group, role) = (&hosted.group, hosted.group.role());
-        let stats = group.reader.stats();
-        let missing_replicas = if role.serving {
-            let membership = group.membership.borrow();
-            let nodes = membership.voters.iter().filter_map(|voter| membership.nodes.get(voter));
-            let present = nodes.filter(|node| reachable.contains(node)).count() as u64;
-            u64::from(store.place_count).saturating_sub(present)
-        } else {
-            0
-        };
-        let quota = match store.quota_bytes {
-            0 => self.node.config.quota,
-            bytes => Quota::Bytes(bytes),
-        };
-        let mut metrics = StoreMetrics::default();
-        metrics.name = store.name.clone();
-        metrics.keys = stats.keys;
-        metrics.size_bytes = stats.engine_bytes + stats.pending_bytes as u64;
-        metrics.quota_bytes = quota.bytes();
-        metrics.revision = u64::try_from(stats.revision).unwrap_or_default();
-        metrics.alarms = group.reader.alarms().len() as u64;
-        metrics.has_leader = role.leader.is_some();
-        metrics.is_leader = role.serving;
-        metrics.missing_replicas = missing_replicas;
-        metrics
-    }
+fn metrics_of(facts: &StoreFacts, HostedReplica { group, .. }: &HostedReplica) -> StoreMetrics {
+    let replica = facts.replica.unwrap_or_default();
+    let mut metrics = StoreMetrics::default();
+    metrics.name = facts.name.clone();
+    metrics.keys = replica.keys;
+    metrics.size_bytes = replica.size_bytes;
+    metrics.quota_bytes = replica.quota_bytes;
+    metrics.revision = u64::try_from(group.reader.stats().revision).unwrap_or_default();
+    metrics.alarms = group.reader.alarms().len() as u64;
+    metrics.has_leader = replica.leader.is_some();
+    metrics.is_leader = group.role().serving;
+    metrics.missing_replicas = replica.missing_replicas;
+    metrics
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use conclave_backend::Stores;
 use conclave_config::API_VERSION;
+use conclave_console::Console;
 use conclave_runtime::open_files;
 use conclave_services::{ServiceContext, TransactionsService, check_read, methods::Calls};
 use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
@@ -14,7 +15,7 @@ use http_body_util::Full;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use super::checks::{CHECKS, Check, CheckCounts, LIVEZ, READYZ};
+use super::checks::{CHECKS, Check, CheckCounts, LIVEZ, READYZ, alarms_of_node};
 use super::exposition;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -48,6 +49,7 @@ pub(super) struct Endpoints {
     calls: Arc<Calls>,
     transactions: Arc<TransactionsService>,
     checks: [CheckCounts; CHECKS.len()],
+    console: Option<Arc<Console>>,
 }
 
 impl Endpoints {
@@ -58,7 +60,12 @@ impl Endpoints {
         transactions: Arc<TransactionsService>,
     ) -> Self {
         let checks = std::array::from_fn(|_| CheckCounts::default());
-        Self { context, stores, calls, transactions, checks }
+        Self { context, stores, calls, transactions, checks, console: None }
+    }
+
+    /// Adds the health and the usage of all stores to the metrics.
+    pub(super) fn with_fleet(self, console: Arc<Console>) -> Self {
+        Self { console: Some(console), ..self }
     }
 
     /// The response to HTTP requests on an address that serves only gRPC.
@@ -109,12 +116,16 @@ impl Endpoints {
                 text(StatusCode::FORBIDDEN, TEXT, why)
             }
             Page::Metrics => {
-                let others = self.stores.metrics().await;
+                let others = match &self.console {
+                    Some(console) => console.stores_metrics().await,
+                    None => Arc::new(self.stores.metrics().await),
+                };
                 let metrics = exposition::text(
                     &self.context,
                     &self.calls,
                     &self.checks,
                     &others,
+                    self.console.as_deref(),
                     &self.transactions,
                 );
                 text(StatusCode::OK, PROMETHEUS, metrics)
@@ -141,13 +152,13 @@ impl Endpoints {
 
     /// Answers `/health`. The cluster is healthy if all of the following hold:
     ///
-    /// - There is no alarm that blocks requests. The parameter `exclude` names alarms to ignore.
+    /// - There is no alarm that blocks all clients. The parameter `exclude` names alarms to ignore.
     /// - A leader exists. With `serializable=true`, no leader is needed.
     /// - A read succeeds. With `serializable=true`, a local read is enough.
     async fn health(&self, uri: &Uri) -> Response<Body> {
         let serializable = parameters(uri, "serializable").next() == Some("true");
         let is_excluded = |alarm: &str| parameters(uri, "exclude").any(|name| name == alarm);
-        let alarms = self.context.refusing_alarms();
+        let alarms = alarms_of_node(&self.context, &*self.stores).await;
         let mut alarms = alarms.iter().map(|alarm| alarm.alarm().as_str_name());
         let reason = if let Some(alarm) = alarms.find(|alarm| !is_excluded(alarm)) {
             Some(format!("ALARM {alarm}"))

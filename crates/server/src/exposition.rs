@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use conclave_backend::Room;
 use conclave_config::{API_VERSION, CONCLAVE_VERSION};
+use conclave_console::Console;
 use conclave_metrics::{BackendMetrics, Exposition, NewerMetrics, StoresMetrics};
 use conclave_runtime::open_files;
 use conclave_services::{ServiceContext, TransactionsService, methods::Calls};
@@ -18,6 +19,7 @@ pub(super) fn text(
     calls: &Calls,
     checks: &[CheckCounts; CHECKS.len()],
     others: &StoresMetrics,
+    console: Option<&Console>,
     across: &TransactionsService,
 ) -> String {
     let mut out = Exposition::default();
@@ -29,6 +31,9 @@ pub(super) fn text(
     leases(&mut out, &backend);
     backups(&mut out, &newer);
     stores::expose(&mut out, others);
+    if let Some(console) = console {
+        console.expose(&mut out, others);
+    }
     transactions::expose(&mut out, across.metrics(), &across.led_parts());
     watches(&mut out, context);
     network(&mut out, context, &backend, &newer);

@@ -6,6 +6,7 @@
 
 mod room;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,9 +14,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
 
+use conclave_consensus::GroupId;
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
 use conclave_storage::DiskSpace;
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -58,6 +61,15 @@ pub struct BackupCounts {
     /// The time at which the last successful back-up began, in seconds since 1970. Zero if there is
     /// none.
     pub saved_at: AtomicU64,
+    /// The error of each store whose last back-up has failed.
+    pub errors: Mutex<BTreeMap<GroupId, String>>,
+}
+
+impl crate::Store {
+    /// Why the last back-up has failed, for a store that saves itself.
+    pub fn backup_error(&self) -> Option<String> {
+        self.backups.as_ref()?.counts.errors.lock().get(&self.group.id()).cloned()
+    }
 }
 
 impl BackupCounts {
@@ -134,6 +146,7 @@ impl Backups {
             match save(Files { mark, ..self.files.clone() }, &group).await {
                 Ok((file, size_bytes)) => {
                     self.counts.saved_at.store(began_at, Relaxed);
+                    self.counts.errors.lock().clear();
                     let (file, took) = (file.display(), began.elapsed());
                     tracing::info!(%file, size_bytes, ?took, "saved a back-up");
                     let files = self.files.clone();
@@ -145,6 +158,7 @@ impl Backups {
                 }
                 Err(error) => {
                     self.counts.failed.increment();
+                    self.counts.errors.lock().insert(group.id(), error.to_string());
                     let retry_in = self.interval.min(RETRY_PAUSE_MAX);
                     tracing::error!(
                         error = &error as &dyn std::error::Error,

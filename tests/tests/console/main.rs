@@ -7,6 +7,7 @@
 mod access;
 mod cluster;
 mod editing;
+mod fleet;
 mod keys;
 mod site;
 mod trouble;

@@ -10,14 +10,14 @@ use conclave_tests::load::connect;
 use conclave_tests::trial::program;
 use serde_json::Value as Json;
 use xtask::server::{Launch, Ports, http_get};
-use xtask::workspace;
+use xtask::{skipped, workspace};
 
 use super::helm::{file, folder};
 
 /// The prefixes in the names of a node's metrics.
 const PREFIXES: [&str; 5] = ["conclave_", "etcd_", "grpc_server_", "os_", "process_"];
-/// A metric that exists only while there are alarms.
-const ALARMS: &str = "etcd_debugging_server_alarms";
+/// Metrics that have samples only while something is wrong.
+const RARE: [&str; 2] = ["etcd_debugging_server_alarms", "conclave_store_problem"];
 /// The metrics that etcd's alert rules and dashboards use.
 const USED_WITH_ETCD: &str = include_str!("etcd_metrics.txt");
 /// Labels that Prometheus adds.
@@ -95,7 +95,8 @@ async fn members_serve_the_metrics_of_alert_rules_and_dashboards() -> Result<()>
     assert!(rules > 0 && used.len() > rules);
     for expression in &used {
         for (name, labels) in selected(expression) {
-            if name == ALARMS {
+            if RARE.contains(&name) {
+                assert!(metrics.contains(&format!("# TYPE {name} ")), "no {name}");
                 continue;
             }
             let Some(known) = served.get(name) else { panic!("no {name}, used by {expression}") };
@@ -118,6 +119,18 @@ async fn members_serve_the_metrics_of_alert_rules_and_dashboards() -> Result<()>
         for label in labels.split_whitespace() {
             assert!(known.contains(label), "{name} has no label {label}, used with etcd");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_alerts_name_each_store_with_a_problem() -> Result<()> {
+    let cases = workspace::root().join("tests/tests/deploy/alerts.yaml");
+    match Command::new("promtool").args(["test", "rules"]).arg(cases).status() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            skipped::record("the alert rules were not tested, because promtool is not installed");
+        }
+        status => assert!(status?.success()),
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! command prints the view once.
 
 mod screen;
+mod stores;
 mod view;
 
 use std::io::IsTerminal as _;
@@ -18,6 +19,8 @@ use prost::Message as _;
 use tokio::time::sleep;
 
 use self::screen::Screen;
+pub(super) use self::stores::{STORES, fleet};
+pub(super) use self::view::shown;
 use self::view::{Style, View};
 use super::arguments::Arguments;
 use super::connection::block_on;
@@ -38,7 +41,7 @@ pub(super) const COMMAND: Command = Command {
 /// Pause between two refreshes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time to wait for an answer from the cluster.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The view shows each member's load during a period of this length. The period ends at the current
 /// time.
 const RECENT: Duration = Duration::from_secs(5);
@@ -93,7 +96,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     block_on(async {
         let client = client(arguments).await?.with_timeout(REQUEST_TIMEOUT);
         if format == Format::Table && std::io::stdout().is_terminal() {
-            refresh(&client).await?;
+            refresh(async || Ok(View::of(&Report::of(&client).await?))).await?;
             return Ok(ExitCode::SUCCESS);
         }
         let report = Report::of(&client).await?;
@@ -107,17 +110,17 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
 }
 
 /// Refreshes the view until the user ends the command.
-async fn refresh(client: &Client) -> Result<(), Failure> {
+async fn refresh(view: impl AsyncFn() -> Result<View, Failure>) -> Result<(), Failure> {
     let mut screen = Screen::open()?;
     loop {
-        let report = tokio::select! {
-            report = Report::of(client) => report,
+        let view = tokio::select! {
+            view = view() => view,
             () = screen.ended() => return Ok(()),
         };
-        match report {
-            Ok(report) => screen.show(&View::of(&report))?,
+        match view {
+            Ok(view) => screen.show(&view)?,
             // Keep the command running, because the cluster can answer again later.
-            Err(error) => screen.show(&View::of_error(&first_cause(&error)))?,
+            Err(error) => screen.show(&View::of_error(&first_cause(&*error)))?,
         }
         tokio::select! {
             () = sleep(REFRESH_INTERVAL) => {}

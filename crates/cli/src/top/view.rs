@@ -26,7 +26,7 @@ impl Style {
 
 /// The importance of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Colour {
+pub(super) enum Colour {
     Normal,
     Title,
     Well,
@@ -52,13 +52,13 @@ impl Colour {
 pub(super) struct View(Vec<(Colour, String)>);
 
 /// Escapes control characters, which a terminal could interpret, and replaces invalid UTF-8.
-fn shown(text: &[u8]) -> String {
+pub(crate) fn shown(text: &[u8]) -> String {
     let shown =
         |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
     String::from_utf8_lossy(text).chars().map(shown).collect()
 }
 
-fn rate(per_second: f64) -> String {
+pub(super) fn rate(per_second: f64) -> String {
     let digits = usize::from(per_second < 10.0);
     format!("{per_second:.digits$}")
 }
@@ -104,10 +104,7 @@ impl View {
             count => view.add(Colour::Title, format!("{count} problems:")),
         }
         for problem in &now.problems {
-            let colour =
-                if problem.severity == "critical" { Colour::Critical } else { Colour::Warning };
-            view.add(colour, format!("{}: {}", problem.severity, shown(problem.what.as_bytes())));
-            view.add(Colour::Normal, format!("  {}", shown(problem.remedy.as_bytes())));
+            view.problem(&problem.severity, &problem.what, &problem.remedy);
         }
         view.members(now, series);
         view.rates(
@@ -132,11 +129,17 @@ impl View {
         view
     }
 
-    fn add(&mut self, colour: Colour, line: impl Into<String>) {
+    pub(super) fn problem(&mut self, severity: &str, what: &str, remedy: &str) {
+        let colour = if severity == "critical" { Colour::Critical } else { Colour::Warning };
+        self.add(colour, format!("{severity}: {}", shown(what.as_bytes())));
+        self.add(Colour::Normal, format!("  {}", shown(remedy.as_bytes())));
+    }
+
+    pub(super) fn add(&mut self, colour: Colour, line: impl Into<String>) {
         self.0.push((colour, line.into()));
     }
 
-    fn table<const COLUMNS: usize>(
+    pub(super) fn table<const COLUMNS: usize>(
         &mut self,
         titles: [&str; COLUMNS],
         rows: Vec<[String; COLUMNS]>,

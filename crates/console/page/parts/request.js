@@ -98,7 +98,8 @@ function failureOf(status, answer) {
 }
 
 async function attempt(method, body, store, id, signal) {
-  const headers = { 'Content-Type': 'application/json', 'conclave-store': store };
+  const headers = { 'Content-Type': 'application/json' };
+  if (store) headers['conclave-store'] = store;
   const token = session.token(store);
   if (token) headers.Authorization = token;
   if (id) headers['conclave-request-id'] = id;
@@ -131,8 +132,11 @@ async function attempt(method, body, store, id, signal) {
   return answer;
 }
 
-/** Reads from the store `default`. Fails at once if the node does not answer or needs a login. */
-export const readOnce = (method) => attempt(method, {}, 'default');
+/**
+ * Reads from a store. With `null`, the certificate or the host name chooses the store. Fails at
+ * once if the node does not answer or needs a login.
+ */
+export const readOnce = (method, store = 'default') => attempt(method, {}, store);
 
 /**
  * Calls a method of the gateway, for example `kv/range`, and returns its answer.

@@ -23,7 +23,8 @@ export const tableText = (rows) =>
 
 /**
  * Creates a table. Each column has a `title`, and `cell(row)` returns the content of a cell. A
- * column with `isNumber` is aligned to the right. `empty` is the text for a table without rows.
+ * column with `isNumber` is aligned to the right. A column can have a `heading`, which is an
+ * element that shows the title. `empty` is the text for a table without rows.
  *
  * Returns the `element`, and `show(rows)`, which shows other rows.
  */
@@ -31,8 +32,8 @@ export function table({ title, columns, empty }) {
   const head = el(
     'tr',
     null,
-    columns.map(({ title: name, isNumber }) =>
-      el('th', { scope: 'col', class: isNumber && 'number' }, name),
+    columns.map(({ title: name, heading, isNumber }) =>
+      el('th', { scope: 'col', class: isNumber && 'number' }, heading ?? name),
     ),
   );
   const body = el('tbody');

@@ -39,7 +39,7 @@ function headline(now) {
   );
 }
 
-function problemCard({ severity, what, remedy }) {
+export function problemCard({ severity, what, remedy }) {
   const [kind, label] = BADGES[severity] ?? ['warn', severity];
   return el(
     'li',
@@ -62,8 +62,8 @@ function role(member) {
     : el('span', { class: 'bad' }, '✕ Knows no leader');
 }
 
-/** The size of a member's data as a part of its quota. */
-function fill({ size_bytes: used, quota_bytes: quota }) {
+/** The size of data as a part of its quota. */
+export function fill({ size_bytes: used, quota_bytes: quota }) {
   if (!quota) return size(used);
   const share = Number(used ?? 0) / Number(quota);
   return [

@@ -72,14 +72,8 @@ pub(super) fn expose(out: &mut Exposition, stores: &StoresMetrics) {
 /// hyphens, so they need no escaping.
 fn named(out: &mut Exposition, stores: &[StoreMetrics]) {
     type Value = fn(&StoreMetrics) -> Option<u64>;
-    let metrics: [(&str, &str, &str, Value); 8] = [
+    let metrics: [(&str, &str, &str, Value); 5] = [
         ("conclave_store_keys", "gauge", "The number of keys in the store.", |of| Some(of.keys)),
-        ("conclave_store_size_bytes", "gauge", "The size of the store in bytes.", |of| {
-            Some(of.size_bytes)
-        }),
-        ("conclave_store_quota_bytes", "gauge", "The maximum size of the store in bytes.", |of| {
-            of.quota_bytes
-        }),
         ("conclave_store_revisions_total", "counter", "The newest revision of the store.", |of| {
             Some(of.revision)
         }),
@@ -88,9 +82,6 @@ fn named(out: &mut Exposition, stores: &[StoreMetrics]) {
         }),
         ("conclave_store_has_leader", "gauge", "1 if the store has a leader, 0 otherwise.", |of| {
             Some(of.has_leader.into())
-        }),
-        ("conclave_store_is_leader", "gauge", "1 if this member leads the store.", |of| {
-            Some(of.is_leader.into())
         }),
         (
             "conclave_store_missing_replicas",
@@ -121,18 +112,17 @@ mod tests {
 
     #[test]
     fn named_stores_have_a_label_and_the_totals_have_none() {
-        let store = |name: &str, quota_bytes| {
+        let store = |name: &str| {
             let name = name.to_owned();
             let mut metrics = StoreMetrics::default();
             metrics.name = name;
-            metrics.quota_bytes = quota_bytes;
             metrics.keys = 7;
             metrics
         };
         let mut stores = StoresMetrics::default();
         stores.stores = 900;
         stores.backups = Some(BackupMetrics { failed: 2, saved_at: 5 });
-        stores.named = vec![store("a-1", Some(9)), store("b", None)];
+        stores.named = vec![store("a-1"), store("b")];
         let mut out = Exposition::default();
         expose(&mut out, &stores);
         let text = out.finish();
@@ -140,11 +130,9 @@ mod tests {
             "conclave_stores 900",
             "conclave_stores_backup_failures_total 2",
             "conclave_store_keys{store=\"a-1\"} 7",
-            "conclave_store_quota_bytes{store=\"a-1\"} 9",
             "conclave_store_keys{store=\"b\"} 7",
         ] {
             assert!(text.lines().any(|found| found == line), "{line} in\n{text}");
         }
-        assert!(!text.contains("conclave_store_quota_bytes{store=\"b\"}"));
     }
 }

@@ -79,45 +79,122 @@ groups:
           summary: A member cannot save back-ups.
           description: "{{ $labels.instance }} has not saved a back-up for 15 minutes, although one is due. Its log has the reason."
       - alert: ConclaveStoresWithoutLeader
-        expr: conclave_stores_without_leader > 0
+        # A member that is cut off sees no quorum, although the leader has one.
+        expr: >-
+          max by (cluster, namespace, job, store) (conclave_store_problem{problem="no-quorum",store!="default"})
+          unless max by (cluster, namespace, job, store) (conclave_store_is_leader == 1 unless ignoring (problem) conclave_store_problem{problem="no-quorum"})
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: Some stores have no leader.
-          description: "On {{ $labels.instance }}, {{ $value }} stores have had no leader for a minute, or their replicas have failed. `conclave_store_has_leader` is 0 for these stores."
+          summary: A store has no quorum.
+          description: "The store {{ $labels.store }} accepts no writes. Start the members that `conclave status` names, or repair the network."
       - alert: ConclaveStoresLackReplicas
-        expr: conclave_stores_incomplete > 0
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="missing-replicas",store!="default"})
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: Some stores lack replicas.
-          description: "{{ $value }} stores that {{ $labels.instance }} leads have lacked replicas for 15 minutes. `conclave_store_missing_replicas` names them. Start the members that are down, or remove them."
+          summary: A store lacks replicas.
+          description: "The store {{ $labels.store }} has too few replicas. Start the members that are down, or remove them."
       - alert: ConclaveStoresAlarm
-        expr: conclave_stores_with_alarm > 0
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="full",store!="default"})
         labels:
           severity: critical
         annotations:
-          summary: Some stores have an alarm.
-          description: "On {{ $labels.instance }}, {{ $value }} stores have an alarm. `conclave_store_alarms` names them."
+          summary: A store is full.
+          description: "The store {{ $labels.store }} refuses new data (alarm NOSPACE). Delete keys and compact, or run `conclave store set {{ $labels.store }} --quota-bytes=BYTES`."
+      - alert: ConclaveStoreCorrupt
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="corrupt",store!="default"})
+        labels:
+          severity: critical
+        annotations:
+          summary: A store is corrupt.
+          description: "The store {{ $labels.store }} has the alarm CORRUPT. See docs/operations/hash-checks.md."
       - alert: ConclaveStoresSpaceLow
-        expr: conclave_stores_almost_full > 0
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="almost-full",store!="default"})
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: Some stores have almost reached their quotas.
-          description: "On {{ $labels.instance }}, {{ $value }} stores use more than 80 % of their quotas. Compare `conclave_store_size_bytes` with `conclave_store_quota_bytes`."
+          summary: A store has almost reached its quota.
+          description: "The store {{ $labels.store }} uses more than 80 % of its quota. Delete keys and compact, or run `conclave store set {{ $labels.store }} --quota-bytes=BYTES`."
       - alert: ConclaveStoresBackupFails
-        # The node tries again every minute.
-        expr: increase(conclave_stores_backup_failures_total[5m]) > 0
+        expr: conclave_store_problem{problem="backup-fails",store!="default"}
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: A member cannot save back-ups of some stores.
-          description: "For 15 minutes, {{ $labels.instance }} has not saved some stores although this is due. Its log has the reason."
+          summary: A member cannot save back-ups of a store.
+          description: "{{ $labels.instance }} cannot save the store {{ $labels.store }}. Check that --backup-dir is writable and has space."
+      - alert: ConclaveReplicaDamaged
+        expr: conclave_store_problem{problem="damaged-replica"}
+        labels:
+          severity: warning
+        annotations:
+          summary: A replica is damaged.
+          description: "The replica of the store {{ $labels.store }} on {{ $labels.instance }} is damaged. Check the disk. If the cluster does not rebuild the replica, see docs/operations/damage.md."
+      - alert: ConclaveStoreRefusesRequests
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="refusals"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A limit refuses requests of a store.
+          description: "The store {{ $labels.store }} has hit a limit for 5 minutes. `conclave status` names the limit and the remedy."
+      - alert: ConclaveCredentialsExpire
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="credentials-expire",store!="default"})
+        labels:
+          severity: warning
+        annotations:
+          summary: Credentials of a store expire soon.
+          description: "Credentials of the store {{ $labels.store }} expire within 30 days. Give its clients new ones, and revoke the old ones."
+      - alert: ConclaveCredentialsExpired
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="credentials-expired",store!="default"})
+        labels:
+          severity: critical
+        annotations:
+          summary: Credentials of a store have expired.
+          description: "Credentials of the store {{ $labels.store }} have expired. Give its clients new ones, and revoke the old ones."
+      - alert: ConclaveFollowingStopped
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="following-stopped",store!="default"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A store no longer follows its source.
+          description: "The store {{ $labels.store }} does not hear from its source. Run `conclave store create {{ $labels.store }} --from=ENDPOINTS` again."
+      - alert: ConclaveStoreIncomplete
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="incomplete",store!="default"})
+        for: 60m
+        labels:
+          severity: warning
+        annotations:
+          summary: A new store has no data.
+          description: "The store {{ $labels.store }} has waited an hour for its snapshot. If the creation has failed, purge the store."
+      - alert: ConclaveDiskHangs
+        # All stores of a member share the disk, so one alert is enough.
+        expr: conclave_store_problem{problem="disk-hangs",store="default"}
+        labels:
+          severity: critical
+        annotations:
+          summary: A disk hangs.
+          description: "The disk of {{ $labels.instance }} does not finish a write. Check the disk. If the other members have a quorum, stop this member."
+      - alert: ConclaveMemoryLow
+        expr: conclave_memory_used_bytes / conclave_memory_limit_bytes > 0.75
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member is short of memory.
+          description: "{{ $labels.instance }} is near its --memory-limit. Raise it, or add nodes. `conclave store top --sort=memory` shows the largest stores."
+      - alert: ConclaveDiskFull
+        expr: conclave_disk_full > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: A disk is almost full.
+          description: "{{ $labels.instance }} refuses new data. Free some space, or enlarge the disk."
       - alert: ConclaveWrongReplica
         expr: increase(conclave_stores_wrong_replicas_total[1h]) > 0
         labels:

@@ -1,0 +1,105 @@
+//! Writes the few metrics that cover every store. Problems and refusals have samples only where
+//! they occur, so a healthy store costs at most nine series.
+
+use std::slice;
+
+use conclave_catalog::{CATALOG, DEFAULT};
+use conclave_fair::Limit;
+use conclave_metrics::{Exposition, ReplicaFacts, StoresMetrics};
+
+use super::judge::{Finding, Names, View, judge};
+use super::{ALL, usage::Totals};
+use crate::problems::CRITICAL;
+use crate::{Console, now_ms};
+
+struct Store {
+    view: View,
+    totals: Totals,
+    findings: Vec<Finding>,
+}
+
+impl Store {
+    /// The replica of a store other than `default`, which has metrics with etcd's names instead.
+    fn named(&self) -> Option<ReplicaFacts> {
+        self.view.facts.replica.filter(|_| self.view.facts.id != DEFAULT.0)
+    }
+}
+
+type Value = fn(&Store) -> Option<f64>;
+
+/// The metrics of each replica. The names of counters end with `_total`.
+const METRICS: [(&str, &str, Value); 9] = [
+    ("conclave_store_health", "0 if the store is well, 1 for a warning, 2 if critical.", |of| {
+        let level = |worst: &Finding| if worst.kind.severity() == CRITICAL { 2.0 } else { 1.0 };
+        Some(of.findings.first().map_or(0.0, level))
+    }),
+    ("conclave_store_size_bytes", "The size of the store in bytes.", |of| {
+        Some(of.named()?.size_bytes as f64)
+    }),
+    ("conclave_store_quota_bytes", "The maximum size of the store in bytes.", |of| {
+        Some(of.named()?.quota_bytes? as f64)
+    }),
+    ("conclave_store_is_leader", "1 if this member leads the store.", |of| {
+        of.named().map(|_| of.view.leads().into())
+    }),
+    ("conclave_store_is_following", "1 while the store follows another cluster.", |of| {
+        of.named()?.followed_at.map(|_| 1.0)
+    }),
+    ("conclave_store_memory_bytes", "The memory that the store uses on this member.", |of| {
+        Some(of.view.usage.memory_bytes as f64)
+    }),
+    ("conclave_store_requests_total", "Served ranges, puts, deletions and transactions.", |of| {
+        Some(of.totals.requests as f64)
+    }),
+    ("conclave_store_work_seconds_total", "The time of work on shared resources.", |of| {
+        Some(of.totals.worked.iter().sum())
+    }),
+    ("conclave_store_wait_seconds_total", "The time of waiting for shared resources.", |of| {
+        Some(of.totals.waited.iter().sum())
+    }),
+];
+
+impl Console {
+    /// Writes the health and the usage of every store, as this member sees them. The names of
+    /// stores need no escaping.
+    pub fn expose(&self, out: &mut Exposition, stores: &StoresMetrics) {
+        let (report, now) = (self.report(stores, ALL), now_ms() / 1_000);
+        let help = "The memory that counts against --memory-limit.";
+        out.gauge("conclave_memory_used_bytes", help, report.memory_used_bytes);
+        if let Some(limit) = report.memory_limit_bytes {
+            out.gauge("conclave_memory_limit_bytes", "The value of --memory-limit.", limit);
+        }
+        let store = |view: View| {
+            let mut findings = judge(slice::from_ref(&view), &Names::default(), now);
+            findings.dedup_by_key(|finding| finding.kind);
+            Store { totals: self.meters.lock().totals(view.facts.id), view, findings }
+        };
+        let all: Vec<Store> = report.views.into_iter().map(store).collect();
+        let is_shown = |of: &&Store| {
+            let facts = &of.view.facts;
+            facts.id != CATALOG.0 && (facts.replica.is_some() || !of.findings.is_empty())
+        };
+        for (name, help, value) in METRICS {
+            out.family(name, if name.ends_with("_total") { "counter" } else { "gauge" }, help);
+            for store in all.iter().filter(is_shown) {
+                if let Some(value) = value(store) {
+                    out.sample(name, &[("store", &store.view.facts.name)], value);
+                }
+            }
+        }
+        let name = "conclave_store_problem";
+        out.family(name, "gauge", "1 for each problem of a store, as this member sees it.");
+        for Store { view, findings, .. } in &all {
+            for Finding { kind, .. } in findings {
+                out.sample(name, &[("store", &view.facts.name), ("problem", &kind.name())], 1);
+            }
+        }
+        let name = "conclave_store_refusals_total";
+        out.family(name, "counter", "The number of requests that a limit has refused.");
+        for Store { view, totals, .. } in &all {
+            for (limit, count) in Limit::ALL.iter().zip(totals.refusals).filter(|of| of.1 > 0) {
+                out.sample(name, &[("store", &view.facts.name), ("limit", &limit.name())], count);
+            }
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Shows the health and the usage of all stores.
+//!
+//! Each member makes a `report` from counters that it has anyway, so no idle store wakes up. One
+//! function in `judge` turns reports into problems. The console and the commands pass it the
+//! reports of all members. The `metrics` of a member pass it only that member's report.
+
+mod judge;
+mod metrics;
+mod report;
+#[cfg(test)]
+mod tests;
+mod usage;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::etcdserverpb::Member;
+use conclave_catalog::{CATALOG, DEFAULT};
+use futures::future::join;
+use tokio::time::sleep;
+
+use self::judge::{Finding, Kind, Names, View, is_electing, judge};
+pub(crate) use self::report::Collected;
+use self::report::Report;
+pub(crate) use self::usage::Meters;
+use self::usage::Usage;
+use crate::peer_requests::Topic;
+use crate::problems::{CRITICAL, MEMBER, WARNING, bytes, of_machines, problems};
+use crate::{Console, count, now_ms};
+
+/// Time that a store gets to finish an election before it counts as leaderless.
+const ELECTION_PAUSE: Duration = Duration::from_secs(1);
+/// In a request for reports, this id stands for all stores.
+const ALL: u64 = 0;
+
+/// The reports of all members about each store, by the store's id.
+type Views = BTreeMap<u64, Vec<View>>;
+
+/// The answers of all members.
+struct Gathered {
+    views: Views,
+    /// The problems with the members' memory, without and with the names of stores.
+    memory: Vec<[pb::FleetProblem; 2]>,
+}
+
+impl Console {
+    /// The whole cluster. Unless `sees_all` is true, the answer names only the store `default`.
+    pub(crate) async fn fleet(&self, sees_all: bool) -> (pb::NowResponse, pb::FleetResponse) {
+        let (mut now, Gathered { views, memory }) = join(self.members(), self.gather(ALL)).await;
+        // The problems of the members describe most problems of `default` in more detail. But an
+        // alarm that a client has raised need not name a member.
+        let mut shown = vec![Kind::NoQuorum, Kind::MissingReplicas, Kind::AlmostFull];
+        for alarm in now.members.iter().flat_map(|member| &member.alarms) {
+            shown.push(if alarm == "NOSPACE" { Kind::Full } else { Kind::Corrupt });
+        }
+        let mut fleet = overview(&views, &self.names(), &shown, |id| sees_all || id == DEFAULT.0);
+        fleet.problems.extend(memory.iter().map(|both| both[usize::from(sees_all)].clone()));
+        let (of_members, of_machines) =
+            (problems(&now.members), of_machines(&now.members, now_ms()));
+        now.problems = [&of_members[..], &of_machines].concat();
+        now.problems.extend(fleet.problems.iter().map(|problem| pb::Problem {
+            severity: problem.severity.clone(),
+            what: crate::problems::sentence(problem, 10),
+            remedy: problem.remedy.clone(),
+            member_id: 0,
+        }));
+        now.problems.sort_by_key(|problem| problem.severity != CRITICAL);
+        for (kind, found) in [("machine", of_machines), (MEMBER, of_members)] {
+            let found = found.into_iter().map(|of| problem(kind, &of.severity, of.what, of.remedy));
+            fleet.problems.splice(..0, found);
+        }
+        fleet.problems.sort_by_key(|problem| problem.severity != CRITICAL);
+        (now, fleet)
+    }
+
+    /// One store, as its own users may see it.
+    pub(crate) async fn one_store(&self, id: u64) -> pb::FleetResponse {
+        let mut views = self.gather(id).await.views;
+        // These errors contain paths of the nodes, which can belong to other stores.
+        for View { facts, .. } in views.values_mut().flatten() {
+            for error in [&mut facts.damage, &mut facts.backup_error].into_iter().flatten() {
+                "its log has the reason".clone_into(error);
+            }
+        }
+        overview(&views, &self.names(), &[], |_| true)
+    }
+
+    fn names(&self) -> Names {
+        Names(self.default.backend.members().into_iter().map(|of| (of.id, of.name)).collect())
+    }
+
+    /// Asks all members about a store, or about [`ALL`]. Leaders change all the time in a large
+    /// cluster, so the function looks twice at a store that is electing one.
+    async fn gather(&self, id: u64) -> Gathered {
+        let mut first = self.gather_once(id).await;
+        let is_open = |id: u64, views: &[View]| id != DEFAULT.0 && is_electing(views);
+        if first.views.iter().any(|(id, views)| is_open(*id, views)) {
+            sleep(ELECTION_PAUSE).await;
+            for (id, later) in self.gather_once(id).await.views {
+                if let Some(views) = first.views.get_mut(&id).filter(|views| is_open(id, views)) {
+                    *views = later;
+                }
+            }
+        }
+        first
+    }
+
+    async fn gather_once(&self, id: u64) -> Gathered {
+        let ask = |member: Member| async move {
+            let here = |()| self.own_report(id);
+            Ok((self.ask(member.id, (Topic::Fleet, id), (), here).await?, member))
+        };
+        let (reports, _): (Vec<(Report, Member)>, _) = self.ask_all(ask).await;
+        let own = self.default.backend.identity().member_id;
+        let mut all = Gathered { views: Views::new(), memory: Vec::new() };
+        for (report, member) in reports {
+            all.memory.extend(of_memory(&member.name, &report));
+            for view in report.views {
+                all.views.entry(view.facts.id).or_default().push(view);
+            }
+        }
+        // Members with an old catalog can have old settings. The first view provides the settings.
+        all.views.values_mut().for_each(|views| views.sort_by_key(|view| view.member != own));
+        all
+    }
+}
+
+fn problem(kind: &str, severity: &str, cause: String, remedy: String) -> pb::FleetProblem {
+    let mut problem = pb::FleetProblem::default();
+    (problem.kind, problem.severity) = (kind.to_owned(), severity.to_owned());
+    (problem.cause, problem.remedy) = (cause, remedy);
+    problem
+}
+
+/// The problem of a member that is short of memory, without and with its largest stores.
+fn of_memory(member: &str, report: &Report) -> Option<[pb::FleetProblem; 2]> {
+    let (used, limit) = (report.memory_used_bytes, report.memory_limit_bytes?);
+    if used <= limit / 4 * 3 {
+        return None;
+    }
+    let sizes = report.views.iter().map(|view| (view.usage.memory_bytes, &view.facts.name));
+    let sizes: BTreeSet<_> = sizes.collect();
+    let largest = sizes.iter().rev().take(3).map(|(of, name)| format!("{name} ({})", bytes(*of)));
+    let largest = format!(" These stores use most: {}.", largest.collect::<Vec<_>>().join(", "));
+    let (used, limit) = (bytes(used), bytes(limit));
+    Some(["", &largest].map(|largest| {
+        let cause = format!("Member {member} uses {used} of its memory limit of {limit}.{largest}");
+        let remedy = "Raise --memory-limit, add nodes, or compact the largest stores.";
+        problem("memory", WARNING, cause, remedy.to_owned())
+    }))
+}
+
+/// Judges each store. Problems of a store that is not `visible` are only counted. The list of
+/// problems omits the kinds in `shown` for the store `default`.
+fn overview(
+    views: &Views,
+    names: &Names,
+    shown: &[Kind],
+    visible: impl Fn(u64) -> bool,
+) -> pb::FleetResponse {
+    let mut fleet = pb::FleetResponse::default();
+    let mut problems = BTreeMap::<Finding, pb::FleetProblem>::new();
+    for (&id, views) in views {
+        let findings = judge(views, names, now_ms() / 1_000);
+        let row = row(views, &findings, names);
+        let mut counted = BTreeSet::new();
+        for mut finding in findings {
+            if id == DEFAULT.0 && shown.contains(&finding.kind) {
+                continue;
+            }
+            if !visible(id) {
+                finding.cause = format!("The problem is {}.", finding.kind.name());
+                finding.remedy = "A user who can read all keys of default sees more.".to_owned();
+            }
+            if !counted.insert(finding.clone()) {
+                continue;
+            }
+            let known = problems.entry(finding).or_insert_with_key(|of| {
+                problem(of.kind.name(), of.kind.severity(), of.cause.clone(), of.remedy.clone())
+            });
+            known.store_count += 1;
+            known.stores.extend(visible(id).then(|| row.name.clone()));
+        }
+        if id != CATALOG.0 {
+            fleet.unknown_count += u32::from(row.health == UNKNOWN);
+            fleet.stores.extend(visible(id).then_some(row));
+        }
+    }
+    let stores = views.keys().filter(|id| **id != CATALOG.0).count();
+    fleet.checked_count = count(stores) - fleet.unknown_count;
+    fleet.problems = problems.into_values().collect();
+    fleet
+}
+
+const UNKNOWN: &str = "unknown";
+
+fn row(views: &[View], findings: &[Finding], names: &Names) -> pb::FleetStore {
+    let mut row = pb::FleetStore::default();
+    let replicas = || views.iter().filter_map(|view| view.facts.replica);
+    if let Some(View { facts, .. }) = views.first() {
+        (row.id, row.name) = (facts.id, facts.name.clone());
+    }
+    let otherwise = if replicas().next().is_some() { "well" } else { UNKNOWN };
+    findings.first().map_or(otherwise, |worst| worst.kind.severity()).clone_into(&mut row.health);
+    row.problems = findings.iter().map(|finding| finding.kind.name().to_owned()).collect();
+    row.problems.dedup();
+    row.is_following = replicas().any(|replica| replica.followed_at.is_some());
+    row.leader = names.of(views.iter().find(|view| view.leads()).map(|view| view.member));
+    row.keys = replicas().map(|replica| replica.keys).max().unwrap_or_default();
+    if let Some(largest) = replicas().max_by_key(|replica| replica.size_bytes) {
+        (row.size_bytes, row.quota_bytes) = (largest.size_bytes, largest.quota_bytes);
+    }
+    for View { usage, .. } in views {
+        row.memory_bytes = row.memory_bytes.max(usage.memory_bytes);
+        row.requests_per_second += usage.requests_per_second;
+        row.refusals_per_second += usage.refusals_per_second;
+    }
+    (row.work, row.work_resource) = total(views, |usage| &usage.work);
+    (row.waiting, row.waiting_resource) = total(views, |usage| &usage.waiting);
+    row
+}
+
+/// The sum over all members and resources, and the resource with the largest part.
+fn total(views: &[View], of: fn(&Usage) -> &BTreeMap<String, f64>) -> (f64, String) {
+    let mut sums = BTreeMap::<&str, f64>::new();
+    for (resource, rate) in views.iter().flat_map(|view| of(&view.usage)) {
+        *sums.entry(resource).or_default() += rate;
+    }
+    let largest = sums.iter().max_by(|a, b| a.1.total_cmp(b.1));
+    largest.map(|(name, _)| (sums.values().sum(), (*name).to_owned())).unwrap_or_default()
+}

@@ -1,0 +1,68 @@
+//! Describes what one member knows about a store. Members send these facts to each other, and
+//! derive the health of the store from them.
+
+/// What one member knows about a store. The member need not have a replica.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[non_exhaustive]
+pub struct StoreFacts {
+    /// The id of the store.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The name of the store.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The number of voting replicas.
+    #[prost(uint32, tag = "3")]
+    pub voters: u32,
+    /// The nodes of the voting replicas that are lost, or that this member cannot reach.
+    #[prost(uint64, repeated, tag = "4")]
+    pub unreachable: Vec<u64>,
+    /// This member's replica, if it runs.
+    #[prost(message, optional, tag = "5")]
+    pub replica: Option<ReplicaFacts>,
+    /// Why this member's replica is damaged.
+    #[prost(string, optional, tag = "6")]
+    pub damage: Option<String>,
+    /// Why this member's last back-up of the store has failed.
+    #[prost(string, optional, tag = "7")]
+    pub backup_error: Option<String>,
+    /// The earliest expiry of the store's authorities, in seconds since 1970.
+    #[prost(uint64, optional, tag = "8")]
+    pub credentials_expire_at: Option<u64>,
+    /// Whether the store waits for the snapshot from which it is created.
+    #[prost(bool, tag = "9")]
+    pub awaits_snapshot: bool,
+}
+
+/// The state of a running replica.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[non_exhaustive]
+pub struct ReplicaFacts {
+    /// The node of the leader that the replica knows.
+    #[prost(uint64, optional, tag = "1")]
+    pub leader: Option<u64>,
+    /// The number of replicas that the store lacks. Only the leader knows it.
+    #[prost(uint64, tag = "2")]
+    pub missing_replicas: u64,
+    /// Number of existing keys.
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
+    /// The size of the replica.
+    #[prost(uint64, tag = "4")]
+    pub size_bytes: u64,
+    /// The maximum size. `None` if there is no limit.
+    #[prost(uint64, optional, tag = "5")]
+    pub quota_bytes: Option<u64>,
+    /// Whether the store has the alarm NOSPACE.
+    #[prost(bool, tag = "6")]
+    pub is_full: bool,
+    /// Whether the store has the alarm CORRUPT.
+    #[prost(bool, tag = "7")]
+    pub is_corrupt: bool,
+    /// If the store follows another cluster: the last contact with it, in seconds since 1970.
+    #[prost(uint64, optional, tag = "8")]
+    pub followed_at: Option<u64>,
+    /// For how many seconds the disk of the log has not answered.
+    #[prost(uint64, tag = "9")]
+    pub disk_stall_seconds: u64,
+}

@@ -1,0 +1,118 @@
+//! Collects the facts from which the health of each store follows.
+
+use std::collections::BTreeSet;
+
+use conclave_api::etcdserverpb::AlarmType;
+use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Node, Store};
+use conclave_config::Quota;
+use conclave_consensus::GroupId;
+use conclave_membership::group::Group;
+use conclave_metrics::{ReplicaFacts, StoreFacts};
+
+use crate::{NodeStores, replicas::HostedReplica};
+
+/// The name of the catalog among the stores. No store can have this name.
+const CATALOG_NAME: &str = "(catalog)";
+
+/// What the facts of all stores have in common.
+pub(super) struct Survey<'a> {
+    stores: &'a NodeStores,
+    /// This node, and the nodes to which it has a connection.
+    reachable: BTreeSet<u64>,
+    nodes: Vec<Node>,
+    disk_stall_seconds: u64,
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn new(stores: &'a NodeStores) -> Self {
+        let peers = stores.node.transport.stats().peers;
+        let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
+        Self {
+            stores,
+            reachable: connected.map(|peer| peer.node.0).chain([stores.place.node]).collect(),
+            nodes: stores.catalog.get().map(|catalog| catalog.reader.nodes()).unwrap_or_default(),
+            disk_stall_seconds: stores.handle.log_stalled_for().as_secs(),
+        }
+    }
+
+    pub(super) fn of_default(&self) -> StoreFacts {
+        let store = &self.stores.default.store;
+        let mut facts = self.of_group(DEFAULT, DEFAULT_NAME, Some(&store.group));
+        let wanted = facts.voters;
+        add_data(&mut facts, &store.group, self.stores.node.config.quota, wanted);
+        facts.backup_error = store.backup_error();
+        facts
+    }
+
+    /// `None` if the cluster has no catalog.
+    pub(super) fn of_catalog(&self) -> Option<StoreFacts> {
+        let (catalog, is_damaged) =
+            (self.stores.catalog.get(), self.stores.damage(CATALOG).is_some());
+        let facts = || self.of_group(CATALOG, CATALOG_NAME, catalog.filter(|_| !is_damaged));
+        (catalog.is_some() || is_damaged).then(facts)
+    }
+
+    pub(super) fn of_store(&self, store: &Store, hosted: Option<&HostedReplica>) -> StoreFacts {
+        let (id, own) = (GroupId(store.group), self.stores.place.node);
+        let has_failed = self.stores.damage(id).is_some() || hosted.is_some_and(|of| !of.runs());
+        let group = hosted.filter(|_| !has_failed).map(|hosted| &hosted.group);
+        let mut facts = self.of_group(id, &store.name, group);
+        // Without a replica that knows the membership, the catalog says who votes.
+        if facts.voters == 0 {
+            for replica in store.voting() {
+                let answers = self.reachable.contains(&replica.node)
+                    && self.nodes.iter().any(|node| node.place() == replica.place())
+                    && !(has_failed && replica.node == own);
+                facts.voters += 1;
+                facts.unreachable.extend((!answers).then_some(replica.node));
+            }
+        }
+        if let Some(group) = group {
+            let quota = match store.quota_bytes {
+                0 => self.stores.node.config.quota,
+                bytes => Quota::Bytes(bytes),
+            };
+            add_data(&mut facts, group, quota, store.place_count);
+        }
+        facts.awaits_snapshot = store.awaits_snapshot;
+        let settings = self.stores.catalog.get().and_then(|catalog| catalog.reader.settings(id));
+        let authorities = settings.iter().flat_map(|settings| &settings.authorities);
+        facts.credentials_expire_at = authorities.map(|authority| authority.expires_at).min();
+        facts
+    }
+
+    fn of_group<R>(&self, id: GroupId, name: &str, group: Option<&Group<R>>) -> StoreFacts {
+        let mut facts = StoreFacts::default();
+        (facts.id, facts.name) = (id.0, name.to_owned());
+        facts.damage = self.stores.damage(id);
+        facts.backup_error = self.stores.maintenance.backups.errors.lock().get(&id).cloned();
+        if let Some(group) = group {
+            let mut replica = ReplicaFacts::default();
+            replica.leader = group.role().leader.map(|node| node.0);
+            replica.disk_stall_seconds = self.disk_stall_seconds;
+            facts.replica = Some(replica);
+            let membership = group.membership.borrow();
+            for node in membership.voters.iter().filter_map(|voter| membership.nodes.get(voter)) {
+                facts.voters += 1;
+                facts.unreachable.extend((!self.reachable.contains(&node.0)).then_some(node.0));
+            }
+        }
+        facts
+    }
+}
+
+/// Adds the facts of the state machine. The store should have `wanted` replicas.
+fn add_data(facts: &mut StoreFacts, group: &Group, quota: Quota, wanted: u32) {
+    let Some(replica) = &mut facts.replica else { return };
+    let (stats, alarms) = (group.reader.stats(), group.reader.alarms());
+    let has = |kind: AlarmType| alarms.iter().any(|alarm| alarm.kind == kind as i32);
+    replica.keys = stats.keys;
+    replica.size_bytes = stats.engine_bytes + stats.pending_bytes as u64;
+    replica.quota_bytes = quota.bytes();
+    (replica.is_full, replica.is_corrupt) = (has(AlarmType::Nospace), has(AlarmType::Corrupt));
+    replica.followed_at = group.reader.following().map(|following| following.contact_seconds);
+    if group.role().serving {
+        let present = u64::from(facts.voters) - facts.unreachable.len() as u64;
+        replica.missing_replicas = u64::from(wanted).saturating_sub(present);
+    }
+}

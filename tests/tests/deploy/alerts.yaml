@@ -1,0 +1,188 @@
+# Tests for `promtool test rules`. A store gets one alert, even if several members report it.
+rule_files:
+  - ../../../deploy/helm/conclave/files/alerts.yaml
+tests:
+  - interval: 1m
+    input_series:
+      - series: 'conclave_store_problem{instance="a",store="t-no-quorum",problem="no-quorum"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-no-quorum",problem="no-quorum"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-missing-replicas",problem="missing-replicas"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-missing-replicas",problem="missing-replicas"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-full",problem="full"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-full",problem="full"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-corrupt",problem="corrupt"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-corrupt",problem="corrupt"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-almost-full",problem="almost-full"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-almost-full",problem="almost-full"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-backup-fails",problem="backup-fails"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-damaged-replica",problem="damaged-replica"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-refusals",problem="refusals"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-refusals",problem="refusals"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-credentials-expire",problem="credentials-expire"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-credentials-expire",problem="credentials-expire"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-credentials-expired",problem="credentials-expired"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-credentials-expired",problem="credentials-expired"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-following-stopped",problem="following-stopped"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-following-stopped",problem="following-stopped"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t-incomplete",problem="incomplete"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="t-incomplete",problem="incomplete"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="default",problem="disk-hangs"}'
+        values: 1+0x60
+      # A leader without a quorum does not silence the alert.
+      - series: 'conclave_store_is_leader{instance="a",store="t-no-quorum"}'
+        values: 1+0x60
+      - series: 'conclave_memory_used_bytes{instance="a"}'
+        values: 76+0x60
+      - series: 'conclave_memory_limit_bytes{instance="a"}'
+        values: 100+0x60
+      - series: 'conclave_disk_full{instance="a"}'
+        values: 1+0x60
+      # The following series cause no alert.
+      - series: 'conclave_memory_used_bytes{instance="b"}'
+        values: 75+0x60
+      - series: 'conclave_memory_limit_bytes{instance="b"}'
+        values: 100+0x60
+      - series: 'conclave_disk_full{instance="b"}'
+        values: 0+0x60
+      - series: 'conclave_store_problem{instance="a",store="cut-off",problem="no-quorum"}'
+        values: 1+0x60
+      - series: 'conclave_store_is_leader{instance="b",store="cut-off"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="same-disk",problem="disk-hangs"}'
+        values: 1+0x60
+    alert_rule_test:
+      - {alertname: ConclaveStoresWithoutLeader, eval_time: 0m}
+      - alertname: ConclaveStoresWithoutLeader
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, store: t-no-quorum}
+            exp_annotations:
+              summary: A store has no quorum.
+              description: "The store t-no-quorum accepts no writes. Start the members that `conclave status` names, or repair the network."
+      - {alertname: ConclaveStoresLackReplicas, eval_time: 14m}
+      - alertname: ConclaveStoresLackReplicas
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t-missing-replicas}
+            exp_annotations:
+              summary: A store lacks replicas.
+              description: "The store t-missing-replicas has too few replicas. Start the members that are down, or remove them."
+      - alertname: ConclaveStoresAlarm
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: critical, store: t-full}
+            exp_annotations:
+              summary: A store is full.
+              description: "The store t-full refuses new data (alarm NOSPACE). Delete keys and compact, or run `conclave store set t-full --quota-bytes=BYTES`."
+      - alertname: ConclaveStoreCorrupt
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: critical, store: t-corrupt}
+            exp_annotations:
+              summary: A store is corrupt.
+              description: "The store t-corrupt has the alarm CORRUPT. See docs/operations/hash-checks.md."
+      - {alertname: ConclaveStoresSpaceLow, eval_time: 9m}
+      - alertname: ConclaveStoresSpaceLow
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t-almost-full}
+            exp_annotations:
+              summary: A store has almost reached its quota.
+              description: "The store t-almost-full uses more than 80 % of its quota. Delete keys and compact, or run `conclave store set t-almost-full --quota-bytes=BYTES`."
+      - {alertname: ConclaveStoresBackupFails, eval_time: 14m}
+      - alertname: ConclaveStoresBackupFails
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t-backup-fails, problem: backup-fails, instance: a}
+            exp_annotations:
+              summary: A member cannot save back-ups of a store.
+              description: "a cannot save the store t-backup-fails. Check that --backup-dir is writable and has space."
+      - alertname: ConclaveReplicaDamaged
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t-damaged-replica, problem: damaged-replica, instance: a}
+            exp_annotations:
+              summary: A replica is damaged.
+              description: "The replica of the store t-damaged-replica on a is damaged. Check the disk. If the cluster does not rebuild the replica, see docs/operations/damage.md."
+      - {alertname: ConclaveStoreRefusesRequests, eval_time: 4m}
+      - alertname: ConclaveStoreRefusesRequests
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t-refusals}
+            exp_annotations:
+              summary: A limit refuses requests of a store.
+              description: "The store t-refusals has hit a limit for 5 minutes. `conclave status` names the limit and the remedy."
+      - alertname: ConclaveCredentialsExpire
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t-credentials-expire}
+            exp_annotations:
+              summary: Credentials of a store expire soon.
+              description: "Credentials of the store t-credentials-expire expire within 30 days. Give its clients new ones, and revoke the old ones."
+      - alertname: ConclaveCredentialsExpired
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: critical, store: t-credentials-expired}
+            exp_annotations:
+              summary: Credentials of a store have expired.
+              description: "Credentials of the store t-credentials-expired have expired. Give its clients new ones, and revoke the old ones."
+      - {alertname: ConclaveFollowingStopped, eval_time: 4m}
+      - alertname: ConclaveFollowingStopped
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t-following-stopped}
+            exp_annotations:
+              summary: A store no longer follows its source.
+              description: "The store t-following-stopped does not hear from its source. Run `conclave store create t-following-stopped --from=ENDPOINTS` again."
+      - {alertname: ConclaveStoreIncomplete, eval_time: 59m}
+      - alertname: ConclaveStoreIncomplete
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t-incomplete}
+            exp_annotations:
+              summary: A new store has no data.
+              description: "The store t-incomplete has waited an hour for its snapshot. If the creation has failed, purge the store."
+      - alertname: ConclaveDiskHangs
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: critical, store: default, problem: disk-hangs, instance: a}
+            exp_annotations:
+              summary: A disk hangs.
+              description: "The disk of a does not finish a write. Check the disk. If the other members have a quorum, stop this member."
+      - {alertname: ConclaveMemoryLow, eval_time: 4m}
+      - alertname: ConclaveMemoryLow
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: A member is short of memory.
+              description: "a is near its --memory-limit. Raise it, or add nodes. `conclave store top --sort=memory` shows the largest stores."
+      - alertname: ConclaveDiskFull
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: A disk is almost full.
+              description: "a refuses new data. Free some space, or enlarge the disk."
