@@ -531,6 +531,15 @@ pub trait Consensus: Send + fmt::Debug {
     /// might have to fetch one snapshot after another. But the log does not keep them while
     /// [the disks are almost full](Self::yield_leadership).
     fn cut_log(&mut self, _below: Slot) {}
+
+    /// The size of the entries that the core keeps in memory. The default is 0.
+    fn memory_bytes(&self) -> usize {
+        0
+    }
+
+    /// Lowers the core's limits for entries in memory to about `bytes`, until the next call. The
+    /// limits never rise above the core's settings. Does nothing by default.
+    fn limit_memory(&mut self, _bytes: usize) {}
 }
 
 /// How a host finds out that a proposal is lost. The rule covers proposals that were made in an

@@ -9,8 +9,8 @@ use conclave_consensus::{
     Membership, MembershipError, Message, NodeId, Peers, Progress, ProposalId, Random, ReplicaId,
     Settings, SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
     parts::{
-        Delivery, Fetch, IdleProgress, Lease, Outbox, OwnProposals, ReadQuestions, ReadRounds,
-        Sleep, Transfers,
+        Delivery, Fetch, IdleProgress, Lease, MemoryLimits, Outbox, OwnProposals, ReadQuestions,
+        ReadRounds, Sleep, Transfers,
     },
 };
 
@@ -110,6 +110,7 @@ pub struct Raft {
     /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. During this
     /// time, the priority in `settings` is 0, and this field saves the configured priority.
     yielded_priority: Option<u8>,
+    memory_limits: MemoryLimits,
     pub(crate) random: Random,
     pub(crate) now: Time,
 
@@ -211,6 +212,7 @@ impl Raft {
             id: boot.replica,
             settings,
             yielded_priority: None,
+            memory_limits: MemoryLimits::of(&settings),
             random,
             now: boot.now,
             meta,
@@ -456,6 +458,14 @@ impl Consensus for Raft {
         let priority = self.yielded_priority.unwrap_or(self.settings.priority);
         self.yielded_priority = yields.then_some(priority);
         self.settings.priority = if yields { 0 } else { priority };
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.log.bytes() + self.delivery.open_bytes_below(self.log.cached_from())
+    }
+
+    fn limit_memory(&mut self, bytes: usize) {
+        self.memory_limits.lower(&mut self.settings, bytes);
     }
 
     fn cut_log(&mut self, below: Slot) {

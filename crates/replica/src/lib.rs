@@ -6,7 +6,7 @@
 //! so that a simulator can use this logic too: [`LogBatch`] for the log, [`Applier`] for the state
 //! machine of a group, [`CheckpointOutcome`] for checkpoints, and [`SnapshotTransfers`] for
 //! snapshots between nodes. The log operations of each group reach the log in the order in which
-//! the group's core returned them.
+//! the group's core returned them. [`Schedule`] shares a pool of threads between groups.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +21,8 @@ mod host;
 mod isolation;
 mod log_batch;
 mod room;
+mod schedule;
+mod share;
 mod shell;
 mod snapshot;
 
@@ -34,6 +36,7 @@ pub use freshness::Freshness;
 pub use host::{Host, HostConfig, HostCounters};
 pub use log_batch::{LogBatch, Logged};
 pub use room::Room;
+pub use schedule::{Length, Schedule, Turn};
 pub use shell::{
     AddError, Answerer, BarrierError, DestroyError, Fatal, GroupEnd, GroupSetup, Handle, Prepared,
     Responder, Role, SetupError, Shell, ShellConfig, ShellObserver, boot_time,

@@ -3,9 +3,14 @@
 use std::collections::BTreeMap;
 
 use conclave_consensus::{GroupId, LogOp, Mark, NodeId, SnapshotMeta};
+use conclave_fair::{Queue, Weight};
 use conclave_transport::Packet;
 
 use crate::ApplyWork;
+
+/// A group with at most this many waiting bytes is part of every turn. So votes and small writes
+/// wait for one sync, however many groups are busy.
+const SMALL_BYTES: usize = 32 << 10;
 
 /// Log operations that one sync makes durable, and the work that waits for them.
 ///
@@ -31,6 +36,8 @@ pub struct LogBatch {
     waiting: Vec<Waiting>,
     /// The first `cuts` elements of `operations` do nothing but remove old entries from the log.
     cuts: usize,
+    /// Between turns, this queue has no items. It remembers how much each group has written.
+    shares: Queue<GroupId, usize>,
 }
 
 /// Work that can start only when one element of a batch is durable.
@@ -110,39 +117,48 @@ impl LogBatch {
     /// Chooses operations for the next sync, and moves them to the front. Returns how many elements
     /// of `operations` it has chosen. Together, the chosen elements have about `bytes_max` bytes.
     ///
-    /// If the batch is larger than `bytes_max`, each group gets an equal share of this limit. The
-    /// method moves the earliest operations of every group ahead of all later operations. The
-    /// operations of one group keep their order.
+    /// If the batch is larger than `bytes_max`, the groups get equal shares of successive turns.
+    /// The operations of one group keep their order.
     #[must_use]
     pub fn begin_turn(&mut self, bytes_max: usize) -> usize {
+        self.begin_weighted_turn(bytes_max, |_| Weight::DEFAULT)
+    }
+
+    pub(crate) fn begin_weighted_turn(
+        &mut self,
+        bytes_max: usize,
+        weight: impl Fn(GroupId) -> Weight,
+    ) -> usize {
         if self.operations.iter().map(size_bytes).sum::<usize>() <= bytes_max {
             return self.operations.len();
         }
-        let mut before: BTreeMap<GroupId, usize> = BTreeMap::new();
-        let elements = self.operations.drain(self.cuts..).zip(self.waiting.drain(self.cuts..));
-        let mut elements: Vec<_> = elements
-            .map(|element| {
-                let before = before.entry(element.0.0).or_default();
-                let place = *before;
-                *before += size_bytes(&element.0);
-                (place, element)
-            })
-            .collect();
-        // Interleave the groups. `place` is the total size of the same group's earlier elements, so
-        // the first element of each group sorts first. Each group keeps its own order, because the
-        // sort is stable and `place` never decreases within a group.
-        elements.sort_by_key(|(place, _)| *place);
-        for (_, (operations, waiting)) in elements {
-            self.operations.push(operations);
-            self.waiting.push(waiting);
+        let sizes: Vec<usize> = self.operations.iter().map(size_bytes).collect();
+        let mut totals: BTreeMap<GroupId, usize> = BTreeMap::new();
+        for ((group, _), bytes) in self.operations.iter().zip(&sizes) {
+            *totals.entry(*group).or_default() += bytes;
+        }
+        let mut is_left = vec![false; sizes.len()];
+        for (place, (group, _)) in self.operations.iter().enumerate().skip(self.cuts) {
+            if totals[group] > SMALL_BYTES.min(bytes_max / 8) {
+                is_left[place] = true;
+                self.shares.push(*group, weight(*group), sizes[place] as u64, place);
+            }
         }
         let mut bytes = 0;
-        let has_room = |element: &&(GroupId, Vec<LogOp>)| {
-            let has_room = bytes < bytes_max;
-            bytes += size_bytes(element);
-            has_room
-        };
-        self.operations.iter().take_while(has_room).count()
+        while bytes < bytes_max
+            && let Some((_, place)) = self.shares.pop()
+        {
+            is_left[place] = false;
+            bytes += sizes[place];
+        }
+        let chosen = sizes.len() - self.shares.len();
+        totals.keys().for_each(|group| self.shares.retain_of(*group, |_| false));
+        let elements = self.operations.drain(..).zip(self.waiting.drain(..));
+        let mut elements: Vec<_> = is_left.into_iter().zip(elements).collect();
+        // The sort is stable, so each group keeps its order.
+        elements.sort_by_key(|(is_left, _)| *is_left);
+        (self.operations, self.waiting) = elements.into_iter().map(|(_, element)| element).unzip();
+        chosen
     }
 
     /// Removes the given number of elements from the front of [`operations`](Self::operations).
@@ -158,6 +174,7 @@ impl LogBatch {
             operations: self.operations.drain(..elements).collect(),
             waiting: self.waiting.drain(..elements).collect(),
             cuts,
+            shares: Queue::new(),
         }
     }
 
@@ -192,7 +209,7 @@ impl LogBatch {
 
 /// The size of the log entries in an element. Operations without log entries are small, so they do
 /// not count.
-fn size_bytes((_, ops): &(GroupId, Vec<LogOp>)) -> usize {
+pub(crate) fn size_bytes((_, ops): &(GroupId, Vec<LogOp>)) -> usize {
     let entries = ops.iter().map(|op| match op {
         LogOp::Put(entries) | LogOp::Accept { entries, .. } => entries.size_bytes(),
         _ => 0,
@@ -277,6 +294,32 @@ mod tests {
             turns.push(marks.collect::<Vec<_>>());
         }
         assert_eq!(turns, [vec![(1, 3), (2, 2)], vec![(1, 6)], vec![(1, 9)]]);
+    }
+
+    #[test]
+    fn busy_groups_share_the_turns_by_bytes_and_a_small_write_is_in_the_next_turn() {
+        let zeros = bytes::Bytes::from(vec![0; 1 << 20]);
+        let mut batch = LogBatch::default();
+        let mut add = |group, bytes| {
+            let (ballot, payload) = (Ballot::term(1), zeros.slice(..bytes));
+            let entry =
+                Entry { slot: Slot(1), ballot, kind: Kind::Command, id: ProposalId::NONE, payload };
+            batch.append(GroupId(group), vec![LogOp::Put(entry.into())], None, Vec::new());
+        };
+        (0..200).for_each(|nth| add(10 + nth % 20, 1 << 20));
+        (0..80).for_each(|_| add(2, 1 << 17));
+        add(1, 100);
+        let mut written = [0; 30];
+        while written[29] < 5 {
+            let elements = batch.begin_turn(4 << 20);
+            batch
+                .split_to(elements)
+                .operations()
+                .iter()
+                .for_each(|(id, _)| written[id.0 as usize] += 1);
+            assert_eq!(written[1], 1);
+        }
+        assert!((32..=48).contains(&written[2]), "{written:?}");
     }
 
     #[test]

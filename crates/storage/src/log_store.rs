@@ -70,6 +70,13 @@ pub trait LogStore: Send + Sync + fmt::Debug {
         None
     }
 
+    /// Finds the newest entries of a group that together take at most `bytes_max`. Returns their
+    /// size. If the log also has older entries, returns the slot at which a cut would remove these.
+    /// By default, entries take no space.
+    fn newest_within(&self, _group: GroupId, _bytes_max: usize) -> (usize, Option<Slot>) {
+        (0, None)
+    }
+
     /// Forgets a [destroyed](crate::destruction) log, so that no trace of the group remains.
     /// Returns false if the group has a log that is not destroyed. If the node restarts soon after
     /// this call, the destroyed log can reappear. In that case, repeat the call. The default

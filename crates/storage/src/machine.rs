@@ -1,7 +1,7 @@
 //! The interface between the host and the replicated state machine of a group. The *host* is the
 //! part of a node that runs the consensus groups.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use crate::StateError;
 use bytes::Bytes;
@@ -24,21 +24,28 @@ pub struct LateReplies {
 /// Applies chosen entries in order. The result must be the same on every replica, so it must not
 /// depend on a clock, on randomness or on the iteration order of a hash map.
 ///
-/// The host's apply thread owns the state machine. The state machine itself decides which data it
-/// shares with readers in other threads.
+/// The host calls the state machine from one thread at a time, but not always from the same thread.
+/// The state machine itself decides which data it shares with readers in other threads.
 pub trait StateMachine: Send + fmt::Debug {
     /// Applies entries, continuing directly after the entries of the previous call. Entries that
     /// are not commands change no data.
     ///
     /// `waits(id)` says whether a client of this node waits for the command `id`. If so, the state
     /// machine adds a reply to `replies`. If the reply is missing, the host sends an empty reply to
-    /// the client.
+    /// the client. The result of `waits` becomes false when the client gives up.
     fn apply(
         &mut self,
         entries: &[Entry],
         waits: &dyn Fn(ProposalId) -> bool,
         replies: &mut Replies,
     );
+
+    /// A rough estimate of the time that [`apply`](Self::apply) needs for an entry. The host limits
+    /// the threads for long work, so that other groups stay quick. Earlier entries may not be
+    /// applied yet. The call must be cheap. The default is zero.
+    fn cost(&self, _entry: &Entry) -> Duration {
+        Duration::ZERO
+    }
 
     /// Lets the state machine postpone the reply to a command until a later entry. The host calls
     /// this method after each call of [`apply`](Self::apply). The result contains:
@@ -61,6 +68,21 @@ pub trait StateMachine: Send + fmt::Debug {
     /// Size of the changes in memory that are not in a durable checkpoint yet. The host uses this
     /// number to decide when to take the next checkpoint.
     fn pending_bytes(&self) -> usize;
+
+    /// Size of the data in memory that [`shrink_cache`](Self::shrink_cache) can free. The default
+    /// is 0.
+    fn cached_bytes(&self) -> usize {
+        0
+    }
+
+    /// Size of the data in memory that only [`unload`](Self::unload) can free, such as an index of
+    /// keys. The default is 0.
+    fn index_bytes(&self) -> usize {
+        0
+    }
+
+    /// Frees cached data, because the process is short of memory. The default does nothing.
+    fn shrink_cache(&mut self) {}
 
     /// A lower limit for the checkpoint threshold. A checkpoint is due when the [pending
     /// bytes](Self::pending_bytes) reach the threshold. The host uses the higher of this number and
@@ -130,6 +152,12 @@ pub trait Job: Send + fmt::Debug {
     /// [copy](Self::again) of the job, if the job provides one. After most other errors the host
     /// stops: without checkpoints it could never cut the log, and the log would fill the disk.
     fn run(self: Box<Self>) -> Result<(), StateError>;
+
+    /// A rough estimate of the duration of a job from [`StateMachine::load`]. The default is 100
+    /// ms.
+    fn cost(&self) -> Duration {
+        Duration::from_millis(100)
+    }
 
     /// A copy of the job. The host runs this copy later if the job fails because the disk is full.
     /// `None`, the default, means that the job cannot be repeated.

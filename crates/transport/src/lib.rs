@@ -22,6 +22,9 @@
 //! and acknowledgements, the limits of the queue are 25 % higher. So data packets are dropped
 //! first.
 //!
+//! With [`Transport::send_fairly`], the limits apply to each group, and all groups together can use
+//! four times as much. A group with few waiting bytes loses no packets because of other groups.
+//!
 //! If a node cannot connect to a peer, it drops all packets in the queue for this peer, because
 //! they are stale.
 
@@ -29,6 +32,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
+mod backlog;
 pub mod codec;
 mod elements;
 mod handshake;
@@ -45,6 +49,7 @@ mod wire;
 use std::fmt;
 
 use conclave_consensus::NodeId;
+use conclave_fair::Budget;
 
 pub use handshake::{
     About, AnswerFuture, Doorkeeper, Enquiry, HandshakeError, OpenDoor, Refusal, TunnelFuture,
@@ -77,6 +82,13 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// Queues packets for a node, in order, and leaves `packets` empty. Never waits. Packets that
     /// do not fit into the queue are dropped and counted.
     fn send(&self, to: NodeId, packets: &mut Vec<Packet>);
+
+    /// Like [`send`](Self::send), but keeps only the order of each group's packets. If packets must
+    /// wait, the groups share the lane by the weights of their accounts in `budget`. The default
+    /// calls `send`.
+    fn send_fairly(&self, to: NodeId, packets: &mut Vec<Packet>, _budget: &Budget) {
+        self.send(to, packets);
+    }
 }
 
 /// Receives packets from other nodes. The transport's tasks call the receiver, so the receiver must

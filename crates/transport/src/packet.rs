@@ -155,6 +155,18 @@ impl Packet {
         32 + body
     }
 
+    /// The group of the packet. `None` if the packet concerns the whole node, or a service.
+    pub(crate) fn group(&self) -> Option<GroupId> {
+        match self {
+            Self::Consensus { group, .. }
+            | Self::Forward { group, .. }
+            | Self::Refused { group, .. }
+            | Self::SnapshotPull { group, .. }
+            | Self::SnapshotPiece { group, .. } => Some(*group),
+            Self::Alive { .. } | Self::Request { .. } | Self::Response { .. } => None,
+        }
+    }
+
     /// Whether this is a control packet, such as a vote. Control packets may exceed the limits of a
     /// queue by 25 %, because they are small and consensus cannot progress without them.
     pub(crate) fn is_control(&self) -> bool {

@@ -3,7 +3,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::{Packet, packet::Beat, stats::LaneCounters};
+use conclave_fair::Budget;
+
+use crate::{Packet, backlog::Backlog, packet::Beat, stats::LaneCounters};
+
+/// With fair sending, data enters the first-in, first-out queue only up to this size.
+const FRONT_BYTES: usize = 128 << 10;
+/// A packet of at most this size can overtake the backlog of other groups.
+const SMALL_BYTES: usize = 32 << 10;
+/// A packet of a service is urgent up to this size. An example is the renewal of a lease.
+const URGENT_CALL_BYTES: usize = 1 << 10;
 
 /// Limits of one send queue. Each peer has one queue per `Lane`. The limits have two exceptions:
 ///
@@ -23,6 +32,11 @@ impl QueueBounds {
     pub const CONSENSUS: Self = Self { packets_max: 16 << 10, bytes_max: 32 << 20 };
     /// Default limits of the bulk lane, which transports snapshots: 256 packets, 16 MiB.
     pub const BULK: Self = Self { packets_max: 256, bytes_max: 16 << 20 };
+
+    fn for_packet(self, packet: &Packet) -> Self {
+        let raise = |max: usize| max.saturating_add(if packet.is_control() { max / 4 } else { 0 });
+        Self { packets_max: raise(self.packets_max), bytes_max: raise(self.bytes_max) }
+    }
 }
 
 /// A bounded queue of packets. A new heartbeat replaces the queued heartbeat with the same `Beat`
@@ -37,11 +51,20 @@ pub(crate) struct Queue {
     front: u64,
     beats: BTreeMap<Beat, u64>,
     bytes: usize,
+    /// Packets that are sent after those in `slots`.
+    backlog: Backlog,
 }
 
 impl Queue {
     pub(crate) fn new(bounds: QueueBounds) -> Self {
-        Self { bounds, slots: VecDeque::new(), front: 0, beats: BTreeMap::new(), bytes: 0 }
+        Self {
+            bounds,
+            slots: VecDeque::new(),
+            front: 0,
+            beats: BTreeMap::new(),
+            bytes: 0,
+            backlog: Backlog::default(),
+        }
     }
 
     pub(crate) fn bounds(&self) -> QueueBounds {
@@ -49,25 +72,39 @@ impl Queue {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.slots.is_empty() && self.backlog.is_empty()
     }
 
     pub(crate) fn packets(&self) -> usize {
-        self.slots.len()
+        self.slots.len() + self.backlog.packets()
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.backlog.bytes()
+    }
+
+    /// Like [`push`](Self::push), but keeps only the order within each group.
+    pub(crate) fn push_fairly(&mut self, packet: Packet, budget: &Budget, counters: &LaneCounters) {
+        let (group, size) = (packet.group(), packet.size_bytes());
+        let is_urgent = packet.is_control() || (group.is_none() && size <= URGENT_CALL_BYTES);
+        let fits = self.bytes + size <= FRONT_BYTES.min(self.bounds.bytes_max)
+            && self.slots.len() < self.bounds.packets_max
+            && (size <= SMALL_BYTES || self.backlog.is_empty());
+        // A heartbeat must not overtake the entries of its own group. The engines would conclude
+        // that these entries are lost.
+        if (is_urgent || fits) && !group.is_some_and(|group| self.backlog.has(group)) {
+            return self.push(packet, counters);
+        }
+        let bounds = self.bounds.for_packet(&packet);
+        if !self.backlog.push(packet, bounds, budget) {
+            counters.dropped_full.add(1);
+        }
     }
 
     /// Queues a packet. If the queue is full, drops the packet and counts it in `counters`.
     pub(crate) fn push(&mut self, packet: Packet, counters: &LaneCounters) {
         let size = packet.size_bytes();
-        let QueueBounds { mut packets_max, mut bytes_max } = self.bounds;
-        if packet.is_control() {
-            packets_max += packets_max / 4;
-            bytes_max += bytes_max / 4;
-        }
+        let QueueBounds { packets_max, bytes_max } = self.bounds.for_packet(&packet);
         let beat = packet.beat();
         if let Some(older) = beat.and_then(|beat| self.beats.get(&beat)).map(|place| {
             &mut self.slots[usize::try_from(place - self.front).expect("within the queue")]
@@ -96,7 +133,8 @@ impl Queue {
     /// least one packet if there is one.
     pub(crate) fn take(&mut self, bytes_max: usize, batch: &mut Vec<Packet>) {
         let mut taken = 0;
-        while taken < bytes_max
+        // Each call reaches the backlog, so that urgent packets cannot starve it.
+        while (taken < bytes_max || !self.backlog.is_empty())
             && let Some(packet) = self.slots.pop_front()
         {
             self.front += 1;
@@ -105,6 +143,7 @@ impl Queue {
             self.bytes -= size;
             batch.push(packet);
         }
+        self.backlog.take(bytes_max.saturating_sub(taken).max(1), batch);
         if self.slots.is_empty() {
             self.beats.clear();
             self.slots.shrink_to(1024);
@@ -119,14 +158,16 @@ impl Queue {
         self.front += dropped as u64;
         self.beats.clear();
         self.bytes = 0;
-        dropped
+        dropped + std::mem::take(&mut self.backlog).packets()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use conclave_consensus::{Class, Entries, Epoch, GroupId, Message, ReplicaId};
+    use conclave_consensus::{
+        Class, Entries, Epoch, GroupId, Message, Proposal, ProposalId, ReplicaId,
+    };
 
     use super::*;
 
@@ -147,6 +188,55 @@ mod tests {
         queue.take(usize::MAX, &mut out);
         assert!(queue.is_empty() && queue.bytes() == 0);
         out
+    }
+
+    fn data(group: u64, bytes: usize) -> Packet {
+        static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+        let payload = Bytes::from_static(&ZEROS[..bytes]);
+        let batch = vec![Proposal { id: ProposalId::NONE, payload }];
+        Packet::Forward { group: GroupId(group), batch }
+    }
+
+    #[test]
+    fn groups_that_fill_the_lane_neither_delay_nor_displace_the_packets_of_others() {
+        let (mut queue, counters) = (Queue::new(QueueBounds::CONSENSUS), LaneCounters::default());
+        let budget = Budget::default();
+        for nth in 0..1_000 {
+            queue.push_fairly(data(10 + nth % 20, 1 << 20), &budget, &counters);
+        }
+        assert!(queue.bytes() <= 128 << 20);
+        let dropped = counters.dropped_full.value();
+        let renewal = Packet::Request { id: 1, body: Bytes::new() };
+        let first = [
+            Packet::Alive { epoch: Epoch(1) },
+            message(Class::Control, 1, 1),
+            data(1, 20_000),
+            renewal,
+        ];
+        let later = [data(2, 1 << 20), message(Class::Beat, 1, 2)];
+        for packet in later.iter().chain(&first) {
+            queue.push_fairly(packet.clone(), &budget, &counters);
+        }
+        assert_eq!(counters.dropped_full.value(), dropped);
+        let sent = drained(&mut queue);
+        assert!(sent[..4] == first);
+        let two_rounds = sent[4..46].iter().filter(|packet| packet.group() == Some(GroupId(2)));
+        assert!(two_rounds.eq(&later));
+    }
+
+    #[test]
+    fn groups_share_a_busy_lane_by_bytes_and_weight() {
+        let (mut queue, counters) = (Queue::new(QueueBounds::CONSENSUS), LaneCounters::default());
+        let budget = Budget::default();
+        budget.account(2).set_weight(conclave_fair::Weight::new(200).unwrap());
+        for (group, bytes, count) in [(1, 800_000, 30), (2, 200_000, 120)] {
+            (0..count).for_each(|_| queue.push_fairly(data(group, bytes), &budget, &counters));
+        }
+        let sent = drained(&mut queue);
+        assert_eq!(
+            sent[..90].iter().filter(|packet| packet.group() == Some(GroupId(1))).count(),
+            10
+        );
     }
 
     #[test]

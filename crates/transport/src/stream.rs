@@ -66,6 +66,10 @@ impl Plain {
         socket.set_tcp_keepalive(&keepalive)?;
         #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(Some(Duration::from_secs(10)))?;
+        // Packets should wait in the transport's fair queue, not in the kernel's buffer. The
+        // connection also works if the kernel lacks this option.
+        #[cfg(target_os = "linux")]
+        let _ = socket.set_tcp_notsent_lowat(512 << 10);
         Ok(())
     }
 }

@@ -49,6 +49,12 @@ impl Delivery {
         self.applied
     }
 
+    /// The size of the delivered entries that are not applied yet and lie below the slot `below`.
+    #[must_use]
+    pub fn open_bytes_below(&self, below: Slot) -> usize {
+        self.open.iter().take_while(|(last, _)| *last < below).map(|(_, bytes)| bytes).sum()
+    }
+
     /// The last slot that the core can deliver now. The entry in this slot must be committed, and
     /// also durable on this replica. `persisted` is the last durable slot.
     fn last_deliverable(&self, committed: Slot, persisted: Slot, settings: &Settings) -> Slot {

@@ -1,5 +1,7 @@
 //! Applies the chosen entries of one group, and decides when to make its state durable.
 
+mod parts;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -38,6 +40,11 @@ const SATURATION: usize = 4;
 /// `UNSAVED_MAX`, the last checkpoint of such a group could be very old, and a restart would replay
 /// all later entries.
 const UNSAVED_MAX: Duration = Duration::from_secs(60);
+/// A checkpoint is due when the entries since the last checkpoint have this multiple of the limit
+/// for pending bytes. Without this rule, large commands that change nothing would fill the log.
+const LOGGED_FACTOR: usize = 4;
+/// Entries below this total size cause no checkpoint because of their size.
+const LOGGED_BYTES_MIN: usize = 4 << 20;
 /// Maximum number of empty entries (entries with no command) since the last checkpoint. Above this
 /// number, the group takes a new checkpoint. Each new leader adds one empty entry. These entries
 /// are cheap to store and to replay, so a few elections should not make an unused group write a
@@ -128,6 +135,10 @@ pub struct Applier {
     /// Whether [`next_part`](Self::next_part) has already returned some entries of the first batch
     /// in the queue.
     is_begun: bool,
+    /// The size of the payloads that were applied since the last checkpoint started.
+    logged_bytes: usize,
+    /// The group's share of the memory budget, which caps the hard limit for pending bytes.
+    allowed_bytes: usize,
 }
 
 impl Applier {
@@ -150,6 +161,8 @@ impl Applier {
             rests_until: Time(0),
             waiting: VecDeque::new(),
             is_begun: false,
+            logged_bytes: 0,
+            allowed_bytes: usize::MAX,
         }
     }
 
@@ -176,41 +189,6 @@ impl Applier {
     /// ended.
     pub fn next_work(&mut self) -> Option<(ApplyWork, Duration)> {
         self.next_part(usize::MAX)
-    }
-
-    /// Like [`next_work`](Self::next_work), but returns at most `entries_max` entries. The
-    /// remaining entries stay at the front of the queue.
-    pub(crate) fn next_part(&mut self, entries_max: usize) -> Option<(ApplyWork, Duration)> {
-        let delay = match self.waiting.front()? {
-            ApplyWork::Entries(_) if self.is_replaced() => Duration::ZERO,
-            ApplyWork::Entries(_) if self.is_saturated() => return None,
-            // The installation of a snapshot waits for the running checkpoint, because both write
-            // to the state engine. The exception is a checkpoint that was postponed because the
-            // disk is full: the installation replaces that checkpoint, and may free disk space.
-            ApplyWork::Install { .. } if self.is_checkpointing() && self.postponed.is_none() => {
-                return None;
-            }
-            // The delay before the first part of this batch covered the whole batch, so do not wait
-            // again.
-            ApplyWork::Entries(_) if self.is_begun => Duration::ZERO,
-            ApplyWork::Entries(entries) => self.delay(entries.len()),
-            ApplyWork::Install { .. } => Duration::ZERO,
-        };
-        let work = match self.waiting.front_mut()? {
-            ApplyWork::Entries(entries) if entries.len() > entries_max => {
-                self.is_begun = true;
-                ApplyWork::Entries(entries.split_to(entries_max))
-            }
-            _ => {
-                self.is_begun = false;
-                self.waiting.pop_front()?
-            }
-        };
-        Some((work, delay))
-    }
-
-    pub(crate) fn has_work(&self) -> bool {
-        !self.waiting.is_empty()
     }
 
     /// The last applied slot.
@@ -252,6 +230,7 @@ impl Applier {
         for (entry, expected) in entries.iter().zip(self.at.slot.0 + 1..) {
             assert_eq!(entry.slot.0, expected, "entries are applied in order, each once");
             self.has_new_commands |= entry.kind == Kind::Command;
+            self.logged_bytes += entry.payload.len();
             if entry.kind == Kind::Config {
                 changed = true;
                 // The core refuses malformed configurations, so they are never chosen.
@@ -353,13 +332,26 @@ impl Applier {
     fn is_at_limit(&self) -> bool {
         let entries = self.at.slot.0 - self.checkpointed.0;
         let part = |whole: u64| (u128::from(whole) * u128::from(self.due_percent) / 100) as u64;
+        let bytes_max = self.pending_bytes_max();
+        let logged_bytes_max = bytes_max.saturating_mul(LOGGED_FACTOR).max(LOGGED_BYTES_MIN);
         entries >= part(self.policy.entries)
-            || self.machine.pending_bytes() as u64 >= part(self.pending_bytes_max() as u64)
+            || self.logged_bytes >= logged_bytes_max
+            || self.machine.pending_bytes() as u64 >= part(bytes_max as u64)
     }
 
     /// A checkpoint is due when the pending bytes reach this limit.
     fn pending_bytes_max(&self) -> usize {
-        self.policy.pending_bytes.max(self.machine.checkpoint_bytes_min())
+        let wanted = self.policy.pending_bytes.max(self.machine.checkpoint_bytes_min());
+        wanted.min(self.allowed_bytes / SATURATION)
+    }
+
+    /// Caps the hard limit for pending bytes. Checkpoints become due earlier in proportion.
+    pub(crate) fn allow_pending(&mut self, bytes: usize) {
+        self.allowed_bytes = bytes;
+    }
+
+    pub(crate) fn machine(&mut self) -> &mut dyn StateMachine {
+        self.machine.as_mut()
     }
 
     /// Returns a checkpoint to run on another thread. Returns `None` in three cases:
@@ -381,7 +373,7 @@ impl Applier {
         }
         let is_at_limit = self.is_at_limit();
         let job = self.machine.checkpoint(self.at.clone())?;
-        self.has_new_commands = false;
+        (self.has_new_commands, self.logged_bytes) = (false, 0);
         // The replicas should take their checkpoints at different times. But if this checkpoint
         // starts before a limit of the policy is reached, all replicas take it at about the same
         // slot. In that case, make the next checkpoint due at `first_percent` of the limits, as
@@ -493,7 +485,7 @@ impl Applier {
         self.machine.install(meta)?;
         self.at = meta.clone();
         self.checkpointed = meta.slot;
-        (self.unsaved_since, self.has_new_commands) = (None, false);
+        (self.unsaved_since, self.has_new_commands, self.logged_bytes) = (None, false, 0);
         (self.running, self.postponed, self.is_postponed) = (None, None, false);
         Ok(())
     }

@@ -11,7 +11,7 @@ use conclave_consensus::{
     Time,
 };
 
-use crate::isolation;
+use crate::{isolation, share::Share};
 
 /// The reason in [`StepError::Broken`] after a panic.
 pub(crate) const PANICKED: &str = "the core panicked";
@@ -118,6 +118,14 @@ impl Core {
 
     pub(super) fn yield_leadership(&mut self, yields: bool) {
         self.call(|core| core.yield_leadership(yields));
+    }
+
+    /// Counts the core's entries in `share`, and tells the core how much it may hold.
+    pub(super) fn keep_within(&mut self, share: &mut Share) {
+        self.call(|core| {
+            share.set_roughly(core.memory_bytes());
+            core.limit_memory(share.allowance());
+        });
     }
 
     pub(super) fn cut_log(&mut self, below: Slot) {

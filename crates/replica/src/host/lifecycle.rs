@@ -11,7 +11,7 @@ use super::{
     gathering::Gathering,
     in_flight::{InFlight, Taken},
 };
-use crate::{HostEffect, Room};
+use crate::{HostEffect, Room, share::Share};
 
 impl Host {
     /// Adds the replica of a group. `generation` is the number of the replica's current state
@@ -30,6 +30,13 @@ impl Host {
         generation: u64,
     ) {
         self.add(group, Core::new(core, true), generation);
+    }
+
+    /// Limits the entries that a group keeps in memory to `share`.
+    pub(crate) fn share_memory(&mut self, group: GroupId, share: Share) {
+        if let Some(g) = self.groups.get_mut(group) {
+            g.memory = Some(share);
+        }
     }
 
     fn add(&mut self, group: GroupId, mut core: Core, generation: u64) {
@@ -64,6 +71,7 @@ impl Host {
             indexed: None,
             touched: false,
             awaits_applied: false,
+            memory: None,
         };
         self.touched.add(group, &mut added);
         self.deadlines.index(self.now, group, &mut added);

@@ -5,7 +5,7 @@
 //!
 //! 1. A node sends heartbeats to each node with which it shares a group. The interval is
 //!    [`HostConfig::alive_every`](super::HostConfig::alive_every). The node stops its heartbeats if
-//!    the log seems to hang: a group waits for a sync, and no sync of this group has completed for
+//!    the log seems to hang: a group waits for a sync, and no sync of any group has completed for
 //!    [`HostConfig::alive_for`](super::HostConfig::alive_for). If the heartbeats continued,
 //!    sleeping groups would rely on a replica that cannot act.
 //! 2. A node counts as alive as long as its last heartbeat is not older than `alive_for`. A remote
@@ -52,6 +52,8 @@ pub(super) struct Nodes {
     ///   if that is later.
     /// - The [`Mark`] of the last sync that the group requested.
     writing: Groups<(Time, Mark)>,
+    /// The time of the last completed sync. A busy group can wait long although the disk works.
+    synced: Time,
     /// Groups that this node has removed. Each item holds three values: when to repeat the
     /// announcement of the removal, the group, and the nodes to tell.
     removed: VecDeque<(Time, GroupId, BTreeSet<NodeId>)>,
@@ -79,6 +81,7 @@ impl Nodes {
             due: Time(0),
             nodes: BTreeMap::new(),
             writing: Groups::default(),
+            synced: Time(0),
             removed: VecDeque::new(),
         }
     }
@@ -137,6 +140,7 @@ impl Nodes {
     }
 
     pub(super) fn wrote(&mut self, now: Time, group: GroupId, mark: Mark) {
+        self.synced = now;
         match self.writing.get_mut(group) {
             Some((_, last)) if *last == mark => drop(self.writing.remove(group)),
             Some((since, _)) => *since = now,
@@ -187,7 +191,8 @@ impl Nodes {
     }
 
     fn disk_stalls(&self, now: Time) -> bool {
-        self.writing.iter().any(|(_, (since, _))| now.since(*since) >= self.lasts)
+        now.since(self.synced) >= self.lasts
+            && self.writing.iter().any(|(_, (since, _))| now.since(*since) >= self.lasts)
     }
 }
 

@@ -59,6 +59,7 @@ use crate::{
     PieceRequest, Room,
     effects::{HostEffect, HostInput, ProposeError},
     groups::Groups,
+    share::Share,
 };
 
 /// The settings of a host.
@@ -194,6 +195,8 @@ struct Group {
     /// Whether the core needs the input `Applied` before it can deliver more entries. Updated by
     /// each call of [`Host::drain`].
     awaits_applied: bool,
+    /// The group's share of the memory for entries. `None` if the host has no budget.
+    memory: Option<Share>,
 }
 
 /// Groups with changes since the last call of [`Host::drain`], each listed once. The next call
@@ -526,6 +529,9 @@ impl Host {
         g.touched = false;
         let mut scratch = std::mem::take(&mut self.scratch);
         g.core.drain(&mut scratch);
+        if let Some(share) = &mut g.memory {
+            g.core.keep_within(share);
+        }
         let awaits_applied = g.core.awaits_applied();
         self.awaiting_applied += usize::from(awaits_applied);
         self.awaiting_applied -=
@@ -597,8 +603,9 @@ impl Host {
                     if (g.leader, g.ballot) != (leader, ballot) {
                         g.gathering.restart();
                         has_changed = true;
+                        // The same replica can win again, in a new ballot.
+                        led_anew |= leader.is_some();
                     }
-                    led_anew |= leader.is_some() && g.leader != leader;
                     self.counters.leader_changes +=
                         u64::from(leader.is_some() && g.leader != leader);
                     (g.leader, g.ballot) = (leader, ballot);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_consensus::NodeId;
+use conclave_consensus::{GroupId, NodeId};
 use conclave_transport::{Packet, Transport};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -46,52 +46,96 @@ impl Responder {
     }
 }
 
-/// Maximum number of requests from other nodes that this node processes at the same time. Further
-/// requests get no answer.
+/// Maximum number of requests from other nodes that this node processes for one group at the same
+/// time. Further requests get no answer.
 const QUESTIONS_MAX: usize = 1_024;
+/// The bits of a request's id from this position on hold the low bits of its group's id. They are
+/// zero for a request without a group. Earlier releases only return the id.
+const GROUP_SHIFT: u32 = 44;
 
-/// Maximum number of this node's requests that can wait for an answer.
-const CALLS_MAX: usize = 1_024;
+/// The number of places for this node's unanswered requests. A group must leave as many places free
+/// as it uses.
+const CALLS_MAX: usize = 2_048;
+/// A group can have this many unanswered requests, even if no place is free.
+const CALLS_ASSURED: usize = 16;
+
+#[derive(Debug, Default)]
+struct Waiting {
+    calls: HashMap<u64, (NodeId, oneshot::Sender<Bytes>)>,
+    /// The number of calls of each group that has any. The node's own calls have no group.
+    counts: HashMap<Option<GroupId>, usize>,
+}
+
+/// Frees the place of a request when it is dropped.
+struct Call<'a> {
+    waiting: &'a Mutex<Waiting>,
+    group: Option<GroupId>,
+    id: u64,
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        let Waiting { calls, counts } = &mut *self.waiting.lock();
+        calls.remove(&self.id);
+        if let Some(count @ 2..) = counts.remove(&self.group) {
+            counts.insert(self.group, count - 1);
+        }
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Calls {
     counter: AtomicU64,
-    waiting: Mutex<HashMap<u64, (NodeId, oneshot::Sender<Bytes>)>>,
+    waiting: Mutex<Waiting>,
     answerer: Option<Arc<dyn Answerer>>,
-    /// Each [`Responder`] has a clone of this value, so that the unanswered requests can be
-    /// counted.
-    open: Arc<()>,
+    /// Each [`Responder`] has a clone of its group's value, which counts the unanswered requests.
+    open: Mutex<HashMap<u64, Arc<()>>>,
 }
 
 impl Calls {
     pub(crate) fn new(answerer: Option<Arc<dyn Answerer>>) -> Self {
         Self {
             counter: AtomicU64::new(NOTE + 1),
-            waiting: Mutex::new(HashMap::new()),
+            waiting: Mutex::default(),
             answerer,
-            open: Arc::new(()),
+            open: Mutex::default(),
         }
     }
 
-    /// Sends a request and returns the receiver of its answer. Returns `None` if too many of this
-    /// node's requests wait for an answer.
-    pub(crate) fn ask(
+    /// Sends a request and waits for its answer. Returns `None` if too many requests of the group
+    /// wait for an answer.
+    pub(crate) async fn ask(
         &self,
+        group: Option<GroupId>,
         to: NodeId,
         body: Bytes,
         transport: &dyn Transport,
-    ) -> Option<oneshot::Receiver<Bytes>> {
-        let (sender, receiver) = oneshot::channel();
-        let id = self.counter.fetch_add(1, Ordering::Relaxed);
-        let mut waiting = self.waiting.lock();
-        waiting.retain(|_, (_, sender)| !sender.is_closed());
-        if waiting.len() >= CALLS_MAX {
-            return None;
+    ) -> Option<Bytes> {
+        let (sender, answer) = oneshot::channel();
+        let id = group.map_or(0, |group| group.0 << GROUP_SHIFT)
+            | self.counter.fetch_add(1, Ordering::Relaxed);
+        {
+            let Waiting { calls, counts } = &mut *self.waiting.lock();
+            let own = counts.entry(group).or_default();
+            if *own >= CALLS_ASSURED && calls.len() + *own >= CALLS_MAX {
+                return None;
+            }
+            *own += 1;
+            calls.insert(id, (to, sender));
         }
-        waiting.insert(id, (to, sender));
-        drop(waiting);
+        let _call = Call { waiting: &self.waiting, group, id };
+        // With `send`, the request overtakes the entries that wait for the lane.
         transport.send(to, &mut vec![Packet::Request { id, body }]);
-        Some(receiver)
+        answer.await.ok()
+    }
+
+    fn admit(&self, group: u64) -> Option<Arc<()>> {
+        let mut open = self.open.lock();
+        if !open.contains_key(&group) {
+            open.retain(|_, count| Arc::strong_count(count) > 1);
+        }
+        let count = open.entry(group).or_default();
+        (Arc::strong_count(count) <= QUESTIONS_MAX).then(|| Arc::clone(count))
     }
 
     /// Handles the requests and responses of services, and removes them from `packets`. The
@@ -115,9 +159,9 @@ impl Calls {
             Packet::Response { id: NOTE, .. } => true,
             Packet::Request { id, body } => {
                 if let Some(answerer) = &self.answerer
-                    && Arc::strong_count(&self.open) <= QUESTIONS_MAX
+                    && let Some(open) = self.admit(id >> GROUP_SHIFT)
                 {
-                    let (transport, open) = (Arc::clone(transport), Arc::clone(&self.open));
+                    let transport = Arc::clone(transport);
                     answerer.answer(
                         from,
                         body.clone(),
@@ -128,8 +172,8 @@ impl Calls {
             }
             Packet::Response { id, body } => {
                 let mut waiting = self.waiting.lock();
-                if waiting.get(id).is_some_and(|(asked, _)| *asked == from)
-                    && let Some((_, sender)) = waiting.remove(id)
+                if waiting.calls.get(id).is_some_and(|(asked, _)| *asked == from)
+                    && let Some((_, sender)) = waiting.calls.remove(id)
                 {
                     // Sending fails if the caller has given up.
                     let _ = sender.send(body.clone());

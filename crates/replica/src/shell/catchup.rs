@@ -1,34 +1,36 @@
-//! The `catchup` thread reads the log and transfers snapshots, so that slow work does not delay
-//! other threads.
+//! The `catchup` thread reads the log and serves snapshots. It never waits for a state machine.
 //!
-//! The thread also loads the data of groups that were not used for some time.
-//!
-//! Reading the log and storing received pieces have priority: the thread serves at most one piece
-//! of a snapshot before it looks for other jobs again.
+//! Each read and each piece has about 1 MiB, and a group has only a few reads at a time. The thread
+//! does all waiting reads, serves one piece, and looks for jobs again. So all groups take turns.
 
-use std::sync::{Arc, mpsc};
+use std::collections::BTreeMap;
 
-use conclave_consensus::{GroupId, LogReadId, NodeId, SlotRange};
-use conclave_storage::{Job, LogStore, StateError};
+use conclave_consensus::{GroupId, LogReadId, NodeId, SlotRange, Time};
+use conclave_fair::Resource;
+use conclave_storage::{LogStore, SnapshotSource};
 use conclave_transport::Packet;
 
-use super::{GroupEnd, apply::ApplyJob, clock, ending::Ending, shared::Shared};
-use crate::{
-    Applier, ArrivedPiece, HostInput, PieceRequest, SnapshotTransfers, SnapshotTurn, isolation,
+use super::{
+    apply::{ApplyJob, Applying},
+    clock,
+    ending::Ending,
+    shared::Shared,
 };
+use crate::{HostInput, PieceRequest, SnapshotTransfers, SnapshotTurn, isolation};
 
 #[derive(Debug)]
 pub(super) enum CatchupJob {
     ReadLog { group: GroupId, id: LogReadId, range: SlotRange, bytes_max: u32 },
-    Store { group: GroupId, piece: ArrivedPiece },
-    Forget { group: GroupId, fetch: u64 },
     Serve { to: NodeId, group: GroupId, request: PieceRequest },
-    Load { group: GroupId, job: Box<dyn Job> },
-    End { ending: Ending, applier: Box<Applier> },
+    Opened { group: GroupId, source: Option<Box<dyn SnapshotSource>> },
+    End { ending: Ending, state: Box<Applying> },
 }
 
-pub(super) fn run(shared: &Arc<Shared>, log: &dyn LogStore, serve_bytes_per_second: Option<u64>) {
-    let mut jobs = Vec::new();
+/// The answers to [`ApplyJob::OpenSnapshot`] that no transfer has taken yet.
+type Opened = BTreeMap<GroupId, Option<Box<dyn SnapshotSource>>>;
+
+pub(super) fn run(shared: &Shared, log: &dyn LogStore, serve_bytes_per_second: Option<u64>) {
+    let (mut jobs, mut opened) = (Vec::new(), Opened::new());
     let mut transfers = SnapshotTransfers::new(serve_bytes_per_second);
     loop {
         let wait = transfers.next_deadline().map(|at| at.since(clock::now()));
@@ -38,61 +40,59 @@ pub(super) fn run(shared: &Arc<Shared>, log: &dyn LogStore, serve_bytes_per_seco
         for job in jobs.drain(..) {
             match job {
                 CatchupJob::ReadLog { group, id, range, bytes_max } => {
+                    let began = clock::now();
                     match log.read(group, range, bytes_max as usize) {
                         Ok(result) => shared.send_to_host(HostInput::LogRead { group, id, result }),
                         Err(error) => return shared.halt(error.into()),
                     }
+                    add_work(shared, group, Resource::Log, began);
                 }
-                CatchupJob::Store { group, piece } => {
-                    let mut open = |generation| {
-                        let (answer, sink) = mpsc::sync_channel(1);
-                        shared.applies.push(ApplyJob::Receive { group, generation, answer });
-                        // `recv` fails if the shell is stopping.
-                        sink.recv().unwrap_or(Err(StateError::Closed))
-                    };
-                    shared.send_to_host(transfers.store(group, piece, &mut open));
-                }
-                CatchupJob::Forget { group, fetch } => transfers.forget(group, fetch),
                 CatchupJob::Serve { to, group, request } => {
                     if let Some(confirmation) = transfers.ask(to, group, request) {
-                        shared.transport().send(to, &mut vec![confirmation]);
+                        shared.send(to, &mut vec![confirmation]);
                     }
                 }
-                CatchupJob::Load { group, job } => {
-                    let failure = match isolation::run(true, || job.run()) {
-                        Some(loaded) => loaded.err().map(GroupEnd::State),
-                        None => Some(GroupEnd::Panicked("state machine")),
-                    };
-                    shared.applies.push(ApplyJob::Loaded { group, failure });
+                CatchupJob::Opened { group, source } => {
+                    if transfers.resume(group) {
+                        opened.insert(group, source);
+                    }
                 }
-                CatchupJob::End { ending, applier } => {
+                CatchupJob::End { ending, state } => {
                     isolation::run(ending.group.is_isolated, || {
-                        // Drop the group's snapshot transfers first, because they use the state of
-                        // the applier.
+                        // Drop the group's snapshot transfers first, because they use its state.
                         transfers.remove_group(ending.group.id);
-                        drop(applier);
+                        opened.remove(&ending.group.id);
+                        drop(state);
                     });
                     ending.finish();
                 }
             }
         }
-        serve(shared, &mut transfers);
+        serve(shared, &mut transfers, &mut opened);
+        // An open checkpoint keeps old files, and becomes too old for later fetches.
+        if transfers.waiting().next().is_none() {
+            opened.clear();
+        }
     }
 }
 
+fn add_work(shared: &Shared, group: GroupId, resource: Resource, began: Time) {
+    shared.groups.read(group, |of| of.account.add_work(resource, clock::now().since(began)));
+}
+
 /// Serves a piece of a snapshot if one is due.
-fn serve(shared: &Shared, transfers: &mut SnapshotTransfers) {
+fn serve(shared: &Shared, transfers: &mut SnapshotTransfers, opened: &mut Opened) {
     let began = clock::now();
-    let mut open = |group| {
-        let (answer, source) = mpsc::sync_channel(1);
-        shared.applies.push(ApplyJob::Snapshot { group, answer });
-        source.recv().ok().flatten()
-    };
+    while let Some(group) = transfers.pause_unopened(began, |group| opened.contains_key(&group)) {
+        shared.applies.push(group, ApplyJob::OpenSnapshot);
+    }
+    let mut open = |group| opened.remove(&group).flatten();
     let Some(SnapshotTurn { to, packet: Some(packet), error }) = transfers.serve(began, &mut open)
     else {
         return;
     };
     if let Packet::SnapshotPiece { group, fetch, after, body, last } = &packet {
+        add_work(shared, *group, Resource::Snapshots, began);
         if let Some(error) = error {
             tracing::warn!(%group, %error, "snapshot cannot be read");
         }
@@ -107,5 +107,5 @@ fn serve(shared: &Shared, transfers: &mut SnapshotTransfers) {
             "snapshot piece served"
         );
     }
-    shared.transport().send(to, &mut vec![packet]);
+    shared.send(to, &mut vec![packet]);
 }

@@ -16,15 +16,14 @@ pub struct ShellConfig {
     pub checkpoint: CheckpointPolicy,
     /// Maximum number of unanswered proposals from this node's clients. Further proposals are
     /// refused as busy. A group that was added to the running shell can use at most half of this
-    /// limit, so that other groups can still propose. Default 8,192.
+    /// limit, so that other groups can still propose. Each group can have a 32nd of this number
+    /// even above the limit. Default 8,192.
     pub proposals_max: usize,
     /// Maximum number of linearizable reads that can wait in a group. Further reads are refused as
     /// busy. Default 16,384.
     pub reads_max: usize,
     /// Maximum number of received batches that can wait for the host. A batch contains the packets
-    /// that arrived together from one node. Batches and proposals share a queue, which has room for
-    /// this number plus [`proposals_max`](Self::proposals_max). If the queue is full, the shell
-    /// drops packets. Default 4,096.
+    /// that arrived together from one node. The shell drops further packets. Default 4,096.
     pub packets_max: usize,
     /// Maximum rate at which this node sends snapshots, in bytes per second. All fetching nodes
     /// share this limit. `None`, the default, means no limit. Allow at least 100 KiB per second for
@@ -44,6 +43,9 @@ pub struct ShellConfig {
     /// The memory budget of the node. The account with the id of a group has the group's weight,
     /// and records what the group uses. By default, the memory has no limit.
     pub budget: Budget,
+    /// Groups whose work goes before the work of all other groups. Their load must be small.
+    /// Default: none.
+    pub urgent_groups: Vec<GroupId>,
 }
 
 /// Receives events of the groups, for example for metrics. The shell's threads call the observer,
@@ -72,6 +74,7 @@ impl ShellConfig {
             unload_after: None,
             observer: None,
             budget: Budget::default(),
+            urgent_groups: Vec::new(),
         }
     }
 }

@@ -13,7 +13,7 @@ use conclave_transport::Packet;
 
 use super::{
     Fatal, GroupEnd, Role,
-    apply::ApplyJob,
+    apply::{self, ApplyJob},
     catchup::CatchupJob,
     clock,
     ending::Ending,
@@ -82,6 +82,8 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                 ShellInput::Host(input) => {
                     if let HostInput::ReadBarrier { group, .. } = &input {
                         reading.insert(*group);
+                    } else if matches!(input, HostInput::Packets { .. }) {
+                        shared.packets.fetch_sub(1, Ordering::Relaxed);
                     }
                     host.step(now, input);
                 }
@@ -107,7 +109,8 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                     }
                     host.add_isolated_group(group.id, core, generation);
                     host.deliver_early(now, group.id);
-                    shared.applies.push(ApplyJob::Add { group: Arc::clone(&group), applier });
+                    host.share_memory(group.id, shared.entries_share(&group));
+                    apply::add(shared, Arc::clone(&group), applier);
                     groups.insert(group.id, group);
                     let _ = answer.send(());
                 }
@@ -160,7 +163,7 @@ fn end(shared: &Shared, host: &mut Host, groups: &mut Groups<Arc<Group>>, ending
 struct Outgoing {
     packets: BTreeMap<NodeId, Vec<Packet>>,
     logs: Vec<LogJob>,
-    applies: Vec<ApplyJob>,
+    applies: Vec<(GroupId, ApplyJob)>,
 }
 
 /// Carries out the effects. Returns `false` if the host must stop. In that case, none of the
@@ -187,16 +190,16 @@ fn dispatch(
                 if let Some(observer) = &shared.observer {
                     observer.chosen(group, &entries);
                 }
-                out.applies.push(ApplyJob::Work { group, work: ApplyWork::Entries(entries) });
+                out.applies.push((group, ApplyJob::Work(ApplyWork::Entries(entries))));
             }
             HostEffect::ReadLog { group, id, range, bytes_max } => {
                 shared.catchups.push(CatchupJob::ReadLog { group, id, range, bytes_max });
             }
             HostEffect::StorePiece { group, piece } => {
-                shared.catchups.push(CatchupJob::Store { group, piece });
+                out.applies.push((group, ApplyJob::StorePiece(piece)));
             }
             HostEffect::ForgetFetch { group, fetch } => {
-                shared.catchups.push(CatchupJob::Forget { group, fetch });
+                out.applies.push((group, ApplyJob::ForgetFetch(fetch)));
             }
             HostEffect::ServePiece { to, group, request } => {
                 // If the queue is full, the request is dropped. The other node then repeats its
@@ -223,7 +226,7 @@ fn dispatch(
             HostEffect::Membership { group, config, committed } => {
                 if let Some(of) = groups.get(group) {
                     if committed && of.is_removed_by(&config) {
-                        out.applies.push(ApplyJob::Released(group));
+                        out.applies.push((group, ApplyJob::Released));
                     }
                     *of.newest_membership.lock() = config;
                 }
@@ -243,10 +246,10 @@ fn dispatch(
         }
     }
     shared.logs.push_all(&mut out.logs);
-    shared.applies.push_all(&mut out.applies);
+    shared.applies.push_all(out.applies.drain(..));
     for (to, packets) in &mut out.packets {
         if !packets.is_empty() {
-            shared.transport().send(*to, packets);
+            shared.send(*to, packets);
             packets.clear();
         }
     }

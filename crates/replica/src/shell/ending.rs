@@ -6,7 +6,7 @@
 //! 1. The host's task stops passing inputs to the core, and answers all waiting requests with an
 //!    error.
 //! 2. The log thread makes the last operations durable.
-//! 3. The apply thread waits for a running checkpoint.
+//! 3. The group leaves the apply threads, after a running checkpoint has ended.
 //! 4. The catch-up thread drops the snapshot transfers and the state machine.
 //!
 //! Each thread first passes on all earlier results of the group, and then the [`Ending`]. So if the

@@ -2,14 +2,15 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use conclave_consensus::{Ballot, GroupId, Membership, NodeId, ReplicaId, Slot, Time};
+use conclave_fair::Account;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{GroupEnd, GroupSetup, clock, reads::ReadGate};
+use super::{GroupEnd, GroupSetup, clock, reads::ReadGate, window::Window};
 
 /// The leader of a group, as far as this node knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,6 +29,12 @@ pub(super) struct Group {
     pub(super) id: GroupId,
     /// Whether the shell keeps running if this group fails. See [`isolation`](crate::isolation).
     pub(super) is_isolated: bool,
+    /// Whether the group's work goes before that of other groups.
+    pub(super) is_urgent: bool,
+    pub(super) account: Account,
+    pub(super) window: Window,
+    /// Whether a checkpoint can become due without new work.
+    pub(super) is_watched: AtomicBool,
     replica: ReplicaId,
     /// The reads that wait for a barrier, and the last applied slot.
     pub(super) gate: Arc<ReadGate>,
@@ -42,16 +49,27 @@ pub(super) struct Group {
     /// The committed membership at the last applied slot.
     membership: watch::Sender<Membership>,
     end: watch::Sender<Option<GroupEnd>>,
-    /// Counts the unanswered proposals of an isolated group. Each proposal holds a clone of this
+    /// Counts the unanswered proposals of the group. Each proposal holds a clone of this
     /// `Arc`, and so adds one to the reference count.
     pub(super) proposals: Arc<()>,
 }
 
 impl Group {
-    pub(super) fn new(setup: &GroupSetup, gate: Arc<ReadGate>, is_isolated: bool) -> Self {
+    pub(super) fn new(
+        setup: &GroupSetup,
+        gate: Arc<ReadGate>,
+        account: Account,
+        window: Window,
+        is_isolated: bool,
+        is_urgent: bool,
+    ) -> Self {
         Self {
             id: setup.group,
             is_isolated,
+            is_urgent,
+            account,
+            window,
+            is_watched: AtomicBool::new(true),
             replica: setup.core.replica(),
             gate,
             role: watch::Sender::new(Role::default()),

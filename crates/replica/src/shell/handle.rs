@@ -1,7 +1,10 @@
 //! The handle through which services use a [`Shell`](super::Shell), which runs the groups of a
 //! node.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -13,10 +16,10 @@ use tokio::sync::{oneshot, watch};
 use super::{
     BarrierError, Fatal, Role, clock,
     group::Group,
-    mailbox::Refused,
     reads::{Baton, WaitingRead},
     shared::{Shared, ShellInput},
-    waiters::PendingAnswer,
+    waiters::{Others, PendingAnswer},
+    window,
 };
 use crate::{HostCounters, HostInput, ProposeError, ReconfigureError, Room};
 
@@ -35,7 +38,7 @@ impl Handle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, group: GroupId, payload: Bytes) -> Result<Bytes, ProposeError> {
-        self.submit(group, |id| {
+        self.submit(group, payload.len(), |id| {
             let batch = vec![Proposal { id, payload }];
             ShellInput::Host(HostInput::Propose { group, batch })
         })
@@ -82,7 +85,8 @@ impl Handle {
         ballot: Ballot,
         payload: Bytes,
     ) -> Result<Bytes, ProposeError> {
-        self.submit(group, |id| {
+        // These commands must keep their order, so they do not wait for the window.
+        self.submit(group, 0, |id| {
             let proposal = Proposal { id, payload };
             ShellInput::Host(HostInput::ProposeIn { group, ballot, proposal })
         })
@@ -92,34 +96,37 @@ impl Handle {
     async fn submit(
         &self,
         group: GroupId,
+        bytes: usize,
         input: impl FnOnce(ProposalId) -> ShellInput,
     ) -> Result<Bytes, ProposeError> {
         let (_counted, others) = self.count_proposal(group);
         let place: PendingAnswer<Result<Bytes, ProposeError>> =
             self.shared.waiters.wait(group, others).ok_or(ProposeError::Busy)?;
-        match self.shared.inbox.offer(input(place.id)) {
-            Ok(()) => place.answer().await.unwrap_or(Err(ProposeError::Stopped)),
-            Err(Refused::Full) => Err(ProposeError::Busy),
-            Err(Refused::Closed) => Err(ProposeError::Stopped),
+        let needs_window = bytes > window::SMALL_BYTES && !self.shared.has_one_group();
+        let of = needs_window.then(|| self.shared.groups.read(group, Arc::clone)).flatten();
+        let _entered = match &of {
+            // The box keeps the future of a small proposal small.
+            Some(of) => Some(Box::pin(of.window.enter(place.id, bytes, &of.account)).await),
+            None => None,
+        };
+        // The group may have ended during the wait. Its next replica must not get the proposal.
+        let has_failed = of.is_some() && place.is_answered();
+        if has_failed || !self.shared.inbox.push_if_open(input(place.id)) {
+            return Err(ProposeError::Stopped);
         }
+        place.answer().await.unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// Counts a proposal if its group is *isolated* (added to the running shell). Returns a guard
-    /// and the number `n` of the group's other unanswered proposals. The proposal counts until the
-    /// guard is dropped.
-    ///
-    /// The node has a limited number of places for unanswered proposals. The shell accepts this
-    /// proposal only if `n` places remain free afterwards. So one group can use at most half of the
-    /// places, even if the group has no quorum and gets more and more proposals.
-    fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, usize) {
-        if self.shared.has_one_group() {
-            return (None, 0);
-        }
-        let count = |of: &Arc<Group>| of.is_isolated.then(|| Arc::clone(&of.proposals));
-        let counted = self.shared.groups.read(group, count).flatten();
-        // Subtract two references: the group itself holds one, and this proposal holds the other.
-        let others = counted.as_ref().map_or(0, |all| Arc::strong_count(all).saturating_sub(2));
-        (counted, others)
+    /// Counts a proposal of a group until the returned guard is dropped.
+    fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, Others) {
+        let count = |of: &Arc<Group>| {
+            // The group itself holds one reference.
+            let count = Arc::strong_count(&of.proposals) - 1;
+            (Some(Arc::clone(&of.proposals)), Others { count, leaves_room: of.is_isolated })
+        };
+        let counted =
+            if self.shared.has_one_group() { None } else { self.shared.groups.read(group, count) };
+        counted.unwrap_or((None, Others { count: usize::MAX, leaves_room: false }))
     }
 
     /// How much free space the disks of this node have. Check this before you propose a command: if
@@ -171,13 +178,14 @@ impl Handle {
         group: GroupId,
         input: impl FnOnce(ProposalId) -> ShellInput,
     ) -> Result<(), ReconfigureError> {
+        let (_counted, others) = self.count_proposal(group);
+        let others = Others { leaves_room: false, ..others };
         let place: PendingAnswer<Result<(), ReconfigureError>> =
-            self.shared.waiters.wait(group, 0).ok_or(ReconfigureError::Busy)?;
-        match self.shared.inbox.offer(input(place.id)) {
-            Ok(()) => place.answer().await.unwrap_or(Err(ReconfigureError::Stopped)),
-            Err(Refused::Full) => Err(ReconfigureError::Busy),
-            Err(Refused::Closed) => Err(ReconfigureError::Stopped),
+            self.shared.waiters.wait(group, others).ok_or(ReconfigureError::Busy)?;
+        if !self.shared.inbox.push_if_open(input(place.id)) {
+            return Err(ReconfigureError::Stopped);
         }
+        place.answer().await.unwrap_or(Err(ReconfigureError::Stopped))
     }
 
     /// The committed membership at the last slot that this node has applied. The receiver is
@@ -230,8 +238,23 @@ impl Handle {
     /// Sends a request to another node's service. Returns `None` if there will be no answer. The
     /// caller should set a timeout.
     pub async fn ask(&self, node: NodeId, question: Bytes) -> Option<Bytes> {
-        let answer = self.shared.calls.ask(node, question, self.shared.transport())?;
-        answer.await.ok()
+        self.shared.calls.ask(None, node, question, self.shared.transport()).await
+    }
+
+    /// Like [`ask`](Self::ask), for a request that a client of `group` has caused. The requests of
+    /// other groups cannot use up this group's limit for open requests.
+    pub async fn ask_for(&self, group: GroupId, node: NodeId, question: Bytes) -> Option<Bytes> {
+        self.shared.calls.ask(Some(group), node, question, self.shared.transport()).await
+    }
+
+    /// How long the current write or sync of the log has been running. Zero if there is none. The
+    /// call takes no lock, so it also returns while the disk hangs.
+    #[must_use]
+    pub fn log_stalled_for(&self) -> Duration {
+        match self.shared.writes_since.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since => clock::now().since(Time(since)),
+        }
     }
 
     /// Asks this node's replica to transfer the leadership to the replica on the node `to`. This
@@ -255,7 +278,7 @@ impl Handle {
     /// For the other errors, see [`ProposeError`].
     pub async fn transfer_and_wait(&self, group: GroupId, to: NodeId) -> Result<(), ProposeError> {
         let transfer = |id| ShellInput::Host(HostInput::Transfer { group, id, to });
-        match self.submit(group, transfer).await {
+        match self.submit(group, 0, transfer).await {
             Ok(_) | Err(ProposeError::Unknown) => Ok(()),
             Err(why) => Err(why),
         }

@@ -2,19 +2,24 @@
 //! is full, the thread keeps the operations in order and tries again until there is room. Messages
 //! and answers that depend on these operations wait for the sync.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use conclave_consensus::{GroupId, LogOp, Mark, NodeId, SnapshotMeta};
+use conclave_consensus::{GroupId, LogOp, Mark, NodeId, SnapshotMeta, Time};
+use conclave_fair::Resource;
 use conclave_storage::{Appended, LogError, LogStore, destruction, is_destroyed, scheduling};
 use conclave_transport::Packet;
 use tokio::sync::oneshot;
 
 use super::{
     apply::ApplyJob,
+    clock,
     ending::Ending,
     shared::{Shared, ShellInput},
 };
-use crate::{HostInput, LogBatch, Logged, Room};
+use crate::{HostInput, LogBatch, Logged, Room, log_batch::size_bytes};
 
 /// Pause before the next attempt to write to a full disk.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
@@ -78,7 +83,12 @@ fn write_all(shared: &Arc<Shared>, log: &dyn LogStore) {
                 LogJob::Depart(departure) => writer.departures.push(departure),
             }
         }
-        match writer.write().and_then(|room| writer.complete_departures().map(|()| room)) {
+        let began = clock::now();
+        shared.writes_since.store(began.0, Ordering::Relaxed);
+        let written =
+            writer.write(began).and_then(|room| writer.complete_departures().map(|()| room));
+        shared.writes_since.store(0, Ordering::Relaxed);
+        match written {
             Ok(room) => {
                 pause = if room == Room::None || !writer.departures.is_empty() {
                     RETRY_EVERY
@@ -103,29 +113,56 @@ struct Writer<'a> {
     appended: LogBatch,
     departures: Vec<Departure>,
     inputs: Vec<ShellInput>,
+    /// The group and the size of each element of the current write.
+    sizes: Vec<(GroupId, usize)>,
 }
 
 impl<'a> Writer<'a> {
     fn new(shared: &'a Shared, log: &'a dyn LogStore) -> Self {
         let (waiting, appended) = (LogBatch::default(), LogBatch::default());
-        Self { shared, log, waiting, appended, departures: Vec::new(), inputs: Vec::new() }
+        Self {
+            shared,
+            log,
+            waiting,
+            appended,
+            departures: Vec::new(),
+            inputs: Vec::new(),
+            sizes: Vec::new(),
+        }
     }
 
     /// Writes waiting operations, as far as the disk has room. If the node has several groups, this
     /// method stops after about [`TURN_BYTES`]. Returns how much room is left.
-    fn write(&mut self) -> Result<Room, LogError> {
+    fn write(&mut self, began: Time) -> Result<Room, LogError> {
         // If the disk was full, the operations of the last call may not be synced yet. So sync them
         // first.
         if !self.sync()? {
             return Ok(Room::None);
         }
         let bytes_max = if self.shared.has_one_group() { usize::MAX } else { TURN_BYTES };
-        let turn = self.waiting.begin_turn(bytes_max);
+        let weight = |group| self.shared.groups.read(group, |of| of.account.weight());
+        let turn =
+            self.waiting.begin_weighted_turn(bytes_max, |group| weight(group).unwrap_or_default());
         let Appended { elements, has_reserve } =
             self.log.try_append(&self.waiting.operations()[..turn])?;
         self.appended = self.waiting.split_to(elements);
+        self.sizes.extend(self.appended.operations().iter().map(|of| (of.0, size_bytes(of))));
         let is_complete = self.sync()? && elements == turn;
+        self.record(clock::now().since(began));
         Ok(Room::after_write(is_complete, has_reserve))
+    }
+
+    /// Divides the time of a write between its groups, by bytes. The remaining groups have waited.
+    fn record(&mut self, took: Duration) {
+        let groups = &self.shared.groups;
+        let total = self.sizes.iter().map(|(_, bytes)| bytes).sum::<usize>().max(1);
+        for (group, bytes) in self.sizes.drain(..) {
+            let part = took.mul_f64(bytes as f64 / total as f64);
+            groups.read(group, |of| of.account.add_work(Resource::Log, part));
+        }
+        for (group, _) in self.waiting.operations() {
+            groups.read(*group, |of| of.account.add_wait(Resource::Log, took));
+        }
     }
 
     /// Makes the appended operations durable, and then passes on the work that waited for them.
@@ -147,7 +184,7 @@ impl<'a> Writer<'a> {
         self.inputs.extend(marks.into_iter().map(logged));
         self.shared.inbox.push_all(&mut self.inputs);
         for (group, work) in installs {
-            self.shared.applies.push(ApplyJob::Work { group, work });
+            self.shared.applies.push(group, ApplyJob::Work(work));
         }
         Ok(true)
     }
@@ -186,7 +223,9 @@ impl<'a> Writer<'a> {
         }
         for departure in ready {
             match departure {
-                Departure::End(ending) => self.shared.applies.push(ApplyJob::End(ending)),
+                Departure::End(ending) => {
+                    self.shared.applies.push(ending.group.id, ApplyJob::End(ending))
+                }
                 // Ignore the result of `send`, which fails if the caller no longer waits.
                 Departure::Destroy { group, answer } => {
                     self.shared.groups.release(group);

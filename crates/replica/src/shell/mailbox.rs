@@ -64,7 +64,12 @@ impl<T, B: Bell> Mailbox<T, B> {
     /// is limited.
     pub(crate) fn push(&self, item: T) {
         // If the mailbox is closed, there is no receiver that needs the item.
-        let _ = self.put(item, usize::MAX);
+        self.push_if_open(item);
+    }
+
+    /// Like [`push`](Self::push), but returns false if the mailbox is closed.
+    pub(crate) fn push_if_open(&self, item: T) -> bool {
+        self.put(item, usize::MAX).is_ok()
     }
 
     /// Adds several items in order, like [`push`](Self::push), but locks the queue and wakes the

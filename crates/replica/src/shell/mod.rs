@@ -6,12 +6,11 @@
 //! - The thread `log` waits for its mailbox and the disk. It appends the operations of all groups
 //!   and syncs them together. After the sync, the thread passes the packets that waited for this
 //!   sync to the host's task, which sends them.
-//! - The thread `apply` waits for its mailbox. It applies chosen entries, answers clients, and
-//!   releases waiting reads.
-//! - The thread `checkpoint` waits for its mailbox and the disk. It writes checkpoints, and returns
-//!   unused memory to the operating system.
-//! - The thread `catchup` waits for its mailbox and the disk. It reads the log, and stores and
-//!   serves snapshots.
+//! - The `apply` threads apply chosen entries, answer clients, and release waiting reads. They also
+//!   load idle groups, and store and install snapshots. No thread belongs to a group.
+//! - The `checkpoint` threads write checkpoints.
+//! - The thread `catchup` reads the log, and serves snapshots.
+//! - The thread `upkeep` waits for the clock. It hands out regular chores, and frees memory.
 //!
 //! All queues are bounded. If too many proposals or reads of clients are waiting, the shell refuses
 //! further requests as busy. If too many packets are waiting, it drops further packets. The
@@ -32,6 +31,7 @@ mod known_groups;
 mod lifecycle;
 mod log;
 mod mailbox;
+mod pool;
 mod proposals;
 mod reads;
 mod setup;
@@ -39,7 +39,9 @@ mod shared;
 mod start;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 mod waiters;
+mod window;
 
 pub use self::{
     calls::{Answerer, Responder},

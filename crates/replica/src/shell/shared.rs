@@ -9,6 +9,7 @@ use std::{
 };
 
 use conclave_consensus::{Consensus, GroupId, NodeId, ProposalId, ReplicaId, Slot, Status};
+use conclave_fair::{Budget, Memory, Resource, Weight};
 use conclave_storage::LogStore;
 use conclave_transport::{Inbound, Packet, Transport};
 use parking_lot::Mutex;
@@ -16,23 +17,31 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use super::{
     Answerer, Fatal, GroupEnd, GroupSetup, ShellConfig, ShellObserver,
-    apply::ApplyJob,
+    apply::{self, ApplyJob, Applying},
     calls::Calls,
     catchup::CatchupJob,
-    checkpoint::CheckpointInput,
+    checkpoint::{self, Checkpoint},
     group::Group,
     known_groups::KnownGroups,
     log::LogJob,
-    mailbox::{Mailbox, Refused},
+    mailbox::Mailbox,
+    pool::Pool,
     reads::{ROUNDS_MAX, ReadGate},
+    upkeep::UpkeepInput,
     waiters::Waiters,
+    window::Window,
 };
-use crate::{Applier, CheckpointPolicy, HostCounters, HostInput, ProposeError, Room};
+use crate::{
+    Applier, CheckpointPolicy, HostCounters, HostInput, ProposeError, Room,
+    share::{Share, Space},
+};
 
 /// Maximum queue length of the catch-up thread. If the queue is full, the shell drops requests for
 /// snapshot pieces, and the requesting nodes must ask again. The limit does not apply to other
 /// kinds of jobs.
 const CATCHUPS_MAX: usize = 1_024;
+
+const MIB: usize = 1 << 20;
 
 /// The lowest `BARRIER_BITS` bits of a read barrier's id count the barriers of one group. The
 /// higher bits identify the group: they hold the value that [`Shared::created`] had when the group
@@ -49,11 +58,28 @@ pub(super) struct Shared {
     pub(super) checkpoint: CheckpointPolicy,
     pub(super) inbox: Arc<Mailbox<ShellInput, Notify>>,
     pub(super) logs: Mailbox<LogJob>,
-    pub(super) applies: Mailbox<ApplyJob>,
+    pub(super) applies: Pool<Box<Applying>, ApplyJob>,
     /// The last result of [`Host::awaits_applied`](crate::Host::awaits_applied). While it is false,
     /// `Applied` inputs are not urgent, so the apply thread queues them without waking the host.
     pub(super) applies_awaited: AtomicBool,
-    pub(super) checkpoints: Mailbox<CheckpointInput>,
+    pub(super) checkpoints: Pool<Checkpoint, ()>,
+    pub(super) upkeep: Mailbox<UpkeepInput>,
+    /// Held by the thread that unloads a large group.
+    pub(super) unloading: Mutex<()>,
+    pub(super) budget: Budget,
+    urgent_groups: Vec<GroupId>,
+    /// The memory for changes that no checkpoint contains yet.
+    pub(super) unsaved_space: Arc<Space>,
+    /// The memory for the entries that the cores hold.
+    entries_space: Arc<Space>,
+    /// The bytes of this node's proposals that are not applied yet.
+    window_space: Arc<Space>,
+    /// The disk space for entries that a checkpoint already contains.
+    pub(super) log_space: Arc<Space>,
+    /// The time at which the log thread began its current write, or zero.
+    pub(super) writes_since: AtomicU64,
+    /// The number of received batches in the inbox.
+    pub(super) packets: AtomicUsize,
     /// The number of groups whose checkpoint waits for free space.
     pub(super) checkpoints_postponed: AtomicUsize,
     pub(super) room: watch::Sender<Room>,
@@ -134,6 +160,7 @@ impl Shared {
         answerer: Option<Arc<dyn Answerer>>,
     ) -> Self {
         let inbox = Mailbox::new(config.packets_max.saturating_add(config.proposals_max));
+        let limit_bytes = config.budget.limit_bytes();
         let shared = Self {
             node: config.host.node,
             groups: KnownGroups::default(),
@@ -142,9 +169,19 @@ impl Shared {
             checkpoint: config.checkpoint,
             inbox: Arc::new(inbox),
             logs: Mailbox::new(usize::MAX),
-            applies: Mailbox::new(usize::MAX),
+            applies: Pool::new(apply::THREADS, Resource::Apply),
             applies_awaited: AtomicBool::new(true),
-            checkpoints: Mailbox::new(usize::MAX),
+            checkpoints: Pool::new(checkpoint::THREADS, Resource::Checkpoints),
+            upkeep: Mailbox::new(usize::MAX),
+            unloading: Mutex::new(()),
+            budget: config.budget.clone(),
+            urgent_groups: config.urgent_groups.clone(),
+            unsaved_space: Space::new(limit_bytes / 8, 4 * MIB),
+            entries_space: Space::new(limit_bytes / 16, 2 * MIB),
+            window_space: Space::new((limit_bytes / 64).min(32 * MIB), MIB / 4),
+            log_space: Space::new(256 * MIB, 2 * MIB),
+            writes_since: AtomicU64::new(0),
+            packets: AtomicUsize::new(0),
             checkpoints_postponed: AtomicUsize::new(0),
             room: watch::Sender::default(),
             catchups: Mailbox::new(CATCHUPS_MAX),
@@ -172,7 +209,22 @@ impl Shared {
         // an earlier run of the group cannot confirm a new barrier.
         let last_id = self.created.fetch_add(1, Ordering::Relaxed) << BARRIER_BITS;
         let gate = ReadGate::new(setup.state.slot, self.reads_max, ROUNDS_MAX, last_id, begin);
-        Arc::new(Group::new(setup, gate, is_isolated))
+        let (account, is_urgent) =
+            (self.budget.account(group.0), self.urgent_groups.contains(&group));
+        if is_urgent {
+            // The log and the transport know only weights.
+            account.set_weight(Weight::MAX);
+        }
+        let window = Window::new(self.window_space.share());
+        Arc::new(Group::new(setup, gate, account, window, is_isolated, is_urgent))
+    }
+
+    pub(super) fn entries_share(&self, group: &Group) -> Share {
+        self.entries_space.share_in(&group.account, Memory::Entries)
+    }
+
+    pub(super) fn send(&self, to: NodeId, packets: &mut Vec<Packet>) {
+        self.transport().send_fairly(to, packets, &self.budget);
     }
 
     /// Whether the shell has had only one group since its start.
@@ -238,6 +290,7 @@ impl Shared {
         self.inbox.clear();
         self.logs.clear();
         self.applies.clear();
+        self.checkpoints.clear();
         self.catchups.clear();
     }
 
@@ -247,6 +300,7 @@ impl Shared {
         self.applies.close();
         self.checkpoints.close();
         self.catchups.close();
+        self.upkeep.close();
         self.waiters.fail_all(ProposeError::Stopped);
         for group in self.groups.all() {
             group.gate.fail_all();
@@ -267,11 +321,13 @@ impl Inbound for Inlet {
         if packets.is_empty() {
             return;
         }
-        // If the mailbox is full, the packets are dropped. The engines tolerate lost packets.
-        if shared.inbox.offer(ShellInput::Host(HostInput::Packets { from, packets }))
-            == Err(Refused::Full)
-        {
+        // Proposals do not count here, so clients cannot displace the packets of other groups.
+        if shared.packets.load(Ordering::Relaxed) >= shared.packets_max {
+            // The engines tolerate lost packets.
             tracing::debug!(%from, bound = shared.packets_max, "host is behind: packets dropped");
+            return;
         }
+        shared.packets.fetch_add(1, Ordering::Relaxed);
+        shared.send_to_host(HostInput::Packets { from, packets });
     }
 }

@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use super::{
     Answerer, GroupSetup, Handle, ShellConfig, apply, catchup, checkpoint, decide, log, setup,
     shared::{Inlet, Shared},
+    upkeep,
 };
 use crate::{Applier, Host};
 
@@ -60,10 +61,11 @@ impl Prepared {
         let _ = shared.transport.set(transport);
         let _ = shared.log.set(Arc::clone(&log));
         let mut host = Host::new(config.host);
-        let mut appliers = Vec::new();
         for GroupSetup { group, core, machine, state } in groups {
             host.add_group(group, core, state.generation);
-            appliers.push((group, Applier::new(machine, state, config.checkpoint)));
+            let Some(of) = shared.groups.read(group, Arc::clone) else { continue };
+            host.share_memory(group, shared.entries_share(&of));
+            apply::add(&shared, of, Box::new(Applier::new(machine, state, config.checkpoint)));
         }
         let known = shared.groups.all();
         let mut threads = Vec::new();
@@ -82,12 +84,17 @@ impl Prepared {
         };
         let appended = Arc::clone(&log);
         let (rate, unload_after) = (config.serve_bytes_per_second, config.unload_after);
-        let bodies: [(&'static str, ThreadBody); 4] = [
+        let mut bodies: Vec<(&'static str, ThreadBody)> = vec![
             ("log", Box::new(move |shared| log::run(shared, appended.as_ref()))),
-            ("checkpoint", Box::new(checkpoint::run)),
-            ("apply", Box::new(move |shared| apply::run(shared, appliers, unload_after))),
+            ("upkeep", Box::new(move |shared| upkeep::run(shared, unload_after))),
             ("catchup", Box::new(move |shared| catchup::run(shared, log.as_ref(), rate))),
         ];
+        for thread in 0..apply::THREADS {
+            bodies.push(("apply", Box::new(move |shared| apply::run(shared, thread))));
+        }
+        for thread in 0..checkpoint::THREADS {
+            bodies.push(("checkpoint", Box::new(move |shared| checkpoint::run(shared, thread))));
+        }
         for (name, body) in bodies {
             if let Err(error) = spawn(name, body) {
                 shared.close();

@@ -18,11 +18,12 @@ use parking_lot::Mutex;
 use super::{
     GroupEnd, GroupSetup, Handle, ShellConfig,
     apply::{self, ApplyJob},
-    checkpoint::{self, CheckpointInput, CheckpointJob},
+    checkpoint,
     mailbox::Alarm,
     shared::{Shared, ShellInput},
+    upkeep,
 };
-use crate::{Applier, ApplyWork, CheckpointPolicy, ProposeError};
+use crate::{Applier, ApplyWork, CheckpointPolicy, Length, ProposeError};
 
 /// A group with which the shell starts.
 const FIRST: GroupId = GroupId(1);
@@ -108,7 +109,11 @@ pub(super) fn setup(group: GroupId, work: &Work) -> GroupSetup {
 
 /// The shared data of a shell whose threads do not run.
 fn shell(proposals_max: usize, work: &Work) -> Arc<Shared> {
-    let config = ShellConfig { proposals_max, ..ShellConfig::of(NodeId(1), Epoch(1)) };
+    let config = ShellConfig {
+        proposals_max,
+        urgent_groups: vec![ADDED[2]],
+        ..ShellConfig::of(NodeId(1), Epoch(1))
+    };
     let shared = Shared::new(&config, &[], None);
     for group in ADDED.into_iter().chain([FIRST]) {
         shared.groups.add(&shared.create_group(&setup(group, work), group != FIRST));
@@ -128,21 +133,21 @@ fn push_checkpoints(shared: &Shared, work: &Work) {
     for id in [ADDED[0], ADDED[1], FIRST, ADDED[2]] {
         let group = shared.groups.read(id, Arc::clone).unwrap();
         let job = Box::new(Recorded(id, Arc::clone(work)));
-        shared.checkpoints.push(CheckpointInput::Write(CheckpointJob { group, job }));
+        checkpoint::add(shared, group, job, Length::Short);
     }
 }
 
 #[test]
-fn checkpoints_of_added_groups_wait_for_those_of_the_first_groups() {
+fn the_checkpoint_of_an_urgent_group_goes_first() {
     let work = Work::default();
     let shared = shell(1, &work);
     push_checkpoints(&shared, &work);
     std::thread::scope(|scope| {
-        scope.spawn(|| checkpoint::run(&shared));
+        scope.spawn(|| checkpoint::run(&shared, 0));
         wait_for(&work, 4);
         shared.checkpoints.close();
     });
-    assert_eq!(*work.lock(), [FIRST, ADDED[0], ADDED[1], ADDED[2]]);
+    assert_eq!(*work.lock(), [ADDED[2], ADDED[0], ADDED[1], FIRST]);
 }
 
 #[test]
@@ -151,8 +156,12 @@ fn a_shutdown_does_not_wait_for_the_checkpoints_of_added_groups() {
     let shared = shell(1, &work);
     push_checkpoints(&shared, &work);
     shared.checkpoints.close();
-    std::thread::scope(|scope| scope.spawn(|| checkpoint::run(&shared)).join().unwrap());
+    std::thread::scope(|scope| scope.spawn(|| checkpoint::run(&shared, 0)).join().unwrap());
     assert_eq!(*work.lock(), [FIRST]);
+}
+
+fn add(shared: &Shared, group: GroupId, applier: Applier) {
+    apply::add(shared, shared.groups.read(group, Arc::clone).unwrap(), Box::new(applier));
 }
 
 /// A batch of a hundred entries.
@@ -173,21 +182,21 @@ fn a_group_whose_checkpoint_does_not_keep_up_does_not_delay_the_others() {
     let (shared, policy, busy) = (shell(1, &work), CheckpointPolicy::default(), ADDED[0]);
     // The busy group is one byte below the limit for pending bytes. At the limit, a group applies
     // nothing until its checkpoint ends.
-    let appliers =
-        [(busy, 4 * policy.pending_bytes - 1), (FIRST, 0)].map(|(group, pending_bytes)| {
-            let machine = Recorder { pending_bytes, ..Recorder::new(group, &work) };
-            (group, Applier::new(Box::new(machine), state(), policy))
-        });
+    for (group, pending_bytes) in [(busy, 4 * policy.pending_bytes - 1), (FIRST, 0)] {
+        let machine = Recorder { pending_bytes, ..Recorder::new(group, &work) };
+        add(&shared, group, Applier::new(Box::new(machine), state(), policy));
+    }
     for (group, first) in [(busy, 1), (busy, 101), (busy, 201), (FIRST, 1)] {
-        shared.applies.push(ApplyJob::Work { group, work: entries(first) });
+        shared.applies.push(group, ApplyJob::Work(entries(first)));
     }
     std::thread::scope(|scope| {
         // The first batch starts a checkpoint. This checkpoint never ends, because the test runs no
         // checkpoint thread.
-        scope.spawn(|| apply::run(&shared, appliers.into(), None));
+        scope.spawn(|| apply::run(&shared, 0));
+        scope.spawn(|| upkeep::run(&shared, None));
         // There are four batches, and the thread applies each of them in four parts.
         wait_for(&work, 16);
-        shared.applies.close();
+        shared.close();
     });
     let mut turns = work.lock().clone();
     turns.dedup();
@@ -198,14 +207,14 @@ fn a_group_whose_checkpoint_does_not_keep_up_does_not_delay_the_others() {
 fn a_group_with_slow_entries_does_not_delay_the_others_until_its_batch_ends() {
     let work = Work::default();
     let (shared, busy) = (shell(1, &work), ADDED[0]);
-    let appliers = [(busy, 1), (FIRST, 0)].map(|(group, millis)| {
+    for (group, millis) in [(busy, 1), (FIRST, 0)] {
         let machine =
             Recorder { takes: Duration::from_millis(millis), ..Recorder::new(group, &work) };
-        shared.applies.push(ApplyJob::Work { group, work: entries(1) });
-        (group, Applier::new(Box::new(machine), state(), CheckpointPolicy::default()))
-    });
+        add(&shared, group, Applier::new(Box::new(machine), state(), CheckpointPolicy::default()));
+        shared.applies.push(group, ApplyJob::Work(entries(1)));
+    }
     std::thread::scope(|scope| {
-        scope.spawn(|| apply::run(&shared, appliers.into(), None));
+        scope.spawn(|| apply::run(&shared, 0));
         // The thread applies each batch in four parts.
         wait_for(&work, 8);
         shared.applies.close();
@@ -232,12 +241,13 @@ async fn a_removed_replica_runs_until_the_others_no_longer_need_it() {
             payload: config.clone(),
         };
         let work = ApplyWork::Entries(vec![removal].into());
-        shared.applies.push(ApplyJob::Work { group, work });
+        add(&shared, group, applier);
+        shared.applies.push(group, ApplyJob::Work(work));
         if is_released {
-            shared.applies.push(ApplyJob::Released(group));
+            shared.applies.push(group, ApplyJob::Released);
         }
         shared.applies.close();
-        apply::run(&shared, vec![(group, applier)], None);
+        apply::run(&shared, 0);
         let mut inputs = Vec::new();
         shared.inbox.take(&mut Alarm::new(), None, &mut inputs).await;
         let ends =

@@ -55,12 +55,25 @@ impl Waiting {
     }
 }
 
+/// Each group can have `1 / ASSURED_PART` of the limit for waiting clients, even above this limit.
+const ASSURED_PART: usize = 32;
+
+/// The other unanswered proposals of a group.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Others {
+    pub(crate) count: usize,
+    /// Whether the group must leave as many places free as it uses.
+    pub(crate) leaves_room: bool,
+}
+
 /// The clients of this node that still wait for an answer.
 #[derive(Debug)]
 pub(crate) struct Waiters {
     node: NodeId,
     epoch: Epoch,
     counter: AtomicU64,
+    /// No client with this sequence number or a higher one has given up.
+    patient_from: AtomicU64,
     waiting_max: usize,
     waiting: Mutex<FxHashMap<u64, (GroupId, Waiting)>>,
 }
@@ -76,7 +89,14 @@ pub(crate) struct PendingAnswer<T> {
 impl Waiters {
     pub(crate) fn new(node: NodeId, epoch: Epoch, waiting_max: usize) -> Arc<Self> {
         let waiting = Mutex::default();
-        Arc::new(Self { node, epoch, counter: AtomicU64::new(0), waiting_max, waiting })
+        Arc::new(Self {
+            node,
+            epoch,
+            counter: AtomicU64::new(0),
+            patient_from: AtomicU64::new(0),
+            waiting_max,
+            waiting,
+        })
     }
 
     pub(crate) fn next_id(&self) -> ProposalId {
@@ -84,17 +104,19 @@ impl Waiters {
     }
 
     /// Registers a client that waits for an answer from a group. The number of waiting clients is
-    /// limited. Returns `None` if there is not enough room for this client plus `others` further
-    /// clients.
+    /// limited. Returns `None` if the group has no room for this client.
     pub(crate) fn wait<T: Outcome>(
         self: &Arc<Self>,
         group: GroupId,
-        others: usize,
+        others: Others,
     ) -> Option<PendingAnswer<T>> {
         let id = self.next_id();
         let (sender, answer) = oneshot::channel();
         let mut waiting = self.waiting.lock();
-        if waiting.len().saturating_add(others) >= self.waiting_max {
+        let left_free = if others.leaves_room { others.count } else { 0 };
+        if waiting.len() + left_free >= self.waiting_max
+            && others.count >= self.waiting_max / ASSURED_PART
+        {
             return None;
         }
         waiting.insert(id.sequence, (group, T::waiting(sender)));
@@ -106,6 +128,13 @@ impl Waiters {
     /// for such ids.
     pub(crate) fn is_ours(&self, id: ProposalId) -> bool {
         id.node == self.node && id.epoch() == self.epoch
+    }
+
+    /// Whether a client of this node may still wait for `id`. Usually takes no lock.
+    pub(crate) fn awaits(&self, id: ProposalId) -> bool {
+        self.is_ours(id)
+            && (id.sequence >= self.patient_from.load(Ordering::Relaxed)
+                || self.waiting.lock().contains_key(&id.sequence))
     }
 
     /// Sends all replies. Takes the lock only once.
@@ -163,6 +192,10 @@ impl Waiters {
 }
 
 impl<T> PendingAnswer<T> {
+    pub(crate) fn is_answered(&self) -> bool {
+        !self.answer.is_empty()
+    }
+
     /// Waits for the result. Returns `None` if the shell has stopped.
     pub(crate) async fn answer(mut self) -> Option<T> {
         (&mut self.answer).await.ok()
@@ -174,6 +207,7 @@ impl<T> Drop for PendingAnswer<T> {
         // If no answer was sent, the client is still in the map.
         if matches!(self.answer.try_recv(), Err(oneshot::error::TryRecvError::Empty)) {
             self.waiters.waiting.lock().remove(&self.id.sequence);
+            self.waiters.patient_from.fetch_max(self.id.sequence + 1, Ordering::Relaxed);
         }
     }
 }

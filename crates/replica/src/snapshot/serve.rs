@@ -106,6 +106,11 @@ impl SnapshotServer {
         Ok(served)
     }
 
+    /// Whether the server can continue this fetch without opening a checkpoint.
+    pub(super) fn has_stream(&self, to: NodeId, fetch: u64) -> bool {
+        self.streams.iter().any(|stream| stream.to == to && stream.fetch == fetch)
+    }
+
     /// Whether no replica is fetching.
     pub(super) fn is_idle(&self) -> bool {
         self.streams.is_empty()

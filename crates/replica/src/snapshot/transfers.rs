@@ -125,13 +125,25 @@ impl SnapshotTransfers {
         self.turns.nodes()
     }
 
-    /// Serves the next node, if a node is waiting and the limit for bytes per second allows another
-    /// piece. `open` returns the last checkpoint of a group.
-    pub fn serve(
+    /// If the next request needs a checkpoint that is not open yet, lets the request wait until
+    /// [`resume`](Self::resume), and returns its group.
+    pub(crate) fn pause_unopened(
         &mut self,
         now: Time,
-        open: &mut dyn FnMut(GroupId) -> Option<Box<dyn SnapshotSource>>,
-    ) -> Option<SnapshotTurn> {
+        is_open: impl Fn(GroupId) -> bool,
+    ) -> Option<GroupId> {
+        self.sweep(now);
+        self.turns.pause_next_if(|to, group, fetch| {
+            !is_open(group) && !self.servers.get(&group).is_some_and(|of| of.has_stream(to, fetch))
+        })
+    }
+
+    /// Continues the paused requests of a group. Returns whether there were any.
+    pub(crate) fn resume(&mut self, group: GroupId) -> bool {
+        self.turns.resume(group)
+    }
+
+    fn sweep(&mut self, now: Time) {
         if now.since(self.swept) >= SWEEP_EVERY {
             self.swept = now;
             self.servers.retain(|_, server| {
@@ -139,6 +151,16 @@ impl SnapshotTransfers {
                 !server.is_idle()
             });
         }
+    }
+
+    /// Serves the next node, if a node is waiting and the limit for bytes per second allows another
+    /// piece. `open` returns the last checkpoint of a group.
+    pub fn serve(
+        &mut self,
+        now: Time,
+        open: &mut dyn FnMut(GroupId) -> Option<Box<dyn SnapshotSource>>,
+    ) -> Option<SnapshotTurn> {
+        self.sweep(now);
         if now < self.budget.free_at() {
             return None;
         }

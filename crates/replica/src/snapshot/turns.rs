@@ -8,7 +8,11 @@ use super::{PIECES_INFLIGHT_MAX, PieceRequest};
 
 /// The nodes that wait for pieces of snapshots, in the order of their turns.
 #[derive(Debug, Default)]
-pub(super) struct Turns(VecDeque<QueuedPieces>);
+pub(super) struct Turns {
+    ready: VecDeque<QueuedPieces>,
+    /// These nodes wait until the checkpoint of their group is open.
+    paused: Vec<QueuedPieces>,
+}
 
 /// The pieces of a group's snapshot that a node has requested, in the order of the requests.
 #[derive(Debug)]
@@ -24,28 +28,57 @@ const WAITING_MAX: usize = 1_024;
 
 impl Turns {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.ready.is_empty()
     }
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.0.iter().map(|place| place.to)
+        self.ready.iter().map(|place| place.to)
     }
 
     /// Drops all requests for the snapshots of a group.
     pub(super) fn remove_group(&mut self, group: GroupId) {
-        self.0.retain(|place| place.group != group);
+        self.ready.retain(|place| place.group != group);
+        self.paused.retain(|place| place.group != group);
+    }
+
+    /// Pauses the next node if `must_wait` accepts its fetch. Returns the group of this fetch.
+    pub(super) fn pause_next_if(
+        &mut self,
+        must_wait: impl FnOnce(NodeId, GroupId, u64) -> bool,
+    ) -> Option<GroupId> {
+        let next = self.ready.front()?;
+        let group =
+            must_wait(next.to, next.group, next.requests.front()?.fetch).then_some(next.group)?;
+        self.paused.extend(self.ready.pop_front());
+        Some(group)
+    }
+
+    /// Queues the paused nodes of a group again. Returns whether there were any.
+    pub(super) fn resume(&mut self, group: GroupId) -> bool {
+        let before = self.ready.len();
+        self.ready.extend(self.paused.extract_if(.., |place| place.group == group));
+        // These nodes were next when they were paused.
+        self.ready.rotate_left(before);
+        self.ready.len() > before
     }
 
     fn place(&mut self, to: NodeId, group: GroupId) -> Option<&mut QueuedPieces> {
-        self.0.iter_mut().find(|place| (place.to, place.group) == (to, group))
+        self.ready
+            .iter_mut()
+            .chain(&mut self.paused)
+            .find(|place| (place.to, place.group) == (to, group))
     }
 
     /// Adds a request. Returns whether the node was already waiting for the same piece. If so, the
     /// caller must tell the node that its request was received.
     pub(super) fn ask(&mut self, to: NodeId, group: GroupId, request: PieceRequest) -> bool {
         let Some(QueuedPieces { requests, .. }) = self.place(to, group) else {
-            if self.0.len() < WAITING_MAX {
-                self.0.push_back(QueuedPieces { to, group, requests: VecDeque::from([request]) });
+            if self.ready.len() < WAITING_MAX {
+                self.ready.push_back(QueuedPieces {
+                    to,
+                    group,
+                    requests: VecDeque::from([request]),
+                });
             }
             return false;
         };
@@ -65,15 +98,15 @@ impl Turns {
     /// Takes the next request of the first node in the queue. If that node has further requests,
     /// the node moves to the end of the queue.
     pub(super) fn next(&mut self) -> Option<(NodeId, GroupId, PieceRequest)> {
-        let QueuedPieces { to, group, mut requests } = self.0.pop_front()?;
+        let QueuedPieces { to, group, mut requests } = self.ready.pop_front()?;
         let request = requests.pop_front()?;
         if !requests.is_empty() {
             #[cfg(feature = "mutants")]
             if conclave_consensus::Mutant::ServedOutOfTurn.is_on() {
-                self.0.push_front(QueuedPieces { to, group, requests });
+                self.ready.push_front(QueuedPieces { to, group, requests });
                 return Some((to, group, request));
             }
-            self.0.push_back(QueuedPieces { to, group, requests });
+            self.ready.push_back(QueuedPieces { to, group, requests });
         }
         Some((to, group, request))
     }
@@ -83,9 +116,11 @@ impl Turns {
     pub(super) fn wait_on(&mut self, to: NodeId, group: GroupId, request: PieceRequest) {
         match self.place(to, group) {
             Some(place) => place.requests.push_front(request),
-            None => {
-                self.0.push_back(QueuedPieces { to, group, requests: VecDeque::from([request]) })
-            }
+            None => self.ready.push_back(QueuedPieces {
+                to,
+                group,
+                requests: VecDeque::from([request]),
+            }),
         }
     }
 }
@@ -123,7 +158,7 @@ mod tests {
         for node in 0..2_000 {
             waiting.ask(NodeId(node), GroupId(1), request(1, 0));
         }
-        assert_eq!(waiting.0.len(), WAITING_MAX);
+        assert_eq!(waiting.ready.len(), WAITING_MAX);
     }
 
     #[test]

@@ -117,3 +117,14 @@ fn a_core_gets_a_tick_at_its_deadline_and_not_before() {
     fixture.step(Time(15), HostInput::Tick);
     assert_eq!(ticks(&fixture), 1);
 }
+
+#[test]
+fn heartbeats_continue_while_a_group_waits_behind_the_writes_of_others() {
+    let mut fixture = Fixture::alive();
+    let mark = Mark { ballot: Ballot::term(1), sequence: 1 };
+    fixture.emit(Effect::Persist { mark, ops: Vec::new(), then: Vec::new() });
+    fixture.step(at(0), HostInput::Tick);
+    let group = conclave_consensus::GroupId(GROUP.0 + 1);
+    fixture.step(at(1_400), HostInput::Logged { group, mark });
+    assert_eq!(receivers(&fixture.step(at(1_500), HostInput::Tick)), [20, 30]);
+}

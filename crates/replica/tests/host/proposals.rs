@@ -209,3 +209,18 @@ fn the_host_awaits_applied_while_a_core_does() {
         assert_eq!(fixture.host.awaits_applied(), awaits);
     }
 }
+
+#[test]
+fn parked_proposals_continue_at_once_if_the_same_leader_wins_again() {
+    let mut fixture = Fixture::led_by(Some(1));
+    fixture.script.lock().refuse = Some(StepError::NotLeader { leader: None });
+    assert!(fixture.step(Time(0), propose(7)).is_empty());
+    fixture.script.lock().refuse = None;
+    fixture.emit(Effect::Role {
+        ballot: Ballot::term(3),
+        leader: Some(ReplicaId(1)),
+        serving: true,
+    });
+    fixture.host.drain(&mut Vec::new());
+    assert_eq!(fixture.steps().iter().filter(|step| *step == "propose 1").count(), 2);
+}

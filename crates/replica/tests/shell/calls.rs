@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_consensus::{Membership, NodeId, ReplicaId};
+use conclave_consensus::{GroupId, Membership, NodeId, ReplicaId};
 use conclave_replica::{Answerer, Responder};
 use conclave_transport::MemoryNetwork;
 use parking_lot::Mutex;
@@ -54,7 +54,7 @@ async fn a_request_can_be_answered_later_from_any_thread_or_never() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unanswered_requests_are_limited() {
+async fn unanswered_requests_are_limited_for_each_group() {
     let network = MemoryNetwork::new();
     let (asker, _other, kept) = pair(&network);
     // The caller drops each request without waiting for the answer. So the caller never reaches its
@@ -66,6 +66,9 @@ async fn unanswered_requests_are_limited() {
     until(|| kept.0.lock().len() >= 1_024).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(kept.0.lock().len(), 1_024);
+    let other = asker.handle.ask_for(GroupId(16), NodeId(2), Bytes::new());
+    drop(tokio::time::timeout(Duration::ZERO, other).await);
+    until(|| kept.0.lock().len() == 1_025).await;
     kept.0.lock().clear();
     drop(
         tokio::time::timeout(Duration::from_millis(1), asker.handle.ask(NodeId(2), Bytes::new()))

@@ -14,6 +14,7 @@ mod groups;
 mod isolation;
 mod lifecycle;
 mod membership;
+mod neighbours;
 mod room;
 mod serving;
 mod setups;

@@ -163,6 +163,18 @@ impl GroupLog {
         })
     }
 
+    /// See [`LogStore::newest_within`](crate::LogStore::newest_within).
+    pub(super) fn newest_within(&self, bytes_max: usize) -> (usize, Option<Slot>) {
+        let mut bytes = 0;
+        for (slot, place) in self.places().rev() {
+            if bytes + place.len as usize > bytes_max {
+                return (bytes, Some(slot.next()));
+            }
+            bytes += place.len as usize;
+        }
+        (bytes, None)
+    }
+
     /// Adds an entry. Ignores an entry whose slot is below `self.first`, the start of the log.
     pub(super) fn put(&mut self, slot: Slot, place: RecordLocation, usage: &mut Usage) {
         if slot < self.first {

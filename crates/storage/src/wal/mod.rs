@@ -400,6 +400,11 @@ impl LogStore for Wal {
         self.shared.wanted_cut(group)
     }
 
+    fn newest_within(&self, group: GroupId, bytes_max: usize) -> (usize, Option<Slot>) {
+        let state = self.shared.state.lock();
+        state.groups.get(&group).map_or((0, None), |log| log.newest_within(bytes_max))
+    }
+
     fn forget(&self, group: GroupId) -> bool {
         let mut state = self.shared.state.lock();
         let is_forgotten = state.groups.get(&group).is_none_or(|log| is_destroyed(&log.state()));

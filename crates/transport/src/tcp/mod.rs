@@ -25,6 +25,7 @@ use std::{
 };
 
 use conclave_consensus::NodeId;
+use conclave_fair::Budget;
 use parking_lot::{Mutex, RwLock};
 use tokio::{
     net::lookup_host,
@@ -493,11 +494,21 @@ impl Drop for TcpTransport {
 
 impl Transport for TcpTransport {
     fn send(&self, to: NodeId, packets: &mut Vec<Packet>) {
+        self.queue(to, packets, None);
+    }
+
+    fn send_fairly(&self, to: NodeId, packets: &mut Vec<Packet>, budget: &Budget) {
+        self.queue(to, packets, Some(budget));
+    }
+}
+
+impl TcpTransport {
+    fn queue(&self, to: NodeId, packets: &mut Vec<Packet>, budget: Option<&Budget>) {
         if packets.is_empty() {
             return;
         }
         match self.shared.peers.read().get(&to) {
-            Some(peer) => peer.send(packets),
+            Some(peer) => peer.send(packets, budget),
             None => {
                 self.shared.dropped_unknown_peer.add(packets.len() as u64);
                 packets.clear();

@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Buf;
 use conclave_consensus::NodeId;
+use conclave_fair::Budget;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -147,7 +148,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn send(&self, packets: &mut Vec<Packet>) {
+    pub(super) fn send(&self, packets: &mut Vec<Packet>, budget: Option<&Budget>) {
         let [consensus, bulk] = &self.links;
         let (mut consensus_waiting, mut bulk_waiting) = (None, None);
         for packet in packets.drain(..) {
@@ -155,7 +156,11 @@ impl Peer {
                 Lane::Consensus => (consensus, &mut consensus_waiting),
                 Lane::Bulk => (bulk, &mut bulk_waiting),
             };
-            waiting.get_or_insert_with(|| link.waiting.lock()).queue.push(packet, &link.counters);
+            let queue = &mut waiting.get_or_insert_with(|| link.waiting.lock()).queue;
+            match budget {
+                Some(budget) => queue.push_fairly(packet, budget, &link.counters),
+                None => queue.push(packet, &link.counters),
+            }
         }
         for (link, waiting) in [(consensus, consensus_waiting), (bulk, bulk_waiting)] {
             if let Some(mut waiting) = waiting
