@@ -11,6 +11,8 @@ mod adopting;
 mod backups;
 #[path = "etcd_data/bumped.rs"]
 mod bumped;
+#[path = "etcd_data/following.rs"]
+mod following;
 #[path = "etcd_data/importing.rs"]
 mod importing;
 #[path = "etcd_data/long_keys.rs"]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use conclave_client::{Client, Config, Tls};
-use conclave_config::flags::items;
+use conclave_config::flags::{items, parse_bool};
 use tokio::runtime::Builder;
 
 use super::Failure;
@@ -75,7 +75,16 @@ impl Connection {
         arguments: &Arguments,
         prefix: &'static str,
     ) -> Result<Self, UsageError> {
-        let text = |flag| arguments.text(&format!("{prefix}{flag}"));
+        Self::read(endpoints, |flag| arguments.text(flag), prefix)
+    }
+
+    /// Like [`to`](Self::to), but `value` returns the values of the flags.
+    pub(super) fn read<'a>(
+        endpoints: &str,
+        value: impl Fn(&str) -> Option<&'a str>,
+        prefix: &'static str,
+    ) -> Result<Self, UsageError> {
+        let text = |flag| value(&format!("{prefix}{flag}"));
         let file = |flag| text(flag).filter(|path| !path.is_empty()).map(PathBuf::from);
         let certificate = match (file("cert"), file("key")) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
@@ -85,7 +94,7 @@ impl Connection {
         let tls = Tls {
             authorities: file("cacert"),
             certificate,
-            accepts_any_server: arguments.is_on(&format!("{prefix}insecure-skip-tls-verify")),
+            accepts_any_server: text("insecure-skip-tls-verify").and_then(parse_bool) == Some(true),
             ..Tls::default()
         };
         // As in etcdctl, an address without a scheme uses TLS if there are certificates.
@@ -142,6 +151,9 @@ impl Connection {
             client = client.as_user(name, password);
         }
         client.find_endpoint().await;
+        if self.store.is_some() {
+            client = client.or_administrator().await;
+        }
         Ok(client)
     }
 }

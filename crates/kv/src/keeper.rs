@@ -147,6 +147,10 @@ impl Keeper {
         if now < self.rests_until {
             return Duty::Rest(Some(self.rests_until));
         }
+        // The leases of a store that follows end only at its source.
+        if reader.is_following() {
+            return Duty::Rest(Some(now.after(REST_MAX)));
+        }
         let Some(lessor) = &mut self.lessor else {
             let (doing, duty) = match confirmed {
                 Some(_) => (Doing::TakingOver, Duty::TakeOver),

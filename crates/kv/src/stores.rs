@@ -21,11 +21,13 @@ use conclave_api::{
     errors::EtcdError,
 };
 use conclave_consensus::MEMBERS_MAX;
-use conclave_storage::StateError;
+use conclave_storage::{StateError, StateView};
+use parking_lot::Mutex;
 
 use crate::{
     command::{AnyOperation, KvError},
     feature::Feature,
+    following::{self, Follower, Following},
     layout::damaged,
     reader::Reader,
 };
@@ -39,6 +41,7 @@ const SEALED: EtcdError = EtcdError::Stopped;
 pub(crate) struct Stores {
     pub(crate) founders: Vec<CatalogFounder>,
     pub(crate) seal: Option<Seal>,
+    pub(crate) follower: Follower,
     /// The number of changes since the store was opened or replaced by a snapshot.
     pub(crate) version: u64,
 }
@@ -56,7 +59,12 @@ impl Stores {
         if (!founders.is_empty() || seal.is_some()) && feature_level < Feature::Stores.level() {
             return Err(damaged("there is data about stores below their feature level"));
         }
-        Ok(Self { founders, seal, version: 0 })
+        Ok(Self { founders, seal, follower: Default::default(), version: 0 })
+    }
+
+    /// Loads whether the store follows another cluster.
+    pub(crate) fn with_follower(self, view: &dyn StateView) -> Result<Self, StateError> {
+        Ok(Self { follower: Follower::load(view)?, ..self })
     }
 
     /// Records the catalog's founders (its first replicas). If the catalog already has founders,
@@ -91,10 +99,13 @@ impl Stores {
         self.seal.is_some_and(|seal| seal.deleted)
     }
 
-    /// Returns an error if the store is sealed and must refuse this operation. Call this before the
-    /// operation has any effect.
+    /// Returns an error if the store must refuse this operation because it is sealed or follows.
+    /// Call this before the operation has any effect.
     pub(crate) fn check(&self, operation: &AnyOperation) -> Result<(), EtcdError> {
-        if self.is_sealed() && is_of_client(operation) { Err(SEALED) } else { Ok(()) }
+        if self.is_sealed() && is_of_client(operation) {
+            return Err(SEALED);
+        }
+        if self.follower.refuses(operation) { Err(following::REFUSED) } else { Ok(()) }
     }
 }
 
@@ -113,7 +124,9 @@ fn is_of_client(operation: &AnyOperation) -> bool {
             | Operation::ExpireLeases(_)
             | Operation::CheckpointLeases(_) => false,
         },
-        AnyOperation::Feature(operation) => matches!(operation, FeatureOperation::ChangeAuth(_)),
+        AnyOperation::Feature(operation) => {
+            matches!(operation, FeatureOperation::ChangeAuth(_) | FeatureOperation::Follow(_))
+        }
     }
 }
 
@@ -122,25 +135,38 @@ fn are_valid(founders: &[CatalogFounder]) -> bool {
         && founders.is_sorted_by(|a, b| a.replica < b.replica)
 }
 
-/// Whether this error means that the store is sealed, which happens when it is deleted.
+/// Whether this error means that the store is sealed or follows. Both states can end.
 pub(crate) fn is_refusal(error: EtcdError) -> bool {
-    error == SEALED
+    error == SEALED || error == following::REFUSED
 }
 
-/// Whether the store is sealed. A sealed store is deleted and refuses clients. Readers can check
-/// this flag without locking the state.
+/// Whether the store is sealed, and what it follows. Readers can check both
+/// without locking the state.
 #[derive(Debug, Default)]
-pub(crate) struct SealFront(AtomicBool);
+pub(crate) struct SealFront(AtomicBool, Mutex<Option<Following>>);
 
 impl SealFront {
     /// Copies the seal status from `stores` to this flag, which readers check without a lock. The
     /// caller must hold the lock of the state.
     pub(crate) fn show(&self, stores: &Stores) {
         self.0.store(stores.is_sealed(), Ordering::Release);
+        *self.1.lock() = stores.follower.following().cloned();
     }
 }
 
 impl Reader {
+    /// Whether the store [follows](following) another cluster. This never waits for a command.
+    #[must_use]
+    pub fn is_following(&self) -> bool {
+        self.shared.seal.1.lock().is_some()
+    }
+
+    /// What the store knows about its source. `None` if the store does not [follow](following).
+    #[must_use]
+    pub fn following(&self) -> Option<Following> {
+        self.shared.seal.1.lock().clone()
+    }
+
     /// The catalog's founders (its first replicas), by ascending id. Empty if the catalog does not
     /// exist yet.
     #[must_use]

@@ -9,25 +9,29 @@ use bytes::Bytes;
 use conclave_api::conclave::v1::SnapshotPiece;
 use conclave_api::errors::EtcdError;
 use conclave_datadir::snapshot_file::Bounded;
+use futures::{Stream, TryStreamExt as _};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 /// Maximum pause between two parts of a snapshot.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
+/// The parts of a snapshot, as they arrive.
+pub(super) trait Pieces: Stream<Item = Result<SnapshotPiece, Status>> + Unpin {}
+
+impl<S: Stream<Item = Result<SnapshotPiece, Status>> + Unpin> Pieces for S {}
+
 /// Receives the next part of a snapshot. Returns `None` at the end.
-pub(super) async fn next(
-    pieces: &mut Streaming<SnapshotPiece>,
-) -> Result<Option<SnapshotPiece>, Status> {
-    timeout(STALL_MAX, pieces.message()).await.map_err(|_| EtcdError::Timeout)?
+pub(super) async fn next(pieces: &mut impl Pieces) -> Result<Option<SnapshotPiece>, Status> {
+    timeout(STALL_MAX, pieces.try_next()).await.map_err(|_| EtcdError::Timeout)?
 }
 
 /// Writes a snapshot to a file in `directory`. The file has no name, and disappears when the last
 /// handle is dropped. `first` contains the first bytes.
 pub(super) async fn receive(
     first: Bytes,
-    pieces: &mut Streaming<SnapshotPiece>,
+    pieces: &mut impl Pieces,
     directory: PathBuf,
 ) -> Result<File, Status> {
     let mut file = work(move || Bounded::scratch(&directory)).await?;

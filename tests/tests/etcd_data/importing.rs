@@ -17,7 +17,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Puts keys with and without a lease, and deletes some of them. The key `PREFIX/last` is written
 /// last.
-async fn change(source: &Client, prefix: &str, lease: LeaseId) -> Result<()> {
+pub(super) async fn change(source: &Client, prefix: &str, lease: LeaseId) -> Result<()> {
     source.grant(lease, HOUR).await?;
     for at in 0..50 {
         source.put(format!("{prefix}/{at}"), "value").await?;
@@ -38,7 +38,7 @@ async fn wait_for(client: &Client, key: &'static str) -> Result<()> {
 }
 
 /// Lists each key with its value and lease, and then each lease with its granted time to live.
-async fn everything(client: &Client) -> Result<Vec<String>> {
+pub(super) async fn everything(client: &Client) -> Result<Vec<String>> {
     let found = client.read(Get::new(Keys::all())).await?;
     let keys = found.kvs.into_iter().map(|kv| format!("{:?}", (kv.key, kv.value, kv.lease)));
     let mut all: Vec<String> = keys.collect();

@@ -7,8 +7,15 @@ use xtask::workspace;
 
 use crate::procedures;
 
-/// The blocks that no test runs. Docker needs a daemon and a registry.
-const NOT_RUN: &[&str] = &["docker build"];
+/// The blocks that these tests do not run. Docker needs a daemon and a registry.
+/// `cargo xtask prove real` runs the blocks for Kubernetes and Patroni.
+const NOT_RUN: &[&str] = &[
+    "docker build",
+    "store create kubernetes",
+    "--etcd-cafile=kubernetes/ca.crt",
+    "store create patroni",
+    "etcd3:",
+];
 
 /// Reads a file. `path` is relative to the root of the repository.
 pub(crate) fn read(path: &str) -> Result<String> {

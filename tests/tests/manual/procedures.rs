@@ -38,12 +38,19 @@ const COLLECT_BACKUPS: &str = "mkdir -p lost";
 const CHOOSE_BACKUP: &str = "newest=";
 const RESTORE_STORES: &str = "store restore";
 const IMPORT: &str = "conclave import";
+const FOLLOW: &str = "store create moved";
+const PROMOTE: &str = "store promote moved";
+const SAVE_MOVED: &str = "--store=moved";
+const ADD_TENANT: &str = "store create shop";
+const ROTATE: &str = "store rotate shop";
+const REVOKE: &str = "store revoke shop";
+const APPLY: &str = "store apply -f";
 const MOVE_LOG: &str = "CONCLAVE_WAL_DIR";
 const UPGRADE: &str = "/usr/local/bin/\nsudo systemctl restart";
 const WAIT_UNTIL_READY: &str = "/readyz";
 
 /// The blocks that each test must run.
-pub(crate) const LISTS: [&[&str]; 5] = [BY_HAND, SET_UP, UPKEEP, LOSS, ETCD];
+pub(crate) const LISTS: [&[&str]; 6] = [BY_HAND, SET_UP, TENANTS, UPKEEP, LOSS, ETCD];
 const BY_HAND: &[&str] = &[BUILD, START_BY_HAND, START_BY_HAND_WITH_TLS, USE_CERTIFICATE];
 const SET_UP: &[&str] = &[
     INSTALL,
@@ -56,11 +63,21 @@ const SET_UP: &[&str] = &[
     CHOOSE_CLIENTS,
     ADD_USERS_OF_STORE,
 ];
+const TENANTS: &[&str] = &[ADD_TENANT, ROTATE, REVOKE, APPLY];
 const UPKEEP: &[&str] =
     &[COMPACT, ADD_MEMBER, SAVE_STORE, MOVE_LOG, UPGRADE, REJOIN, REMOVE_MEMBER, TOP];
 const LOSS: &[&str] =
     &[SAVE_REGULARLY, SET_DATA_ASIDE, COLLECT_BACKUPS, CHOOSE_BACKUP, RESTORE, RESTORE_STORES];
-const ETCD: &[&str] = &[SAVE_ETCD, ADD_STORE_FROM_SNAPSHOT, IMPORT, SAVE, RESTORE_TO_ETCD];
+const ETCD: &[&str] = &[
+    SAVE_ETCD,
+    ADD_STORE_FROM_SNAPSHOT,
+    IMPORT,
+    FOLLOW,
+    PROMOTE,
+    SAVE_MOVED,
+    SAVE,
+    RESTORE_TO_ETCD,
+];
 
 const FOUNDERS: [usize; 3] = [1, 2, 3];
 /// The machine of etcd.
@@ -219,6 +236,26 @@ fn a_lost_cluster_comes_back_with_its_users_and_its_lists_of_clients() -> Result
     })
 }
 
+#[test]
+fn tenants_arrive_and_their_credentials_are_replaced() -> Result<()> {
+    Site::test(TENANTS, |site| {
+        set_up(site)?;
+        let get = |folder| format!("(. {folder}/etcdctl.env && etcdctl get hello -w fields)");
+        site.follow(1, ADD_TENANT)?;
+        site.follow(1, ROTATE)?;
+        site.expect(1, &get("shop"), "world")?;
+        site.follow(1, REVOKE)?;
+        site.expect(1, &get("shop-new"), "world")?;
+        let old = "--cacert ca.pem --cert shop/tls.crt --key shop/tls.key";
+        let range = r#"--data '{"key":"aGVsbG8="}' https://10.0.0.1:2379/v3/kv/range"#;
+        site.run(1, &format!("curl --fail {} {range}", old.replace("shop", "shop-new")))?;
+        site.until(1, &format!("! curl --fail {old} {range}"))?;
+        site.follow(1, APPLY)?;
+        site.expect(1, &get("secrets/billing"), "\"Count\" : 0")?;
+        site.until(1, &format!("! {AS_APP} etcdctl get /app/k"))
+    })
+}
+
 fn start_etcd(site: &mut Site) -> Result<Process> {
     let script = "exec etcd --name=e1 --data-dir=/var/lib/etcd \
         --listen-client-urls=https://10.0.0.9:2379 --advertise-client-urls=https://10.0.0.9:2379 \
@@ -258,6 +295,28 @@ fn data_and_users_move_from_etcd_and_back() -> Result<()> {
         import.end("INT")?;
         site.expect(2, &format!("{IN_8} {AS_APP} etcdctl get /app/k --rev=3"), "later")?;
         site.expect(2, &format!("! {IN_8} {AS_APP} etcdctl get k"), "PermissionDenied")?;
+
+        let follow = site.block(FOLLOW)?;
+        let mut follow = site.start(1, &follow)?;
+        follow.prints("lag 0")?;
+        site.run(OLD, &format!("{IN_DEFAULT} etcdctl user add late:l"))?;
+        site.run(OLD, &format!("{IN_DEFAULT} etcdctl user grant-role late app"))?;
+        site.run(OLD, &format!("{IN_DEFAULT} etcdctl put /app/k last"))?;
+        let as_late = format!("{IN_DEFAULT} ETCDCTL_USER=late ETCDCTL_PASSWORD=l");
+        let in_moved = format!("{as_late} ETCDCTL_CERT=moved/tls.crt ETCDCTL_KEY=moved/tls.key");
+        site.until(2, &format!("{in_moved} etcdctl get /app/k --rev=4"))?;
+        site.expect(2, &format!("! {in_moved} etcdctl put /app/k early"), "read-only")?;
+        site.follow(1, PROMOTE)?;
+        follow.prints("promoted")?;
+        site.run(2, &format!("{in_moved} etcdctl put /app/k of-store"))?;
+
+        drop(etcd);
+        fs::remove_dir_all(site.machines[OLD].path("/var/lib/etcd"))?;
+        site.follow(1, SAVE_MOVED)?;
+        site.follow(OLD, RESTORE_TO_ETCD)?;
+        let etcd = start_etcd(site)?;
+        site.expect(OLD, &format!("{as_late} etcdctl get /app/k --rev=4"), "last")?;
+        site.expect(OLD, &format!("{as_late} etcdctl get /app/k --rev=5"), "of-store")?;
 
         drop(etcd);
         fs::remove_dir_all(site.machines[OLD].path("/var/lib/etcd"))?;

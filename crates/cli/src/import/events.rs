@@ -1,69 +1,113 @@
 //! Reads the changes of the source as soon as they arrive. A separate task does this, even while
-//! the import is still applying earlier changes. So the import does not lose changes that the
-//! source compacts in the meantime.
+//! the command is still copying, or applying earlier changes. So the command does not lose changes
+//! that the source compacts in the meantime.
 
-use conclave_client::{Batch, Client, Keys, Revision, Watch, WatchError};
+use std::io;
+
+use conclave_api::mvccpb::KeyValue;
+use conclave_client::{Batch, Client, Event, EventKind, Keys, Revision, Watch, WatchError};
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::pages::is_copied;
+use super::spool::{Parcel, Spool};
 
-/// Maximum number of batches that wait for the import. Usually a batch has less than 2 MiB. If the
-/// queue of batches is full, the import reads no further changes from the source until it has
-/// applied a batch.
-const BATCHES_MAX: usize = 32;
+/// Maximum number of batches that wait for the command. At this limit, the command reads no further
+/// changes from the source until it has applied a batch.
+const BATCHES_MAX: usize = 1 << 20;
+/// Maximum size of the waiting changes in memory. Further changes wait on the disk.
+const MEMORY_BYTES: u32 = 64 << 20;
+/// The size at which the reader stops joining batches.
+const JOINED_BYTES: usize = 16 << 20;
+
+/// A batch in the spool.
+#[derive(Message)]
+struct Spooled {
+    #[prost(int64, tag = "1")]
+    revision: i64,
+    #[prost(message, repeated, tag = "2")]
+    changes: Vec<KeyValue>,
+}
 
 /// All changes that the source makes after a revision.
 pub(super) struct Events {
-    batches: mpsc::Receiver<Result<Batch, WatchError>>,
+    batches: mpsc::Receiver<Result<Parcel, WatchError>>,
     /// The task that reads the watch. Dropping this field stops the task.
     _reading: JoinSet<()>,
-    prefix: String,
+    prefix: Option<String>,
 }
 
 impl Events {
-    /// Watches all keys, not only `prefix`, so that every revision of the source arrives. The
-    /// returned reader skips changes outside `prefix`.
-    pub(super) fn after(source: &Client, revision: Revision, prefix: &str) -> Self {
+    /// Watches all keys, so that every revision of the source arrives. With a `prefix`, the reader
+    /// skips the keys that an import of this prefix does not copy.
+    pub(super) fn after(source: &Client, revision: Revision, prefix: Option<&str>) -> Self {
         let mut watcher = source.watch(Watch::new(Keys::all()).after(revision));
         let (sender, batches) = mpsc::channel(BATCHES_MAX);
         let mut reading = JoinSet::new();
         reading.spawn(async move {
-            loop {
-                let batch = watcher.next().await;
-                let has_ended = batch.is_err();
-                if sender.send(batch).await.is_err() || has_ended {
+            let mut spool = Spool::new(MEMORY_BYTES);
+            let error = loop {
+                let Batch { revision, events } = match watcher.next().await {
+                    Ok(batch) => batch,
+                    Err(error) => break error,
+                };
+                let changes = events.into_iter().map(change).collect();
+                let bytes = Spooled { revision: revision.0, changes }.encode_to_vec();
+                if sender.send(Ok(spool.keep(bytes.into()).await)).await.is_err() {
                     return;
                 }
-            }
+            };
+            let _ = sender.send(Err(error)).await;
         });
-        Self { batches, _reading: reading, prefix: prefix.to_owned() }
+        Self { batches, _reading: reading, prefix: prefix.map(str::to_owned) }
     }
 
-    /// Waits for changes. Returns all changes that have arrived, as one batch.
+    /// Waits for changes. Joins changes that have arrived into one batch.
     pub(super) async fn next(&mut self) -> Result<Batch, WatchError> {
         let first = self.batches.recv().await;
-        self.and_ready(first.unwrap_or_else(|| {
-            Err(WatchError::Canceled { reason: "it has already ended".to_owned() })
-        }))
+        let ended = || WatchError::Canceled { reason: "it has already ended".to_owned() };
+        self.and_ready(first.ok_or_else(ended)??)
     }
 
-    /// The changes that have arrived, if there are any.
+    /// Changes that have arrived, if there are any.
     pub(super) fn ready(&mut self) -> Result<Option<Batch>, WatchError> {
-        match self.batches.try_recv() {
-            Ok(first) => self.and_ready(first).map(Some),
-            Err(_) => Ok(None),
-        }
+        self.batches.try_recv().ok().map(|first| self.and_ready(first?)).transpose()
     }
 
-    fn and_ready(&mut self, first: Result<Batch, WatchError>) -> Result<Batch, WatchError> {
-        let mut batch = first?;
-        while let Ok(later) = self.batches.try_recv() {
-            let Batch { revision, events } = later?;
-            batch.revision = revision;
-            batch.events.extend(events);
+    fn and_ready(&mut self, mut parcel: Parcel) -> Result<Batch, WatchError> {
+        let (mut joined, mut size_bytes) = (Spooled::default(), 0);
+        loop {
+            let read = parcel.open().and_then(|bytes| {
+                size_bytes += bytes.len();
+                joined.merge(bytes).map_err(io::Error::other)
+            });
+            read.map_err(|error| WatchError::Canceled {
+                reason: format!("this command cannot read its file in TMPDIR: {error}"),
+            })?;
+            match (size_bytes < JOINED_BYTES).then(|| self.batches.try_recv()) {
+                Some(Ok(next)) => parcel = next?,
+                _ => break,
+            }
         }
-        batch.events.retain(|event| is_copied(event.key(), &self.prefix));
-        Ok(batch)
+        joined.changes.retain(|change| is_copied(&change.key, self.prefix.as_deref()));
+        let event = |change: KeyValue| {
+            let kind = if change.version == 0 { EventKind::Delete } else { EventKind::Put };
+            Event { kind, kv: change.into(), previous: None }
+        };
+        let events = joined.changes.into_iter().map(event).collect();
+        Ok(Batch { revision: Revision(joined.revision), events })
+    }
+}
+
+/// The state of a key after an event. A deleted key has the version 0.
+pub(super) fn change(Event { kind, kv, .. }: Event) -> KeyValue {
+    KeyValue {
+        key: kv.key,
+        create_revision: kv.create_revision.0,
+        mod_revision: kv.mod_revision.0,
+        version: if kind == EventKind::Put { kv.version.max(1) } else { 0 },
+        value: kv.value,
+        lease: kv.lease.map_or(0, |lease| lease.0),
     }
 }

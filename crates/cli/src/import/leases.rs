@@ -24,7 +24,7 @@ const LOOK: Duration = Duration::from_millis(300);
 /// Maximum number of leases that one request renews.
 const RENEWALS_MAX: usize = 500;
 /// Maximum number of leases that are created or revoked at the same time.
-const REQUESTS_MAX: usize = 64;
+pub(super) const REQUESTS_MAX: usize = 64;
 /// The TTL at the target for a lease that has already ended at the source. A short TTL is enough,
 /// because the import soon deletes the lease's keys.
 const ENDED_TTL: Duration = Duration::from_secs(60);

@@ -23,6 +23,9 @@
 //!
 //! After a failed attempt, the import makes another one. Each attempt begins like a new process: it
 //! reads the position from the target.
+//!
+//! The commands that fill a new store with the source's own revisions use the same parts
+//! (`standby`).
 
 mod changes;
 mod copy;
@@ -31,6 +34,8 @@ mod follow;
 mod leases;
 mod pages;
 mod progress;
+mod spool;
+mod standby;
 mod start;
 mod stop;
 mod target;
@@ -50,6 +55,7 @@ use tokio::time::sleep;
 
 use self::leases::Leases;
 use self::progress::Progress;
+pub(super) use self::standby::{PROMOTE, create_store};
 use self::start::Start;
 use self::stop::{SOURCE, Stop, TARGET};
 use self::target::Target;
@@ -76,7 +82,7 @@ pub(super) const COMMAND: Command = Command {
     operands: &[],
     summary: "Copy all keys and leases of a running etcd or Conclave (--from) to a running \
               Conclave (--endpoints). Users and roles are not copied: for them, use `conclave \
-              snapshot restore`.",
+              store create --from`.",
     connects: true,
     flags: &[
         Flag::switch(
@@ -134,16 +140,9 @@ struct Options {
 
 impl Options {
     fn of(arguments: &Arguments) -> Result<Self, UsageError> {
-        let span = |text: &str| {
-            parse_duration(text).ok_or_else(|| UsageError::InvalidValue {
-                flag: "until-idle",
-                value: text.to_owned(),
-                expected: "expected a duration such as 30s".to_owned(),
-            })
-        };
         let options = Self {
             follows: arguments.is_on("follow"),
-            idle: arguments.text("until-idle").map(span).transpose()?,
+            idle: duration(arguments, "until-idle")?,
             prefix: arguments.text("prefix").unwrap_or_default().to_owned(),
             overwrites: arguments.is_on("overwrite"),
             accepts_new_revisions: arguments.is_on("new-revisions"),
@@ -291,11 +290,26 @@ impl Import {
 
     /// The newest revision of the source.
     async fn source_revision(&self) -> Result<Revision, Stop> {
-        // This key does not exist, but every answer contains the newest revision.
-        let client = self.source.with_timeout(ANSWER_TIMEOUT);
-        let found = client.read(Get::new("\0").keys_only()).await;
-        Ok(found.map_err(|error| Stop::of(SOURCE, &error))?.revision)
+        newest_revision(&self.source).await
     }
+}
+
+/// The value of a flag that is a duration.
+fn duration(arguments: &Arguments, flag: &'static str) -> Result<Option<Duration>, UsageError> {
+    let parse = |text: &str| {
+        parse_duration(text).ok_or_else(|| UsageError::InvalidValue {
+            flag,
+            value: text.to_owned(),
+            expected: "expected a duration such as 30s".to_owned(),
+        })
+    };
+    arguments.text(flag).map(parse).transpose()
+}
+
+async fn newest_revision(source: &Client) -> Result<Revision, Stop> {
+    // This key does not exist, but every answer contains the newest revision.
+    let found = source.with_timeout(ANSWER_TIMEOUT).read(Get::new("\0").keys_only()).await;
+    Ok(found.map_err(|error| Stop::of(SOURCE, &error))?.revision)
 }
 
 /// Asks a cluster for its id. This is the first request to the cluster, so a failure probably means

@@ -31,7 +31,7 @@ pub(super) struct Page {
 /// Reads pages. The next page begins where the previous page ended.
 pub(super) struct Pages<'a> {
     client: &'a Client,
-    prefix: &'a str,
+    prefix: Option<&'a str>,
     /// The revision at which all pages are read. 0 means the newest revision at the time of each
     /// read.
     revision: Revision,
@@ -50,7 +50,17 @@ impl<'a> Pages<'a> {
         // No byte of a UTF-8 text is 0xff, so this addition does not overflow.
         let end = |(last, rest): (&u8, &[u8])| [rest, &[last + 1]].concat().into();
         let to = prefix.as_bytes().split_last().map(end);
-        Self { client, prefix, revision, next, to, keys_max: PAGE_KEYS_FIRST }
+        Self { client, prefix: Some(prefix), revision, next, to, keys_max: PAGE_KEYS_FIRST }
+    }
+
+    /// Creates a reader for all keys, including the position record of an import.
+    pub(super) fn whole(client: &'a Client, revision: Revision) -> Self {
+        Self { prefix: None, ..Self::all(client, "", revision) }
+    }
+
+    /// Skips the keys up to `key`.
+    pub(super) fn after(self, key: &[u8]) -> Self {
+        Self { next: Some(after(key)), ..self }
     }
 
     /// Creates a reader for the key range of `page` in another cluster, at the newest revision of
@@ -58,7 +68,7 @@ impl<'a> Pages<'a> {
     pub(super) fn beside(page: &Page, client: &'a Client, prefix: &'a str) -> Self {
         Self {
             client,
-            prefix,
+            prefix: Some(prefix),
             revision: Revision(0),
             next: Some(page.from.clone()),
             to: page.to.clone(),
@@ -104,7 +114,7 @@ pub(super) fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
-/// Whether the import copies this key.
-pub(super) fn is_copied(key: &[u8], prefix: &str) -> bool {
-    key.starts_with(prefix.as_bytes()) && key != RECORD.as_bytes()
+/// Whether an import of `prefix` copies this key. With `None`, every key is copied.
+pub(super) fn is_copied(key: &[u8], prefix: Option<&str>) -> bool {
+    prefix.is_none_or(|prefix| key.starts_with(prefix.as_bytes()) && key != RECORD.as_bytes())
 }

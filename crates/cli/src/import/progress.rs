@@ -13,7 +13,7 @@ use super::stop::{CONTINUE, Stop};
 use crate::output::{Format, notice};
 
 /// Time between two lines of the output.
-const INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -22,6 +22,7 @@ enum State {
     Copying,
     Following,
     Complete,
+    Promoted,
 }
 
 /// A line of the output.
@@ -41,6 +42,13 @@ struct Line {
     /// Number of revisions that the target lacks.
     lag: Option<i64>,
     leases: usize,
+}
+
+#[derive(Serialize)]
+struct Shown<'a> {
+    #[serde(flatten)]
+    line: Line,
+    message: &'a str,
 }
 
 pub(super) struct Progress {
@@ -131,7 +139,8 @@ impl Progress {
         if target < position && self.format == Format::Table {
             self.show(
                 "warning: the target has lower revisions than the source, so clients must not \
-                 use revisions that they remember; for Kubernetes, restore a snapshot instead",
+                 use revisions that they remember; for Kubernetes, use `conclave store create \
+                 --from` instead",
             )?;
         }
         self.show(&if follows {
@@ -144,10 +153,32 @@ impl Progress {
         })
     }
 
+    pub(super) fn promoted(&self, store: &str, revision: Revision) -> Result<(), Stop> {
+        self.update(|line| (line.state, line.target_revision) = (State::Promoted, revision.0));
+        self.show(&format!(
+            "promoted: the store {store} is open for writes, at revision {revision}"
+        ))
+    }
+
+    /// Shows how far the target is behind `newest`, the revision of the source.
+    pub(super) fn show_lag(
+        &self,
+        newest: Result<Revision, Stop>,
+        leases: usize,
+    ) -> Result<(), Stop> {
+        self.update(|line| {
+            line.source_revision = newest.as_ref().ok().map(|revision| revision.0);
+            let lag = line.source_revision.zip(line.applied_revision);
+            line.lag = lag.map(|(newest, applied)| (newest - applied).max(0));
+            line.leases = leases;
+        });
+        self.show(&self.line.get().text(newest.err().as_ref()))
+    }
+
     /// Prints the state as JSON, or prints `text` if the output is for people.
-    fn show(&self, text: &str) -> Result<(), Stop> {
+    pub(super) fn show(&self, text: &str) -> Result<(), Stop> {
         self.format
-            .print(&self.line.get(), || format!("{text}\n"))
+            .print(&Shown { line: self.line.get(), message: text }, || format!("{text}\n"))
             .map_err(|error| Stop::Final(format!("cannot show the progress: {error}; {CONTINUE}")))
     }
 }
@@ -168,15 +199,7 @@ impl Import {
             {
                 return stop;
             }
-            let newest = newest.map(|revision| revision.0);
-            self.progress.update(|line| {
-                line.source_revision = newest.as_ref().ok().copied();
-                let lag = line.source_revision.zip(line.applied_revision);
-                line.lag = lag.map(|(newest, applied)| (newest - applied).max(0));
-                line.leases = self.leases.count();
-            });
-            let text = self.progress.line.get().text(newest.err().as_ref());
-            if let Err(stop) = self.progress.show(&text) {
+            if let Err(stop) = self.progress.show_lag(newest, self.leases.count()) {
                 return stop;
             }
         }

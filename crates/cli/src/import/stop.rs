@@ -13,11 +13,13 @@ pub(super) const TARGET: &str = "target";
 pub(super) const CONTINUE: &str = "run the same command again to continue";
 
 /// Why an attempt stops. Contains one line for the operator.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Stop {
     /// Another attempt can succeed.
+    #[error("{0}")]
     Again(String),
     /// The operator has to act first.
+    #[error("{0}")]
     Final(String),
 }
 

@@ -83,6 +83,19 @@ impl Auth {
         Ok(auth)
     }
 
+    /// Takes the users and roles of [`from_etcd`](Self::from_etcd), if they are newer.
+    pub(crate) fn replace_with(&mut self, new: Self) {
+        if new.revision < self.revision
+            || (new.revision, new.enabled) == (self.revision, self.enabled)
+        {
+            return;
+        }
+        let old = std::mem::replace(self, new);
+        self.changed.extend(old.changed.into_iter().chain([RecordKey::Settings]));
+        self.changed.extend(old.users.into_keys().map(RecordKey::User));
+        self.changed.extend(old.roles.into_keys().map(RecordKey::Role));
+    }
+
     /// Whether the users and roles differ from those of a new store.
     pub(crate) fn has_changes(&self) -> bool {
         !self.changed.is_empty()

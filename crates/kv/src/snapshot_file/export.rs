@@ -90,7 +90,7 @@ impl Reader {
         scratch: &mut dyn FnMut() -> io::Result<Box<dyn Scratch>>,
     ) -> Result<Export, ExportError> {
         let (moment, leases, auth) = {
-            let state = self.shared.state.read();
+            let state = self.shared.state.read_long();
             let leases = state.leases.infos_from(i64::MIN, usize::MAX);
             (Moment::of(&self.shared, &state), leases, state.auth.to_etcd())
         };

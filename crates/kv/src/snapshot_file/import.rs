@@ -203,6 +203,17 @@ pub fn log_state<R: Read + Seek>(database: &mut Database<R>) -> Result<LogState,
     Ok(LogState { index, has_alarms, has_auth })
 }
 
+/// Reads the oldest readable revision of a database. `None` if it was never compacted.
+///
+/// # Errors
+/// See [`ImportError`].
+pub fn read_compaction<R: Read + Seek>(
+    database: &mut Database<R>,
+) -> Result<Option<i64>, ImportError> {
+    let buckets = database.buckets()?;
+    Ok(Source { database, buckets }.numbers()?.compacted)
+}
+
 /// Reads the users and roles of a database.
 pub(super) fn users<R: Read + Seek>(database: &mut Database<R>) -> Result<EtcdAuth, ImportError> {
     let buckets = database.buckets()?;

@@ -14,6 +14,7 @@
 //! - The members of the cluster: a restored cluster has new members.
 //! - The alarms, and the recorded outcomes of requests that have a request id.
 
+mod contents;
 mod crc32c;
 mod export;
 mod import;
@@ -24,8 +25,11 @@ mod sort;
 mod summary;
 mod users;
 
+pub use contents::{read_changes, read_users};
 pub use export::{Export, ExportError, LogPosition};
-pub use import::{ImportError, Imported, LogState, import, import_at_level, log_state};
+pub use import::{
+    ImportError, Imported, LogState, import, import_at_level, log_state, read_compaction,
+};
 pub use log::{LogError, LogTail, apply};
 pub use origin::{LogOrigin, members, replicated_entries};
 pub use sort::Scratch;

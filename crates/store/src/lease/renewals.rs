@@ -71,6 +71,17 @@ impl Leases {
     }
 
     async fn ask_until_answered(&self, asked: LeaseRequest) -> Result<Option<i64>, EtcdError> {
+        // A store that follows has no keeper. The barrier shows a promotion that has just happened.
+        let reader = &self.group.reader;
+        if reader.is_following() && self.confirm().await && reader.is_following() {
+            return match asked {
+                LeaseRequest::Renew(_) => Err(conclave_kv::following::REFUSED),
+                LeaseRequest::Left(id) if self.group.load().await => {
+                    Ok(reader.lease(id).map(|lease| lease.ttl_seconds))
+                }
+                LeaseRequest::Left(_) => Err(EtcdError::Stopped),
+            };
+        }
         let deadline = Instant::now() + self.request_timeout;
         loop {
             match timeout_at(deadline, self.ask_once(asked)).await {
@@ -126,7 +137,7 @@ impl Leases {
                 let group = Some(self.group.id()).filter(|group| *group != DATA);
                 let group = group.map_or(0, |group| group.0);
                 let request = PeerRequest { group, ..peer_request };
-                let answer = calls::ask(&self.group.handle, leader, &request);
+                let answer = calls::ask_for(&self.group.handle, self.group.id(), leader, &request);
                 let mut role = self.group.role.clone();
                 let answer = tokio::select! {
                     // Stop waiting after one election timeout without an answer, because another

@@ -1,0 +1,241 @@
+//! `conclave store create --from` and `conclave store promote`: keep a store equal to a running
+//! source, with the same revisions, leases and users, and then open the store. Until then, the
+//! store is a *standby*.
+//!
+//! The store's replicas [enforce the rules](conclave_kv::following) and keep the position. So the
+//! commands keep no state, can be killed at any time, and can run side by side. They only read the
+//! source.
+
+mod compare;
+mod feed;
+mod promote;
+mod quiet;
+mod snapshot;
+mod store;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::process::ExitCode;
+
+use bytes::Bytes;
+use conclave_api::conclave::v1::ListRequest;
+use conclave_api::conclave::v1::stores_client::StoresClient;
+use conclave_client::{Client, LeaseId, Revision};
+use conclave_kv::following::{Batch, Source};
+use prost::Message as _;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{Duration, Instant, sleep};
+
+pub(crate) use self::promote::PROMOTE;
+use self::store::Store;
+use super::events::Events;
+use super::progress::Progress;
+use super::stop::{SOURCE, Stop};
+use super::{PAUSE, REQUEST_TIMEOUT, SOURCE_FLAGS, cluster_id, newest_revision};
+use crate::Failure;
+use crate::arguments::{Arguments, UsageError};
+use crate::connection::Connection;
+use crate::output::{Format, notice};
+
+/// Maximum pause between attempts. The pause grows, because an attempt can download a snapshot.
+const PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// Creates a store from a snapshot and an encoded [`Source`].
+type Create<'a> = dyn Fn(File, Bytes) -> Result<(), Failure> + 'a;
+
+/// A store and its source.
+struct Standby {
+    store: Store,
+    source: Client,
+    description: Source,
+    progress: Progress,
+    /// The leases whose time to live this command has sent to the store.
+    leases: RefCell<BTreeSet<LeaseId>>,
+    /// Whether the store lacks something that no watch can deliver.
+    needs_copy: Cell<bool>,
+}
+
+/// Runs `conclave store create --from` until the store is promoted. Calls `create` unless the store
+/// exists already.
+pub(crate) fn create_store(
+    arguments: &Arguments,
+    create: &Create<'_>,
+) -> Result<ExitCode, Failure> {
+    let runtime = runtime()?;
+    let (standby, exists) = runtime.block_on(async {
+        let name = &arguments.operands()[0];
+        conclave_catalog::check_name(name)?;
+        let list = |channel, request| async move { StoresClient::new(channel).list(request).await };
+        let all = crate::store::client(arguments).await?.ask(ListRequest {}, list).await?.stores;
+        let exists = all.iter().any(|store| store.name == *name && store.state == "active");
+        let store = Store::at(&Connection::of(arguments)?, name).await?;
+        if exists && store.refresh().await?.is_none() {
+            let why = format!("the store {name:?} exists and follows nothing: choose another name");
+            return Err(Failure::from(why));
+        }
+        Ok((Standby::connect(store, arguments, BTreeMap::new()).await?, exists))
+    })?;
+    let mut spooled = None;
+    if exists {
+        notice("the store exists: it keeps its settings, and continues to follow");
+    } else {
+        let (events, file) = runtime.block_on(standby.watch_and_download())?;
+        standby.progress.show("copying: creating the store from the snapshot")?;
+        create(file, standby.description.encode_to_vec().into())?;
+        spooled = Some(events);
+    }
+    let ended = runtime.block_on(standby.run(spooled));
+    runtime.shutdown_background();
+    Ok(ended.map(|()| ExitCode::SUCCESS)?)
+}
+
+/// Creates a runtime that reads the watch even while the main thread reads or sends a snapshot.
+fn runtime() -> std::io::Result<Runtime> {
+    Builder::new_multi_thread().worker_threads(1).enable_all().build()
+}
+
+impl Standby {
+    /// Connects to the source. The command line overrides the stored `flags`.
+    async fn connect(
+        store: Store,
+        arguments: &Arguments,
+        mut flags: BTreeMap<String, String>,
+    ) -> Result<Self, Failure> {
+        for flag in SOURCE_FLAGS {
+            let Some(value) = arguments.text(flag.name) else { continue };
+            let value = match flag.name {
+                "from-cacert" | "from-cert" | "from-key" if !value.is_empty() => {
+                    std::path::absolute(value)?.display().to_string()
+                }
+                _ => value.to_owned(),
+            };
+            flags.insert(flag.name.to_owned(), value);
+        }
+        let text = |flag: &str| flags.get(flag).map(String::as_str);
+        let connection = Connection::read(text("from").unwrap_or_default(), text, "from-")?;
+        if connection.endpoints().is_empty() {
+            return Err(
+                UsageError::Contradiction("--from needs the client URLs of the source").into()
+            );
+        }
+        let source = connection.client_of(connection.endpoints().to_vec(), REQUEST_TIMEOUT).await?;
+        let mut description = Source::default();
+        description.id = format!("{:x}", cluster_id(&source, SOURCE, "--from").await?);
+        if let Some(name) =
+            text("from-store").filter(|name| *name != conclave_catalog::DEFAULT_NAME)
+        {
+            description.id = format!("{}/{name}", description.id);
+        }
+        if flags.remove("from-password").is_none()
+            && let Some(user) = flags.get_mut("from-user")
+        {
+            user.truncate(user.find(':').unwrap_or(user.len()));
+        }
+        description.flags = flags;
+        let progress = Progress::new(Format::of(arguments)?);
+        let (leases, needs_copy) = Default::default();
+        Ok(Self { store, source, description, progress, leases, needs_copy })
+    }
+
+    /// Follows the source until the store is promoted. There is no limit on the attempts, because a
+    /// standby must outlast an outage of either cluster.
+    async fn run(&self, mut spooled: Option<(Revision, Events)>) -> Result<(), Stop> {
+        let mut is_verified = spooled.is_some();
+        let mut pause = PAUSE;
+        loop {
+            let began = Instant::now();
+            let stop = match self.follows().await {
+                Ok(true) => match self.prepare(spooled.take(), &mut is_verified).await {
+                    Ok(events) => self.feed(events, true).await,
+                    Err(stop) => stop,
+                },
+                Ok(false) => break,
+                Err(stop) => stop,
+            };
+            match stop {
+                _ if matches!(self.follows().await, Ok(false)) => break,
+                Stop::Again(why) => self.progress.failed(&why),
+                Stop::Final(_) => return Err(stop),
+            }
+            pause =
+                if began.elapsed() > 4 * PAUSE_MAX { PAUSE } else { PAUSE_MAX.min(pause * 3 / 2) };
+            sleep(pause).await;
+        }
+        self.progress.promoted(&self.store.name, self.store.revision())
+    }
+
+    /// Makes sure that a watch can deliver all that the store lacks, and returns this watch.
+    async fn prepare(
+        &self,
+        mut spooled: Option<(Revision, Events)>,
+        is_verified: &mut bool,
+    ) -> Result<Events, Stop> {
+        self.source_revision().await?;
+        // Only a snapshot shows whether the users of etcd 3.4 have changed.
+        if spooled.is_none()
+            && (self.needs_copy.get()
+                || self.has_gap().await?
+                || !self.has_same_users().await?.unwrap_or(*is_verified))
+        {
+            let (events, file) = self.watch_and_download().await?;
+            self.copy_again(file, *is_verified).await?;
+            self.needs_copy.set(false);
+            (spooled, *is_verified) = (Some(events), true);
+        }
+        let events = match spooled {
+            Some((after, events)) if after <= self.store.revision() => events,
+            // The snapshot of a lagging member can be older than the start of the watch.
+            _ => Events::after(&self.source, self.store.revision(), None),
+        };
+        // Two clusters can have the same id, and a restore changes the history of a cluster.
+        if !*is_verified {
+            self.progress.show("comparing the store with its source")?;
+            self.compare().await?;
+            *is_verified = true;
+        }
+        Ok(events)
+    }
+
+    /// Whether the store still follows. Fails if it follows another source.
+    async fn follows(&self) -> Result<bool, Stop> {
+        match self.store.refresh().await? {
+            Some(other) if other.id != self.description.id => Err(Stop::Final(format!(
+                "the store follows the cluster {} at {:?}, but this source is {}: check --from and \
+                 --from-store",
+                other.id,
+                other.flags.get("from").map_or("", String::as_str),
+                self.description.id
+            ))),
+            source => Ok(source.is_some()),
+        }
+    }
+
+    /// The newest revision of the source. Fails if the source has lost revisions.
+    async fn source_revision(&self) -> Result<Revision, Stop> {
+        let own = self.store.revision();
+        let newest = newest_revision(&self.source).await?;
+        if newest < own {
+            return Err(diverged(&format!(
+                "the source has revision {newest}, and the store {own}"
+            )));
+        }
+        Ok(newest)
+    }
+
+    /// An empty batch that continues the store.
+    fn batch(&self) -> Batch {
+        let mut batch = Batch::default();
+        (batch.source, batch.after) = (Some(self.description.clone()), self.store.revision().0);
+        batch
+    }
+}
+
+/// The error for a source that has another history than the store.
+fn diverged(proof: &str) -> Stop {
+    Stop::Final(format!(
+        "the store is no copy of this source ({proof}): check --from; if the source was restored, \
+         delete the store and create it again, or keep its data with `conclave store promote \
+         --force`"
+    ))
+}

@@ -1,0 +1,115 @@
+//! `conclave.v1.Following`: feeds a store that [follows](conclave_kv::following) another cluster.
+
+use std::sync::Arc;
+
+use conclave_api::conclave::v1::following_server::Following;
+use conclave_api::conclave::v1::{FollowPosition, FollowPositionRequest};
+use conclave_api::etcdserverpb::PutRequest;
+use conclave_api::prost::Message as _;
+use conclave_auth::Credentials;
+use conclave_kv::command::{self, Revision};
+use conclave_kv::following::{self, Batch, FollowPiece};
+use conclave_kv::{KvError, Reply};
+use conclave_runtime::limits::refuse;
+use tonic::{Request, Response, Status, async_trait};
+
+use super::ServiceContext;
+use super::context::refusal;
+use super::stores::Actor;
+
+/// Maximum size of the data in a piece, unless `--max-request-bytes` is lower.
+const PIECE_BYTES_MAX: usize = 1 << 20;
+/// The error for a client's write.
+const READ_ONLY: &str = "etcdserver: the store follows another cluster, and is read-only until an \
+                         operator runs `conclave store promote`";
+
+/// Serves `conclave.v1.Following` for one store.
+pub struct FollowingService(pub Arc<ServiceContext>);
+
+impl ServiceContext {
+    /// Converts the error of a client's command to a status.
+    pub(crate) fn write_refusal(&self, error: KvError) -> Status {
+        if error.etcd() == Some(following::REFUSED) && self.backend.reader().is_following() {
+            return Status::failed_precondition(READ_ONLY);
+        }
+        refusal(error)
+    }
+}
+
+impl FollowingService {
+    /// Refuses the store's own users. A tenant must not learn how the operator reaches the source,
+    /// and must not open the store.
+    fn admit<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        if !matches!(Credentials::of(request), Credentials::Member) {
+            return Err(Status::permission_denied(
+                "etcdserver: permission denied: this call is for administrators of the cluster",
+            ));
+        }
+        self.0.admit(request.metadata(), false)
+    }
+
+    fn answer(&self) -> Response<FollowPosition> {
+        let (reader, mut position) = (self.0.backend.reader(), FollowPosition::default());
+        if let Some(following) = reader.following() {
+            position.source = following.source.unwrap_or_default().encode_to_vec().into();
+            position.is_partial = following.is_partial;
+        }
+        let auth = reader.auth_status();
+        (position.auth_enabled, position.auth_revision) = (auth.enabled, auth.revision);
+        position.compact_revision = reader.compact_revision();
+        position.revision = reader.revision();
+        position.piece_bytes_max = self.0.limits.request_bytes_max.min(PIECE_BYTES_MAX) as u32;
+        Response::new(position)
+    }
+}
+
+#[async_trait]
+impl Following for FollowingService {
+    async fn position(
+        &self,
+        request: Request<FollowPositionRequest>,
+    ) -> Result<Response<FollowPosition>, Status> {
+        self.admit(&request)?;
+        self.0.read_barrier().await?;
+        Ok(self.answer())
+    }
+
+    async fn apply(
+        &self,
+        request: Request<FollowPiece>,
+    ) -> Result<Response<FollowPosition>, Status> {
+        self.admit(&request)?;
+        // This check also keeps the command away from stores that have replicas of older versions.
+        if !self.0.backend.reader().is_following() {
+            return Err(following::REFUSED.into());
+        }
+        if let Some(full) = self.0.disk_full(&command::put(Revision::Next, &PutRequest::default()))
+        {
+            return Err(Status::unavailable(full));
+        }
+        let command = following::command(request.get_ref());
+        let command = command::called_by(&command, &conclave_auth::member());
+        let context = Arc::clone(&self.0);
+        let applied = async move {
+            Reply::decode(context.propose(command).await?).map_err(|error| match error {
+                KvError::Malformed => Status::invalid_argument("the batch is malformed"),
+                error => refusal(error),
+            })
+        };
+        match Batch::decode(request.get_ref().data.clone()) {
+            Ok(batch) if batch.promotes && request.get_ref().index == 0 => {
+                let store = self.0.backend.store_id().to_string();
+                let details = format!("revision={} force={}", batch.after, batch.gap_end > 0);
+                let actor = Actor::of(&self.0, &request);
+                actor.record("store promote", store, details, applied).await?
+            }
+            Ok(batch) if batch.changes.is_empty() => applied.await?,
+            _ => {
+                let account = &self.0.account;
+                account.check_growth().map_err(|limit| refuse(account, limit))?;
+                applied.await?
+            }
+        };
+        Ok(self.answer())
+    }
+}

@@ -1,0 +1,226 @@
+//! Tests `conclave store create --from` and `conclave store promote`. The target has TLS and users,
+//! and the commands reach it through a node without replicas.
+
+use std::{
+    fs::{self, File},
+    process::{Child, Command},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use conclave_api::etcdserverpb::{
+    AuthRoleAddRequest, AuthRoleListRequest, auth_client::AuthClient,
+};
+use conclave_client::{Client, Delete, Get, Keys, LeaseId, Put, Revision, Watch, WatchError};
+use conclave_tests::{
+    access::{PASSWORD, STORE, USER},
+    solo::Solo,
+    trial::{Setup, Trial, program},
+};
+use tempfile::NamedTempFile;
+use tokio::time::{sleep, timeout};
+use xtask::server::Ports;
+
+use super::importing::{change, everything};
+use super::{peer, start_etcd};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A running command. Dropping it kills the command.
+struct Running(Child, NamedTempFile);
+
+impl Running {
+    fn start(words: &str, flags: &[String]) -> Result<Self> {
+        let log = NamedTempFile::new()?;
+        let (mut command, out) = (Command::new(program()?), File::create(&log)?);
+        command.args(words.split(' ')).args(flags).stdout(out.try_clone()?).stderr(out);
+        Ok(Self(command.spawn()?, log))
+    }
+
+    async fn prints(&mut self, text: &str) -> Result<()> {
+        let began = Instant::now();
+        loop {
+            let (ended, log) = (self.0.try_wait()?, fs::read_to_string(&self.1)?);
+            if log.contains(text) {
+                return Ok(());
+            }
+            ensure!(ended.is_none() && began.elapsed() < PATIENCE, "no {text:?} in:\n{log}");
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    async fn ends(mut self, code: i32, text: &str) -> Result<()> {
+        self.prints(text).await?;
+        ensure!(self.0.wait()?.code() == Some(code), "{}", fs::read_to_string(&self.1)?);
+        Ok(())
+    }
+
+    async fn catches_up(&mut self, source: &Client) -> Result<()> {
+        self.prints(&format!("lag 0, source at revision {},", revision(source).await?)).await
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The flags with which the administrator reaches the last node.
+fn flags(trial: &Trial, endpoints: &str, prefix: &str) -> Result<Vec<String>> {
+    let mut flags = vec![format!("--{endpoints}={}", trial.endpoints().pop().context("no node")?)];
+    for (flag, file) in [("cacert", "ca.pem"), ("cert", "root.pem"), ("key", "root.key")] {
+        flags.push(format!("--{prefix}{flag}={}", trial.certificates()?.path(file).display()));
+    }
+    Ok(flags)
+}
+
+async fn revision(client: &Client) -> Result<Revision> {
+    Ok(client.read(Get::new("none")).await?.revision)
+}
+
+/// Checks that both sides have the same keys, and the same events from the revision `first` on.
+async fn check_equal(source: &Client, store: &Client, first: Revision) -> Result<()> {
+    let mut sides = Vec::new();
+    for client in [source, store] {
+        let found = client.read(Get::new(Keys::all())).await?;
+        let (mut seen, mut events) = (Revision(first.0 - 1), Vec::new());
+        let mut watcher = client.watch(Watch::new(Keys::all()).after(seen));
+        while seen < found.revision {
+            let batch = timeout(PATIENCE, watcher.next()).await??;
+            seen = batch.revision;
+            events.extend(batch.events);
+        }
+        sides.push((found.revision, found.kvs, events));
+    }
+    ensure!(sides[0] == sides[1], "the sides differ: {:.2000}", format!("{sides:?}"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_etcd_becomes_a_store_despite_kills_and_compactions() -> Result<()> {
+    let Some(etcd) = peer("etcd") else { return Ok(()) };
+    let (directory, ports) = (tempfile::tempdir()?, Ports::free(1)[0]);
+    let _etcd = start_etcd(&etcd, &directory.path().join("etcd").display().to_string(), ports)?;
+    let from = format!("http://127.0.0.1:{}", ports.client);
+    let source = Client::connect([from.as_str()])?.with_timeout(PATIENCE);
+    let small = vec!["--max-request-bytes=300000".to_owned()];
+    let trial = Trial::start(&Setup { flags: small, ..Setup::default() }).await?;
+    let store = trial.client()?.in_store("t7")?.with_timeout(PATIENCE);
+    let target = flags(&trial, "endpoints", "")?;
+    let create = || Running::start(&format!("store create t7 --from={from}"), &target);
+    let promote = |flag| Running::start(&format!("store promote t7 {flag}"), &target);
+
+    // The source compacts changes that it has made after the snapshot. Only the watch has them.
+    change(&source, "first", LeaseId(7)).await?;
+    let mut following = create()?;
+    following.prints("creating the store").await?;
+    source.put("early", "1").await?;
+    source.put("early", "2").await?;
+    let oldest = revision(&source).await?;
+    source.compact(oldest).await?;
+    source.put("larger than a request", vec![7; 700_000]).await?;
+    change(&source, "second", LeaseId(8)).await?;
+    source.revoke(LeaseId(7)).await?;
+    following.catches_up(&source).await?;
+    ensure!(!fs::read_to_string(&following.1)?.contains("what the store lacks"), "a second copy");
+    check_equal(&source, &store, oldest).await?;
+    ensure!(store.read(Get::new("early").at(Revision(2))).await.is_err(), "nothing is compacted");
+    let refusal = store.put("k", "v").await.err().context("a client has written")?;
+    ensure!(refusal.to_string().contains("conclave store promote"), "{refusal}");
+    ensure!(store.renew(&[LeaseId(8)]).await.is_err(), "a client has renewed a lease");
+
+    drop(following);
+    let role = AuthRoleAddRequest { name: "new".to_owned() };
+    source.ask(role, |way, role| async { AuthClient::new(way).role_add(role).await }).await?;
+    promote("--idle=0s")?.ends(1, "the users of the source have changed").await?;
+
+    let mut reader = store.watch(Watch::new(Keys::all()));
+    reader.established().await?;
+    source.put("early", "3").await?;
+    source.remove(Delete::new(Keys::between("first/3", "second/3"))).await?;
+    change(&source, "second", LeaseId(9)).await?;
+    let oldest = revision(&source).await?;
+    source.compact(oldest).await?;
+    source.put("early", "4").await?;
+    promote("--idle=0s")?.ends(1, "has compacted changes").await?;
+    let mut following = create()?;
+    following.catches_up(&source).await?;
+    check_equal(&source, &store, oldest).await?;
+    let ended = timeout(PATIENCE, reader.next()).await?;
+    ensure!(matches!(ended, Err(WatchError::Compacted { .. })), "{ended:?}");
+    let list = |way, request| async { AuthClient::new(way).role_list(request).await };
+    ensure!(store.ask(AuthRoleListRequest {}, list).await?.roles == ["new"]);
+
+    for text in ["still writes", "still renews"] {
+        let client = async {
+            loop {
+                match text {
+                    "still writes" => drop(source.put("busy", "").await),
+                    _ => drop(source.renew(&[LeaseId(9)]).await),
+                }
+                sleep(Duration::from_millis(200)).await;
+            }
+        };
+        tokio::select! {
+            refused = promote("--idle=100s")?.ends(1, text) => refused?,
+            () = client => {}
+        }
+        // This write comes after the last request of the client.
+        source.put("busy", "").await?;
+    }
+
+    // The promotion waits until this lease has expired, and does not count the deletion of its key.
+    source.grant(LeaseId(10), Duration::from_secs(4)).await?;
+    source.write(Put::new("lock", "").with_lease(LeaseId(10))).await?;
+    promote("--idle=0s")?.ends(0, "promoted").await?;
+    following.ends(0, "promoted").await?;
+    check_equal(&source, &store, oldest).await?;
+    ensure!(everything(&source).await? == everything(&store).await?);
+    ensure!(store.get("lock").await?.is_none() && store.renew(&[LeaseId(9)]).await?[0].is_some());
+    store.put("k", "v").await?;
+    ensure!(trial.nodes().any(|node| trial.log_text(node).contains("store promote")), "no audit");
+    create()?.ends(1, "follows nothing").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_of_another_cluster_opens_far_above_its_lost_source() -> Result<()> {
+    let (trial, directory) = (Trial::start(&Setup::default()).await?, tempfile::tempdir()?);
+    let mut solo = Solo::start(directory.path())?;
+    let source = trial.client()?.in_store(STORE)?.with_timeout(PATIENCE);
+    let to = format!("http://127.0.0.1:{}", solo.ports().client);
+    let anybody = Client::connect([to.as_str()])?.in_store("spare")?.with_timeout(PATIENCE);
+    let store = anybody.as_user(USER, PASSWORD);
+    let from = flags(&trial, "from", "from-")?;
+    let run = |words: &str| Running::start(&format!("store {words} --endpoints={to}"), &from);
+    let create = format!("create spare --from-store={STORE}");
+    source.put("k", "first").await?;
+    let mut following = run(&create)?;
+    following.catches_up(&source).await?;
+    solo.restart()?;
+    source.put("k", "second").await?;
+    following.catches_up(&source).await?;
+    check_equal(&source, &store, Revision(2)).await?;
+    ensure!(anybody.get("k").await.is_err(), "the store has no users");
+    drop(following);
+    run("create spare")?.ends(1, "the store follows the cluster").await?;
+
+    // The source gets another history under the same name, with the same revisions.
+    trial.conclave(&["store", "delete", STORE])?;
+    trial.add_store(STORE).await?;
+    run(&create)?.ends(1, "the source has revision 1").await?;
+    source.put("k", "first").await?;
+    source.put("k", "other").await?;
+    run(&create)?.ends(1, "the key \"k\" differs").await?;
+    run("promote spare")?.ends(1, "the key \"k\" differs").await?;
+
+    drop(trial);
+    run("promote spare --force")?.ends(0, "at revision 1000000003").await?;
+    solo.restart()?;
+    // A client has seen a revision of the source that the store never got.
+    let ended = store.watch(Watch::new("k").after(Revision(4))).next().await;
+    ensure!(matches!(ended, Err(WatchError::Compacted { .. })), "{ended:?}");
+    ensure!(store.get("k").await?.context("no key")?.value == "second");
+    Ok(store.put("k", "third").await.map(drop)?)
+}
