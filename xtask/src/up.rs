@@ -22,8 +22,13 @@ pub(crate) struct Args {
     /// The engine that replicates the data. An existing cluster keeps its engine.
     #[arg(long, value_enum, default_value_t)]
     engine: Engine,
-    /// Directory for data and logs. The directory is kept between runs.
-    #[arg(long, default_value = ".conclave")]
+    /// Directory for data and logs. The directory is kept between runs. With `--secure`, the default
+    /// is `.conclave/secure`.
+    #[arg(
+        long,
+        default_value = ".conclave",
+        default_value_if("secure", "true", ".conclave/secure")
+    )]
     data_dir: PathBuf,
     /// Node i gets the client port P+2i and the peer port P+2i+1. Default: 2379/2380, 22379/22380,
     /// 32379/32380 and so on.
@@ -34,6 +39,10 @@ pub(crate) struct Args {
     /// with the same data directory, use this flag either always or never.
     #[arg(long)]
     tls: bool,
+    /// Like `--tls`, and protect the stores: each store gets a client certificate that chooses it,
+    /// and only the administrator can use `default`.
+    #[arg(long)]
+    secure: bool,
     /// Number of stores besides `default`. The command creates `store-1`, `store-2` and so on if
     /// they are missing.
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -60,11 +69,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     };
     command::interrupted();
     let certificates = data_dir.join("certs");
-    if args.tls && !certificates.join("root.pem").exists() {
+    let has_tls = args.tls || args.secure;
+    if has_tls && !certificates.join("root.pem").exists() {
         certs::make(&certificates, &[], &["root".to_owned()])?;
     }
-    let flags = [args.engine.flag()];
-    let certificates = args.tls.then_some(&*certificates);
+    let flags = [args.engine.flag()]
+        .into_iter()
+        .chain(args.secure.then(|| "--client-cert-auth".to_owned()));
+    let certificates = has_tls.then_some(&*certificates);
     let launch = Launch::at(&ports).program(&program).dir(&data_dir).flags(flags);
     let mut cluster = launch.certificates(certificates).start()?;
 
@@ -77,19 +89,22 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if !args.release && args.conclave.is_none() {
         println!("This is a development build. `--release` runs the fast one.");
     }
-    let proof: Vec<String> = certificates.map_or(Vec::new(), |dir| {
-        [("cacert", "ca.pem"), ("cert", "root.pem"), ("key", "root.key")]
-            .into_iter()
-            .flat_map(|(flag, file)| [format!("--{flag}"), dir.join(file).display().to_string()])
-            .collect()
-    });
+    let proof =
+        certificates.map_or(Vec::new(), |dir| tls_flags(dir, ["ca.pem", "root.pem", "root.key"]));
     let connection = [&["--endpoints".to_owned(), hosts.join(",")], &*proof].concat();
-    println!("try: etcdctl {} put hello world", connection.join(" "));
-    if args.stores > 0 {
-        create_stores(&program, &connection, args.stores)?;
+    println!("try: etcdctl {} put hello world", line(&connection));
+    let credentials = args.secure.then(|| data_dir.join("credentials"));
+    create_stores(&program, &connection, args.stores, credentials.as_deref())?;
+    if let Some(credentials) = credentials {
+        for name in (1..=args.stores).map(|store| format!("store-{store}")) {
+            let files = tls_flags(&credentials.join(&name), ["ca.crt", "tls.crt", "tls.key"]);
+            let flags = line(&[&connection[..2], &files].concat());
+            println!("{name}: etcdctl {flags} put hello {name}");
+        }
+    } else if args.stores > 0 {
         println!("stores: default, and store-1 to store-{}", args.stores);
-        println!("try: {} status --store store-1 {}", program.display(), connection.join(" "));
-        let curl = [&["curl".to_owned()], &*proof].concat().join(" ");
+        println!("try: {} status --store store-1 {}", program.display(), line(&connection));
+        let curl = line(&[&["curl".to_owned()], &*proof].concat());
         let url = cluster.servers()[0].endpoint();
         println!(
             "try: {curl} -H 'conclave-store: store-1' -d '{{\"key\": \"aGVsbG8=\"}}' \
@@ -115,8 +130,35 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     cluster.stop()
 }
 
-/// Creates the stores that do not exist yet.
-fn create_stores(program: &Path, connection: &[String], stores: u8) -> Result<()> {
+/// The flags for the servers' authority, the client's certificate and its key.
+fn tls_flags(dir: &Path, files: [&str; 3]) -> Vec<String> {
+    let pairs = ["--cacert", "--cert", "--key"].into_iter().zip(files);
+    pairs.flat_map(|(flag, file)| [flag.to_owned(), dir.join(file).display().to_string()]).collect()
+}
+
+/// Joins words to a line for a shell.
+fn line(words: &[String]) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,".contains(c);
+    let quoted = |word: &String| match word.chars().all(is_plain) {
+        true => word.clone(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    };
+    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+}
+
+/// Creates the stores that do not exist yet. With `credentials`, each store gets a folder there.
+fn create_stores(
+    program: &Path,
+    connection: &[String],
+    stores: u8,
+    credentials: Option<&Path>,
+) -> Result<()> {
+    if credentials.is_some() {
+        let mut close = Command::new(program);
+        command::run(
+            close.args(["store", "close-default"]).args(connection).stdout(Stdio::null()),
+        )?;
+    }
     for store in 1..=stores {
         let name = format!("store-{store}");
         let ask = |verb| {
@@ -124,8 +166,12 @@ fn create_stores(program: &Path, connection: &[String], stores: u8) -> Result<()
             command.args(["store", verb, &name]).args(connection).stdout(Stdio::null());
             command
         };
+        let folder = credentials.map(|dir| dir.join(&name));
+        let flag = folder.as_ref().map(|dir| format!("--credentials={}", dir.display()));
         if !ask("show").stderr(Stdio::null()).status()?.success() {
-            command::run(&mut ask("create"))?;
+            command::run(ask("create").args(flag))?;
+        } else if folder.is_some_and(|dir| !dir.exists()) {
+            command::run(ask("rotate").args(flag))?;
         }
     }
     Ok(())

@@ -31,6 +31,19 @@ extraEnvVars: []
 extraEnvVarsCM: ""
 extraEnvVarsSecret: ""
 
+# The stores of the cluster, as in the file of `conclave store apply`. A job creates and changes
+# them. For example:
+#   - name: tenant-7
+#     quota-bytes: 2Gi
+#     client-ca: |
+#       -----BEGIN CERTIFICATE-----
+stores: []
+# With `stores`: whether only administrators can use the store `default`.
+closeDefault: true
+# With `stores`: whether the job deletes the stores, and revokes the authorities, that the list
+# lacks.
+pruneStores: false
+
 auth:
   # The port for clients.
   client:

@@ -18,6 +18,7 @@ fn cases() -> Vec<Json> {
     let encrypted = json!({ "secureTransport": true });
     let automatic = json!({ "secureTransport": true, "useAutoTLS": true });
     let user = json!({ "create": true, "rootPassword": "a \"b\"" });
+    let stores = json!([{ "name": "a", "quota-bytes": "2Gi" }]);
     let volume = json!({ "name": "more", "emptyDir": {} });
     vec![
         json!({}),
@@ -27,7 +28,8 @@ fn cases() -> Vec<Json> {
             "startFromSnapshot": { "enabled": true, "existingClaim": "a", "snapshotFilename": "b" },
         }),
         json!({ "replicaCount": 5, "initialClusterState": "existing", "rejoin": true }),
-        json!({ "auth": { "client": secret, "peer": secret, "rbac": user } }),
+        json!({ "auth": { "client": secret, "peer": secret, "rbac": user }, "stores": stores }),
+        json!({ "stores": stores, "pruneStores": true }),
         json!({ "auth": { "client": automatic, "peer": automatic, "rbac": user } }),
         json!({
             "auth": {
@@ -252,6 +254,9 @@ fn refusals() -> Vec<(Json, &'static str)> {
         (json!({ "auth": { "rbac": { "rootPassword": "a" } } }), "need auth.rbac.create"),
         (json!({ "auth": { "token": key } }), "needs auth.token.type=jwt"),
         (json!({ "startFromSnapshot": { "snapshotFilename": "a" } }), "all or none"),
+        (json!({ "stores": [{ "name": 7 }] }), "in quotes"),
+        (json!({ "stores": [{ "name": "a", "credentials": "a" }] }), "store rotate"),
+        (json!({ "stores": [{ "name": "a", "clientCA": [] }] }), "enableAuthentication"),
         (shared, "new back-ups would replace"),
         (json!({ "enabled": false }), "condition: conclave.enabled"),
         (json!({ "initialClusterToken": 12_345_678_901_234_568.0 }), "in quotes"),

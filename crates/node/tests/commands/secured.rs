@@ -13,7 +13,7 @@ use conclave_tls::{Authority, Subject};
 
 use crate::cluster::{Cluster, LIMIT, Outcome, outcome_of};
 
-fn secure(config: &mut Config, directory: &Path) {
+pub(crate) fn secure(config: &mut Config, directory: &Path) {
     let own = [
         &mut config.listen_client_urls,
         &mut config.advertise_client_urls,
@@ -32,7 +32,7 @@ fn secure(config: &mut Config, directory: &Path) {
     config.bcrypt_cost = 4;
 }
 
-async fn require_users(client: &Client, password: &str) {
+pub(crate) async fn require_users(client: &Client, password: &str) {
     let (root, password) = (|| "root".to_owned(), password.to_owned());
     let add = AuthUserAddRequest { name: root(), password, ..Default::default() };
     client.ask(add, |to, add| async { AuthClient::new(to).user_add(add).await }).await.unwrap();
@@ -43,7 +43,7 @@ async fn require_users(client: &Client, password: &str) {
 }
 
 /// Runs a line of a shell in `directory`. The environment has only the administrator's password.
-async fn shell(directory: &Path, line: &str) -> Outcome {
+pub(crate) async fn shell(directory: &Path, line: &str) -> Outcome {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &format!("conclave() {{ \"$0\" \"$@\"; }}; {line}")]);
     command.arg(env!("CARGO_BIN_EXE_conclave")).current_dir(directory);

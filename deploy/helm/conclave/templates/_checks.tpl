@@ -50,6 +50,19 @@ would have less protection than the operator expects. */ -}}
 {{- end -}}
 {{- end -}}
 
+{{- range $store := .Values.stores -}}
+{{- if not (kindIs "string" $store.name) -}}
+{{- fail "put the name of each store in quotes if YAML reads it as a number or a boolean" -}}
+{{- end -}}
+{{- range $key := keys $store -}}
+{{- if eq (lower $key) "credentials" -}}
+{{- fail "the job cannot keep credentials: set `client-ca: []`, and run `conclave store rotate` later" -}}
+{{- else if and (hasPrefix "client" (lower $key)) (not $client.enableAuthentication) -}}
+{{- fail (printf "%s of a store needs auth.client.enableAuthentication" $key) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{- $backup := .Values.backup -}}
 {{- with .Values.startFromSnapshot -}}
 {{- if and (or .enabled .existingClaim .snapshotFilename) (not (and .enabled .existingClaim .snapshotFilename)) -}}

@@ -1,0 +1,137 @@
+//! `conclave store apply`: makes the stores of a cluster match a file.
+
+mod file;
+mod plan;
+mod yaml;
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::Path;
+use std::process::ExitCode;
+
+use conclave_api::conclave::v1::{self as pb, stores_client::StoresClient};
+use conclave_client::Client;
+
+use self::plan::{Request, Step};
+use super::credentials::{DAYS_FLAG, Issuer, NAME_FLAG, URLS_FLAG};
+use super::{calls, client};
+use crate::arguments::{Arguments, Flag, UsageError};
+use crate::connection::block_on;
+use crate::output::{Format, first_cause, print};
+use crate::{Command, Failure, Run};
+
+/// Maximum size of the file. This is enough for 10,000 stores with their authorities.
+const FILE_BYTES_MAX: u64 = 32 << 20;
+
+pub(crate) const COMMAND: Command = Command {
+    name: "store apply",
+    operands: &[],
+    summary: "Create and change stores, so that they match a file.",
+    connects: true,
+    flags: &[
+        Flag::new("file", "FILE", "The stores, in YAML or JSON. A dash means standard input."),
+        Flag::switch("dry-run", "Show the changes, and make none."),
+        Flag::switch(
+            "prune",
+            "Also delete the stores, and revoke the authorities, that the file lacks.",
+        ),
+        DAYS_FLAG,
+        NAME_FLAG,
+        URLS_FLAG,
+    ],
+    run: Run::Plain(run),
+};
+
+fn read(path: &str) -> Result<file::File, Failure> {
+    let source: Box<dyn Read> =
+        if path == "-" { Box::new(io::stdin()) } else { Box::new(fs::File::open(path)?) };
+    let mut bytes = Vec::new();
+    if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(format!("the file has more than {} MiB", FILE_BYTES_MAX >> 20).into());
+    }
+    Ok(file::read(&bytes, Path::new(path).parent().unwrap_or(Path::new("")))?)
+}
+
+fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let (format, is_dry) = (Format::of(arguments)?, arguments.is_on("dry-run"));
+    let path = arguments.text("file").ok_or(UsageError::Contradiction("name the file with -f"))?;
+    let file = read(path).map_err(|error| format!("{path}: {error}"))?;
+    let steps = block_on(async {
+        let client = client(arguments).await?;
+        let all = calls::list(&client, "").await?;
+        let steps = plan::steps(&file, &all, arguments.is_on("prune"))?;
+        let issuer = match steps.iter().any(|step| step.credentials.is_some()) {
+            true => Some(Issuer::new(arguments, &client).await?),
+            false => None,
+        };
+        // Check all directories before the first change.
+        let orders = steps.iter().map(|step| {
+            let wanted = issuer.as_ref().zip(step.credentials.as_ref());
+            wanted.map(|(issuer, dir)| issuer.order(dir, &step.store, &all)).transpose()
+        });
+        for (step, order) in steps.iter().zip(orders.collect::<Result<Vec<_>, _>>()?) {
+            if !is_dry {
+                let new = issuer.as_ref().zip(order).map(|(issuer, order)| issuer.issue(&order));
+                carry_out(&client, step, new.transpose()?).await.map_err(|error| {
+                    format!(
+                        "cannot {} the store {}: {}",
+                        step.action,
+                        step.store,
+                        first_cause(&*error)
+                    )
+                })?;
+            }
+            if format == Format::Table && (step.action != "keep" || !step.details.is_empty()) {
+                let colon = if step.details.is_empty() { "" } else { ": " };
+                print(&format!(
+                    "{} {}{colon}{}\n",
+                    step.action,
+                    step.store,
+                    step.details.join(", ")
+                ))?;
+            }
+        }
+        Ok(steps)
+    })?;
+    format.print(&serde_json::json!({ "dry_run": is_dry, "stores": steps }), || {
+        let count = |action| steps.iter().filter(|step| step.action == action).count();
+        let [created, changed, deleted, kept] = ["create", "change", "delete", "keep"].map(count);
+        let mode = if is_dry { "Dry run, without changes. The result would be: " } else { "" };
+        format!("{mode}{created} created, {changed} changed, {deleted} deleted, {kept} kept.\n")
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn carry_out(
+    client: &Client,
+    step: &Step,
+    new: Option<pb::Authority>,
+) -> Result<(), Failure> {
+    let add = |settings: &mut Option<pb::SettingsChange>| {
+        settings.get_or_insert_default().add_authorities.extend(new)
+    };
+    match &step.request {
+        Request::None => {}
+        Request::Create(request) => {
+            let mut request = request.clone();
+            add(&mut request.settings);
+            calls::create(client, request).await?;
+        }
+        Request::Set(request) => {
+            let mut request = request.clone();
+            add(&mut request.settings);
+            calls::set(client, request).await?;
+        }
+        Request::Delete => {
+            let delete =
+                |channel, request| async move { StoresClient::new(channel).delete(request).await };
+            client.ask_once(pb::DeleteRequest { name: step.store.clone() }, delete).await?;
+        }
+        Request::CloseDefault(closes) => {
+            let mut change = pb::ClusterChange::default();
+            change.default_closed = Some(*closes);
+            calls::set_cluster(client, change).await?;
+        }
+    }
+    Ok(())
+}

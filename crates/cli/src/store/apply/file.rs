@@ -1,0 +1,194 @@
+//! Reads the file of stores. The settings of a store have the names of the flags of `store create`.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use conclave_api::conclave::v1 as pb;
+use conclave_catalog::{DEFAULT_NAME, check_name};
+
+use super::yaml::{self, Node, at, entries, items, text};
+use crate::Failure;
+use crate::store::credentials::{CA_FLAG, DIR_FLAG, authority, in_file};
+use crate::store::settings::{
+    self, CLIENTS, COMPACTION, CONNECTIONS, QUOTA, REPLICAS, WATCHES, WEIGHT,
+};
+
+/// The settings that return to their defaults if the file leaves them out.
+pub(super) const PLAIN: [&str; 6] =
+    [QUOTA.name, REPLICAS.name, WEIGHT.name, CONNECTIONS.name, WATCHES.name, COMPACTION.name];
+const OTHERS: [&str; 5] = ["name", "engine", CLIENTS.name, CA_FLAG.name, DIR_FLAG.name];
+
+#[derive(Debug, PartialEq)]
+pub(super) struct File {
+    pub(super) close_default: Option<bool>,
+    pub(super) stores: Vec<Wanted>,
+}
+
+/// A store as the file describes it.
+#[derive(Debug, PartialEq)]
+pub(super) struct Wanted {
+    pub(super) name: String,
+    pub(super) engine: Option<String>,
+    pub(super) change: pb::SetTenantRequest,
+    pub(super) authorities: Option<Vec<pb::Authority>>,
+    pub(super) credentials: Option<PathBuf>,
+}
+
+/// Reads the bytes of a file. Its relative paths begin at `dir`.
+///
+/// # Errors
+/// The first mistake, with its line.
+pub(super) fn read(bytes: &[u8], dir: &Path) -> Result<File, String> {
+    let decoded = conclave_config::decode_text(bytes)?;
+    // Text from a web page often has no-break spaces, which YAML reads as letters.
+    let decoded = decoded.replace('\u{a0}', " ");
+    let missing = "line 1: the list `stores:` is missing";
+    let document = yaml::parse(&decoded)?.ok_or(missing)?;
+    let top = entries(&document, &["stores", "close-default"])?;
+    let close_default = top.get("close-default").map(|node| match &*text(node)?.to_lowercase() {
+        "true" | "yes" | "on" => Ok(true),
+        "false" | "no" | "off" => Ok(false),
+        _ => Err(at(node, "expected true or false")),
+    });
+    let (mut names, mut keys, mut dirs) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let stores = items(top.get("stores").ok_or(missing)?).iter().map(|node| {
+        let store = read_store(node, dir)?;
+        let own: BTreeSet<_> =
+            store.authorities.iter().flatten().map(|it| it.key.clone()).collect();
+        let repeated = if !names.insert(store.name.clone()) {
+            "name"
+        } else if !own.into_iter().all(|key| keys.insert(key)) {
+            CA_FLAG.name
+        } else if store.credentials.clone().is_some_and(|dir| !dirs.insert(dir)) {
+            DIR_FLAG.name
+        } else {
+            return Ok(store);
+        };
+        Err(at(node, format_args!("{} has the same {repeated} as an earlier store", store.name)))
+    });
+    Ok(File {
+        close_default: close_default.transpose()?,
+        stores: stores.collect::<Result<_, _>>()?,
+    })
+}
+
+fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
+    let all = entries(node, &[&OTHERS[..], &PLAIN].concat())?;
+    let value = |key: &str| all.get(key).map(|node| text(node)).transpose();
+    let invalid = |key: &str, expected: &str| {
+        let written = value(key).ok().flatten().unwrap_or_default();
+        at(all.get(key).unwrap_or(&node), format_args!("invalid {key} {written:?}: {expected}"))
+    };
+    let name = value("name")?.ok_or_else(|| at(node, "the store has no name"))?;
+    if name == DEFAULT_NAME {
+        return Err(invalid("name", "the members' flags have the settings of this store"));
+    }
+    check_name(name).map_err(|error| invalid("name", &error.to_string()))?;
+    let engine = value("engine")?.map(str::to_lowercase);
+    if !matches!(engine.as_deref(), None | Some("raft" | "paxos")) {
+        return Err(invalid("engine", "expected raft or paxos"));
+    }
+    if !matches!(value(REPLICAS.name)?, None | Some("default" | "0" | "1" | "3" | "5" | "7")) {
+        return Err(invalid(REPLICAS.name, "expected 1, 3, 5 or 7"));
+    }
+    PLAIN.iter().try_for_each(|key| value(key).map(drop))?;
+    let setting = |key: &str| match value(key).ok().flatten() {
+        _ if key == CLIENTS.name => None,
+        // Helm and other readers of YAML 1.1 turn `off` into `false`.
+        Some("false") if key == COMPACTION.name => Some("off".to_owned()),
+        written => written.map(str::to_owned),
+    };
+    let mut change =
+        settings::read(name, &setting).map_err(|(key, expected)| invalid(key, &expected))?;
+    if let Some(node) = all.get(CLIENTS.name) {
+        let lists = items(node).iter().map(text).collect::<Result<Vec<_>, _>>()?.join(",");
+        let names = lists.split(',').map(|name| name.trim().to_owned());
+        change.store.get_or_insert_default().client_cert_names = names.collect();
+    }
+    let authorities = all.get(CA_FLAG.name).map(|node| {
+        let read = |item| read_authorities(text(item)?, dir).map_err(|error| at(item, error));
+        items(node).iter().map(read).collect::<Result<Vec<_>, _>>().map(|all| all.concat())
+    });
+    let credentials = value(DIR_FLAG.name)?.map(|path| dir.join(path));
+    Ok(Wanted {
+        name: name.to_owned(),
+        engine,
+        change,
+        authorities: authorities.transpose()?,
+        credentials,
+    })
+}
+
+/// `text` is the name of a file, or certificates in PEM form. YAML may have joined their lines.
+fn read_authorities(text: &str, dir: &Path) -> Result<Vec<pb::Authority>, Failure> {
+    if !text.contains("-----") {
+        return in_file(&dir.join(text));
+    }
+    let read = |block: &str| {
+        let encoded: String = block.split_once("-----END")?.0.split_whitespace().collect();
+        authority(BASE64_STANDARD.decode(encoded).ok()?).ok()
+    };
+    let all: Option<Vec<_>> = text.split("-----BEGIN CERTIFICATE-----").skip(1).map(read).collect();
+    Ok(all.filter(|all| !all.is_empty()).ok_or("expected complete certificates in PEM form")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAMPLE: &str =
+        "close-default: true\nstores:\n- name: 010\n  quota-bytes: 2GiB\n  compaction: off\n";
+
+    fn parse(text: impl AsRef<[u8]>) -> Result<File, String> {
+        read(text.as_ref(), Path::new("no-such-directory"))
+    }
+
+    #[test]
+    fn the_ways_to_save_a_file_give_the_same_stores() {
+        let expected = parse(SAMPLE).unwrap();
+        let store = expected.stores[0].change.store.as_ref().unwrap();
+        assert_eq!((&*store.name, store.quota_bytes), ("010", Some(2 << 30)));
+        let wide: Vec<u8> = SAMPLE.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(parse(wide).unwrap(), expected);
+        for text in [
+            format!("\u{feff}---\n{SAMPLE}---\n").replace('\n', " \r\n"),
+            SAMPLE.replace(' ', "\u{a0}"),
+            SAMPLE.replace("quota-bytes: 2GiB", "quotaBytes: 2Gi").replace("off", "false"),
+            format!("x-a: &a {{quota_bytes: '2 GiB', name: a}}\n{SAMPLE}")
+                .replace("quota-bytes: 2GiB", "<<: *a"),
+        ] {
+            assert_eq!(parse(&text).unwrap(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_mistake_is_reported_with_its_line() {
+        for (line, mistake) in [
+            ("  qouta: 1", "unknown setting \"qouta\""),
+            ("  quotaBytes: 1", "set twice"),
+            ("  weight: 1,5", "invalid weight \"1,5\""),
+            ("  weight: [1]", "a single value"),
+            ("  replicas: 2", "1, 3, 5 or 7"),
+            ("  client-ca:", "has no value"),
+            ("  client-ca: ca.crt", "ca.crt"),
+            ("  client-ca: '-----BEGIN CERTIFICATE----- MIIB'", "complete certificates"),
+            ("- name: '010'", "the same name"),
+            ("- name: default", "flags"),
+            ("- weight: 1", "no name"),
+            ("--- {stores: []}", "a second document"),
+            (&"- ".repeat(10_000), "levels"),
+        ] {
+            let error = parse(format!("{SAMPLE}{line}\n")).unwrap_err();
+            assert!(error.starts_with("line 6: ") && error.contains(mistake), "{error}");
+        }
+        // With `--prune`, a file that was cut short must not delete all stores.
+        for text in ["", "# stores\n", "stores:\n", "close-default: true"] {
+            assert!(parse(text).unwrap_err().starts_with("line 1: "), "{text}");
+        }
+        let doubled = |at| format!("x-{0}: &a{0} [*a{at}, *a{at}]\n", at + 1);
+        let aliases: String = (0..60).map(doubled).collect();
+        assert!(parse(format!("x-0: &a0 []\n{aliases}")).unwrap_err().contains("values"));
+    }
+}

@@ -1,0 +1,194 @@
+//! Compares the file of stores with the cluster, and lists the steps that remove the differences.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_catalog::DEFAULT_NAME;
+use conclave_config::sizes::{format_size, parse_size};
+use serde::Serialize;
+
+use super::file::{File, PLAIN, Wanted};
+use crate::store::credentials::{authorities_of, find, has_key, id};
+use crate::store::settings::{self, CLIENTS, compaction_text};
+
+/// What happens to one store, as the JSON output shows it.
+#[derive(Debug, Serialize)]
+pub(super) struct Step {
+    pub(super) store: String,
+    /// `create`, `change`, `delete` or `keep`.
+    pub(super) action: &'static str,
+    pub(super) details: Vec<String>,
+    #[serde(skip)]
+    pub(super) request: Request,
+    /// The directory for the first credentials of the store.
+    #[serde(skip)]
+    pub(super) credentials: Option<PathBuf>,
+}
+
+#[derive(Debug)]
+pub(super) enum Request {
+    None,
+    Create(pb::CreateTenantRequest),
+    Set(pb::SetTenantRequest),
+    Delete,
+    CloseDefault(bool),
+}
+
+impl Step {
+    fn new(store: &str, request: Request, details: Vec<String>) -> Self {
+        let action = match request {
+            Request::None => "keep",
+            Request::Create(_) => "create",
+            Request::Set(_) | Request::CloseDefault(_) => "change",
+            Request::Delete => "delete",
+        };
+        Self { store: store.to_owned(), action, details, request, credentials: None }
+    }
+}
+
+/// Deletions come last, so that they happen only after all other steps have succeeded.
+///
+/// # Errors
+/// Fails if a store cannot become what the file describes.
+pub(super) fn steps(
+    file: &File,
+    all: &pb::ListTenantsResponse,
+    prune: bool,
+) -> Result<Vec<Step>, String> {
+    let mut steps = Vec::new();
+    let is_closed = all.cluster.is_some_and(|cluster| cluster.default_closed);
+    if let Some(closes) = file.close_default.filter(|closes| *closes != is_closed) {
+        let detail = format!("close-default {is_closed} -> {closes}");
+        steps.push(Step::new(DEFAULT_NAME, Request::CloseDefault(closes), vec![detail]));
+    }
+    for wanted in &file.stores {
+        let step = check(wanted, all).and_then(|()| step(wanted, find(all, &wanted.name), prune));
+        steps.push(step.map_err(|why| format!("the store {} {why}", wanted.name))?);
+    }
+    let listed: BTreeSet<_> =
+        file.stores.iter().map(|it| &*it.name).chain([DEFAULT_NAME]).collect();
+    let stores = all.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
+    for store in stores.filter(|store| store.state == "active" && !listed.contains(&*store.name)) {
+        let request = if prune { Request::Delete } else { Request::None };
+        steps.push(Step::new(&store.name, request, vec!["not in the file".to_owned()]));
+    }
+    Ok(steps)
+}
+
+/// Refuses a file that would silently undo a deletion or a revocation.
+fn check(wanted: &Wanted, all: &pb::ListTenantsResponse) -> Result<(), String> {
+    let mut stores = all.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
+    if find(all, &wanted.name).is_none()
+        && let Some(deleted) = stores.rfind(|store| store.name == wanted.name)
+    {
+        return Err(format!(
+            "is deleted: keep its data with `conclave store undelete {0}`, or start empty after \
+             `conclave store purge {0}`",
+            deleted.id
+        ));
+    }
+    let is_wanted =
+        |gone: &&pb::Tombstone| wanted.authorities.iter().flatten().any(|it| it.key == gone.key);
+    all.tombstones.iter().find(is_wanted).map_or(Ok(()), |gone| {
+        Err(format!(
+            "has a revoked client-ca: remove it, or run `conclave store release {}`",
+            id(&gone.key)
+        ))
+    })
+}
+
+/// The values of the [`PLAIN`] settings, in a form that reads back exactly.
+fn texts(quota_bytes: u64, numbers: [u32; 4], retention: Option<pb::Retention>) -> Vec<String> {
+    let number = |number: u64| if number == 0 { "default".to_owned() } else { number.to_string() };
+    let size = Some(format_size(quota_bytes))
+        .filter(|text| quota_bytes > 0 && parse_size(text) == Some(quota_bytes));
+    let numbers = numbers.map(u64::from).map(number);
+    [&[size.unwrap_or_else(|| number(quota_bytes))], &numbers[..], &[compaction_text(retention)]]
+        .concat()
+}
+
+fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<Step, String> {
+    let tenant = existing.cloned().unwrap_or_default();
+    let (store, old) =
+        (tenant.store.clone().unwrap_or_default(), tenant.settings.clone().unwrap_or_default());
+    if existing.is_some() && wanted.engine.as_ref().is_some_and(|engine| *engine != store.engine) {
+        return Err(format!("has the engine {}, which cannot change", store.engine));
+    }
+    let (set, new) = (
+        wanted.change.store.clone().unwrap_or_default(),
+        wanted.change.settings.clone().unwrap_or_default(),
+    );
+    let before = texts(
+        tenant.own_quota_bytes,
+        [tenant.own_replica_count, old.weight, old.connections_max, old.watches_max],
+        old.retention,
+    );
+    let numbers = [set.replica_count, new.weight, new.connections_max, new.watches_max];
+    let after = texts(
+        set.quota_bytes.unwrap_or_default(),
+        numbers.map(Option::unwrap_or_default),
+        new.retention,
+    );
+    let mut changes: Vec<_> = PLAIN.into_iter().zip(before.into_iter().zip(after)).collect();
+    if !set.client_cert_names.is_empty() {
+        let sorted = |names: Vec<String>| Vec::from_iter(BTreeSet::from_iter(names)).join(",");
+        changes
+            .push((CLIENTS.name, (sorted(store.client_cert_names), sorted(set.client_cert_names))));
+    }
+    changes.retain(|(_, (before, after))| before != after);
+    let value = |key: &str| {
+        changes.iter().find(|(name, _)| *name == key).map(|(_, (_, after))| after.clone())
+    };
+    let mut request = settings::read(&wanted.name, &value)
+        .map_err(|(key, why)| format!("has an invalid {key}: {why}"))?;
+    let shown = |text: &str| {
+        if text.is_empty() { "none".to_owned() } else { text.escape_debug().to_string() }
+    };
+    let mut details: Vec<_> = changes
+        .iter()
+        .map(|(key, (before, after))| match existing {
+            Some(_) => format!("{key} {} -> {}", shown(before), shown(after)),
+            None => format!("{key} {}", shown(after)),
+        })
+        .collect();
+
+    if let Some(listed) = &wanted.authorities {
+        let (change, present) = (request.settings.get_or_insert_default(), authorities_of(&tenant));
+        // A renewed authority has the same key, and expires later.
+        let is_present = |new: &&pb::Authority| {
+            present.iter().any(|old| old.key == new.key && old.expires_at >= new.expires_at)
+        };
+        change.add_authorities = listed.iter().filter(|new| !is_present(new)).cloned().collect();
+        details.extend(
+            change.add_authorities.iter().map(|new| format!("add client-ca {}", id(&new.key))),
+        );
+        if prune && wanted.credentials.is_none() {
+            let unlisted = present.iter().filter(|old| !has_key(listed, old));
+            change.revoke_keys = unlisted.map(|old| old.key.clone()).collect();
+            details.extend(change.revoke_keys.iter().map(|key| format!("revoke {}", id(key))));
+        }
+        change.protect = listed.is_empty() && !old.had_authority;
+        details.extend(change.protect.then(|| "require credentials".to_owned()));
+    }
+    // Only `store rotate` makes further credentials. So the file gives the same result on a machine
+    // that lacks the directory.
+    let credentials = wanted.credentials.clone().filter(|_| !old.had_authority);
+    details.extend(credentials.iter().map(|dir| format!("credentials {dir:?}")));
+    details.extend(
+        wanted
+            .engine
+            .iter()
+            .filter(|_| existing.is_none())
+            .map(|engine| format!("engine {engine}")),
+    );
+    let request = match existing {
+        None => Request::Create(settings::for_new(
+            request,
+            wanted.engine.as_deref().unwrap_or_default(),
+        )),
+        Some(_) if details.is_empty() => Request::None,
+        Some(_) => Request::Set(request),
+    };
+    Ok(Step { credentials, ..Step::new(&wanted.name, request, details) })
+}

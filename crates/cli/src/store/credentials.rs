@@ -1,0 +1,227 @@
+//! Prepares the authorities of a store: a new one with the files for its client, or those that the
+//! tenant has already.
+
+mod commands;
+mod folder;
+
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
+use conclave_client::Client;
+use conclave_tls::{Certificate, Subject, read_authorities};
+
+pub(crate) use self::commands::{LIST, RELEASE, REVOKE, ROTATE};
+use self::folder::Folder;
+use super::{calls, client};
+use crate::Failure;
+use crate::arguments::{Arguments, Flag, UsageError};
+use crate::connection::{Connection, block_on};
+
+pub(super) const DIR_FLAG: Flag = Flag::new(
+    "credentials",
+    "DIR",
+    "Make a client certificate that chooses this store, and write it to this directory. Needs \
+     --cacert.",
+);
+pub(super) const CA_FLAG: Flag = Flag::new(
+    "client-ca",
+    "FILE",
+    "The certificate of the tenant's own authority. All its clients then belong to this store.",
+);
+pub(super) const DAYS_FLAG: Flag =
+    Flag::new("days", "NUMBER", "For how long new credentials are valid. Default: 365.");
+pub(super) const NAME_FLAG: Flag = Flag::new(
+    "common-name",
+    "USER",
+    "The user in a new certificate, in case the store requires users. Default: root.",
+);
+pub(super) const URLS_FLAG: Flag = Flag::new(
+    "tenant-endpoints",
+    "URLS",
+    "The addresses in new credentials. Default: the client URLs that the members advertise.",
+);
+
+const DAYS: u32 = 365;
+const DAYS_MAX: u32 = 36_500;
+
+/// The authorities that the flags of a command add to a store.
+#[derive(Debug, Default)]
+pub(super) struct Credentials {
+    authorities: Vec<pb::Authority>,
+    instructions: String,
+}
+
+impl Credentials {
+    /// Prepares the credentials of a new store. The files are written first, so that an interrupted
+    /// command leaves no store without its key. A repeated command uses the same files.
+    pub(super) fn prepare(arguments: &Arguments, store: &str) -> Result<Self, Failure> {
+        Self::of(arguments, store, true)
+    }
+
+    fn of(arguments: &Arguments, store: &str, is_new: bool) -> Result<Self, Failure> {
+        let own = arguments.text(CA_FLAG.name).map(|file| in_file(file.as_ref())).transpose()?;
+        let mut authorities = own.unwrap_or_default();
+        let Some(dir) = arguments.text(DIR_FLAG.name) else {
+            if [DAYS_FLAG, NAME_FLAG, URLS_FLAG]
+                .iter()
+                .any(|flag| arguments.text(flag.name).is_some())
+            {
+                let why = "--days, --common-name and --tenant-endpoints need --credentials";
+                return Err(UsageError::Contradiction(why).into());
+            }
+            return Ok(Self { authorities, instructions: String::new() });
+        };
+        conclave_catalog::check_name(store)?;
+        let (issuer, all) = block_on(async {
+            let client = client(arguments).await?;
+            Ok((Issuer::new(arguments, &client).await?, calls::list(&client, "").await?))
+        })?;
+        let order = issuer.order(dir.as_ref(), store, &all)?;
+        let existing = find(&all, store);
+        let is_registered = existing
+            .zip(order.found.as_ref())
+            .is_some_and(|(tenant, found)| has_key(authorities_of(tenant), found));
+        match (is_new, existing.is_some(), is_registered) {
+            (true, true, false) => {
+                return Err(format!(
+                    "the store {store} exists already: for new credentials, run `conclave store \
+                     rotate {store} --credentials=DIR`"
+                )
+                .into());
+            }
+            (false, false, _) => return Err(format!("there is no store {store:?}").into()),
+            (false, true, true) => {
+                return Err(format!(
+                    "the store has the credentials in {dir:?} already: choose a new directory"
+                )
+                .into());
+            }
+            _ => {}
+        }
+        authorities.push(issuer.issue(&order)?);
+        Ok(Self { authorities, instructions: order.folder.instructions() })
+    }
+
+    pub(super) fn authorities(&self) -> Vec<pb::Authority> {
+        self.authorities.clone()
+    }
+
+    /// Says how to use the new files. Empty if there are none.
+    pub(super) fn instructions(&self) -> String {
+        self.instructions.clone()
+    }
+}
+
+/// Makes credentials for the stores of one cluster.
+pub(super) struct Issuer {
+    servers: Vec<Vec<u8>>,
+    endpoints: String,
+    subject: Subject,
+}
+
+/// A directory that can get the credentials of a store, or has them from an earlier attempt.
+pub(super) struct Order {
+    folder: Folder,
+    found: Option<pb::Authority>,
+}
+
+impl Issuer {
+    pub(super) async fn new(arguments: &Arguments, client: &Client) -> Result<Self, Failure> {
+        let why = "credentials need --cacert, the authority of the members' certificates";
+        let servers = arguments.text("cacert").ok_or(UsageError::Contradiction(why))?;
+        let days = arguments.value(DAYS_FLAG.name)?.unwrap_or(DAYS);
+        if !(1..=DAYS_MAX).contains(&days) {
+            return Err(UsageError::NotInRange { operand: "--days", max: DAYS_MAX }.into());
+        }
+        let mut subject = Subject::new(arguments.text(NAME_FLAG.name).unwrap_or("root"), [""; 0]);
+        subject.days.end = days.into();
+        let mut urls = match arguments.text(URLS_FLAG.name) {
+            Some(urls) => Connection::to(urls, arguments, "")?.endpoints().to_vec(),
+            None => advertised_urls(client).await?,
+        };
+        urls.retain(|url| url.starts_with("https://"));
+        if urls.is_empty() {
+            return Err("credentials need addresses with https: set --tenant-endpoints".into());
+        }
+        Ok(Self {
+            servers: read_authorities(servers.as_ref())?,
+            endpoints: urls.join(","),
+            subject,
+        })
+    }
+
+    /// Checks a directory, and writes nothing.
+    pub(super) fn order(
+        &self,
+        dir: &Path,
+        store: &str,
+        all: &pb::ListTenantsResponse,
+    ) -> Result<Order, Failure> {
+        let path = std::path::absolute(dir).map_err(|_| "the credentials need a directory")?;
+        let folder = Folder { path, store: store.to_owned(), endpoints: self.endpoints.clone() };
+        let found = folder.existing()?.map(authority).transpose()?;
+        // A former tenant may still have these files.
+        if found
+            .as_ref()
+            .is_some_and(|found| all.tombstones.iter().any(|gone| gone.key == found.key))
+        {
+            return Err(
+                format!("the credentials in {dir:?} are revoked: choose a new directory").into()
+            );
+        }
+        Ok(Order { folder, found })
+    }
+
+    /// Writes the files if they are missing, and returns the authority to register.
+    pub(super) fn issue(&self, order: &Order) -> Result<pb::Authority, Failure> {
+        match &order.found {
+            Some(found) => Ok(found.clone()),
+            None => authority(order.folder.write(&self.servers, &self.subject)?),
+        }
+    }
+}
+
+async fn advertised_urls(client: &Client) -> Result<Vec<String>, Failure> {
+    let list =
+        |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
+    let members = client.ask(MemberListRequest { linearizable: true }, list).await?.members;
+    let voters = members.into_iter().filter(|member| !member.is_learner);
+    let mut urls: Vec<_> = voters.flat_map(|member| member.client_ur_ls).collect();
+    urls.sort();
+    urls.dedup();
+    Ok(urls)
+}
+
+/// The authority with this certificate in DER form.
+pub(super) fn authority(certificate: Vec<u8>) -> Result<pb::Authority, Failure> {
+    let (mut authority, parsed) = (pb::Authority::default(), Certificate::parse(&certificate)?);
+    authority.key = parsed.key_id().to_vec().into();
+    authority.expires_at = parsed.expires().duration_since(UNIX_EPOCH)?.as_secs();
+    authority.certificate = certificate.into();
+    Ok(authority)
+}
+
+pub(super) fn in_file(file: &Path) -> Result<Vec<pb::Authority>, Failure> {
+    read_authorities(file)?.into_iter().map(authority).collect()
+}
+
+/// The store with this name, unless it is deleted.
+pub(super) fn find<'a>(all: &'a pb::ListTenantsResponse, name: &str) -> Option<&'a pb::Tenant> {
+    let is_it = |store: &pb::Store| store.name == name && store.state != "deleted";
+    all.tenants.iter().find(|tenant| tenant.store.as_ref().is_some_and(is_it))
+}
+
+pub(super) fn authorities_of(tenant: &pb::Tenant) -> &[pb::Authority] {
+    tenant.settings.as_ref().map_or(&[], |settings| &settings.authorities)
+}
+
+pub(super) fn has_key(authorities: &[pb::Authority], wanted: &pb::Authority) -> bool {
+    authorities.iter().any(|authority| authority.key == wanted.key)
+}
+
+/// The id that operators see for the key of an authority.
+pub(super) fn id(key: &[u8]) -> String {
+    key.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,155 @@
+//! Gives tenants their stores and credentials, on a cluster with TLS and users.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use conclave_client::{Client, Config, Tls};
+use conclave_tls::{Authority, Subject};
+use serde_json::{Value as Json, json};
+use tempfile::TempDir;
+
+use crate::cluster::{Cluster, Outcome};
+use crate::secured::{require_users, secure, shell};
+
+struct Site {
+    cluster: Cluster,
+    directory: TempDir,
+}
+
+impl Site {
+    async fn start() -> Self {
+        let (directory, authority) =
+            (tempfile::tempdir().unwrap(), Authority::new("test").unwrap());
+        let own = authority.issue(&Subject::new("own", ["127.0.0.1"])).unwrap();
+        let with_key = authority.certificate() + &authority.key();
+        for (name, text) in
+            [("the ca.pem", with_key), ("own.pem", own.certificate), ("own.key", own.key)]
+        {
+            fs::write(directory.path().join(name), text).unwrap();
+        }
+        let cluster = Cluster::start(1, |config| secure(config, directory.path())).await;
+        let site = Self { cluster, directory };
+        require_users(
+            &site.client(["the ca.pem", "own.pem", "own.key"].map(|it| site.path(it))),
+            "secret",
+        )
+        .await;
+        site
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn client(&self, [servers, certificate, key]: [PathBuf; 3]) -> Client {
+        let tls = Tls {
+            authorities: Some(servers),
+            certificate: Some((certificate, key)),
+            ..Tls::default()
+        };
+        Client::secured(Config::of([format!("https://{}", self.cluster.endpoint(0))]), &tls)
+            .unwrap()
+    }
+
+    fn tenant(&self, dir: &str) -> Client {
+        self.client(["ca.crt", "tls.crt", "tls.key"].map(|name| self.path(dir).join(name)))
+    }
+
+    async fn run(&self, line: &str) -> Outcome {
+        let files = "--cacert='the ca.pem' --cert=own.pem --key=own.key --user=root";
+        let line =
+            format!("conclave store {line} --endpoints={} {files}", self.cluster.endpoint(0));
+        shell(self.directory.path(), &line).await
+    }
+
+    async fn json(&self, line: &str) -> Json {
+        let outcome = self.run(&format!("{line} --json")).await;
+        serde_json::from_str(&outcome.output).unwrap_or_else(|_| panic!("{line}: {outcome:?}"))
+    }
+
+    async fn refuses(&self, line: &str, why: &str) {
+        let outcome = self.run(line).await;
+        assert!(outcome.code != 0 && outcome.errors.contains(why), "{line}: {outcome:?}");
+    }
+
+    /// Applies a list of stores, and returns the action for each store.
+    async fn apply(&self, stores: &Json, flags: &str) -> String {
+        let file = json!({ "close-default": true, "stores": stores });
+        fs::write(self.path("stores.yaml"), file.to_string()).unwrap();
+        let result = self.json(&format!("apply -f stores.yaml {flags}")).await;
+        let steps = result["stores"].as_array().unwrap().iter();
+        let steps = steps.map(|step| format!("{} {}", step["action"], step["store"]));
+        steps.collect::<Vec<_>>().join(", ").replace('"', "")
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_are_created_rotated_and_revoked() {
+    let site = Site::start().await;
+    let created = site.run("create t7 --credentials=\"it's old\"").await;
+    assert!(created.output.contains("--etcd-servers=https://127.0.0.1:"), "{created:?}");
+    for file in fs::read_dir(site.path("it's old")).unwrap().map(Result::unwrap) {
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        let has_key = fs::read_to_string(file.path()).unwrap().contains("PRIVATE KEY");
+        assert_eq!(has_key, file.file_name() == "tls.key");
+    }
+    let old = site.tenant("it's old");
+    old.put("key", "value").await.unwrap();
+    let line =
+        ". \"./it's old/etcdctl.env\" && conclave snapshot save t7.db && ! conclave store list";
+    let as_tenant = shell(site.directory.path(), line).await;
+    assert_eq!(as_tenant.code, 0, "{as_tenant:?}");
+
+    site.refuses("create t7 --credentials=new", "store rotate t7").await;
+    site.refuses("rotate t8 --credentials=new", "no store").await;
+    site.refuses("rotate t7 --credentials=new --days=0", "--days").await;
+    assert!(!site.path("new").exists());
+    site.refuses("create t8 --credentials=\"it's old\"", "another directory").await;
+    site.refuses("rotate t7 --credentials=\"it's old\"", "a new directory").await;
+
+    site.json("rotate t7 --credentials=new").await;
+    for client in [&old, &site.tenant("new")] {
+        assert!(client.get("key").await.unwrap().is_some());
+    }
+    site.refuses("revoke t7 --except='the ca.pem'", "lacks these credentials").await;
+    site.json("revoke t7 --except=new/authority.crt").await;
+    assert!(old.get("key").await.is_err() && site.tenant("new").get("key").await.is_ok());
+    site.refuses("rotate t7 --credentials=\"it's old\"", "revoked").await;
+    let listed = &site.json("credentials").await["credentials"];
+    assert_eq!([&listed[0]["state"], &listed[1]["state"]], ["valid", "revoked"]);
+    site.refuses(&format!("release {}", listed[0]["id"]), "not revoked").await;
+    site.json(&format!("release {}", listed[1]["id"])).await;
+    assert_eq!(site.json("credentials").await["credentials"], json!([listed[0]]));
+    site.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_changes_only_what_differs_and_removes_only_with_prune() {
+    let site = Site::start().await;
+    let [first, second] = [0, 1].map(|_| Authority::new("etcd-ca").unwrap().certificate());
+    let both = json!([
+        { "name": "a", "quota-bytes": "2Gi", "credentials": "a", "client-cert-name": ["y", "x"] },
+        { "name": "b", "quota-bytes": 123_456_789, "weight": 7, "compaction": "60m", "client-ca": first },
+    ]);
+    for flags in ["--dry-run", ""] {
+        assert!(!site.path("a").exists());
+        assert_eq!(site.apply(&both, flags).await, "change default, create a, create b");
+    }
+    site.tenant("a").put("key", "value").await.unwrap();
+    assert_eq!(site.json("show b").await["quota_bytes"], 123_456_789);
+    assert_eq!(site.apply(&both, "--prune").await, "keep a, keep b");
+
+    let one = json!([{ "name": "b", "client-ca": second }]);
+    assert_eq!(site.apply(&one, "").await, "change b, keep a");
+    assert_eq!(site.apply(&one, "").await, "keep b, keep a");
+    assert_eq!(site.apply(&one, "--prune").await, "change b, delete a");
+    let paxos = json!({ "name": "b", "engine": "paxos" });
+    for (store, why) in [(&both[0], "store undelete"), (&both[1], "revoked"), (&paxos, "engine")] {
+        let file = json!({ "stores": [{ "name": "c" }, store] });
+        fs::write(site.path("old.yaml"), file.to_string()).unwrap();
+        site.refuses("apply -f - < old.yaml", why).await;
+    }
+    assert_eq!(site.apply(&one, "--prune").await, "keep b");
+    site.cluster.shutdown().await;
+}
