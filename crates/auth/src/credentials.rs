@@ -54,6 +54,10 @@ impl Credentials {
     /// token is `token` or `authorization`. In `authorization`, the word `Bearer` can precede the
     /// token.
     pub fn read(metadata: &HeaderMap, extensions: &Extensions) -> Self {
+        // The server attaches credentials if it has identified an administrator of the cluster.
+        if let Some(known) = extensions.get::<Self>() {
+            return known.clone();
+        }
         let Some(given) = metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) else {
             let secured = extensions.get::<Secured>().filter(|_| !metadata.contains_key(GATEWAY));
             let name = secured.and_then(|secured| secured.common_name.clone());

@@ -99,7 +99,7 @@ impl Shared {
     }
 
     /// Returns a new `Shared` with `login`. It starts with the current endpoint of `self`.
-    fn with_login(&self, login: Login) -> Arc<Self> {
+    pub(crate) fn with_login(&self, login: Login) -> Arc<Self> {
         let ids_are_honoured = Arc::clone(&self.ids_are_honoured);
         let state = Self::over(self.ways.clone(), self.config.clone(), login, ids_are_honoured);
         state.endpoints.lock().prefer(self.endpoints.lock().current());

@@ -6,6 +6,7 @@
 // The decision logic uses no clocks, sockets or tasks, so unit tests can cover it. This logic
 // chooses the endpoint, interprets errors, tracks watch positions, computes lease deadlines, and
 // determines lock holders. A thin layer connects the logic to tokio and tonic.
+mod administrator;
 mod backoff;
 mod call;
 mod client;

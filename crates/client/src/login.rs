@@ -16,6 +16,9 @@ pub(crate) const TOKEN: &str = "token";
 /// The metadata key for the name of a store.
 pub(crate) const STORE: &str = "conclave-store";
 
+/// The metadata key with which a client enters a store as an administrator of the cluster.
+const ADMINISTRATOR: &str = "conclave-administrator";
+
 /// Maximum number of token renewals for one request. Each change of users or permissions can
 /// invalidate a token. A request reaches this limit only if such changes happen all the time.
 pub(crate) const RENEWALS_MAX: usize = 4;
@@ -42,6 +45,8 @@ pub(crate) struct Login {
     /// The name of the client's store. `None` if the servers choose the store.
     store: Option<AsciiMetadataValue>,
     user: Option<User>,
+    /// Whether the client enters the store as an administrator of the cluster.
+    is_administrator: bool,
     /// The current token. The outer `None` means that the user has not authenticated yet.
     current: Mutex<Option<Token>>,
 }
@@ -58,12 +63,18 @@ impl fmt::Debug for Login {
 impl Login {
     /// Creates a login for another user in the same store.
     pub(crate) fn of_user(&self, user: User) -> Self {
-        Self { store: self.store.clone(), user: Some(user), current: Mutex::default() }
+        Self { store: self.store.clone(), user: Some(user), current: Mutex::default(), ..*self }
     }
 
     /// Creates a login for the same user in another store. Each store has its own users and tokens.
     pub(crate) fn in_store(&self, store: AsciiMetadataValue) -> Self {
-        Self { store: Some(store), user: self.user.clone(), current: Mutex::default() }
+        Self { store: Some(store), user: self.user.clone(), current: Mutex::default(), ..*self }
+    }
+
+    /// Creates a login for the same user and store, as an administrator of the cluster.
+    pub(crate) fn of_administrator(&self) -> Self {
+        let (store, user) = (self.store.clone(), self.user.clone());
+        Self { store, user, is_administrator: true, current: Mutex::default() }
     }
 
     /// The name of the store. `None` if the servers choose the store.
@@ -73,7 +84,9 @@ impl Login {
 
     /// Whether both logins are for the same store and the same user.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        self.store == other.store && self.user == other.user
+        self.store == other.store
+            && self.user == other.user
+            && self.is_administrator == other.is_administrator
     }
 
     /// The user's token, if the client knows it without asking a server.
@@ -125,6 +138,9 @@ impl Login {
     fn name_store<T>(&self, request: &mut Request<T>) {
         if let Some(store) = &self.store {
             request.metadata_mut().insert(STORE, store.clone());
+        }
+        if self.is_administrator {
+            request.metadata_mut().insert(ADMINISTRATOR, AsciiMetadataValue::from_static("true"));
         }
     }
 

@@ -24,6 +24,7 @@ use conclave_auth::Secured;
 use conclave_backend::Stores;
 use conclave_catalog::STORES_MAX;
 use conclave_config::Config;
+use conclave_runtime::answers::Relayed;
 use conclave_services::StoreHost;
 use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use http::uri::{Authority, Scheme, Uri};
@@ -38,6 +39,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::connection::{HEADERS_BYTES_MAX, STREAM_WINDOW_BYTES};
+use super::entrance::Administrator;
 use super::servers::CallBody;
 use super::stores::authority;
 
@@ -142,7 +144,8 @@ impl Forwarding {
                     break;
                 };
                 match sender.try_send_request(request).await {
-                    Ok(response) => {
+                    Ok(mut response) => {
+                        response.extensions_mut().insert(Relayed(STREAM_WINDOW_BYTES as usize));
                         // The headers contain a status if the member did not serve the call.
                         let status = Status::from_header_map(response.headers());
                         if status.is_some_and(|status| status.code() == Code::Unavailable) {
@@ -233,7 +236,9 @@ fn address_to_member(request: &mut Request<CallBody>) {
     let of_store = request.extensions().get::<StoreHost>().and_then(|host| host.0.parse().ok());
     let authority = of_store.or_else(|| authority(request)).unwrap_or(UNNAMED);
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
-    (parts.scheme, parts.authority) = (Some(Scheme::HTTP), Some(authority));
+    let role = request.extensions().get::<Administrator>();
+    let scheme = role.and_then(|role| role.scheme().parse().ok()).unwrap_or(Scheme::HTTP);
+    (parts.scheme, parts.authority) = (Some(scheme), Some(authority));
     // `from_parts` cannot fail, because the path comes from a valid URI.
     *request.uri_mut() = Uri::from_parts(parts).unwrap_or_default();
     let certificate = request.extensions().get::<Secured>();

@@ -10,11 +10,12 @@ use std::sync::Arc;
 
 use conclave_auth::Secured;
 use conclave_runtime::refusals::Refusals;
-use conclave_tls::{Certificate, Server, client_certificate};
+use conclave_tls::{Admitted, Certificate, Server, client_certificate};
 use conclave_transport::Stream;
 use tokio::io::AsyncWriteExt;
 
 use super::sockets::{self, Accepted};
+use super::store_authorities::StoreAuthorities;
 
 /// The first byte of a TLS connection: the type of a handshake message.
 const HANDSHAKE: u8 = 0x16;
@@ -38,6 +39,13 @@ pub(super) struct Opened {
     /// The client's address. Unix sockets have none.
     pub(super) from: Option<SocketAddr>,
     pub(super) secured: Option<Secured>,
+    pub(super) presented: Presented,
+}
+
+/// The verified certificate of a client.
+#[derive(Default)]
+pub(super) struct Presented {
+    pub(super) admitted: Admitted,
     /// The common name and the DNS names of the client's certificate. Empty if the client has no
     /// certificate.
     pub(super) names: Vec<String>,
@@ -46,11 +54,15 @@ pub(super) struct Opened {
 impl ListenerSecurity {
     /// Waits for the client's first byte and opens the connection. Returns `None` if the client has
     /// disconnected or is refused.
-    pub(super) async fn open(&self, accepted: Accepted) -> Option<Opened> {
+    pub(super) async fn open(
+        &self,
+        accepted: Accepted,
+        authorities: &StoreAuthorities,
+    ) -> Option<Opened> {
         let opened = match accepted {
-            Accepted::Tcp(stream) => self.open_tcp(stream).await,
+            Accepted::Tcp(stream) => self.open_tcp(stream, authorities).await,
             #[cfg(unix)]
-            Accepted::Unix(stream) => self.open_unix(stream).await,
+            Accepted::Unix(stream) => self.open_unix(stream, authorities).await,
         };
         opened.unwrap_or_else(|error| {
             tracing::debug!(%error, "a connection was lost at once");
@@ -58,12 +70,16 @@ impl ListenerSecurity {
         })
     }
 
-    async fn open_tcp(&self, stream: std::net::TcpStream) -> io::Result<Option<Opened>> {
+    async fn open_tcp(
+        &self,
+        stream: std::net::TcpStream,
+        authorities: &StoreAuthorities,
+    ) -> io::Result<Option<Opened>> {
         let (stream, from) = sockets::register_tcp(stream)?;
         let mut first = [0];
         match stream.peek(&mut first).await? {
             0 => Ok(None),
-            _ => Ok(self.admit(stream, first[0], Some(from)).await),
+            _ => Ok(self.admit(stream, first[0], Some(from), authorities).await),
         }
     }
 
@@ -71,12 +87,13 @@ impl ListenerSecurity {
     async fn open_unix(
         &self,
         stream: std::os::unix::net::UnixStream,
+        authorities: &StoreAuthorities,
     ) -> io::Result<Option<Opened>> {
         let stream = tokio::net::UnixStream::from_std(stream)?;
         let Some(first) = conclave_runtime::unix_socket::first_byte(&stream).await? else {
             return Ok(None);
         };
-        Ok(self.admit(stream, first, None).await)
+        Ok(self.admit(stream, first, None, authorities).await)
     }
 
     async fn admit<S: Stream + 'static>(
@@ -84,18 +101,20 @@ impl ListenerSecurity {
         mut stream: S,
         first: u8,
         from: Option<SocketAddr>,
+        authorities: &StoreAuthorities,
     ) -> Option<Opened> {
         let refuse = |error: &str| self.refusals.log("client", from, error);
         match (&self.tls, first == HANDSHAKE) {
-            (Some(tls), true) => match tls.accept(stream).await {
-                Ok(stream) => {
+            (Some(tls), true) => match tls.accept_also(stream, authorities.current()).await {
+                Ok((stream, admitted)) => {
                     let certificate = client_certificate(&stream);
                     let common_name = certificate.as_ref().and_then(Certificate::common_name);
                     let hosts = certificate.and_then(|found| found.hosts().ok());
                     let mut names = hosts.map(|(names, _)| names).unwrap_or_default();
                     names.extend(common_name.clone());
                     let secured = Some(Secured { common_name: common_name.map(Arc::from) });
-                    return Some(Opened { stream: Box::new(stream), from, secured, names });
+                    let presented = Presented { admitted, names };
+                    return Some(Opened { stream: Box::new(stream), from, secured, presented });
                 }
                 Err(failure) if failure.is_gone() => {
                     tracing::debug!(?from, %failure, "a client left during the handshake");
@@ -103,8 +122,8 @@ impl ListenerSecurity {
                 Err(failure) => refuse(&failure.to_string()),
             },
             (_, false) if self.plain => {
-                let names = Vec::new();
-                return Some(Opened { stream: Box::new(stream), from, secured: None, names });
+                let presented = Presented::default();
+                return Some(Opened { stream: Box::new(stream), from, secured: None, presented });
             }
             (None, true) => {
                 refuse("the client speaks TLS, and this address serves plain text (http://)");

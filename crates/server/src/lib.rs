@@ -24,15 +24,18 @@ mod connection;
 mod console;
 mod dispatch;
 mod endpoints;
+mod entrance;
 mod exposition;
 mod forwarded;
 mod forwarding;
 mod handshake;
+mod identity;
 mod leaderless;
 mod listeners;
 mod member_calls;
 mod own_certificate;
 mod retries;
+mod revocable;
 mod routing;
 mod server_cache;
 mod servers;
@@ -40,6 +43,7 @@ mod slow;
 mod socket;
 mod sockets;
 mod store_access;
+mod store_authorities;
 mod stores;
 mod streams;
 mod transactions;
@@ -61,6 +65,7 @@ pub use conclave_auth::Secured;
 use conclave_backend::{Backend, OnlyDefault, Stores};
 use conclave_config::Config;
 use conclave_runtime::open_files;
+use conclave_tls::Issuers;
 
 /// Maximum time that a shutdown waits for requests in progress.
 pub const DRAIN_LIMIT: Duration = Duration::from_secs(5);
@@ -149,6 +154,13 @@ impl Server {
     /// Returns the server for the calls that other members forward to this member.
     pub fn forwarded(&self) -> Forwarded {
         self.forwarded.clone()
+    }
+
+    /// Returns a function that gives the current authorities of all stores. The peer port must
+    /// refuse their clients.
+    pub fn store_authorities(&self) -> impl Fn() -> Arc<Issuers> + Send + Sync + use<> {
+        let authorities = Arc::clone(self.forwarded.dispatch.authorities());
+        move || authorities.current()
     }
 
     /// The address of the first listener for clients. The address is `0.0.0.0:0` if clients can use

@@ -31,6 +31,8 @@ pub(super) const NO_CATALOG: &str =
 const NO_CONNECTION: &str = "there is no connection available";
 /// The metadata with the text that [`NO_CONNECTION`] has replaced.
 const REASON: &str = "conclave-reason";
+/// The metadata that names the limit which has refused a call.
+const LIMIT: &str = "conclave-limit";
 
 /// Whether a member has refused a call because it is starting. Such a call has no effect.
 pub(super) fn is_starting(status: &Status) -> bool {
@@ -58,6 +60,9 @@ pub(super) fn for_go_client(method: &Method, response: Response<Body>) -> Respon
     let mut repeatable = Status::unavailable(NO_CONNECTION);
     if let Ok(reason) = status.message().parse() {
         repeatable.metadata_mut().insert(REASON, reason);
+    }
+    if let Some(limit) = status.metadata().get(LIMIT) {
+        repeatable.metadata_mut().insert(LIMIT, limit.clone());
     }
     repeatable.into_http()
 }

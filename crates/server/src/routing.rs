@@ -5,8 +5,8 @@
 //! request certainly had no effect. A stream of requests is sent only once: its client opens it
 //! again.
 //!
-//! A forwarded call names its store by id, and carries the names in the client's certificate. The
-//! receiver checks both, because the catalog of the forwarding member can be old.
+//! A forwarded call names its store by id, and carries the client's identity. The receiver checks
+//! both, because the catalog of the forwarding member can be old.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +14,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use conclave_api::errors::EtcdError;
 use conclave_backend::{Backend, StoreError};
-use conclave_runtime::body_limits::{LimitedBody, PREFIX_BYTES};
-use conclave_services::methods::{METHODS, Need};
+use conclave_runtime::body_limits::PREFIX_BYTES;
+use conclave_services::StoreCertificate;
+use conclave_services::methods::{METHODS, Need, Server};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
@@ -25,16 +26,17 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::clients::Client;
+use super::entrance::Administrator;
+use super::identity::Identity;
 use super::leaderless::ResponseFuture;
 use super::retries::{self, WAIT_MAX};
+use super::revocable::Revocable;
 use super::servers::CallBody;
-use super::store_access::{self, StoreAccess};
-use super::stores::{OtherStores, STORE, check_access, refused};
+use super::store_access::StoreAccess;
+use super::stores::{OtherStores, STORE, refused};
 
 /// The metadata of a forwarded call with the id of its store.
 const STORE_ID: HeaderName = HeaderName::from_static("conclave-store-id");
-/// The metadata of a forwarded call with the names in the client's certificate, one in each value.
-const CLIENT_NAME: HeaderName = HeaderName::from_static("conclave-client-name");
 const REQUEST_ID: HeaderName = HeaderName::from_static("conclave-request-id");
 
 /// The first pause between two attempts. Each further pause is twice as long, up to [`PAUSE_MAX`].
@@ -79,9 +81,12 @@ impl OtherStores {
         request: Request<CallBody>,
         client: &Client,
     ) -> Result<Response<Body>, Status> {
-        let mut target = self.target(store, client).await?;
+        let access = client.access().ok_or(EtcdError::PermissionDenied)?;
+        let identity = &access.identity;
+        let access = (!Administrator::exempts(&request)).then_some(access);
+        let mut target = self.target(store, access).await?;
         if !METHODS[method].takes_one_message() {
-            return self.attempt(target, store, method, request, client).await;
+            return self.attempt(target, store, method, request, identity).await;
         }
         let (mut head, body) = request.into_parts();
         let message = read_message(body, self.config.message_bytes_max()).await?;
@@ -95,7 +100,7 @@ impl OtherStores {
             let began = Instant::now();
             let body = CallBody::Gateway(Body::new(Full::new(message.clone())));
             let request = Request::from_parts(head.clone(), body);
-            let answer = match self.attempt(target, store, method, request, client).await {
+            let answer = match self.attempt(target, store, method, request, identity).await {
                 // Give up early if no replica is reachable, because this member may be cut off.
                 Err(unreachable) if waited >= WAIT_MAX => return Err(unreachable),
                 answer => answer.unwrap_or_else(Status::into_http),
@@ -112,12 +117,28 @@ impl OtherStores {
             }
             sleep(pause).await;
             pause = PAUSE_MAX.min(2 * pause);
-            target = self.target(store, client).await?;
+            target = self.target(store, access).await?;
         }
     }
 
-    /// Finds the replicas of a store, and checks that the client can use this store.
-    async fn target(&self, store: &str, client: &Client) -> Result<Target, Status> {
+    /// Finds the replicas of a store, and checks that the client can use this store. `access` is
+    /// `None` for an administrator.
+    async fn target(&self, store: &str, access: Option<&StoreAccess>) -> Result<Target, Status> {
+        // Looking for a store takes a time that shows whether it exists, and can wake the store.
+        if let Some(access) = access
+            && !access.is_admitted(store)
+        {
+            return Err(access.identity.refusal(store));
+        }
+        let conceal = |error| access.and_then(|it| it.check_unknown(store).err()).unwrap_or(error);
+        self.find_target(store, access).await.map_err(conceal)
+    }
+
+    async fn find_target(
+        &self,
+        store: &str,
+        access: Option<&StoreAccess>,
+    ) -> Result<Target, Status> {
         let deadline = Instant::now() + self.config.request_timeout();
         let late = |_| EtcdError::Timeout;
         while Instant::now() < deadline {
@@ -134,7 +155,7 @@ impl OtherStores {
             };
             // Check the access only now. Before this member has found the store, it does not know
             // which clients can use the store.
-            check_access(Some(client), store)?;
+            access.map_or(Ok(()), |access| access.check(store))?;
             // The check is valid only if the name has not changed its store in the meantime.
             if self.stores.id(store) == id {
                 return Ok(target);
@@ -160,13 +181,15 @@ impl OtherStores {
         store: &str,
         method: usize,
         mut request: Request<CallBody>,
-        client: &Client,
+        identity: &Identity,
     ) -> Result<Response<Body>, Status> {
         match target {
-            Target::Here(backend) => Ok(self.answer_here(backend, store, method, request).await),
+            Target::Here(backend) => {
+                Ok(self.answer_here(backend, store, method, request, identity).await)
+            }
             Target::Elsewhere { id, members } => {
-                let names = client.access().map(StoreAccess::names).unwrap_or_default();
-                address_to_store(request.headers_mut(), store, id, names);
+                identity.write(request.headers_mut());
+                address_to_store(request.headers_mut(), store, id);
                 // Most calls are not forwarded, so their futures should not contain this one.
                 let answer = Box::pin(self.forwarding.forward(store, members, request)).await;
                 answer.ok_or_else(|| not_served(store))
@@ -178,19 +201,21 @@ impl OtherStores {
         self: &Arc<Self>,
         store: &str,
         method: usize,
-        request: Request<CallBody>,
+        mut request: Request<CallBody>,
     ) -> Result<Response<Body>, Status> {
         let headers = request.headers();
         let id = headers.get(STORE_ID).and_then(|id| id.to_str().ok()?.parse::<u64>().ok());
-        let names = headers.get_all(CLIENT_NAME).iter();
-        let names: Vec<String> =
-            names.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned()).collect();
+        let identity = Identity::read(headers);
+        if let Some(role) = Administrator::read(&request) {
+            request.extensions_mut().insert(role);
+        }
+        let is_exempt = Administrator::exempts(&request);
         let check = |backend: Arc<dyn Backend>| match id {
             // A member of an older version sends neither the id nor the names.
             None => Ok(backend),
             Some(id) if id != backend.store_id() => Err(not_served(store)),
-            Some(_) if self.stores.admits(store, &names) => Ok(backend),
-            Some(_) => Err(store_access::refusal(store, &names)),
+            Some(_) if is_exempt || identity.is_admitted(&*self.stores, store) => Ok(backend),
+            Some(_) => Err(identity.refusal(store)),
         };
         let is_repeated = id.is_some() && METHODS[method].takes_one_message();
         let backend = match self.stores.running(store).map(&check) {
@@ -203,7 +228,12 @@ impl OtherStores {
                 Ok(opened) => check(opened?)?,
             },
         };
-        Ok(self.answer_here(backend, store, method, request).await)
+        let answer = self.answer_here(backend, store, method, request, &identity).await;
+        if !METHODS[method].is_stream() || id.is_none() || is_exempt {
+            return Ok(answer);
+        }
+        let (stores, store) = (Arc::clone(&self.stores), store.to_owned());
+        Ok(answer.map(|body| Body::new(Revocable { body, stores, store, identity })))
     }
 
     async fn answer_here(
@@ -211,8 +241,18 @@ impl OtherStores {
         backend: Arc<dyn Backend>,
         store: &str,
         method: usize,
-        request: Request<CallBody>,
+        mut request: Request<CallBody>,
+        identity: &Identity,
     ) -> Response<Body> {
+        if METHODS[method].server == Server::Cluster
+            && self.keeps_tombstones()
+            && identity.store(&*self.stores).is_some_and(|own| own.name == store)
+        {
+            request.extensions_mut().insert(StoreCertificate::default());
+        }
+        if let Some(&role) = request.extensions().get::<Administrator>() {
+            role.empower(&mut request, &*backend);
+        }
         // The servers count as used as long as this variable exists.
         let servers = self.servers(backend);
         let Ok(answer) = servers.answer(method, request).await;
@@ -243,23 +283,19 @@ fn is_unserved(answer: &Response<Body>, store: &str) -> bool {
 
 /// Sets the metadata that the receiver of a forwarded call checks. Removes any such metadata that
 /// the client has sent.
-fn address_to_store(headers: &mut HeaderMap, store: &str, id: Option<u64>, names: &[String]) {
+fn address_to_store(headers: &mut HeaderMap, store: &str, id: Option<u64>) {
     headers.remove(STORE_ID);
-    headers.remove(CLIENT_NAME);
     // The host name may not be enough, because the receiver may not know the stores' domain yet.
     if let Ok(name) = HeaderValue::from_str(store) {
         headers.insert(STORE, name);
     }
     headers.extend(id.map(|id| (STORE_ID, HeaderValue::from(id))));
-    // A name with control characters is not a valid value. No store lists such a name.
-    let names = names.iter().filter_map(|name| HeaderValue::from_bytes(name.as_bytes()).ok());
-    headers.extend(names.map(|name| (CLIENT_NAME, name)));
 }
 
 /// Reads the body of a call with one request. Stops early if the request is longer than
 /// `bytes_max`. The result then still makes the store's server refuse the request.
-async fn read_message(body: CallBody, bytes_max: usize) -> Result<Bytes, Status> {
-    let (mut body, mut message) = (LimitedBody::new(body, true), BytesMut::new());
+async fn read_message(mut body: CallBody, bytes_max: usize) -> Result<Bytes, Status> {
+    let mut message = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(Status::from_error)?;
         message.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..]));

@@ -5,7 +5,8 @@
 //! 1. The metadata `conclave-store` names the store.
 //! 2. The host of the request is `NAME.DOMAIN`, where `DOMAIN` is the cluster's DNS domain for
 //!    stores.
-//! 3. The request uses the store `default`.
+//! 3. The client's certificate belongs to exactly one store (`entrance`).
+//! 4. The request uses the store `default`.
 //!
 //! A request that names an unknown store gets an error. It never falls back to `default`.
 //!
@@ -22,22 +23,27 @@ use std::time::Duration;
 use conclave_backend::{Backend, Stores};
 use conclave_catalog::{DEFAULT_NAME, check_name};
 use conclave_config::Config;
+use conclave_kv::feature::Feature;
+use conclave_services::methods::{self, METHODS};
 use conclave_services::{ServiceContext, StoreHost, store_below};
 use http::header::{HOST, HeaderMap, HeaderName};
 use http::uri::Authority;
 use http::{Request, Response};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::clients::Client;
+use super::entrance::uses_data;
 use super::forwarding::Forwarding;
+use super::handshake::Presented;
 use super::leaderless::ResponseFuture;
 use super::retries::{NO_CATALOG, WAIT_MAX};
 use super::server_cache::ServerCache;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::store_access::StoreAccess;
+use super::store_authorities::StoreAuthorities;
 
 /// The metadata that chooses a store.
 pub(super) const STORE: HeaderName = HeaderName::from_static("conclave-store");
@@ -63,12 +69,15 @@ pub(super) struct OtherStores {
     /// Whether the node is stopping.
     stopping: watch::Receiver<bool>,
     started: ServerCache,
+    pub(super) authorities: Arc<StoreAuthorities>,
+    /// Held while a call makes the catalog keep tombstones.
+    pub(super) amending: Mutex<()>,
 }
 
 /// The store that a request chooses with its host name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NamedByHost {
-    store: String,
+    pub(super) store: String,
     host: String,
 }
 
@@ -82,7 +91,18 @@ impl OtherStores {
     ) -> Arc<Self> {
         let (config, started) = (config.clone(), ServerCache::default());
         let forwarding = Forwarding::new(Arc::clone(&stores), &config);
-        Arc::new(Self { stores, config, default, node, forwarding, stopping, started })
+        let (authorities, amending) = (StoreAuthorities::new(&stores), Mutex::default());
+        Arc::new(Self {
+            stores,
+            config,
+            default,
+            node,
+            forwarding,
+            stopping,
+            started,
+            authorities,
+            amending,
+        })
     }
 
     /// Returns the store that the request chooses with its host name. Returns `None` if the host
@@ -94,9 +114,9 @@ impl OtherStores {
         Some(NamedByHost { host: format!("{store}.{domain}"), store })
     }
 
-    /// Returns which stores a client can use. `names` are the names in the client's certificate.
-    pub(super) fn access_of(&self, names: Vec<String>) -> StoreAccess {
-        StoreAccess::new(Arc::clone(&self.stores), names)
+    /// Returns which stores a client can use.
+    pub(super) fn access_of(&self, presented: Presented) -> StoreAccess {
+        StoreAccess::new(Arc::clone(&self.stores), Arc::clone(&self.authorities), presented)
     }
 
     /// Whether a request must wait until this member's catalog is current. `client` is `None` for
@@ -108,12 +128,12 @@ impl OtherStores {
     }
 
     /// Whether the access lists in the catalog could forbid this request. Returns `true` in each of
-    /// these two cases:
+    /// these cases:
     ///
     /// - The client has a certificate. Such a client can be refused by any store, even `default`.
     /// - The client has no certificate, but this member checks client certificates, and the request
-    ///   might use a store other than `default`. Every client without a certificate can use
-    ///   `default`.
+    ///   might use a store other than `default`.
+    /// - The request might use the data of `default`, and the cluster might have closed that store.
     ///
     /// Always returns `false` for a health check, because a health check uses no store.
     fn may_be_limited<B>(&self, request: &Request<B>, client: &Client) -> bool {
@@ -124,7 +144,12 @@ impl OtherStores {
                 || self.named_by_host(request).is_some()
                 || TXN_PATHS.contains(&request.uri().path())
         };
-        (has_certificate || (knows_others && names_other()))
+        let may_be_closed = || {
+            let method = methods::find(request.uri().path());
+            self.default.backend.reader().feature_level() >= Feature::Tenants.level()
+                && method.is_none_or(|method| uses_data(&METHODS[method]))
+        };
+        (has_certificate || (knows_others && names_other()) || may_be_closed())
             && !request.uri().path().starts_with("/grpc.health.")
     }
 

@@ -14,6 +14,7 @@ use conclave_config::url::Url;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
+use super::stores::Actor;
 
 /// Serves `etcdserverpb.Cluster` for one store.
 pub struct ClusterService(pub Arc<ServiceContext>);
@@ -22,6 +23,12 @@ pub struct ClusterService(pub Arc<ServiceContext>);
 /// extensions of the request.
 #[derive(Clone, Debug)]
 pub struct StoreHost(pub Arc<str>);
+
+/// Marks a request whose certificate chooses its store. Each address with TLS then leads the client
+/// to this store, and each address without TLS leads it to `default`.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct StoreCertificate;
 
 impl StoreHost {
     /// Replaces the hosts in the members' client URLs with the host name of the store. Some clients
@@ -43,8 +50,24 @@ impl StoreHost {
 impl ClusterService {
     /// Changes the membership. Returns the id of the affected member, and the list of members after
     /// the change.
-    async fn change(&self, change: Change) -> Result<(u64, Vec<Member>), Status> {
-        let id = self.0.backend.change_members(change).await?;
+    async fn change(&self, actor: Actor, change: Change) -> Result<(u64, Vec<Member>), Status> {
+        let (what, id, details) = match &change {
+            Change::Add(add) => (
+                "member add",
+                None,
+                format!("peer-urls={} learner={}", add.peer_urls.join(","), add.learner),
+            ),
+            Change::Update(to) => {
+                ("member update", Some(to.id), format!("peer-urls={}", to.peer_urls.join(",")))
+            }
+            Change::Remove(id) => ("member remove", Some(*id), String::new()),
+            Change::Promote(id) => ("member promote", Some(*id), String::new()),
+            Change::Replace(_) => ("member replace", None, String::new()),
+        };
+        let member = id.map(|id| format!("{id:x}")).unwrap_or_default();
+        let backend = Arc::clone(&self.0.backend);
+        let changing = async move { backend.change_members(change).await };
+        let id = actor.record(what, member, details, changing).await?;
         Ok((id, self.0.backend.members()))
     }
 }
@@ -60,7 +83,11 @@ impl Cluster for ClusterService {
             self.0.read_barrier().await?;
         }
         let mut members = self.0.backend.members();
-        if let Some(host) = request.extensions().get::<StoreHost>() {
+        if request.extensions().get::<StoreCertificate>().is_some() {
+            let is_secure =
+                |url: &String| Url::parse(url).is_ok_and(|url| url.scheme().is_secure());
+            members.iter_mut().for_each(|member| member.client_ur_ls.retain(is_secure));
+        } else if let Some(host) = request.extensions().get::<StoreHost>() {
             host.replace_in(&mut members);
         }
         Ok(Response::new(MemberListResponse { header: Some(self.0.header()), members }))
@@ -71,8 +98,9 @@ impl Cluster for ClusterService {
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
+        let actor = Actor::of(&self.0, &request);
         let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request.into_inner();
-        let (id, members) = self.change(Change::Add(Add { peer_urls, learner })).await?;
+        let (id, members) = self.change(actor, Change::Add(Add { peer_urls, learner })).await?;
         let member = members.iter().find(|member| member.id == id).cloned();
         // If the new member is missing in the list, another client has already removed it.
         let member = Some(member.ok_or(EtcdError::MemberNotFound)?);
@@ -84,7 +112,8 @@ impl Cluster for ClusterService {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
-        let (_, members) = self.change(Change::Remove(request.get_ref().id)).await?;
+        let actor = Actor::of(&self.0, &request);
+        let (_, members) = self.change(actor, Change::Remove(request.get_ref().id)).await?;
         Ok(Response::new(MemberRemoveResponse { header: Some(self.0.header()), members }))
     }
 
@@ -93,8 +122,9 @@ impl Cluster for ClusterService {
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
+        let actor = Actor::of(&self.0, &request);
         let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request.into_inner();
-        let (_, members) = self.change(Change::Update(Update { id, peer_urls })).await?;
+        let (_, members) = self.change(actor, Change::Update(Update { id, peer_urls })).await?;
         Ok(Response::new(MemberUpdateResponse { header: Some(self.0.header()), members }))
     }
 
@@ -103,7 +133,8 @@ impl Cluster for ClusterService {
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
-        let (_, members) = self.change(Change::Promote(request.get_ref().id)).await?;
+        let actor = Actor::of(&self.0, &request);
+        let (_, members) = self.change(actor, Change::Promote(request.get_ref().id)).await?;
         Ok(Response::new(MemberPromoteResponse { header: Some(self.0.header()), members }))
     }
 }

@@ -148,7 +148,7 @@ impl TransactionsService {
     /// name of its store.
     async fn read(&self, request: Request<pb::TxnRequest>) -> Result<Vec<(String, Part)>, Status> {
         let client = Sender::from(Credentials::of(&request));
-        let (_, extensions, pb::TxnRequest { parts }) = request.into_parts();
+        let (metadata, extensions, pb::TxnRequest { parts }) = request.into_parts();
         let connection = extensions.get::<PartStores>();
         if parts.is_empty() {
             return Err(Status::invalid_argument("a transaction needs at least one part"));
@@ -159,6 +159,8 @@ impl TransactionsService {
                 "the transaction has {count} parts, but at most {PARTS_MAX} are allowed"
             )));
         }
+        let names_default =
+            metadata.contains_key(STORE) || parts.iter().any(|part| part.store == DEFAULT_NAME);
         let is_alone = parts.len() == 1;
         let mut read: Vec<(String, Part)> = Vec::with_capacity(parts.len());
         for pb::Part { mut store, compare, success, failure, token } in parts {
@@ -187,9 +189,16 @@ impl TransactionsService {
             read.push((store, Part { store: 0, sender, txn }));
         }
         for (name, part) in &mut read {
-            part.store = self.find(name).await.map_err(|why| in_store(name, why))?;
+            let found = self.find(name).await;
+            // A refusal goes first, so that a tenant cannot tell which stores exist.
             if let Some(connection) = connection {
                 (connection.check)(name).map_err(|why| in_store(name, why))?;
+            }
+            part.store = found.map_err(|why| in_store(name, why))?;
+            if part.store == DEFAULT.0 && self.stores.is_default_closed() {
+                let credentials = Credentials::from(&part.sender);
+                let admitted = self.context.admit_to_closed(&credentials, names_default).await;
+                admitted.map_err(|why| in_store(name, why))?;
             }
         }
         Ok(read)

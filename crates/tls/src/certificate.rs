@@ -1,24 +1,36 @@
 //! Reads names, dates and serial numbers from certificates and revocation lists.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ring::digest::{SHA256, digest};
 use rustls::pki_types::{AlgorithmIdentifier, CertificateDer, CertificateRevocationListDer};
 use x509_cert::certificate::{CertificateInner, Raw, Version};
 use x509_cert::crl::RevokedCert;
 use x509_cert::der::asn1::{Any, AnyRef, BmpString, ObjectIdentifier};
 use x509_cert::der::oid::db::{DB, rfc5912};
-use x509_cert::der::{self, DateTime, Decode, Tag, Tagged};
+use x509_cert::der::{self, DateTime, Decode, Encode, Tag, Tagged};
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
+use x509_cert::ext::pkix::{
+    AuthorityKeyIdentifier, BasicConstraints, KeyUsage, SubjectAltName, SubjectKeyIdentifier,
+};
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
 use crate::algorithms::{ALGORITHMS, KEYS, rsa_key};
 use crate::{TlsError, files};
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
+
+/// The SHA-256 of a public key in DER form (`SubjectPublicKeyInfo`).
+pub type KeyId = [u8; 32];
+
+pub(crate) fn key_id(public_key: &[u8]) -> KeyId {
+    let mut id = KeyId::default();
+    id.copy_from_slice(digest(&SHA256, public_key).as_ref());
+    id
+}
 
 /// A parsed certificate.
 pub struct Certificate(CertificateInner<Raw>);
@@ -80,8 +92,45 @@ impl Certificate {
     }
 
     /// The owner of the certificate, for example `CN=alice,O=example`.
-    pub(crate) fn subject(&self) -> String {
+    #[must_use]
+    pub fn subject(&self) -> String {
         self.0.tbs_certificate.subject.to_string()
+    }
+
+    /// Identifies the public key of the certificate.
+    #[must_use]
+    pub fn key_id(&self) -> KeyId {
+        key_id(&self.0.tbs_certificate.subject_public_key_info.to_der().unwrap_or_default())
+    }
+
+    /// Whether `other` has signed this certificate. Checks no dates and no constraints.
+    #[must_use]
+    pub fn is_issued_by(&self, other: &Self) -> bool {
+        let key = &other.0.tbs_certificate.subject_public_key_info;
+        let (bytes, signature) = (key.subject_public_key.raw_bytes(), self.0.signature.raw_bytes());
+        self.has_issuer(other)
+            && self.0.tbs_certificate.to_der().is_ok_and(|signed| {
+                ALGORITHMS.all.iter().any(|known| {
+                    is_same(&self.0.signature_algorithm, known.signature_alg_id())
+                        && is_same(&key.algorithm, known.public_key_alg_id())
+                        && known.verify_signature(bytes, &signed, signature).is_ok()
+                })
+            })
+    }
+
+    /// The name of the issuer in DER form, and the identifier of the issuer's key.
+    pub(crate) fn issuer(&self) -> (Vec<u8>, Option<Vec<u8>>) {
+        let fields = &self.0.tbs_certificate;
+        let found = fields.get::<AuthorityKeyIdentifier>().ok().flatten();
+        let identifier = found.and_then(|(_, found)| Some(found.key_identifier?.into_bytes()));
+        (fields.issuer.to_der().unwrap_or_default(), identifier)
+    }
+
+    /// The result of [`issuer`](Self::issuer) for the certificates that this one signs.
+    pub(crate) fn as_issuer(&self) -> (Vec<u8>, Option<Vec<u8>>) {
+        let fields = &self.0.tbs_certificate;
+        let found = fields.get::<SubjectKeyIdentifier>().ok().flatten();
+        (fields.subject.to_der().unwrap_or_default(), found.map(|(_, found)| found.0.into_bytes()))
     }
 
     /// Whether the subject of `other` is the issuer of this certificate. Checks no signature.
@@ -191,10 +240,9 @@ pub(crate) fn date(seconds: u64) -> String {
     DateTime::try_from(time).map_or_else(|_| format!("second {seconds}"), |date| date.to_string())
 }
 
-/// The serial numbers of revoked certificates. As in etcd, every certificate with one of these
-/// numbers is revoked, no matter which authority issued it.
+/// The serial numbers of revoked certificates, each with the names of the issuers that list it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Revoked(BTreeSet<Vec<u8>>);
+pub(crate) struct Revoked(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
 
 impl Revoked {
     /// Adds the serial numbers from a revocation list.
@@ -211,25 +259,43 @@ impl Revoked {
         let fields: Vec<AnyRef<'_>> = signed.decode_as()?;
         let is_date =
             |field: &AnyRef<'_>| matches!(field.tag(), Tag::UtcTime | Tag::GeneralizedTime);
+        let issuer = fields.iter().take_while(|field| !is_date(field)).last();
+        let issuer = issuer.ok_or(Tag::Sequence.value_error())?.to_der()?;
         // The entries follow the dates.
         let last_date = fields.iter().rposition(is_date).ok_or(Tag::Sequence.value_error())?;
         for entries in
             fields[last_date + 1..].iter().filter(|field| !field.tag().is_context_specific())
         {
             let entries: Vec<RevokedCert> = entries.decode_as()?;
-            self.0.extend(entries.iter().map(|entry| entry.serial_number.as_bytes().to_vec()));
+            for serial in entries.iter().map(|entry| entry.serial_number.as_bytes().to_vec()) {
+                self.0.entry(serial).or_default().insert(issuer.clone());
+            }
         }
         Ok(())
     }
 
-    /// Whether one of these certificates is revoked. A malformed certificate counts as revoked.
+    /// Like [`has_any`](Self::has_any), but a list applies only to the issuers of its own name.
+    /// Independent authorities often use the same serial numbers.
+    pub(crate) fn has_any_by_issuer<'a>(
+        &self,
+        mut certificates: impl Iterator<Item = &'a CertificateDer<'a>>,
+    ) -> bool {
+        let is_listed = |found: Certificate| {
+            self.0.get(found.serial()).is_some_and(|issuers| issuers.contains(&found.issuer().0))
+        };
+        !self.0.is_empty()
+            && certificates.any(|der| Certificate::parse(der).ok().is_none_or(is_listed))
+    }
+
+    /// Whether one of these certificates is revoked. A malformed certificate counts as revoked. As
+    /// in etcd, the issuer does not matter.
     pub(crate) fn has_any<'a>(
         &self,
         mut certificates: impl Iterator<Item = &'a CertificateDer<'a>>,
     ) -> bool {
         !self.0.is_empty()
             && certificates.any(|bytes| match Certificate::parse(bytes) {
-                Ok(found) => self.0.contains(found.serial()),
+                Ok(found) => self.0.contains_key(found.serial()),
                 Err(_) => true,
             })
     }

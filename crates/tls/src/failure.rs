@@ -81,7 +81,7 @@ fn explain(error: &Error) -> String {
     }
 }
 
-fn certificate_text(problem: &CertificateError) -> String {
+pub(crate) fn certificate_text(problem: &CertificateError) -> String {
     match problem {
         // `BadSignature` also means an untrusted issuer: the issuer has the name of a trusted
         // authority, but a different key. This happens when someone recreates an authority with a

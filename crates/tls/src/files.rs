@@ -219,6 +219,23 @@ pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     certificates(CERTIFICATE, &read(CERTIFICATE, path)?)
 }
 
+/// Reads the certificates of a file in PEM or DER form, and returns them in DER form. The text can
+/// be indented, and can have the encodings and line ends of Windows.
+///
+/// # Errors
+/// Fails if the file cannot be read or holds no certificate.
+pub fn read_authorities(path: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
+    let mut file = read(CERTIFICATE, path)?;
+    if Certificate::parse(&file.bytes).is_ok() {
+        return Ok(vec![file.bytes]);
+    }
+    // PEM is ASCII, so this removes a byte order mark, and converts UTF-16.
+    file.bytes.retain(|byte| (1..0x80).contains(byte));
+    let lines: Vec<_> = file.bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect();
+    file.bytes = lines.join(&b'\n');
+    Ok(certificates(CERTIFICATE, &file)?.iter().map(|der| der.to_vec()).collect())
+}
+
 pub(crate) fn malformed(path: &Path, error: &x509_cert::der::Error) -> TlsError {
     let (path, reason) = (path.to_owned(), format!("is malformed: {error}"));
     TlsError::Unusable { what: CERTIFICATE, path, reason }

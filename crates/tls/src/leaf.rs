@@ -23,11 +23,11 @@ use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyUsage};
 use x509_cert::certificate::{CertificateInner, Raw, Version};
 use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::oid::db::rfc5280::{ID_CE_BASIC_CONSTRAINTS, ID_CE_CERTIFICATE_POLICIES};
-use x509_cert::der::{Decode, Encode, Reader, SliceReader};
+use x509_cert::der::{Decode, Encode, Reader, SliceReader, Tag};
 use x509_cert::ext::pkix::BasicConstraints;
 
-use crate::Certificate;
 use crate::algorithms::ALGORITHMS;
+use crate::certificate::{Certificate, KeyId, key_id};
 
 /// The extended key usage that allows every purpose.
 const ANY_PURPOSE: [usize; 5] = [2, 5, 29, 37, 0];
@@ -50,14 +50,15 @@ impl<'a> Leaf<'a> {
         self.copy.as_ref().unwrap_or(self.original)
     }
 
-    /// Checks that a valid chain leads from this certificate to one of the `roots`.
+    /// Checks that a valid chain leads from this certificate to one of the `roots`. Returns the
+    /// keys of its authorities, with the root last.
     pub(crate) fn check_chain(
         &self,
         issuers: &[CertificateDer<'_>],
         roots: &[TrustAnchor<'_>],
         purpose: KeyUsage,
         now: UnixTime,
-    ) -> Result<(), CertificateError> {
+    ) -> Result<Vec<KeyId>, CertificateError> {
         let parts = signed_part(self.readable()).zip(signed_part(self.original));
         let (copy, original) = parts.ok_or(CertificateError::BadEncoding)?;
         let all = ALGORITHMS.all.iter().map(|&algorithm| OnOriginal { algorithm, copy, original });
@@ -66,7 +67,11 @@ impl<'a> Leaf<'a> {
             all.iter().map(|algorithm| algorithm as _).collect();
         let leaf = EndEntityCert::try_from(self.readable()).map_err(convert)?;
         let path = leaf.verify_for_usage(&all, roots, issuers, now, OrAny(purpose), None, None);
-        path.map(drop).map_err(convert)
+        let path = path.map_err(convert)?;
+        let root = AnyRef::new(Tag::Sequence, &path.anchor().subject_public_key_info);
+        let root = root.and_then(|key| key.to_der()).map_err(|_| CertificateError::BadEncoding)?;
+        let keys = path.intermediate_certificates().map(|it| key_id(&it.subject_public_key_info()));
+        Ok(keys.chain([key_id(&root)]).collect())
     }
 
     /// Checks that the certificate is valid for a host.

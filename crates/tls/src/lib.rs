@@ -17,6 +17,8 @@ mod client;
 mod error;
 mod failure;
 mod files;
+mod foreign;
+mod issuers;
 mod keys;
 mod leaf;
 #[cfg(feature = "make")]
@@ -28,15 +30,17 @@ mod server;
 mod settings;
 mod verify;
 
-pub use certificate::Certificate;
+pub use certificate::{Certificate, KeyId};
 pub use client::Client;
 pub use error::TlsError;
 pub use failure::Failure;
-pub use files::open_key_warning;
+pub use files::{open_key_warning, read_authorities};
+pub use foreign::{AuthorityError, check_authority};
+pub use issuers::Issuers;
 #[cfg(feature = "make")]
 pub use make::{Authority, Subject, self_signed};
 pub use protocol::Protocol;
 pub use reload::CHECK_EVERY;
-pub use server::{HANDSHAKE_LIMIT, Server, client_certificate};
+pub use server::{Admitted, HANDSHAKE_LIMIT, Server, client_certificate};
 pub use settings::{ClientSettings, KeyPair, Made, Names, ServerSettings, Trust};
 pub use tokio_rustls::{client::TlsStream as ClientStream, server::TlsStream as ServerStream};

@@ -16,6 +16,9 @@ use crate::TlsError;
 use crate::certificate::Certificate;
 use crate::settings::Made;
 
+/// The default lifetime of an authority.
+const AUTHORITY_DAYS: i64 = 3650;
+
 /// The owner of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
@@ -101,7 +104,15 @@ impl Authority {
     /// # Errors
     /// Fails if the operating system gives no random numbers.
     pub fn new(name: &str) -> Result<Self, TlsError> {
-        Self::of(name, new_key()?)
+        Self::for_days(name, AUTHORITY_DAYS)
+    }
+
+    /// Makes a certificate authority that expires after this number of days.
+    ///
+    /// # Errors
+    /// Fails if the operating system gives no random numbers.
+    pub fn for_days(name: &str, days: i64) -> Result<Self, TlsError> {
+        Self::of(name, new_key()?, days)
     }
 
     /// Restores an authority from its name and its private key in PEM form. Certificates that the
@@ -110,11 +121,11 @@ impl Authority {
     /// # Errors
     /// Fails if `key` holds no private key.
     pub fn with_key(name: &str, key: &str) -> Result<Self, TlsError> {
-        Self::of(name, KeyPair::from_pem(key)?)
+        Self::of(name, KeyPair::from_pem(key)?, AUTHORITY_DAYS)
     }
 
-    fn of(name: &str, key: KeyPair) -> Result<Self, TlsError> {
-        let mut params = Subject { days: -1..3650, ..Subject::new(name, [""; 0]) }.params()?;
+    fn of(name: &str, key: KeyPair, days: i64) -> Result<Self, TlsError> {
+        let mut params = Subject { days: -1..days, ..Subject::new(name, [""; 0]) }.params()?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.extended_key_usages.clear();
@@ -125,6 +136,12 @@ impl Authority {
     #[must_use]
     pub fn certificate(&self) -> String {
         self.0.pem()
+    }
+
+    /// The authority's own certificate in DER form.
+    #[must_use]
+    pub fn der(&self) -> Vec<u8> {
+        self.0.der().to_vec()
     }
 
     /// The authority's private key in PEM form.
@@ -138,8 +155,24 @@ impl Authority {
     /// # Errors
     /// Fails if one of the subject's hosts is not a valid name for a certificate.
     pub fn issue(&self, subject: &Subject) -> Result<Made, TlsError> {
+        self.sign(&subject.params()?)
+    }
+
+    /// Makes a certificate that only a client can use. It identifies the authority's key, so that
+    /// a server finds the authority at once among many of the same name.
+    ///
+    /// # Errors
+    /// Fails if one of the subject's hosts is not a valid name for a certificate.
+    pub fn issue_client(&self, subject: &Subject) -> Result<Made, TlsError> {
+        let mut params = subject.params()?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        self.sign(&params)
+    }
+
+    fn sign(&self, params: &CertificateParams) -> Result<Made, TlsError> {
         let key = new_key()?;
-        let certificate = subject.params()?.signed_by(&key, &self.0)?;
+        let certificate = params.signed_by(&key, &self.0)?;
         Ok(Made { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 

@@ -7,6 +7,8 @@
 //! The library treats every root certificate as an authority. So this module uses a certificate
 //! from the file as a root only if it is valid now and may sign other certificates.
 
+pub(crate) mod of_issuers;
+
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -23,7 +25,7 @@ use webpki::KeyUsage;
 
 use crate::TlsError;
 use crate::algorithms::ALGORITHMS;
-use crate::certificate::{Certificate, Revoked};
+use crate::certificate::{Certificate, KeyId, Revoked};
 use crate::files::Contents;
 use crate::leaf::Leaf;
 use crate::settings::{Names, Trust};
@@ -38,7 +40,7 @@ struct Unsupported {
 
 /// The conditions for the other side's certificate. Both servers and clients use them.
 #[derive(Debug)]
-struct Checks {
+pub(crate) struct Checks {
     /// The certificates in the file of trusted authorities.
     listed: Vec<CertificateDer<'static>>,
     /// The certificates that are trusted as issuers.
@@ -79,26 +81,32 @@ impl Checks {
         Ok(Self { listed, roots, hints, revoked: contents.revoked()?, names: trust.names.clone() })
     }
 
-    /// Decides whether to accept `own`, the other side's certificate.
+    /// Decides whether to accept `own`, the other side's certificate. Returns the keys of the
+    /// authorities in its chain.
     fn judge(
         &self,
         own: &Leaf<'_>,
         issuers: &[CertificateDer<'_>],
         purpose: KeyUsage,
         now: UnixTime,
-    ) -> Result<(), Error> {
-        if let Err(error) = own.check_chain(issuers, &self.roots.roots, purpose, now)
-            && !self.excuses(own.original, &error, now)
-        {
-            return Err(self.unsupported(own.original, issuers, &error).unwrap_or(error).into());
-        }
+    ) -> Result<Vec<KeyId>, Error> {
+        let path = match own.check_chain(issuers, &self.roots.roots, purpose, now) {
+            Ok(path) => path,
+            Err(error) if self.excuses(own.original, &error, now) => Vec::new(),
+            Err(error) => {
+                return Err(self
+                    .unsupported(own.original, issuers, &error)
+                    .unwrap_or(error)
+                    .into());
+            }
+        };
         if self.revoked.has_any(std::iter::once(own.original).chain(issuers)) {
             return Err(CertificateError::Revoked.into());
         }
         // Here, `NotValidForName` means that the certificate has none of the allowed names. The
         // error has no other meaning, because `rustls` reports a wrong host with
         // `NotValidForNameContext`.
-        if self.is_allowed(own) { Ok(()) } else { Err(CertificateError::NotValidForName.into()) }
+        if self.is_allowed(own) { Ok(path) } else { Err(CertificateError::NotValidForName.into()) }
     }
 
     /// Whether an error of the chain does not count, because the certificate is itself in the file
@@ -161,10 +169,7 @@ fn unproven(own: &CertificateDer<'_>, error: Error) -> Error {
 }
 
 /// The verifier for a server that asks its clients for certificates.
-pub(crate) fn of_clients(
-    contents: &Contents,
-    trust: &Trust,
-) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+pub(crate) fn of_clients(contents: &Contents, trust: &Trust) -> Result<Arc<Checks>, TlsError> {
     Ok(Arc::new(Checks::new(contents, trust)?))
 }
 

@@ -23,14 +23,14 @@ mod sockets;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use conclave_config::{Config, url::Url};
 use conclave_runtime::{refusals::Refusals, thread::Thread};
 use conclave_tls::{
-    Client, ClientSettings, Failure, HANDSHAKE_LIMIT, KeyPair, Server, ServerSettings, Subject,
-    TlsError, Trust, client_certificate, self_signed,
+    Client, ClientSettings, Failure, HANDSHAKE_LIMIT, Issuers, KeyPair, Server, ServerSettings,
+    Subject, TlsError, Trust, client_certificate, self_signed,
 };
 use conclave_transport::{Acceptor, Connector, Plain, Stream, StreamFuture};
 use socket2::SockRef;
@@ -93,6 +93,23 @@ pub struct Peering {
     /// one.
     local: Option<IpAddr>,
     refusals: Refusals,
+    tenants: Tenants,
+}
+
+/// Gives the current authorities of the stores.
+#[derive(Default)]
+struct Tenants(OnceLock<Box<dyn Fn() -> Arc<Issuers> + Send + Sync>>);
+
+impl Tenants {
+    fn current(&self) -> Arc<Issuers> {
+        self.0.get().map(|current| current()).unwrap_or_default()
+    }
+}
+
+impl std::fmt::Debug for Tenants {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Tenants").finish_non_exhaustive()
+    }
 }
 
 impl Peering {
@@ -151,9 +168,16 @@ impl Peering {
             origins: (!tls.skip_client_san_verification).then(Origins::default),
             local: local_address(config),
             refusals: Refusals::default(),
+            tenants: Tenants::default(),
         };
         this.listeners.warn(tls);
         Ok(this)
+    }
+
+    /// Refuses every peer whose chain contains one of the authorities that `tenants` returns. Only
+    /// the first call has an effect.
+    pub fn exclude(&self, tenants: impl Fn() -> Arc<Issuers> + Send + Sync + 'static) {
+        self.tenants.0.get_or_init(|| Box::new(tenants));
     }
 
     /// Opens a connection to `host:port`. Fails if the connection is not open within
@@ -213,7 +237,9 @@ impl Peering {
         }
         Plain::prepare(&connection)?;
         let (server, connection) = (Arc::clone(server), connection.into_std()?);
-        let handshake = async move { server.accept(TcpStream::from_std(connection)?).await };
+        let tenants = self.tenants.current();
+        let handshake =
+            async move { server.accept_except(TcpStream::from_std(connection)?, tenants).await };
         let shaken = run_handshake(handshakes, handshake).await;
         let mut stream = shaken.map_err(|failure| self.failed(failure, Some(from)))?;
         register(stream.get_mut().0)?;

@@ -47,7 +47,8 @@ impl Peering {
             return Ok(Box::new(connection));
         }
         let server = Arc::clone(server);
-        let handshake = async move { server.accept(connection).await };
+        let tenants = self.tenants.current();
+        let handshake = async move { server.accept_except(connection, tenants).await };
         let shaken = run_handshake(handshakes, handshake).await;
         Ok(Box::new(shaken.map_err(|failure| self.failed(failure, None))?))
     }

@@ -1,0 +1,118 @@
+//! The life of a tenant's certificate: it chooses a store, and never leads to another one.
+
+use super::*;
+
+const CLIENT: &str = "kube-apiserver-etcd-client";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn equal_names_of_different_authorities_choose_different_stores() {
+    let (fleet, a, b) = (Fleet::start().await, kubeadm(), kubeadm());
+    fleet.create("a", &[&a]).await.unwrap();
+    fleet.create("b", &[&b]).await.unwrap();
+    fleet.create_listing("c", &[CLIENT]).await;
+    for taken in [&fleet.authority, &fleet.peers, &a] {
+        let status = fleet.create("d", &[taken]).await.unwrap_err();
+        assert!(status.message().contains("authority"), "{status}");
+    }
+    fleet.stores().set_domain("stores.example").await.unwrap();
+    let all = ["a", "b", "c", "default"];
+    fleet.settle(&all).await;
+    let secure = fleet.cluster.configs.iter().map(|of| vec![of.listen_client_urls[1].to_string()]);
+    let mut secure: Vec<_> = secure.collect();
+    secure.sort();
+    for at in [FORWARDS, SERVES] {
+        for (store, authority, name, host) in [
+            ("a", &a, CLIENT, "127.0.0.1"),
+            ("a", &a, "", "short"),
+            ("b", &b, CLIENT, "b.stores.example"),
+            ("b", &b, "root", "127.0.0.1"),
+            ("c", &fleet.authority, CLIENT, "127.0.0.1"),
+        ] {
+            let mut caller = Caller { host, ..fleet.connect(at, authority, name).await };
+            let key = format!("{at} {store} {name}");
+            caller.put(&key, &[]).await.unwrap();
+            assert_eq!(fleet.holders(&key, &all).await, [store]);
+
+            let list = caller.call("/etcdserverpb.Cluster/MemberList", &[], ());
+            let etcd::MemberListResponse { members, .. } = list.await.unwrap();
+            let mut urls: Vec<_> = members.into_iter().map(|member| member.client_ur_ls).collect();
+            urls.sort();
+            assert_eq!(urls, secure, "an address without TLS leads to `default`");
+
+            caller.host = "default.stores.example";
+            assert_denied(caller.put("k", &[]).await, "not for the store \"default\"");
+            caller.put("k", &[(STORE, store)]).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revocation_holds_even_through_a_member_with_an_old_catalog() {
+    let (fleet, old, new) = (Fleet::start().await, kubeadm(), kubeadm());
+    fleet.create("a", &[&old, &new]).await.unwrap();
+    fleet.settle(&["a"]).await;
+    let direct = fleet.connect(SERVES, &old, CLIENT).await;
+    let forwarded = fleet.connect(FORWARDS, &old, CLIENT).await;
+    let renewed = fleet.connect(FORWARDS, &new, CLIENT).await;
+    let mut watches = [direct.watch().await, forwarded.watch().await, renewed.watch().await];
+    fleet.cluster.freeze_catalog(FORWARDS).await;
+    fleet.revoke("a", &old).await;
+    fleet.cluster.wait_for_catalog(2).await;
+    assert!(direct.put("k", &[]).await.is_err());
+    assert_eq!(next(&mut watches[0]).await, None);
+    assert!(fleet.connect(SERVES, &old, CLIENT).await.put("k", &[]).await.is_err());
+    assert_denied(forwarded.put("k", &[]).await, "not for the store");
+    renewed.put("k", &[]).await.unwrap();
+    assert_eq!(next(&mut watches[1]).await, None);
+    assert!(next(&mut watches[2]).await.is_some(), "a rotation has no outage");
+
+    fleet.revoke("a", &new).await;
+    let stranger = fleet.connect(SERVES, &fleet.authority, "stranger").await;
+    assert_denied(stranger.put("k", &[(STORE, "a")]).await, "not for the store");
+
+    // The next store of this name is open to all clients of the cluster.
+    fleet.remove("a").await;
+    fleet.create_listing("a", &[]).await;
+    stranger.put("k", &[(STORE, "a")]).await.unwrap();
+    assert!(renewed.open(WATCH, &[], &watch_request()).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release() {
+    let fleet = Fleet::start().await;
+    fleet.create_listing("a", &[CLIENT, "shared"]).await;
+    fleet.create_listing("b", &["shared"]).await;
+    let connect = |name| fleet.connect(SERVES, &fleet.authority, name);
+    connect(CLIENT).await.put("k", &[(STORE, "a")]).await.unwrap();
+    assert_denied(connect("shared").await.put("k", &[]).await, "several stores");
+    let catalog = fleet.stores().catalog_reader().unwrap();
+    assert!(!catalog.keeps_tombstones(), "the cluster has used no new feature");
+    connect(CLIENT).await.put("chosen", &[]).await.unwrap();
+    assert_eq!(fleet.holders("chosen", &["a", "default"]).await, ["a"]);
+
+    fleet.remove("a").await;
+    assert_denied(connect(CLIENT).await.put("k", &[]).await, "deleted");
+    assert_denied(connect(CLIENT).await.put("k", &[(STORE, "default")]).await, "not for");
+    let mut change = pb::ClusterChange::default();
+    change.release = catalog.tombstones();
+    fleet.stores().change_cluster(change).await.unwrap();
+    connect(CLIENT).await.put("free", &[]).await.unwrap();
+    assert_eq!(fleet.holders("free", &["b", "default"]).await, ["default"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_authority_that_moves_to_a_store_loses_its_open_connections_to_default() {
+    let fleet = Fleet::start().await;
+    let before = fleet.connect(SERVES, &fleet.authority, "root").await;
+    let mut watch = before.watch().await;
+    let (next_authority, file) = (kubeadm(), |name| fleet.files.path().join(name));
+    let server = issue(&next_authority, "member");
+    std::fs::write(file("client-ca.pem"), next_authority.certificate()).unwrap();
+    std::fs::write(file("client.pem"), server.certificate).unwrap();
+    std::fs::write(file("client.key"), server.key).unwrap();
+    fleet.create("a", &[&fleet.authority]).await.unwrap();
+    assert!(before.put("k", &[]).await.is_err());
+    assert_eq!(next(&mut watch).await, None);
+    fleet.connect(SERVES, &fleet.authority, "root").await.put("k", &[]).await.unwrap();
+    assert_eq!(fleet.holders("k", &["a", "default"]).await, ["a"]);
+}

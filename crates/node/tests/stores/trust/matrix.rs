@@ -1,0 +1,145 @@
+//! A tenant calls every method and every HTTP route, in every store and on every way.
+
+use conclave_services::methods::{METHODS, Method, Need, Server};
+use tokio::io::AsyncReadExt as _;
+
+use super::*;
+
+/// The names of the other stores and of their keys begin with this word.
+const SECRET: &str = "hidden";
+const OTHERS: [&str; 5] = ["hidden-key", "hidden-name", "hidden-open", "hidden-absent", "default"];
+const REFUSAL: &str = "the certificate of this client is not for the store";
+const OF_CLUSTER: &str = "this call affects the whole cluster";
+
+/// The text of an answer. For a stream, only the headers count.
+async fn text(answer: Result<RecvStream, Status>, is_stream: bool) -> String {
+    let (mut answer, mut text) = match answer {
+        Ok(answer) => (answer, Vec::new()),
+        Err(status) => return format!("{:?}: {}", status.code(), status.message()),
+    };
+    while !is_stream && let Some(bytes) = next(&mut answer).await {
+        answer.flow_control().release_capacity(bytes.len()).unwrap();
+        text.extend(bytes);
+    }
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+async fn page(caller: &Caller, path: &str) -> String {
+    text(caller.send(path, &[], Vec::new()).await.map(http::Response::into_body), false).await
+}
+
+/// Calls a method by gRPC, and by each of its routes in the gateway.
+async fn answers(caller: &Caller, method: &Method, metadata: Metadata<'_>) -> Vec<String> {
+    // A call for a lock or an election must not wait, so it names a lease that does not exist.
+    let waits = conclave_api::v3lockpb::LockRequest { name: "k".into(), lease: 7 };
+    let (message, json) = match method.path.rsplit('/').next().unwrap() {
+        "Lock" | "Campaign" => (waits.encode_to_vec(), r#"{"name":"aw==","lease":7}"#),
+        "Observe" => (waits.encode_to_vec(), r#"{"name":"aw=="}"#),
+        _ if method.path == WATCH => (watch_request(), r#"{"create_request":{"key":"aw=="}}"#),
+        _ if method.need == Need::Parts => (transaction("").encode_to_vec(), r#"{"parts":[{}]}"#),
+        _ => (Vec::new(), "{}"),
+    };
+    let answer = caller.open(method.path, metadata, &message).await;
+    let mut all = vec![text(answer, method.is_stream()).await];
+    for (route, _) in conclave_gateway::routes().filter(|(_, path)| *path == method.path) {
+        let answer = caller.send(&format!("/v3/{route}"), metadata, json.into()).await.unwrap();
+        let is_stream = method.is_stream() && answer.status().is_success();
+        all.push(text(Ok(answer.into_body()), is_stream).await);
+    }
+    all
+}
+
+async fn call_everything(caller: &Caller, own: &str, claims: Metadata<'_>) {
+    // The election `k` gets a leader.
+    caller.put("k/1", &[]).await.unwrap();
+    for method in METHODS.iter().filter(|method| method.server != Server::Health) {
+        let (path, is_of_cluster) =
+            (method.path, matches!(method.need, Need::Admin | Need::Overview));
+        let is_refused = |answer: &String| answer.contains(REFUSAL) || answer.contains(OF_CLUSTER);
+        for metadata in [&[][..], &[(STORE, own)]] {
+            for answer in answers(caller, method, &[metadata, claims].concat()).await {
+                assert_eq!(is_refused(&answer), is_of_cluster, "{path}: {answer}");
+                // The second word is the first one in Base64.
+                assert!(
+                    !answer.contains(SECRET) && !answer.contains("aGlkZGVu"),
+                    "{path}: {answer}"
+                );
+                assert!(!answer.starts_with("Unavailable"), "{path}: {answer}");
+            }
+        }
+        let told = join_all(OTHERS.map(async |store| {
+            let answers = answers(caller, method, &[&[(STORE, store)], claims].concat()).await;
+            assert!(answers.iter().all(is_refused), "{path} in {store}: {answers:?}");
+            answers.concat().replace(store, "NAME")
+        }))
+        .await;
+        assert!(told[..4].iter().all(|one| *one == told[0]), "{path} shows what exists: {told:?}");
+        let asks = [(STORE, OTHERS[0]), ("conclave-administrator", "true")];
+        assert!(answers(caller, method, &asks).await.iter().all(is_refused), "{path}");
+    }
+    for path in ["Stores/Order", "Stores/Parts", "Stores/Running", "Console/Ask"] {
+        let answer = caller.open(&format!("/conclave.members.{path}"), claims, &[]).await;
+        assert_eq!(answer.unwrap_err().code(), Code::Unimplemented);
+    }
+}
+
+async fn read_all_pages(caller: &Caller) {
+    assert!(page(caller, "/metrics").await.starts_with("only clients that"));
+    for path in
+        ["/health", "/livez?verbose", "/readyz?verbose", "/version", "/debug/vars", "/console/"]
+    {
+        let page = page(caller, path).await;
+        assert!(OTHERS[..3].iter().all(|store| !page.contains(store)), "{path}: {page}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
+    let (fleet, own, other) =
+        (Fleet { replica_count: 1, ..Fleet::start().await }, kubeadm(), kubeadm());
+    fleet.create("own", &[&own]).await.unwrap();
+    fleet.create_listing("listing", &["listed"]).await;
+    fleet.create(OTHERS[0], &[&other]).await.unwrap();
+    fleet.create_listing(OTHERS[1], &["neighbour"]).await;
+    fleet.create_listing(OTHERS[2], &[]).await;
+    join_all((0..3).map(|at| fleet.cluster.wait_for_catalog(at))).await;
+    let holder =
+        |store| (0..3).find(|at| fleet.cluster.stores(*at).elsewhere(store).is_empty()).unwrap();
+    fleet.connect(SERVES, &other, "root").await.put(SECRET, &[]).await.unwrap();
+    let operator = fleet.connect(SERVES, &fleet.authority, "root").await;
+    operator.add_root("secret").await;
+    assert!(page(&operator, "/metrics").await.contains(SECRET));
+
+    // The tenant claims everything that members tell each other about a client.
+    let key: Vec<_> = key_of(&other).iter().map(|byte| format!("{byte:02x}")).collect();
+    let (key, id) = (key.concat(), fleet.stores().id(OTHERS[0]).unwrap().to_string());
+    let claims = [
+        ("conclave-client-authority", &*key),
+        ("conclave-client-name", "neighbour"),
+        ("conclave-certificate-name", "root"),
+        ("conclave-store-id", &*id),
+    ];
+    let forged = own.issue(&Subject::new("root", ["neighbour", "127.0.0.1"])).unwrap();
+    let listed = issue(&fleet.authority, "listed");
+    for (at, made, store) in [
+        (holder("own"), &forged, "own"),
+        (holder("own") + 1, &forged, "own"),
+        (holder("listing") + 1, &listed, "listing"),
+    ] {
+        let config = &fleet.cluster.configs[at % 3];
+        let caller = Caller::of(&config.listen_client_urls[1], made.clone()).await;
+        call_everything(&caller, store, &claims).await;
+        read_all_pages(&caller).await;
+        read_all_pages(&Caller::of(&config.listen_metrics_urls[0], made.clone()).await).await;
+    }
+
+    // The peer port refuses the tenant even after an operator has trusted its authority there.
+    let trusted = fleet.peers.certificate() + &own.certificate();
+    std::fs::write(fleet.files.path().join("peer-ca.pem"), trusted).unwrap();
+    sleep(conclave_tls::CHECK_EVERY).await;
+    let port = fleet.cluster.configs[SERVES].listen_peer_urls[0].port();
+    let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let mut stream = tls_client(forged).connect(stream, "127.0.0.1").await.unwrap();
+    let refusal = within("the peer port answers", stream.read_u8()).await.unwrap_err();
+    assert!(refusal.to_string().contains("alert"), "{refusal}");
+}

@@ -1,0 +1,278 @@
+//! Lets a call into the store that its metadata, its host name or its certificate chooses.
+//!
+//! Two cases depend on the users of `default`: that store can be closed to all but administrators,
+//! and an administrator can enter any other store by asking for it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use conclave_api::errors::EtcdError;
+use conclave_auth::Credentials;
+use conclave_backend::Backend;
+use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
+use conclave_services::methods::{METHODS, Method, Need, Server};
+use conclave_services::{PartStores, ServiceContext};
+use http::header::{AUTHORIZATION, HeaderName};
+use http::{Request, Response};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::clients::Client;
+use super::identity::denied;
+use super::leaderless::ResponseFuture;
+use super::servers::{CallBody, Servers};
+use super::store_access::StoreAccess;
+use super::stores::{self, NamedByHost, OtherStores, STORE, check_access, refused};
+
+/// The metadata with which a client asks to enter a store as an administrator of the cluster.
+const AS_ADMINISTRATOR: HeaderName = HeaderName::from_static("conclave-administrator");
+
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+
+/// Marks the call of an administrator of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Administrator {
+    /// The caller has the role `root` in `default`, and so has all permissions in the store.
+    Root,
+    /// `default` has no users, so only a certificate identifies the caller. The users of the store
+    /// still apply.
+    Certified,
+    /// `default` has no users, and the caller has no certificate. The names, authorities and users
+    /// of the store still apply.
+    Anonymous,
+}
+
+impl Administrator {
+    /// The scheme of a forwarded call, which carries the role. Metadata cannot carry it, because an
+    /// older member passes on all unknown metadata of its clients. Every version sets the scheme.
+    pub(super) const fn scheme(self) -> &'static str {
+        match self {
+            Self::Root => "conclave-root",
+            Self::Certified => "conclave-certified",
+            Self::Anonymous => "conclave-anonymous",
+        }
+    }
+
+    /// Reads the role of a forwarded call.
+    pub(super) fn read<B>(request: &Request<B>) -> Option<Self> {
+        let scheme = request.uri().scheme_str()?;
+        [Self::Root, Self::Certified, Self::Anonymous]
+            .into_iter()
+            .find(|role| role.scheme() == scheme)
+    }
+
+    /// Whether a request needs none of the store's names and authorities.
+    pub(super) fn exempts<B>(request: &Request<B>) -> bool {
+        matches!(request.extensions().get(), Some(Self::Root | Self::Certified))
+    }
+
+    /// Gives a call the administrator's permissions. While a store moves in, it belongs to every
+    /// administrator, although it already has the users of its source.
+    pub(super) fn empower<B>(self, request: &mut Request<B>, store: &dyn Backend) {
+        let moves_in = request.uri().path().starts_with("/conclave.v1.Following/");
+        if self == Self::Root || moves_in || store.reader().is_following() {
+            request.extensions_mut().insert(Credentials::Member);
+            request.headers_mut().remove("token");
+            request.headers_mut().remove(AUTHORIZATION);
+        }
+    }
+}
+
+/// Whether a method works with the keys or leases of a store.
+pub(super) fn uses_data(method: &Method) -> bool {
+    use Server::{Election, Kv, Lease, Lock, Watch};
+    matches!(method.server, Kv | Watch | Lease | Lock | Election) || method.need == Need::Parts
+}
+
+fn boxed(
+    answer: impl Future<Output = Result<Response<Body>, Status>> + Send + 'static,
+) -> ResponseFuture {
+    Box::pin(async move { Ok(answer.await.unwrap_or_else(Status::into_http)) })
+}
+
+impl OtherStores {
+    /// The id of the store that a request chooses, if its client can use that store. Otherwise the
+    /// id of the certificate's own store, so that nobody spends the share of another tenant.
+    pub(super) fn id_of<B>(&self, request: &Request<B>, client: Option<&Client>) -> Option<u64> {
+        let (access, by_host) = (client.and_then(Client::access), self.named_by_host(request));
+        let headers = request.headers();
+        let named = headers.get(STORE).or_else(|| headers.get("grpc-metadata-conclave-store"));
+        let named = named.map(|name| name.to_str().unwrap_or_default());
+        let name = named.or(by_host.as_ref().map(|host| &*host.store)).unwrap_or(DEFAULT_NAME);
+        match access {
+            Some(access) if !access.is_admitted(name) => {
+                access.identity.store(&*self.stores).map(|store| store.group)
+            }
+            _ if name == DEFAULT_NAME => Some(DEFAULT.0),
+            _ => self.stores.id(name),
+        }
+    }
+
+    /// Answers a call in its store. `client` is `None` for calls that another member forwards.
+    pub(super) fn enter(
+        self: &Arc<Self>,
+        default: &Arc<Servers>,
+        method: usize,
+        mut request: Request<CallBody>,
+        by_host: Option<NamedByHost>,
+        client: Option<&Arc<Client>>,
+    ) -> ResponseFuture {
+        // This service reports the health of the node, so the store does not matter.
+        if METHODS[method].server == Server::Health {
+            return default.answer(method, request);
+        }
+        let (need, access) = (METHODS[method].need, client.and_then(|client| client.access()));
+        let is_named = by_host.is_some() || request.headers().contains_key(STORE);
+        let mut store = match stores::choose(&mut request, by_host) {
+            Ok(store) => store,
+            Err(status) => return refused(status),
+        };
+        let is_of_cluster = matches!(need, Need::Admin | Need::Overview);
+        if let Some(access) = access.filter(|_| !is_named && !is_of_cluster) {
+            match access.identity.choice(&*self.stores) {
+                Choice::Free => {}
+                Choice::Store(own) if self.keeps_tombstones() => store = Some(own.name.clone()),
+                // The parts can name their stores.
+                _ if need == Need::Parts => {}
+                Choice::Store(_) => {
+                    return self.enter_with_tombstones(default, method, request, client.cloned());
+                }
+                Choice::Several => {
+                    return refused(denied(
+                        "several stores list the certificate of this client: choose one with its \
+                         host name or the metadata conclave-store",
+                    ));
+                }
+                _ => {
+                    return refused(denied(
+                        "the store of this client's certificate was deleted, or has revoked it",
+                    ));
+                }
+            }
+        }
+        match (store, client) {
+            // Every member can serve a transaction across stores without forwarding it.
+            (chosen, _) if need == Need::Parts => {
+                let client = client.cloned();
+                let check = Arc::new(move |store: &str| {
+                    let access = client.as_deref().and_then(Client::access);
+                    access.map_or(Ok(()), |access| access.check_unknown(store))
+                });
+                let chosen = chosen.unwrap_or_else(|| DEFAULT_NAME.to_owned());
+                request.extensions_mut().insert(PartStores { chosen, check });
+                default.answer(method, request)
+            }
+            (None, _) => self.enter_default(default, method, request, is_named, access),
+            (Some(store), Some(client))
+                if request.headers().get(AS_ADMINISTRATOR).is_some_and(|it| it == "true") =>
+            {
+                let (all, default) = (Arc::clone(self), Arc::clone(default));
+                boxed(all.administer(default, store, method, request, Arc::clone(client)))
+            }
+            (Some(store), _) => self.answer(store, method, request, client.cloned()),
+        }
+    }
+
+    pub(super) fn keeps_tombstones(&self) -> bool {
+        self.stores.catalog_reader().is_some_and(Reader::keeps_tombstones)
+    }
+
+    /// A name may choose a store only if it outlives the store. So the first such call in the life
+    /// of a cluster makes the catalog keep tombstones.
+    fn enter_with_tombstones(
+        self: &Arc<Self>,
+        default: &Arc<Servers>,
+        method: usize,
+        request: Request<CallBody>,
+        client: Option<Arc<Client>>,
+    ) -> ResponseFuture {
+        let (all, default) = (Arc::clone(self), Arc::clone(default));
+        boxed(async move {
+            let turn = tokio::time::timeout(all.config.request_timeout(), all.amending.lock());
+            let turn = turn.await.map_err(|_| EtcdError::Timeout)?;
+            if !all.keeps_tombstones() {
+                all.stores.change_cluster(ClusterChange::default()).await?;
+            }
+            drop(turn);
+            if !all.keeps_tombstones() {
+                return Err(EtcdError::Timeout.into());
+            }
+            let Ok(answer) = all.enter(&default, method, request, None, client.as_ref()).await;
+            Ok(answer)
+        })
+    }
+
+    fn enter_default(
+        &self,
+        default: &Arc<Servers>,
+        method: usize,
+        request: Request<CallBody>,
+        is_named: bool,
+        access: Option<&StoreAccess>,
+    ) -> ResponseFuture {
+        if let Some(Err(status)) = access.map(|access| access.check(DEFAULT_NAME)) {
+            return refused(status);
+        }
+        let called = &METHODS[method];
+        if !self.stores.is_default_closed() {
+            if let Some(access) =
+                access.filter(|_| called.server != Server::Kv && uses_data(called))
+            {
+                access.needs_open_default.store(true, Relaxed);
+            }
+            return default.answer(method, request);
+        }
+        let default = Arc::clone(default);
+        boxed(async move {
+            let context = &default.context;
+            if uses_data(called)
+                || (called.need != Need::Nothing
+                    && context.backend.reader().requires_authentication())
+            {
+                let credentials = Credentials::read(request.headers(), request.extensions());
+                context.admit_to_closed(&credentials, is_named).await?;
+            }
+            let Ok(answer) = default.answer(method, request).await;
+            match answer.extensions().get::<Status>() {
+                // The user may belong to a store that the client has failed to choose.
+                Some(status) if !is_named && status.message() == EtcdError::AuthFailed.text() => {
+                    let text = format!("{} ({})", status.message(), ServiceContext::CLOSED);
+                    Err(Status::new(status.code(), text))
+                }
+                _ => Ok(answer),
+            }
+        })
+    }
+
+    /// Answers a call whose client says that it is an administrator of the cluster.
+    async fn administer(
+        self: Arc<Self>,
+        default: Arc<Servers>,
+        store: String,
+        method: usize,
+        mut request: Request<CallBody>,
+        client: Arc<Client>,
+    ) -> Result<Response<Body>, Status> {
+        check_access(Some(&client), DEFAULT_NAME)?;
+        let access = client.access().ok_or(EtcdError::PermissionDenied)?;
+        let credentials = Credentials::read(request.headers(), request.extensions());
+        let role = match self.default.has_users().await? {
+            true if METHODS[method].path == AUTHENTICATE => {
+                let Ok(answer) = default.answer(method, request).await;
+                return Ok(answer);
+            }
+            true => self.default.require_root(&credentials).await.map(|()| Administrator::Root)?,
+            false if access.has_certificate() => Administrator::Certified,
+            false => Administrator::Anonymous,
+        };
+        let id = self.stores.find(&store).await?;
+        if access.administered.lock().insert(id) {
+            let user = self.default.auth.caller(&credentials).ok().flatten().map(|it| it.user);
+            let certificate = access.own_names().0;
+            tracing::info!(store, user, ?certificate, "an administrator uses a store");
+        }
+        request.extensions_mut().insert(role);
+        let Ok(answer) = self.answer(store, method, request, Some(client)).await;
+        Ok(answer)
+    }
+}

@@ -1,0 +1,48 @@
+//! Ends a forwarded stream when its client loses access to the store. The forwarding member closes
+//! the client's connection too, but only when its own catalog has the change.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use conclave_backend::Stores;
+use hyper::body::Frame;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::identity::Identity;
+
+/// The body of an answer that checks its client before each frame.
+pub(super) struct Revocable {
+    pub(super) body: Body,
+    pub(super) stores: Arc<dyn Stores>,
+    pub(super) store: String,
+    pub(super) identity: Identity,
+}
+
+impl hyper::body::Body for Revocable {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        match Pin::new(&mut self.body).poll_frame(cx) {
+            Poll::Ready(Some(Ok(frame)))
+                if frame.is_data() && !self.identity.is_admitted(&*self.stores, &self.store) =>
+            {
+                self.body = Body::empty();
+                let mut trailers = http::HeaderMap::new();
+                self.identity.refusal(&self.store).add_header(&mut trailers)?;
+                Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+            }
+            polled => polled,
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
