@@ -385,6 +385,11 @@ impl Members {
         }
     }
 
+    /// The members that have not answered the last regular question.
+    pub fn silent(&self) -> impl Iterator<Item = u64> {
+        self.introductions.silent().into_iter()
+    }
+
     /// The measured round-trip times to a member.
     pub fn round_trips(&self, member: NodeId) -> HistogramSnapshot {
         self.introductions.round_trips(member.0)
