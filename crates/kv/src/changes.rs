@@ -13,6 +13,9 @@
 //! - A watch that starts at a past revision never reads compacted changes ([`Span::Readable`]). So
 //!   its events do not depend on when a checkpoint removes these changes.
 
+mod completion;
+mod slices;
+
 use std::{
     fmt,
     iter::successors,
@@ -21,14 +24,14 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::mvccpb::KeyValue;
-use conclave_storage::{StateError, StateStore};
+use conclave_storage::StateError;
 use parking_lot::{RwLock, RwLockReadGuard};
 
+pub(crate) use self::slices::Slices;
 use crate::{
-    generations::{generation_at, newest_at},
     head::{Head, HeadEntry},
     history,
-    layout::{Numbers, damaged},
+    layout::Numbers,
     pages::key_value,
     reader::Reader,
     state::{Shared, State},
@@ -175,7 +178,7 @@ pub struct Changes {
     pub(crate) through: i64,
     pub(crate) changes: Vec<Change>,
     span: Span,
-    is_from_engine: bool,
+    pub(crate) is_from_engine: bool,
     /// A clone of [`State::pages`]. While this clone exists, the state knows that this page may
     /// still use some of the state's payloads. `None` if the page uses none of these payloads.
     ///
@@ -191,8 +194,36 @@ pub(crate) struct Need {
     pub(crate) before: bool,
 }
 
+/// The limits of a page, in bytes of memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageSize {
+    /// A page of this size takes no further revision.
+    pub(crate) bytes: usize,
+    /// A page above this size drops its incomplete last revision, even if it has no other.
+    pub(crate) cut_bytes: usize,
+}
+
+impl From<usize> for PageSize {
+    fn from(bytes: usize) -> Self {
+        Self { bytes, cut_bytes: usize::MAX }
+    }
+}
+
 impl Changes {
-    fn nothing(span: Span, from: i64, through: i64) -> Self {
+    /// Ends the page before `revision`.
+    pub(crate) fn cut(&mut self, revision: i64) {
+        self.changes.truncate(self.changes.partition_point(|change| change.revision < revision));
+        self.through = revision - 1;
+    }
+
+    fn with_names(self, names: Vec<history::Name>) -> Self {
+        let changes = names.into_iter().map(|name| {
+            Change::new(name.revision, name.is_deletion, Payload::Named(name.key), Before::Unread)
+        });
+        Self { changes: changes.collect(), is_from_engine: true, ..self }
+    }
+
+    pub(crate) fn nothing(span: Span, from: i64, through: i64) -> Self {
         Self { from, through, changes: Vec::new(), span, is_from_engine: false, _pages: None }
     }
 
@@ -247,21 +278,22 @@ impl Reader {
     /// # Errors
     /// `Compacted` if part of the requested history was removed, and errors of the state engine.
     pub fn changes(&self, from: i64, bytes_max: usize) -> Result<Changes, HistoryError> {
-        self.changes_in(Span::Kept, from, bytes_max)
+        self.changes_in(Span::Kept, from, bytes_max.into())
     }
 
     pub(crate) fn changes_in(
         &self,
         span: Span,
         from: i64,
-        bytes_max: usize,
+        size: PageSize,
     ) -> Result<Changes, HistoryError> {
         let from = from.max(0);
         loop {
             let (readable, in_engine);
             {
                 let state = self.shared.state.read();
-                if span == Span::Readable && from < oldest(&state) {
+                let is_in_gap = from < state.stores.follower.gap_end();
+                if is_in_gap || span == Span::Readable && from < oldest(&state) {
                     return Err(HistoryError::Compacted(oldest(&state)));
                 }
                 readable = state.readable;
@@ -271,9 +303,9 @@ impl Reader {
                 return Ok(Changes::nothing(span, from, from - 1));
             }
             if from < in_engine {
-                return self.shared.changes_in_engine(span, from, in_engine, bytes_max);
+                return self.shared.changes_in_engine(span, from, in_engine, size);
             }
-            if let Some(changes) = self.shared.changes_in_memory(span, from, bytes_max) {
+            if let Some(changes) = self.shared.changes_in_memory(span, from, size) {
                 return Ok(changes);
             }
             // During the read, a checkpoint has moved the changes to the state engine, or a
@@ -293,32 +325,15 @@ impl Reader {
     /// # Errors
     /// `Compacted` if part of the data was removed, and errors of the state engine.
     pub fn complete(&self, page: &mut Changes, Needs(needs): &Needs) -> Result<(), HistoryError> {
-        let store = &*self.shared.store;
-        let (mut reads, span) = (0, page.span);
-        for Need { at, before } in needs {
-            let Some(change) = page.changes.get_mut(*at) else { continue };
-            if !change.is_read() {
-                reads += 1;
-                change.payload = Payload::Read(self.shared.generation(store, span, change)?);
-            }
-            if *before && change.lacks_before() {
-                reads += 1;
-                change.before = self.shared.before(store, span, change)?;
-            }
-        }
-        self.shared.count_engine_reads(reads);
-        if page.is_from_engine {
-            self.shared.still_there(span, page.from)?;
-        }
-        Ok(())
+        self.shared.complete_page(page, needs, usize::MAX)
     }
 }
 
 impl Shared {
     /// Copies a page of the history from memory. Returns `None` if some of the changes are not in
     /// memory.
-    fn changes_in_memory(&self, span: Span, from: i64, bytes_max: usize) -> Option<Changes> {
-        self.changes_in_slices(span, from, bytes_max, |state| RwLockReadGuard::bump(state))
+    fn changes_in_memory(&self, span: Span, from: i64, size: PageSize) -> Option<Changes> {
+        self.changes_in_slices(span, from, size, |state| RwLockReadGuard::bump(state))
     }
 
     /// Copies the changes in small slices. Calls the function `between` before each slice except
@@ -327,7 +342,7 @@ impl Shared {
         &self,
         span: Span,
         from: i64,
-        bytes_max: usize,
+        size: PageSize,
         mut between: impl FnMut(&mut RwLockReadGuard<'_, State>),
     ) -> Option<Changes> {
         let mut size_bytes = 0;
@@ -342,7 +357,7 @@ impl Shared {
         }
         let mut position = state.head.position_of(from);
         loop {
-            match copy(&state, position, bytes_max, &mut size_bytes, &mut page) {
+            match copy(&state, position, size, &mut size_bytes, &mut page) {
                 Slice::More(next) => position = next,
                 Slice::Done => return Some(page),
                 Slice::Gone => return None,
@@ -359,70 +374,27 @@ impl Shared {
         span: Span,
         from: i64,
         to: i64,
-        bytes_max: usize,
+        size: PageSize,
     ) -> Result<Changes, HistoryError> {
         self.still_there(span, from)?;
-        let (names, through) = history::names(&*self.store, from, to, bytes_max)?;
+        let (names, through) = history::names(&*self.store, from, to, size)?;
         self.still_there(span, from)?;
-        let changes = names.into_iter().map(|name| {
-            Change::new(name.revision, name.is_deletion, Payload::Named(name.key), Before::Unread)
-        });
-        let changes = changes.collect();
-        Ok(Changes { changes, is_from_engine: true, ..Changes::nothing(span, from, through) })
-    }
-
-    /// Reads the key-value pair that a put has written. The pair comes from the state engine.
-    fn generation(
-        &self,
-        store: &dyn StateStore,
-        span: Span,
-        change: &Change,
-    ) -> Result<KeyValue, HistoryError> {
-        let key = change.key();
-        if let Some((numbers, value)) = generation_at(store, key, change.revision)? {
-            return Ok(key_value(Bytes::copy_from_slice(key), &numbers, value));
-        }
-        self.still_there(span, change.revision)?;
-        Err(damaged("a generation is missing although the history names it").into())
-    }
-
-    /// Reads the previous state of a changed key from the state engine. Returns `Nothing` if the
-    /// previous state is compacted.
-    fn before(
-        &self,
-        store: &dyn StateStore,
-        span: Span,
-        change: &Change,
-    ) -> Result<Before, HistoryError> {
-        let is_creation =
-            matches!(&change.payload, Payload::Read(kv) if kv.create_revision == kv.mod_revision);
-        if is_creation || self.is_superseded(span, change.revision) {
-            return Ok(Before::Nothing);
-        }
-        let key = change.key();
-        match newest_at(store, key, change.revision - 1)? {
-            Some((numbers, value)) => {
-                Ok(Before::Read(key_value(Bytes::copy_from_slice(key), &numbers, value)))
-            }
-            // One revision can create and delete the same key. In this case, the key had no
-            // previous state.
-            None if change.is_deletion || self.is_superseded(span, change.revision) => {
-                Ok(Before::Nothing)
-            }
-            None => Err(damaged("the previous generation of a changed key is missing").into()),
-        }
+        Ok(Changes::nothing(span, from, through).with_names(names))
     }
 
     /// Whether compaction has made the data from before `revision` unavailable. For
     /// [`Span::Readable`], compacted data is unavailable at once. For [`Span::Kept`], it stays
     /// available until a checkpoint removes it.
     fn is_superseded(&self, span: Span, revision: i64) -> bool {
-        let is_compacted = self.state.read().compacted >= revision;
-        is_compacted && (span == Span::Readable || self.garbage.may_lack(revision))
+        let state = self.state.read();
+        let is_compacted = state.compacted >= revision;
+        let is_in_gap = state.stores.follower.gap_end() >= revision;
+        drop(state);
+        is_compacted && (is_in_gap || span == Span::Readable || self.garbage.may_lack(revision))
     }
 
     /// Returns an error if the changes of the revision `from` are no longer available.
-    fn still_there(&self, span: Span, from: i64) -> Result<(), HistoryError> {
+    pub(crate) fn still_there(&self, span: Span, from: i64) -> Result<(), HistoryError> {
         if self.is_superseded(span, from + 1) {
             return Err(HistoryError::Compacted(oldest(&self.state.read())));
         }
@@ -440,7 +412,7 @@ fn oldest(state: &State) -> i64 {
 fn copy(
     state: &State,
     from: u64,
-    bytes_max: usize,
+    size: PageSize,
     size_bytes: &mut usize,
     page: &mut Changes,
 ) -> Slice {
@@ -456,9 +428,13 @@ fn copy(
             // The page now has all changes before this revision.
             page.through = revision - 1;
             let is_next = page.changes.last().is_some_and(|last| last.revision < revision);
-            if is_next && *size_bytes >= bytes_max {
+            if is_next && *size_bytes >= size.bytes {
                 return Slice::Done;
             }
+        }
+        if *size_bytes > size.cut_bytes {
+            page.cut(revision);
+            return Slice::Done;
         }
         if at - from >= SLICE_CHANGES as u64 {
             return Slice::More(at);
@@ -551,7 +527,7 @@ mod tests {
         put(&mut machine, "a");
         put(&mut machine, "b");
         let in_memory = |from| {
-            let changes = reader.shared.changes_in_memory(Span::Kept, from, 1000)?;
+            let changes = reader.shared.changes_in_memory(Span::Kept, from, 1000.into())?;
             Some((changes.len(), changes.through()))
         };
         assert_eq!((in_memory(2), in_memory(3)), (Some((2, 3)), Some((1, 3))));
@@ -590,7 +566,7 @@ mod tests {
         }
         let meta = sink.finish().unwrap();
         let mut cuts = 0;
-        let page = reader.shared.changes_in_slices(Span::Kept, 2, usize::MAX, |state| {
+        let page = reader.shared.changes_in_slices(Span::Kept, 2, usize::MAX.into(), |state| {
             cuts += 1;
             RwLockReadGuard::unlocked(state, || machine.install(&meta).unwrap());
         });

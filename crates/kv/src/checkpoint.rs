@@ -26,6 +26,10 @@ use crate::{
 
 /// Minimum size of a buffer, in bytes. Many encoded keys and values share one buffer.
 const ARENA_BYTES: usize = 64 << 10;
+/// Maximum memory for the old versions that a checkpoint moves out of the index.
+const MOVED_BYTES_MAX: usize = 16 << 20;
+/// Estimated memory of a moved pair, without its key and its value.
+const MOVED_COST_BYTES: usize = 256;
 /// Minimum number of keys of a *large* store. A large store waits for more changes before it begins
 /// a checkpoint. See [`bytes_min`].
 const LARGE_KEYS: u64 = 1 << 19;
@@ -65,8 +69,8 @@ pub(crate) struct CheckpointJob {
     /// The user and role records to write to the state engine, in ascending key order. `None`
     /// removes a record.
     pub(crate) auth: Vec<(Bytes, Option<Bytes>)>,
-    /// The records of cross-store transactions to write to the state engine, in ascending key
-    /// order. `None` removes a record.
+    /// The records of cross-store transactions and of following to write to the state engine, in
+    /// ascending key order. `None` removes a record.
     pub(crate) transactions: Vec<(Bytes, Option<Bytes>)>,
     pub(crate) garbage: Arc<Garbage>,
 }
@@ -190,19 +194,32 @@ fn order_of(entries: &[HeadEntry]) -> Order {
 /// Preserves the old versions that this checkpoint replaces in the index. Some of these versions
 /// are stored only in the index, so they would be lost. The function returns each such version as a
 /// separate key-value pair, which the checkpoint must write too.
+///
+/// After a huge delete, these pairs do not fit into memory. So the function itself writes each full
+/// batch of them, under the record of the previous checkpoint. A second copy of a version does not
+/// change the state of that checkpoint, so a crash in between does no harm.
 fn replaced_alone(
     store: &dyn StateStore,
     entries: &[HeadEntry],
     firsts: &[u32],
 ) -> Result<Vec<Pair>, StateError> {
-    let mut moved = Vec::new();
+    let (mut moved, mut moved_bytes) = (Vec::new(), 0);
     for first in firsts {
         let HeadEntry { numbers, .. } = &entries[*first as usize];
         // Every version of a key except version 1 always has a separate pair outside the index. So
         // look up the key only if this change can replace version 1. That is true for version 2,
         // and for any deletion, because a deletion does not record which version it deletes.
-        if numbers.version == 2 || numbers.is_deletion() {
-            moved.extend(alone(store, entries[*first as usize].key())?);
+        if (numbers.version == 2 || numbers.is_deletion())
+            && let Some((key, value)) = alone(store, entries[*first as usize].key())?
+        {
+            moved_bytes += key.len() + value.len() + MOVED_COST_BYTES;
+            moved.push((key, value));
+        }
+        if moved_bytes >= MOVED_BYTES_MAX
+            && let Some(previous) = store.checkpoint()
+        {
+            store.ingest(previous, &mut moved.drain(..).map(|(key, value)| (key, Some(value))))?;
+            moved_bytes = 0;
         }
     }
     Ok(moved)

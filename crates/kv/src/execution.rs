@@ -34,6 +34,11 @@ use crate::{
     validate::{self, Limits},
 };
 
+/// The store decodes a longer command without the lock of the state.
+const LOCKED_BYTES_MAX: usize = 32 << 10;
+/// A change of users or roles with more [steps](auth::Auth::steps_of) works on a copy of them.
+const LOCKED_STEPS_MAX: usize = 4096;
+
 /// The write guard of the state. A command releases the lock while it reads from the state engine.
 pub(crate) type StateGuard<'a> = RwLockWriteGuard<'a, State>;
 
@@ -57,7 +62,12 @@ impl Execution<'_> {
     pub(crate) fn apply(&mut self, state: &mut StateGuard<'_>, entry: &Entry) -> Option<Bytes> {
         self.slot = entry.slot;
         let answers = self.is_awaited(entry.id);
-        let decoded = command::decode(entry.payload.clone()).and_then(|decoded| {
+        let decode = || command::decode(entry.payload.clone());
+        let decoded = match entry.payload.len() {
+            ..=LOCKED_BYTES_MAX => decode(),
+            _ => RwLockWriteGuard::unlocked_fair(state, decode),
+        };
+        let decoded = decoded.and_then(|decoded| {
             feature::check(&decoded.operation, state.feature_level)?;
             Ok(decoded)
         });
@@ -68,6 +78,12 @@ impl Execution<'_> {
             Ok(command) => self.run(state, entry.slot, command, answers),
             Err(error) => answers.then(|| Reply::encode(&Err(error))),
         }
+    }
+
+    /// Examines the state while readers continue. The state cannot change meanwhile, because only
+    /// the caller applies commands.
+    pub(crate) fn examine<T>(&self, state: &mut StateGuard<'_>, of: impl FnOnce(&State) -> T) -> T {
+        RwLockWriteGuard::unlocked(state, || of(&self.shared.state.peek()))
     }
 
     /// Lowers the budget for a waiting client if the batch already has large replies.
@@ -100,7 +116,7 @@ impl Execution<'_> {
         if let Err(KvError::Engine(error)) = &outcome {
             self.fail(error);
         }
-        answers.then(|| Reply::encode(&outcome))
+        answers.then(|| encode(state, outcome))
     }
 
     /// Whether the store has already applied this request of a client, and with which outcome.
@@ -137,8 +153,9 @@ impl Execution<'_> {
         match self.past(state, id) {
             Past::Fresh => {
                 let outcome = self.command(state, slot, command, need);
-                let answer = Reply::encode(&outcome);
-                let kept = match outcome {
+                let revision = outcome.as_ref().map(Reply::revision).map_err(Clone::clone);
+                let answer = encode(state, outcome);
+                let kept = match revision {
                     Err(KvError::Engine(error)) => return Err(error),
                     // Do not keep this outcome: the command had no effect, and the proposer will
                     // repeat the request with a higher revision.
@@ -153,8 +170,8 @@ impl Execution<'_> {
                     {
                         return Ok(answer);
                     }
-                    Ok(reply) if answer.len() > ANSWER_BYTES_MAX => {
-                        Reply::encode(&Err(KvError::AnswerNotKept { revision: reply.revision() }))
+                    Ok(revision) if answer.len() > ANSWER_BYTES_MAX => {
+                        Reply::encode(&Err(KvError::AnswerNotKept { revision }))
                     }
                     Ok(_) | Err(_) => answer.clone(),
                 };
@@ -182,11 +199,20 @@ impl Execution<'_> {
         need: Need,
     ) -> Result<Reply, KvError> {
         let shared = self.shared;
-        state.check(caller.as_ref(), &operation)?;
+        let check = |state: &State| state.check(caller.as_ref(), &operation);
+        match &operation {
+            AnyOperation::Basic(Operation::Txn(_)) if caller.is_some() => {
+                self.examine(state, check)?
+            }
+            _ => check(state)?,
+        }
         #[cfg(feature = "mutants")]
         state.alarms.check_own_size(&operation, &*shared.store)?;
         let operation = match operation {
             AnyOperation::Basic(operation) => operation,
+            AnyOperation::Feature(FeatureOperation::Follow(piece)) => {
+                return self.follow(state, slot, piece);
+            }
             AnyOperation::Feature(operation) => {
                 return self.feature_command(state, slot, operation);
             }
@@ -225,8 +251,8 @@ impl Execution<'_> {
             }
             Operation::Txn(request) => {
                 let revision = minted()?;
-                validate::validate_txn(&request, &Limits::NONE)?;
-                RwLockWriteGuard::unlocked(state, || {
+                RwLockWriteGuard::unlocked(state, move || {
+                    validate::validate_txn(&request, &Limits::NONE)?;
                     let mut evaluation = Evaluation::new(shared, before, revision, need);
                     let response = evaluation.txn(&request)?;
                     evaluation.finish(Reply::Txn(response))
@@ -278,7 +304,7 @@ impl Execution<'_> {
     /// Applies a command that the first released version does not know.
     fn feature_command(
         &self,
-        state: &mut State,
+        state: &mut StateGuard<'_>,
         slot: Slot,
         operation: FeatureOperation,
     ) -> Result<Reply, KvError> {
@@ -289,12 +315,23 @@ impl Execution<'_> {
                 Ok(Reply::Registry)
             }
             FeatureOperation::ChangeAuth(request) => {
-                state.auth.change(request.change.ok_or(KvError::Malformed)?)?;
-                shared.auth.show(&state.auth);
+                let change = request.change.ok_or(KvError::Malformed)?;
+                if self.examine(state, |state| state.auth.steps_of(&change)) <= LOCKED_STEPS_MAX {
+                    state.auth.change(change)?;
+                    shared.auth.show(&state.auth);
+                } else {
+                    let changed = self.examine(state, |state| {
+                        let mut auth = state.auth.clone();
+                        auth.change(change).map(|()| auth)
+                    })?;
+                    let old = std::mem::replace(&mut state.auth, changed);
+                    shared.auth.show(&state.auth);
+                    RwLockWriteGuard::unlocked(state, || drop(old));
+                }
                 Ok(Reply::Registry)
             }
             FeatureOperation::Mark(_) => {
-                state.mark = Some(Mark::new(slot, state));
+                state.mark = Some(self.examine(state, |state| Mark::new(slot, state)));
                 Ok(Reply::Registry)
             }
             FeatureOperation::ChangeAlarm(request) => {
@@ -346,6 +383,17 @@ impl State {
         self.stores.check(operation)?;
         self.authorize(caller, operation)?;
         self.alarms.check(operation)
+    }
+}
+
+/// Encodes and drops a reply. Releases the lock meanwhile, if the reply can contain a list.
+#[inline]
+fn encode(state: &mut StateGuard<'_>, outcome: Result<Reply, KvError>) -> Bytes {
+    match outcome {
+        Ok(Reply::Txn(_) | Reply::DeleteRange(_)) => {
+            RwLockWriteGuard::unlocked(state, move || Reply::encode(&outcome))
+        }
+        _ => Reply::encode(&outcome),
     }
 }
 

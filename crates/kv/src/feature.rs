@@ -30,7 +30,7 @@ use crate::command::{AnyOperation, KvError};
 /// The feature level of the first released version of Conclave. Every group starts at this level.
 pub const LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this version of Conclave supports.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = 6;
 
 /// A feature whose commands older versions do not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -44,6 +44,8 @@ pub enum Feature {
     Stores,
     /// Transactions across stores.
     Transactions,
+    /// Settings and authorities of stores, and stores that follow another cluster.
+    Tenants,
 }
 
 impl Feature {
@@ -55,6 +57,7 @@ impl Feature {
             Self::Alarms => 3,
             Self::Stores => 4,
             Self::Transactions => 5,
+            Self::Tenants => 6,
         }
     }
 }
@@ -69,6 +72,7 @@ fn needed_level(operation: &FeatureOperation) -> u32 {
         FeatureOperation::ChangeAlarm(_) => Feature::Alarms.level(),
         FeatureOperation::FoundCatalog(_) | FeatureOperation::Seal(_) => Feature::Stores.level(),
         FeatureOperation::TransactionStep(_) => Feature::Transactions.level(),
+        FeatureOperation::Follow(_) => Feature::Tenants.level(),
         // An operation that is not listed above never has an effect, at any level.
         _ => u32::MAX,
     }

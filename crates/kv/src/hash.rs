@@ -96,7 +96,7 @@ impl Hashing {
     ) -> Result<Self, KvError> {
         let (pages, mut pending, view, compacted, revision);
         {
-            let state = shared.state.read();
+            let state = shared.state.read_long();
             revision = choose(&state)?;
             compacted = state.compacted;
             pages = Arc::clone(&state.pages);

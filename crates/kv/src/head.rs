@@ -23,6 +23,9 @@ use crate::layout::Numbers;
 /// A sentinel position, which means that the generation is not in the [`Head`].
 pub(crate) const NOWHERE: u64 = u64::MAX;
 
+/// The head expects at most this many entries until the next checkpoint, even after a huge delete.
+const EXPECTED_ENTRIES_MAX: usize = 1 << 18;
+
 /// One generation, which is the result of one change of one key. The payload is a single allocation
 /// with the key and the value. The map of keys refers to the same allocation.
 #[derive(Clone, Debug)]
@@ -114,7 +117,7 @@ impl Head {
     /// checkpoint must not be running.
     pub(crate) fn freeze(&mut self) -> Arc<Vec<HeadEntry>> {
         assert!(self.frozen.is_none(), "two checkpoints at once");
-        let capacity = self.active.len();
+        let capacity = self.active.len().min(EXPECTED_ENTRIES_MAX);
         let entries =
             Arc::new(std::mem::replace(&mut self.active, Vec::with_capacity(capacity / 2)));
         self.active_at += entries.len() as u64;

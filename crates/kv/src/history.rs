@@ -25,7 +25,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_storage::{StateError, StateStore};
 use prost::encoding::{decode_varint, encode_varint};
 
-use crate::{head::HeadEntry, keymap::common_bytes, layout::damaged};
+use crate::{changes::PageSize, head::HeadEntry, keymap::common_bytes, layout::damaged};
 
 /// The first byte of every block's key.
 pub(crate) const HISTORY: u8 = b'h';
@@ -189,21 +189,15 @@ impl Names {
 /// Reads the changes of the revisions `from..to`, in order. Also returns the last revision that the
 /// result covers.
 ///
-/// The result contains only whole revisions. Once the result takes `bytes_max` bytes of memory, the
-/// function finishes the current revision and stops. After the call, the caller must check that no
+/// The result contains only whole revisions. After the call, the caller must check that no
 /// compaction has removed changes during the read.
 pub(crate) fn names(
     store: &dyn StateStore,
     from: i64,
     to: i64,
-    bytes_max: usize,
+    size: PageSize,
 ) -> Result<(Vec<Name>, i64), StateError> {
-    let (first, start) = ([HISTORY], block_key(from, 0));
-    // Start with the last block that begins before the revision `from`, because that block can also
-    // contain changes of `from`.
-    let mut before = store.scan(Bound::Included(&first), Bound::Excluded(&start), true);
-    let start = before.next().transpose()?.map_or(start, |(key, _)| key);
-    drop(before);
+    let start = first_block(store, from)?;
     let mut found: Vec<Name> = Vec::new();
     let mut size_bytes = 0;
     for pair in store.scan(Bound::Included(&start), Bound::Excluded(&block_key(to, 0)), false) {
@@ -218,8 +212,12 @@ pub(crate) fn names(
             }
             if let Some(last) = found.last()
                 && last.revision < revision
-                && size_bytes >= bytes_max
+                && size_bytes >= size.bytes
             {
+                return Ok((found, revision - 1));
+            }
+            if size_bytes > size.cut_bytes {
+                found.retain(|name| name.revision < revision);
                 return Ok((found, revision - 1));
             }
             size_bytes += names.before.len() + NAME_COST_BYTES;
@@ -227,6 +225,45 @@ pub(crate) fn names(
         }
     }
     Ok((found, to - 1))
+}
+
+/// The key at which a scan for the changes of a revision starts. The last block that begins before
+/// the revision can contain some of them.
+fn first_block(store: &dyn StateStore, revision: i64) -> Result<Bytes, StateError> {
+    let start = block_key(revision, 0);
+    let mut before = store.scan(Bound::Included(&[HISTORY]), Bound::Excluded(&start), true);
+    Ok(before.next().transpose()?.map_or(start, |(key, _)| key))
+}
+
+/// Reads about `bytes_max` bytes of the changes of one revision. If more follow, also returns the
+/// key to pass as `block` in the next call.
+pub(crate) fn names_of(
+    store: &dyn StateStore,
+    revision: i64,
+    block: Option<Bytes>,
+    bytes_max: usize,
+) -> Result<(Vec<Name>, Option<Bytes>), StateError> {
+    let start = block.map_or_else(|| first_block(store, revision), Ok)?;
+    let end = block_key(revision + 1, 0);
+    let (mut found, mut size_bytes) = (Vec::new(), 0);
+    for pair in store.scan(Bound::Included(&start), Bound::Excluded(&end), false) {
+        let (key, block) = pair?;
+        if size_bytes > bytes_max {
+            return Ok((found, Some(key)));
+        }
+        let mut names = Names::new(&key, block)?;
+        while let Some((at, is_deletion)) = names.step()? {
+            if at == revision {
+                size_bytes += names.before.len() + NAME_COST_BYTES;
+                found.push(Name {
+                    revision,
+                    key: Bytes::copy_from_slice(&names.before),
+                    is_deletion,
+                });
+            }
+        }
+    }
+    Ok((found, None))
 }
 
 /// Finds blocks whose changes are all older than `compacted`. Returns the keys of at most
@@ -371,7 +408,7 @@ mod tests {
             let expected: Vec<Name> =
                 all.iter().filter(|name| (from..to).contains(&name.revision)).cloned().collect();
             assert_eq!(
-                names(&*store, from, to, usize::MAX).unwrap(),
+                names(&*store, from, to, usize::MAX.into()).unwrap(),
                 (expected, to - 1),
                 "{from}..{to}"
             );
@@ -384,7 +421,7 @@ mod tests {
         let store = store_of(&entries);
         let (mut from, mut joined, mut pages) = (1, Vec::new(), 0);
         while from < 4002 {
-            let (page, through) = names(&*store, from, 4002, 10_000).unwrap();
+            let (page, through) = names(&*store, from, 4002, 10_000.into()).unwrap();
             assert!(
                 page.iter().all(|name| (from..=through).contains(&name.revision))
                     && through >= from
@@ -410,7 +447,7 @@ mod tests {
             store.ingest(checkpoint, &mut removed.iter().map(|key| (key.clone(), None))).unwrap();
             let expected: Vec<Name> =
                 entries.iter().map(name).filter(|name| name.revision >= compacted).collect();
-            let found = names(&*store, compacted.max(0), 4002, usize::MAX).unwrap().0;
+            let found = names(&*store, compacted.max(0), 4002, usize::MAX.into()).unwrap().0;
             assert_eq!(found, expected, "{compacted}");
             assert!(compacted < 600 || !removed.is_empty());
         }

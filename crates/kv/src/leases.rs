@@ -44,6 +44,11 @@ pub const LEASE_TTL_MAX_SECONDS: i64 = 9_000_000_000;
 /// checkpoint writes for it.
 const CHANGE_COST_BYTES: usize = 96;
 
+/// Estimated memory of a lease, including its deadline on the leader.
+const LEASE_COST_BYTES: usize = 320;
+/// Estimated memory of an attached key, without the bytes of the key.
+const KEY_COST_BYTES: usize = 50;
+
 /// Identifies one grant of a lease. The lease's id alone is not enough, because a new lease can get
 /// the same id after this lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -96,6 +101,8 @@ struct Lease {
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     all: BTreeMap<i64, Lease>,
+    /// The estimated memory of all attached keys.
+    attached_bytes: usize,
     /// The leases that changed since the last checkpoint. An id can occur several times.
     changed: Vec<i64>,
     /// Changes that the observer has not received yet.
@@ -160,7 +167,8 @@ impl Leases {
         if slot.is_some_and(|slot| slot != granted) {
             return None;
         }
-        let Lease { keys, .. } = self.all.remove(&id)?;
+        let Lease { keys, key_bytes, .. } = self.all.remove(&id)?;
+        self.attached_bytes -= key_bytes + keys.len() * KEY_COST_BYTES;
         self.changed.push(id);
         self.unreported.push(LeaseChange::Ended(Granted { id, slot: granted }));
         Some(Ended { keys })
@@ -180,6 +188,14 @@ impl Leases {
         }
     }
 
+    /// Changes the time to live of a lease. No keeper may run, because none learns of this.
+    pub(crate) fn set_ttl(&mut self, id: i64, ttl_seconds: i64) {
+        if let Some(lease) = self.all.get_mut(&id).filter(|of| of.ttl_seconds != ttl_seconds) {
+            (lease.ttl_seconds, lease.remaining_seconds) = (ttl_seconds, 0);
+            self.changed.push(id);
+        }
+    }
+
     /// Call this after a key has moved to another lease. `before` is the old lease and `now` is the
     /// new one; 0 means no lease.
     pub(crate) fn attach(&mut self, key: &[u8], before: i64, now: i64) {
@@ -192,6 +208,7 @@ impl Leases {
             && lease.keys.insert(key.into())
         {
             lease.key_bytes += key.len();
+            self.attached_bytes += key.len() + KEY_COST_BYTES;
         }
     }
 
@@ -202,6 +219,7 @@ impl Leases {
             && lease.keys.remove(key)
         {
             lease.key_bytes -= key.len();
+            self.attached_bytes -= key.len() + KEY_COST_BYTES;
         }
     }
 
@@ -211,6 +229,11 @@ impl Leases {
 
     pub(crate) fn len(&self) -> usize {
         self.all.len()
+    }
+
+    /// The estimated memory of all leases and their keys.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.all.len() * LEASE_COST_BYTES + self.attached_bytes
     }
 
     pub(crate) fn info(&self, id: i64) -> Option<LeaseInfo> {

@@ -38,6 +38,8 @@
 //!    have read the engine.
 //! 4. `top` is the highest applied revision. `readable` is the newest readable revision: no further
 //!    change can happen at or below it. Currently `top` and `readable` are always equal.
+//! 5. A reader waits for the lock only for a bounded step of other work. So a thread that serves
+//!    many stores can call each short method of a loaded store's [`Reader`].
 //!
 //! # How to drive the state machine
 //!
@@ -94,8 +96,10 @@ mod budget;
 mod changes;
 mod checkpoint;
 pub mod command;
+mod cost;
 mod execution;
 pub mod feature;
+pub mod following;
 mod generations;
 mod hash;
 mod head;
@@ -118,6 +122,7 @@ mod reader;
 pub mod registry;
 mod removal;
 mod request_id;
+mod sizing;
 mod snapshot;
 pub mod snapshot_file;
 mod state;

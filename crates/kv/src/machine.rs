@@ -1,8 +1,10 @@
 //! Applies the commands of the log to the store. The apply thread owns this state machine.
 
 use std::sync::{Arc, atomic::AtomicU64};
+use std::time::Duration;
 
 use conclave_consensus::{Entry, Kind, ProposalId, Slot, SnapshotMeta};
+use conclave_fair::{Account, Memory};
 use conclave_storage::{
     Job, LateReplies, PieceSink, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine,
     StateStore,
@@ -14,8 +16,10 @@ use crate::{
     alarms::AlarmFront,
     auth::AuthFront,
     awaited::KeyObserver,
+    budget::{COUNTED_BYTES_MIN, counted},
     changes::Observers,
     checkpoint::{self, CheckpointJob},
+    cost,
     execution::Execution,
     feature,
     head::HeadEntry,
@@ -95,6 +99,7 @@ pub struct Machine {
     applied: Slot,
     stored_once_from_keys: u64,
     garbage: Arc<Garbage>,
+    account: Account,
 }
 
 impl Machine {
@@ -136,6 +141,7 @@ impl Machine {
         alarms.show(&state.alarms);
         let seal = SealFront::default();
         seal.show(&state.stores);
+        let account = Account::default();
         let shared = Arc::new(Shared {
             state: StateLock::new(state, Arc::clone(&store)),
             store,
@@ -145,12 +151,21 @@ impl Machine {
             alarms,
             seal,
             garbage: Arc::clone(&garbage),
+            replies: account.count(Memory::Answers, 0).into(),
         });
         let reader = Reader { shared: shared.clone() };
         let stored_once_from_keys = STORED_ONCE_FROM_KEYS;
         let late = LateReplies::default();
-        let machine =
-            Self { shared, options, outcomes, late, applied, stored_once_from_keys, garbage };
+        let machine = Self {
+            shared,
+            options,
+            outcomes,
+            late,
+            applied,
+            stored_once_from_keys,
+            garbage,
+            account,
+        };
         machine.report_transactions();
         Ok((machine, reader))
     }
@@ -164,6 +179,15 @@ impl Machine {
     ///   bytes for such values while it grows.
     pub fn store_once_from(&mut self, keys: u64) {
         self.stored_once_from_keys = keys;
+    }
+
+    /// Makes large replies count against `account` until they are dropped. If a reply of more
+    /// than 2 MiB does not fit, the command has its full effect, and the client gets
+    /// [`AnswerNotKept`](crate::KvError::AnswerNotKept). While the budget is short of memory, the
+    /// store also unloads more keys than usual when it is idle.
+    pub fn reserve_answers_in(&mut self, account: Account) {
+        *self.shared.replies.lock() = account.count(Memory::Answers, 0);
+        self.account = account;
     }
 
     /// The last applied slot.
@@ -268,7 +292,12 @@ impl StateMachine for Machine {
                 if !advance(&mut self.applied, entry) || entry.kind != Kind::Command {
                     continue;
                 }
-                if let Some(reply) = execution.apply(&mut state, entry) {
+                if let Some(mut reply) = execution.apply(&mut state, entry) {
+                    if reply.len() >= COUNTED_BYTES_MIN {
+                        let memory = self.account.count(Memory::Answers, reply.len());
+                        reply = counted(reply, memory);
+                        self.shared.replies.lock().resize(0);
+                    }
                     *execution.replied_bytes += reply.len();
                     replies.push((entry.id, reply));
                 }
@@ -304,6 +333,7 @@ impl StateMachine for Machine {
                 self.notify_transactions_pending();
             }
         }
+        self.shared.replies.lock().resize(0);
     }
 
     fn take_late_replies(&mut self) -> LateReplies {
@@ -320,6 +350,25 @@ impl StateMachine for Machine {
             + state.leases.pending_bytes()
             + state.auth.pending_bytes()
             + self.outcomes.pending_bytes()
+    }
+
+    fn cached_bytes(&self) -> usize {
+        self.shared.state.peek().cached_bytes()
+    }
+
+    fn index_bytes(&self) -> usize {
+        self.shared.state.peek().index_bytes() + self.outcomes.size_bytes()
+    }
+
+    fn shrink_cache(&mut self) {
+        self.shared.shrink_cache();
+    }
+
+    fn cost(&self, entry: &Entry) -> Duration {
+        match entry.kind {
+            Kind::Command => cost::of_command(&self.shared, &entry.payload),
+            _ => Duration::ZERO,
+        }
     }
 
     fn checkpoint_bytes_min(&self) -> usize {
@@ -345,7 +394,9 @@ impl StateMachine for Machine {
         let entries = state.head.freeze();
         let leases = state.leases.freeze();
         let auth = state.auth.freeze();
-        let transactions = state.across.as_mut().map(|across| across.freeze()).unwrap_or_default();
+        let mut transactions =
+            state.across.as_mut().map(|across| across.freeze()).unwrap_or_default();
+        transactions.extend(state.stores.follower.freeze());
         drop(state);
         let outcomes = self.outcomes.freeze();
         let store = self.shared.store.clone();
@@ -367,13 +418,13 @@ impl StateMachine for Machine {
     /// instead of during later commands, so that an idle store frees the memory too. It releases
     /// the lock regularly, so that readers can continue.
     fn checkpointed(&mut self) {
+        self.outcomes.thaw();
         let last = self.shared.store.checkpoint().map(|last| read_record(&last.record));
         let mut state = self.shared.state.write();
         if let Some(Ok(record)) = last {
             state.removed_to = removal::removed_to(&record);
         }
         state.head.thaw();
-        self.outcomes.thaw();
         while state.retire(RETIRED_MAX) {
             RwLockWriteGuard::bump(&mut state);
         }
@@ -381,7 +432,10 @@ impl StateMachine for Machine {
     }
 
     fn unload(&mut self) {
-        if self.pending_bytes() == 0 && self.outcomes.may_unload() && self.shared.state.unload() {
+        if self.pending_bytes() == 0
+            && self.outcomes.may_unload()
+            && self.shared.state.unload(self.account.excess_bytes() > 0)
+        {
             self.outcomes.unload();
             self.shared.store.unload();
         }

@@ -181,6 +181,11 @@ impl Outcomes {
         self.is_loaded
     }
 
+    /// The estimated memory of the table of clients, if each client has half of its outcomes.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.clients.len() * (CLIENT_COST_BYTES + OUTCOMES_MAX / 2 * size_of::<u64>())
+    }
+
     pub(crate) fn may_unload(&self) -> bool {
         self.clients.len() <= UNLOADED_CLIENTS_MAX
     }

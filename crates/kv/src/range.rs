@@ -13,7 +13,7 @@ use conclave_api::{
 };
 
 use crate::{
-    budget::{Budget, Need},
+    budget::{Budget, Need, Room, contents_bytes},
     command::KvError,
     interval::Interval,
     pages::{Filter, Query, View, after},
@@ -44,7 +44,7 @@ pub(crate) fn execute(
     request: &RangeRequest,
     newest: View,
 ) -> Result<RangeResponse, KvError> {
-    execute_within(shared, request, newest, &mut Budget::new(Need::List))
+    execute_within(shared, request, newest, &mut Budget::new(Need::List, Room::Any))
 }
 
 /// Like [`execute`], but stops when the answer exceeds `budget`. The response is then incomplete,
@@ -53,7 +53,7 @@ pub(crate) fn execute_within(
     shared: &Shared,
     request: &RangeRequest,
     newest: View,
-    budget: &mut Budget,
+    budget: &mut Budget<'_>,
 ) -> Result<RangeResponse, KvError> {
     let view = choose_revision(request.revision, newest)?;
     let interval = Interval::new(&request.key, &request.range_end);
@@ -75,13 +75,16 @@ pub(crate) fn execute_within(
     // With a limit and another order than that of the pages, a later key can displace an earlier
     // one. Only the last page then shows which keys are in the answer.
     let selects = request.limit > 0 && (is_sorted || target != SortTarget::Key);
-    let values = target == SortTarget::Value || !(request.keys_only || selects);
+    let fills_later = selects && !budget.only_measures();
+    let values = target == SortTarget::Value || !(request.keys_only || fills_later);
     let query = Query { view, filter: filter(request), values };
     let select = |kvs: &mut Vec<KeyValue>| {
         sort(kvs, target, order);
         kvs.truncate(limit);
     };
     let (mut kvs, mut passed) = (Vec::new(), 0);
+    // The bytes that the sort needs, but that may not be in the answer.
+    let (mut sorted_bytes, mut largest_bytes) = (0, 0);
     let mut rest = Some(interval);
     while let Some(part) = rest.take_if(|_| passed < keys_max) {
         let mut page = shared.page(&part, &query, keys_max - passed)?;
@@ -92,12 +95,26 @@ pub(crate) fn execute_within(
         budget.count_keys(wanted);
         if selects {
             select(&mut page.kvs);
+            sorted_bytes += contents_bytes(&page.kvs, false);
         } else {
             page.kvs.truncate(wanted);
             budget.count_contents(&page.kvs, request.keys_only);
+            if request.keys_only {
+                sorted_bytes += page.kvs.iter().map(|kv| kv.value.len()).sum::<usize>();
+            }
         }
+        if selects && budget.only_measures() {
+            let sizes = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
+            largest_bytes = sizes.fold(largest_bytes, usize::max);
+            // The sort holds the chosen keys, the slack, and the chosen keys of one page.
+            sorted_bytes = sorted_bytes.min(limit.saturating_mul(3 * largest_bytes));
+        }
+        budget.ask(sorted_bytes);
         if !budget.is_open() {
             return Ok(response);
+        }
+        if budget.only_measures() {
+            continue;
         }
         if selects || budget.is_limited() {
             detach(&mut page.kvs);
@@ -110,7 +127,12 @@ pub(crate) fn execute_within(
         // The slack keeps a high limit from causing a long sort for each page.
         if kvs.len().saturating_sub(limit) > limit / 8 {
             select(&mut kvs);
+            sorted_bytes = contents_bytes(&kvs, false);
         }
+    }
+    if budget.only_measures() {
+        budget.assume(if selects { sorted_bytes } else { 0 });
+        return Ok(response);
     }
     if let Some(part) = rest {
         response.count += shared.count(&part, view)?;

@@ -17,7 +17,7 @@ use conclave_api::{
 
 use crate::{
     auth::{Access, Caller, Permit},
-    budget::Need,
+    budget::Room,
     command::{self, AnyOperation, KvError, Revision},
     pages::View,
     range::{self, RangeStream},
@@ -90,6 +90,15 @@ impl Reader {
     /// The same errors as for a transaction from the log. Also [`KvError::Malformed`] if the
     /// transaction can change keys.
     pub fn read_txn(&self, request: &TxnRequest, view: View) -> Result<TxnResponse, KvError> {
+        self.read_txn_in(request, view, Room::Any)
+    }
+
+    pub(crate) fn read_txn_in<'a>(
+        &'a self,
+        request: &TxnRequest,
+        view: View,
+        room: Room<'a>,
+    ) -> Result<TxnResponse, KvError> {
         if !only_reads(request) {
             return Err(KvError::Malformed);
         }
@@ -100,7 +109,7 @@ impl Reader {
         if self.has_alarms() {
             self.check_alarms(&command::txn(Revision::Next, request))?;
         }
-        let mut evaluation = Evaluation::new(&self.shared, view, view.revision, Need::Client);
+        let mut evaluation = Evaluation::of_read(&self.shared, view, room);
         let response = evaluation.txn(request)?;
         evaluation.finish(response)
     }
@@ -118,7 +127,10 @@ impl Reader {
         let permit = self.authorize(caller, Access::Identified)?;
         if self.requires_authentication() {
             let operation = AnyOperation::Basic(Operation::Txn(request.clone()));
-            self.shared.state.read().authorize(caller, &operation)?;
+            // Only the permission for a put depends on the leases, which may be unloaded.
+            let lock = &self.shared.state;
+            let state = if only_reads(request) { lock.peek() } else { lock.read() };
+            state.authorize(caller, &operation)?;
         }
         Ok(permit)
     }

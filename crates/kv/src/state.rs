@@ -4,6 +4,8 @@
 //! - the *head*, which keeps the recent changes in memory,
 //! - the store's revisions, leases and nodes.
 
+mod memory;
+
 use std::{
     ops::{Bound, ControlFlow},
     sync::{
@@ -13,7 +15,9 @@ use std::{
 };
 
 use conclave_api::conclave::kv::v1::CheckpointRecord;
+use conclave_fair::Reservation;
 use conclave_storage::{Pair, StateError, StateStore, StateView};
+use parking_lot::Mutex;
 use prost::Message;
 
 use crate::{
@@ -40,8 +44,8 @@ const FIRST_REVISION: i64 = 1;
 /// A store may be unloaded from memory only if it has at most this many keys and leases in total. A
 /// store of this size loads again within a few milliseconds. A larger store stays in memory.
 const UNLOADED_MAX: u64 = 10_000;
-/// Maximum number of keys that one call of [`State::evict`] examines.
-const EVICT_KEYS_MAX: usize = 4096;
+/// Replaces [`UNLOADED_MAX`] while the node is short of memory.
+const UNLOADED_IF_SHORT_MAX: u64 = 200_000;
 /// The store caches new values only if the capacity of the cache is at least this many bytes per
 /// key. With a smaller cache, eviction would have to examine many keys to find one cached value.
 const CACHE_BYTES_A_KEY_MIN: usize = 16;
@@ -92,6 +96,7 @@ pub(crate) enum Seen<'a> {
 #[derive(Debug)]
 pub(crate) struct Keys {
     keys: KeyMap<Newest>,
+    key_bytes: usize,
     leases: Leases,
 }
 
@@ -100,7 +105,7 @@ impl Keys {
     /// one pair for each existing key.
     pub(crate) fn load(view: &dyn StateView) -> Result<Self, StateError> {
         let mut leases = Leases::load(view)?;
-        let mut failure = None;
+        let (mut failure, mut key_bytes) = (None, 0);
         let is_index = |pair: &Result<Pair, StateError>| {
             pair.as_ref().map_or(true, |(key, _)| key.first() == Some(&INDEX))
         };
@@ -115,12 +120,13 @@ impl Keys {
                         return Err(layout::damaged("a key belongs to an unknown lease"));
                     }
                     leases.attach(&key, 0, numbers.lease);
+                    key_bytes += key.len();
                     Ok((key, Newest { numbers, position: NOWHERE, payload: None }))
                 });
                 newest.map_err(|error| failure = Some(error)).ok()
             })
             .collect();
-        failure.map_or(Ok(Self { keys, leases }), Err)
+        failure.map_or(Ok(Self { keys, key_bytes, leases }), Err)
     }
 }
 
@@ -128,6 +134,8 @@ impl Keys {
 #[derive(Debug)]
 pub(crate) struct State {
     keys: KeyMap<Newest>,
+    /// The total length of the keys in `keys`.
+    key_bytes: usize,
     pub(crate) head: Head,
     /// Size in bytes of the cached values. Values that are still in the `Head` do not count.
     cached_bytes: usize,
@@ -206,7 +214,7 @@ impl State {
                 ..CheckpointRecord::default()
             },
         };
-        let Keys { keys, leases } = Keys::load(view)?;
+        let Keys { keys, key_bytes, leases } = Keys::load(view)?;
         #[cfg(feature = "mutants")]
         let record = if conclave_consensus::Mutant::RevisionFromKeys.is_on() {
             let mut top = FIRST_REVISION;
@@ -222,7 +230,8 @@ impl State {
             live_keys: keys.len() as u64,
             registry: Registry::load(record.nodes)?,
             alarms: Alarms::load(record.alarms, record.quota_in_force, feature_level)?,
-            stores: Stores::load(record.catalog_founders, record.seal, feature_level)?,
+            stores: Stores::load(record.catalog_founders, record.seal, feature_level)?
+                .with_follower(view)?,
             mark: None,
             feature_level,
             layout: record.format,
@@ -232,6 +241,7 @@ impl State {
             auth: Auth::load(view)?,
             across: Across::load(view)?.map(Box::new),
             keys,
+            key_bytes,
             head: Head::default(),
             cached_bytes: 0,
             cached_bytes_max: value_cache_bytes,
@@ -256,8 +266,9 @@ impl State {
     /// - The last checkpoint contains all changes, so the `Head` is empty.
     ///
     /// The caller must make sure that the last checkpoint also contains all leases.
-    pub(crate) fn may_unload(&mut self) -> bool {
-        self.live_keys + self.leases.len() as u64 <= UNLOADED_MAX
+    pub(crate) fn may_unload(&mut self, is_memory_short: bool) -> bool {
+        let size_max = if is_memory_short { UNLOADED_IF_SHORT_MAX } else { UNLOADED_MAX };
+        self.live_keys + self.leases.len() as u64 <= size_max
             && !self.is_removing()
             && self.across.as_ref().is_none_or(|across| !across.is_pending())
             && self.head.shrink_if_empty()
@@ -268,11 +279,16 @@ impl State {
         self.unloaded_leases = self.leases.len();
         (self.cached_bytes, self.evict_from, self.joint) = (0, Box::default(), Vec::new());
         let keys = std::mem::replace(&mut self.keys, KeyMap::new());
-        Keys { keys, leases: std::mem::take(&mut self.leases) }
+        Keys {
+            keys,
+            key_bytes: std::mem::take(&mut self.key_bytes),
+            leases: std::mem::take(&mut self.leases),
+        }
     }
 
     /// Puts loaded keys and leases into the state.
-    pub(crate) fn resume(&mut self, Keys { keys, leases }: Keys) {
+    pub(crate) fn resume(&mut self, Keys { keys, key_bytes, leases }: Keys) {
+        self.key_bytes = key_bytes;
         (self.keys, self.leases, self.unloaded_leases) = (keys, leases, 0);
     }
 
@@ -295,6 +311,21 @@ impl State {
 
     /// Writes a key. To get the previous value, call [`see`](Self::see) first.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: i64, revision: i64, index: u32) {
+        let created = Numbers { created: revision, modified: revision, version: 1, lease };
+        self.put_as(key, value, created, index, false);
+    }
+
+    /// Writes a key. It gets the numbers in `created` if it is new, or if `is_copy` is true.
+    #[inline(always)]
+    pub(crate) fn put_as(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        created: Numbers,
+        index: u32,
+        is_copy: bool,
+    ) {
+        let Numbers { modified: revision, lease, .. } = created;
         self.joint.clear();
         self.joint.extend_from_slice(key);
         self.joint.extend_from_slice(value);
@@ -303,7 +334,6 @@ impl State {
             self.joint = Vec::new();
         }
         let has_room = self.keys.len() <= self.cached_bytes_max / CACHE_BYTES_A_KEY_MIN;
-        let created = Numbers { created: revision, modified: revision, version: 1, lease };
         let entry = |numbers, previous| HeadEntry {
             payload: payload.clone(),
             key_bytes: key.len() as u32,
@@ -315,6 +345,8 @@ impl State {
             self.leases.attach(key, newest.numbers.lease, lease);
             let numbers = if newest.numbers.is_deletion() {
                 self.live_keys += 1;
+                created
+            } else if is_copy {
                 created
             } else {
                 let Numbers { created, version, .. } = newest.numbers;
@@ -328,6 +360,7 @@ impl State {
             self.live_keys += 1;
             let position = self.head.push(entry(created, NOWHERE));
             let payload = has_room.then_some(payload);
+            self.key_bytes += key.len();
             self.keys.insert(key, Newest { numbers: created, position, payload });
         }
     }
@@ -438,52 +471,13 @@ impl State {
             };
             if is_newest && is_deletion {
                 self.keys.remove(entry.key());
+                self.key_bytes -= entry.key().len();
                 self.forgotten = self.forgotten.max(entry.numbers.modified);
             } else if is_newest {
                 self.cached_bytes += cost_bytes(&entry.payload);
             }
         }
         true
-    }
-
-    /// Maximum total size of the cached values, in bytes. The cache gets only the bytes of
-    /// `cached_bytes_max` that the `Head` does not use.
-    fn room_bytes(&self) -> usize {
-        self.cached_bytes_max.saturating_sub(self.head.pending_bytes())
-    }
-
-    /// Drops cached values until the cache fits into its limit, or until `EVICT_KEYS_MAX` keys were
-    /// examined. Values that are still in the `Head` stay. Each call continues in key order where
-    /// the previous call stopped.
-    ///
-    /// Values are dropped in key order, not oldest first. To drop the oldest first, the store would
-    /// need a lookup in the map for each value.
-    pub(crate) fn evict(&mut self) {
-        let room_bytes = self.room_bytes();
-        // Do not evict anything if the cache holds only a little data. In a large map, the search
-        // for a few cached values takes too long.
-        if self.cached_bytes <= room_bytes.max(self.cached_bytes_max / 32) {
-            return;
-        }
-        let mut stopped_at = None;
-        let mut looked_at = 0;
-        self.keys.visit_mut(
-            (Bound::Included(&self.evict_from), Bound::Unbounded),
-            |key, newest| {
-                if looked_at == EVICT_KEYS_MAX || self.cached_bytes <= room_bytes {
-                    stopped_at = Some(key.into());
-                    return ControlFlow::Break(());
-                }
-                looked_at += 1;
-                let cached_bytes = newest.cached_bytes(&self.head);
-                if cached_bytes > 0 {
-                    self.cached_bytes -= cached_bytes;
-                    newest.payload = None;
-                }
-                ControlFlow::Continue(())
-            },
-        );
-        self.evict_from = stopped_at.unwrap_or_default();
     }
 
     /// Whether the state engine still has compacted data.
@@ -578,6 +572,8 @@ pub(crate) struct Shared {
     /// Whether the store is sealed.
     pub(crate) seal: SealFront,
     pub(crate) garbage: Arc<removal::Garbage>,
+    /// The memory of the large replies to the entries that are being applied.
+    pub(crate) replies: Mutex<Reservation>,
 }
 
 impl Shared {

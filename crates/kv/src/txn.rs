@@ -18,9 +18,10 @@ use conclave_api::{
     },
     mvccpb::KeyValue,
 };
+use parking_lot::RwLockWriteGuard;
 
 use crate::{
-    budget::{Budget, Need},
+    budget::{Budget, Need, Room},
     command::KvError,
     interval::Interval,
     leases::Ended,
@@ -30,7 +31,7 @@ use crate::{
 };
 
 /// Maximum number of keys that a command deletes before it releases the lock.
-const DELETE_KEYS_MAX: usize = 1024;
+const DELETE_KEYS_MAX: usize = 256;
 /// Maximum number of keys that a comparison reads per page.
 const COMPARE_KEYS_MAX: usize = 1024;
 
@@ -43,12 +44,19 @@ pub(crate) struct Evaluation<'a> {
     /// The index of the next change within the revision.
     index: u32,
     /// Once the budget is closed, the evaluation skips all reads that only the answer needs.
-    budget: Budget,
+    budget: Budget<'a>,
 }
 
 impl<'a> Evaluation<'a> {
     pub(crate) fn new(shared: &'a Shared, before: View, revision: i64, need: Need) -> Self {
-        Self { shared, before, revision, index: 0, budget: Budget::new(need) }
+        let budget = Budget::new(need, Room::Batch(&shared.replies));
+        Self { shared, before, revision, index: 0, budget }
+    }
+
+    /// Begins a transaction that only reads, and that does not come from the log.
+    pub(crate) fn of_read(shared: &'a Shared, view: View, room: Room<'a>) -> Self {
+        let budget = Budget::new(Need::Client, room);
+        Self { shared, before: view, revision: view.revision, index: 0, budget }
     }
 
     /// Completes the command and makes its changes readable. Returns the store's revision.
@@ -143,6 +151,7 @@ impl<'a> Evaluation<'a> {
                 let mut state = self.shared.state.write();
                 let (deleted, resume) =
                     state.delete_some(&part, self.revision, &mut self.index, DELETE_KEYS_MAX);
+                RwLockWriteGuard::unlock_fair(state);
                 response.deleted += deleted;
                 rest = resume.map(|key| interval.rest(Bytes::from(key)));
             }
@@ -159,6 +168,7 @@ impl<'a> Evaluation<'a> {
             for key in keys.by_ref().take(DELETE_KEYS_MAX) {
                 self.index += u32::from(state.delete(&key, self.revision, self.index));
             }
+            RwLockWriteGuard::unlock_fair(state);
         }
     }
 

@@ -18,11 +18,13 @@ use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering},
 };
+use std::time::Duration;
 
 use conclave_storage::{Job, StateError, StateStore};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockUpgradableReadGuard, RwLockWriteGuard};
 
 use crate::{
+    cost::KEY_NANOS,
     reader::Reader,
     state::{Keys, Shared, State},
 };
@@ -85,6 +87,20 @@ impl StateLock {
         }
     }
 
+    /// Like [`read`](Self::read), for work that grows with the store. A writer that waits for an
+    /// ordinary reader makes all new readers wait too. A writer that waits for this guard does not.
+    pub(crate) fn read_long(&self) -> RwLockUpgradableReadGuard<'_, State> {
+        loop {
+            let state = self.state.upgradable_read();
+            if self.is_loaded() {
+                self.mark_used();
+                return state;
+            }
+            drop(state);
+            self.load_or_panic();
+        }
+    }
+
     /// Locks the state without loading it. If the store is unloaded, only the keys and leases are
     /// missing.
     pub(crate) fn peek(&self) -> RwLockReadGuard<'_, State> {
@@ -126,7 +142,7 @@ impl StateLock {
 
     /// Unloads the keys and leases if they were not used since the last call. The caller must
     /// ensure that the last checkpoint contains them. Returns whether they are unloaded now.
-    pub(crate) fn unload(&self) -> bool {
+    pub(crate) fn unload(&self, is_memory_short: bool) -> bool {
         // If another thread is loading the state, the state is in use and must stay in memory.
         let Some(_moving) = self.moving.try_lock() else { return false };
         if !self.is_loaded() {
@@ -136,7 +152,7 @@ impl StateLock {
             return false;
         }
         let mut state = self.state.write();
-        if !state.may_unload() {
+        if !state.may_unload(is_memory_short) {
             return false;
         }
         let unloaded = state.unload();
@@ -173,6 +189,10 @@ impl Job for LoadJob {
     fn run(self: Box<Self>) -> Result<(), StateError> {
         self.0.state.load()
     }
+
+    fn cost(&self) -> Duration {
+        Duration::from_nanos(self.0.state.peek().live_keys * KEY_NANOS)
+    }
 }
 
 impl Reader {
@@ -190,5 +210,31 @@ impl Reader {
     /// Errors of the state engine.
     pub fn load(&self) -> Result<(), StateError> {
         self.shared.state.load()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use conclave_consensus::GroupId;
+    use conclave_storage::{MemoryEngine, StateEngine};
+
+    use crate::{Machine, Options};
+
+    #[test]
+    fn a_writer_that_waits_for_a_long_read_blocks_no_reader() {
+        let store = MemoryEngine::new().store(GroupId(1), 0).unwrap();
+        let (_, reader) = Machine::open(store, Options::default()).unwrap();
+        let lock = &reader.shared.state;
+        let _long = lock.read_long();
+        std::thread::scope(|scope| {
+            let writer =
+                scope.spawn(|| lock.state.try_write_for(Duration::from_millis(50)).is_some());
+            while !writer.is_finished() {
+                assert!(lock.try_peek().is_some());
+            }
+            assert!(!writer.join().unwrap());
+        });
     }
 }

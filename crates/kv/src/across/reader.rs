@@ -1,10 +1,11 @@
 //! Shows which keys of a store are locked by transactions, and which transactions are not finished.
 
 use bytes::Bytes;
+use conclave_api::conclave::kv::v1::TransactionId;
 use conclave_consensus::NodeId;
 use conclave_twopc::{Epoch, TxnId, Unfinished};
 
-use super::{locks, owners::Role};
+use super::{locks, owners::Role, wire};
 use crate::{interval::Interval, pages::View, reader::Reader, state::State};
 
 /// A part of a transaction that the store has prepared. The store does not know the outcome yet.
@@ -21,6 +22,13 @@ pub struct PreparedPart {
 }
 
 impl State {
+    /// The commands that the end of a transaction can run: its own part, and the waiting commands.
+    pub(crate) fn commands_at_end(&self, txn: TransactionId) -> impl Iterator<Item = &Bytes> {
+        let txn = wire::to_txn(Some(txn)).ok();
+        let owners = self.across.iter().flat_map(|across| across.owners());
+        owners.filter(move |of| Some(of.txn) == txn || of.vote.is_none()).map(|of| &of.command)
+    }
+
     /// Whether a prepared part of a transaction can still write to a range of keys.
     fn is_locked(&self, interval: &Interval) -> bool {
         let Some(across) = self.across.as_ref().filter(|across| across.has_locks()) else {
@@ -107,6 +115,10 @@ impl Reader {
     /// yet.
     #[must_use]
     pub fn is_in_transactions(&self) -> bool {
-        !self.prepared().is_empty() || !self.commits(TxnId::default(), 1).is_empty()
+        let state = self.shared.state.peek();
+        let owners = state.across.as_ref().map(|across| across.owners()).unwrap_or_default();
+        let has_part = owners.iter().any(|owner| owner.role == Role::Part && owner.vote.is_some());
+        drop(state);
+        has_part || !self.commits(TxnId::default(), 1).is_empty()
     }
 }

@@ -62,7 +62,9 @@ impl Execution<'_> {
                 self.reply_later(entry.id, answers);
                 None
             }
-            Ok(Some(answer)) => answers.then(|| answer.encode()),
+            Ok(Some(answer)) => {
+                answers.then(|| StateGuard::unlocked(state, move || answer.encode()))
+            }
             Err(error) => answers.then(|| Reply::encode(&Err(error))),
         }
     }
@@ -95,7 +97,8 @@ impl Execution<'_> {
         }
         let coordinator = NodeId(coordinator);
         let owner = Owner { coordinator, ..Owner::new(txn, Role::Part, entry) };
-        let vote = admit(state, &owner.own_copy(entry, &part), caller).and_then(|part| {
+        let part = owner.own_copy(entry, &part);
+        let vote = self.examine(state, |state| admit(state, &part, caller)).and_then(|part| {
             if !state.across().acquire(owner, locks::of_txn(&part), patience)? {
                 state.across().add_client(txn, entry.id);
                 return Ok(None);
@@ -221,7 +224,7 @@ impl Execution<'_> {
             return Ok(Some(answer));
         }
         let refused = |refusal| Ok(Some(Answer::LogRefused(LogRefusal::OwnPart(refusal))));
-        let part = match admit(state, &agent.part, caller) {
+        let part = match self.examine(state, |state| admit(state, &agent.part, caller)) {
             Ok(part) => part,
             Err(refusal) => return refused(refusal),
         };
@@ -264,11 +267,14 @@ impl Execution<'_> {
                 if !is_complete {
                     response.responses.clear();
                 }
-                let own = Bytes::from(response.encode_to_vec());
+                let own = StateGuard::unlocked(state, || {
+                    let own = Bytes::from(response.encode_to_vec());
+                    response.responses.clear();
+                    own
+                });
                 if own.len() <= ANSWER_BYTES_MAX {
                     (own.clone(), own)
                 } else {
-                    response.responses.clear();
                     (own, response.encode_to_vec().into())
                 }
             }
@@ -336,7 +342,9 @@ impl Execution<'_> {
     ) -> Result<(Answer, bool), KvError> {
         match step {
             Some(Step::Prepare(PreparePart { part, .. })) => {
-                let vote = admit(state, &part, caller).map(|part| self.judge(state, &part));
+                let vote = self
+                    .examine(state, |state| admit(state, &part, caller))
+                    .map(|part| self.judge(state, &part));
                 let is_prepared = vote.is_ok();
                 Ok((state.across().vote(txn, vote), is_prepared))
             }
@@ -344,8 +352,8 @@ impl Execution<'_> {
                 let Some(Verdict::LastAgent(agent)) = message.verdict.take() else {
                     return Err(KvError::Malformed);
                 };
-                let answer = match (state.across().standing(txn), admit(state, &agent.part, caller))
-                {
+                let part = self.examine(state, |state| admit(state, &agent.part, caller));
+                let answer = match (state.across().standing(txn), part) {
                     (Some(answer), _) => answer,
                     (None, Ok(part)) => {
                         self.decide_with_part(state, txn, message, agent, &part, answers)?

@@ -45,15 +45,21 @@ impl Execution<'_> {
             return self.step(state, entry, *step, command.caller.as_ref(), answers);
         }
         if let AnyOperation::Basic(Operation::ExpireLeases(expire)) = &mut command.operation {
-            keep_free_leases(state, expire);
+            self.examine(state, |state| keep_free_leases(state, expire));
         }
         let AnyOperation::Basic(operation) = &command.operation else {
             return self.run(state, entry.slot, command, answers);
         };
-        let revoked_keys = locks::revoked_keys(operation, &state.leases);
-        let locks = locks::of_operation(operation, &revoked_keys);
+        let (revoked_keys, locks, is_free) = self.examine(state, |state| {
+            let revoked_keys = locks::revoked_keys(operation, &state.leases);
+            let locks = locks::of_operation(operation, &revoked_keys);
+            match state.across.as_ref().is_none_or(|across| across.are_free(&locks)) {
+                true => (Vec::new(), Vec::new(), true),
+                false => (revoked_keys, locks, false),
+            }
+        });
+        #[cfg(feature = "mutants")]
         let across = state.across.as_ref();
-        let is_free = across.is_none_or(|across| across.are_free(&locks));
         #[cfg(feature = "mutants")]
         let is_free = is_free
             || Mutant::CommandPassesLocks.is_on()
@@ -114,13 +120,15 @@ impl Execution<'_> {
                 let caller = command.caller.as_ref();
                 let (answer, keeps_locks) =
                     self.resume_step(state, owner.txn, *step, caller, answers)?;
-                self.reply_late(&owner.clients, &answer.encode());
+                let reply = StateGuard::unlocked(state, move || answer.encode());
+                self.reply_late(&owner.clients, &reply);
                 return Ok(keeps_locks);
             }
             AnyOperation::Feature(_) => return Err(KvError::Malformed),
             AnyOperation::Basic(operation) => operation,
         };
-        let revoked_keys = locks::revoked_keys(&operation, &state.leases);
+        let revoked_keys =
+            self.examine(state, |state| locks::revoked_keys(&operation, &state.leases));
         if revoked_keys.iter().any(|key| owner.revoked_keys.binary_search(key).is_err()) {
             // While this command waited, an earlier command added keys to the lease. Transactions
             // may have locked the new keys, so the command must also get the locks for these keys.
@@ -173,7 +181,7 @@ const TOO_MANY: KvError = KvError::Etcd(EtcdError::TooManyRequests);
 ///
 /// The command `expire` must not wait for the locks, because a new leader could renew the lease
 /// during the wait.
-fn keep_free_leases(state: &mut State, expire: &mut ExpireLeases) {
+fn keep_free_leases(state: &State, expire: &mut ExpireLeases) {
     let State { leases, across, .. } = state;
     let Some(across) = across else { return };
     #[cfg(feature = "mutants")]

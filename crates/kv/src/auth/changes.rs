@@ -28,6 +28,26 @@ pub fn changes_new_store(change: &Change) -> Result<bool, EtcdError> {
 }
 
 impl Auth {
+    /// Estimates how many permissions a change must combine again.
+    pub(crate) fn steps_of(&self, change: &Change) -> usize {
+        let of_role = |role: &str| self.roles.get(role).map_or(0, Permissions::len);
+        let of_user = |user: &User| user.roles.iter().map(|role| 1 + of_role(role)).sum::<usize>();
+        match change {
+            Change::GrantRole(AuthUserGrantRoleRequest { user, role })
+            | Change::RevokeRole(AuthUserRevokeRoleRequest { name: user, role }) => {
+                of_role(role) + self.users.get(user.as_str()).map_or(0, of_user)
+            }
+            Change::DeleteRole(AuthRoleDeleteRequest { role })
+            | Change::GrantPermission(AuthRoleGrantPermissionRequest { name: role, .. })
+            | Change::RevokePermission(AuthRoleRevokePermissionRequest { role, .. }) => {
+                let users = self.users.values().filter(|user| user.roles.contains(role.as_str()));
+                // The search for the users takes about a sixteenth of a step for each user.
+                self.users.len() / 16 + users.map(of_user).sum::<usize>()
+            }
+            _ => 0,
+        }
+    }
+
     /// Executes a change without a check of the caller's permission.
     pub(crate) fn change(&mut self, change: Change) -> Result<(), EtcdError> {
         match change {

@@ -76,7 +76,7 @@ pub const NAME_BYTES_MAX: usize = KEY_BYTES_MAX;
 const FIRST_REVISION: u64 = 1;
 
 /// All users and roles.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Auth {
     enabled: bool,
     revision: u64,
@@ -93,7 +93,7 @@ pub(crate) struct Auth {
 /// The permissions of a role: maps each `(key, range_end)` to the granted type of access.
 type Permissions = BTreeMap<(Bytes, Bytes), Type>;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct User {
     password: Password,
     /// The auth revision at which the user was added or last got a new password.

@@ -168,7 +168,9 @@ impl Reader {
         if !self.requires_authentication() {
             return Ok(Permit { auth_revision: None });
         }
-        let state = self.shared.state.read();
+        // Only the check of a lease may load an idle store.
+        let lock = &self.shared.state;
+        let state = if matches!(access, Access::RenewLease(_)) { lock.read() } else { lock.peek() };
         let (auth, leases) = (&state.auth, &state.leases);
         let permit = Permit { auth_revision: auth.enabled.then_some(auth.revision) };
         if !auth.enabled {

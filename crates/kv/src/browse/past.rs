@@ -72,7 +72,7 @@ impl Reader {
 
     /// Reads the changes that are in memory.
     fn read_head(&self, wanted: &mut Wanted<'_>, before: i64, past: &mut Past) {
-        let state = self.shared.state.read();
+        let state = self.shared.state.read_long();
         let mut position = state.newest(wanted.key).map_or(NOWHERE, |newest| newest.position);
         while let Some(entry) = state.head.get(position) {
             position = entry.previous;

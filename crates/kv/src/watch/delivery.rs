@@ -34,7 +34,7 @@ enum Reached {
 }
 
 impl Hub {
-    fn index(&self, work: Work) -> &Index {
+    pub(super) fn index(&self, work: Work) -> &Index {
         match work {
             Work::Newest(_) => &self.synced,
             Work::History(_) => &self.behind,
@@ -185,15 +185,8 @@ impl Hub {
         changes: &mut [Change],
     ) -> Reached {
         let Some(watch) = self.watches.get(number) else { return Reached::End };
-        let mut outgoing = Outgoing {
-            number,
-            id: watch.id,
-            stream: watch.stream,
-            events: Vec::new(),
-            size_bytes: 0,
-            first: 0,
-            last: 0,
-        };
+        let mut outgoing =
+            Outgoing { number, id: watch.id, stream: watch.stream, ..Outgoing::default() };
         let (before, fragments) = (watch.wishes.before, watch.wishes.fragments);
         let revision_of = |at: &(u32, u32), changes: &[Change]| changes[at.1 as usize].revision;
         let mut rest = of_watch;
@@ -204,7 +197,9 @@ impl Hub {
             rest = behind;
             let events: Option<Vec<Bytes>> = group
                 .iter()
-                .map(|(_, at)| event::encoded(&mut changes[*at as usize], before))
+                .map(|(_, at)| {
+                    event::encoded(&mut changes[*at as usize], before, self.account.as_ref())
+                })
                 .collect();
             let Some(events) = events else {
                 return self.send(&mut outgoing).unwrap_or(Reached::Unread(revision));
@@ -231,6 +226,17 @@ impl Hub {
             outgoing.events.extend(events);
         }
         self.send(&mut outgoing).unwrap_or(Reached::End)
+    }
+
+    /// Sends all events of one revision to a watch, even if the queue is full.
+    pub(super) fn send_revision(&mut self, number: u32, revision: i64, events: Vec<Bytes>) {
+        let Some(watch) = self.watches.get(number) else { return };
+        let to = Outgoing { number, id: watch.id, stream: watch.stream, ..Outgoing::default() };
+        if watch.wishes.fragments {
+            self.send_in_fragments(&to, revision, events);
+        } else {
+            self.send_events(&to, revision, events, false);
+        }
     }
 
     /// Sends the collected events, if there are any. Returns `Full` if the queue has no room.
@@ -278,7 +284,7 @@ impl Hub {
 
 /// Whether a watch must get this change from this page. `next` is the first revision that the watch
 /// has not received yet.
-fn concerns(next: i64, work: Work, change: &Change) -> bool {
+pub(super) fn concerns(next: i64, work: Work, change: &Change) -> bool {
     next <= change.revision
         && match work {
             Work::Newest(_) => true,
@@ -287,6 +293,7 @@ fn concerns(next: i64, work: Work, change: &Change) -> bool {
 }
 
 /// The events collected for a watch's next response.
+#[derive(Default)]
 struct Outgoing {
     number: u32,
     id: i64,

@@ -22,18 +22,23 @@ pub struct Errand {
     needs: Needs,
 }
 
+impl Work {
+    pub(super) fn span(self) -> Span {
+        match self {
+            Self::Newest(_) => Span::Kept,
+            Self::History(_) => Span::Readable,
+        }
+    }
+}
+
 impl Errand {
     /// Reads the page that [`Hub::work`] requested. The page takes about `bytes_max` bytes of
     /// memory.
     #[must_use]
     pub fn fetch(work: Work, reader: &Reader, bytes_max: usize) -> Self {
-        let span = match work {
-            Work::Newest(_) => Span::Kept,
-            Work::History(_) => Span::Readable,
-        };
         Self {
             work,
-            page: reader.changes_in(span, work.from(), bytes_max),
+            page: reader.changes_in(work.span(), work.from(), bytes_max.into()),
             needs: Needs::default(),
         }
     }

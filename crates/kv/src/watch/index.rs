@@ -18,6 +18,8 @@ use super::slab::Slab;
 
 /// The index that means "no node". It stands for a missing child, or for the root of an empty tree.
 const NONE: u32 = u32::MAX;
+/// Estimated memory of a watch, without its keys.
+const WATCH_COST_BYTES: usize = 256;
 
 /// The keys that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +27,16 @@ pub(super) enum Target {
     Key(Arc<[u8]>),
     /// The keys from the first key (included) to the second key (excluded). `None` means no end.
     Range(Arc<[u8]>, Option<Arc<[u8]>>),
+}
+
+impl Target {
+    /// The estimated memory of a watch with this target.
+    pub(super) fn watch_bytes(&self) -> usize {
+        match self {
+            Self::Key(key) | Self::Range(key, None) => WATCH_COST_BYTES + key.len(),
+            Self::Range(key, Some(end)) => WATCH_COST_BYTES + key.len() + end.len(),
+        }
+    }
 }
 
 /// A set of watch numbers, which usually has one element.

@@ -38,7 +38,8 @@
 //!    [`ask_progress`](Hub::ask_progress).
 //! 2. As long as [`work`](Hub::work) requests a page, read and deliver this page with an
 //!    [`Errand`]. The hub requests the newest changes before older ones. So the watches that are
-//!    behind delay a synced watch by at most the time to handle one page.
+//!    behind delay a synced watch by at most the time to handle one page. A server uses a
+//!    [`Courier`] instead, which also limits the time and the memory for a huge revision.
 //! 3. [`ready`](Hub::ready) returns the streams that have frames to [`take`](Hub::take).
 //!
 //! # Deviations from etcd
@@ -50,18 +51,22 @@
 //! * One response can have events of several revisions, even if the watch is synced.
 
 mod behind;
+mod courier;
 mod delivery;
 mod errand;
 mod event;
 mod index;
 mod listing;
+mod progress;
 mod request;
 mod slab;
 mod stream;
+mod wide;
 
 use conclave_api::{errors::EtcdError, etcdserverpb::WatchCreateRequest};
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
+use conclave_fair::Account;
 
 use self::{
     behind::Cohorts,
@@ -71,6 +76,7 @@ use self::{
     stream::Stream,
 };
 pub use self::{
+    courier::{Courier, Delivery},
     delivery::Needs,
     errand::Errand,
     listing::OpenWatch,
@@ -207,6 +213,9 @@ pub struct Hub {
     asking: Vec<u32>,
     pending_events: usize,
     events: u64,
+    watch_bytes: usize,
+    /// The account in which the encoded events count.
+    account: Option<Account>,
 }
 
 impl Hub {
@@ -225,6 +234,8 @@ impl Hub {
             asking: Vec::new(),
             pending_events: 0,
             events: 0,
+            watch_bytes: 0,
+            account: None,
         }
     }
 
@@ -238,6 +249,12 @@ impl Hub {
             pending_events: self.pending_events,
             events: self.events,
         }
+    }
+
+    /// The estimated memory of all watches, without their events.
+    #[must_use]
+    pub fn watch_bytes(&self) -> usize {
+        self.watch_bytes
     }
 
     /// The revision up to which synced watches have received everything.
@@ -337,6 +354,7 @@ impl Hub {
             place: WatchState::Synced,
             is_quiet: true,
         };
+        self.watch_bytes += watch.target.watch_bytes();
         let number = self.watches.insert(watch);
         of.watches.insert(id, number);
         // A watch that starts at the oldest available revision must first read the history. The
@@ -357,45 +375,6 @@ impl Hub {
         let watch = self.streams.get(stream.0).and_then(|stream| stream.watches.get(&id)).copied();
         if let Some(watch) = watch {
             self.end(watch, now.revision, Body::Canceled);
-        }
-    }
-
-    /// Requests a progress message for a stream. The hub sends the message as soon as all watches
-    /// of the stream are synced and have reached the store's current revision. A stream without
-    /// watches gets no answer, as in etcd.
-    pub fn ask_progress(&mut self, stream: StreamId, now: Now) {
-        let Some(of) = self.streams.get_mut(stream.0).filter(|of| !of.watches.is_empty()) else {
-            return;
-        };
-        if of.asked.replace(now.revision).is_none() {
-            self.asking.push(stream.0);
-        }
-        self.answer_progress();
-    }
-
-    /// Sends a progress message to each idle watch that has requested regular progress messages. A
-    /// watch is idle if it has received no events since this method last handled the watch's
-    /// stream.
-    ///
-    /// To spread the messages over time, a call handles a stream only if the stream's number modulo
-    /// `parts` equals `part`.
-    pub fn tell_progress(&mut self, part: usize, parts: usize) {
-        let due: Vec<u32> = self
-            .streams
-            .iter()
-            .filter(|(number, _)| *number as usize % parts.max(1) == part)
-            .flat_map(|(_, stream)| stream.watches.values().copied())
-            .filter(|number| self.watches.get(*number).is_some_and(|watch| watch.wishes.progress))
-            .collect();
-        for number in due {
-            let Some(watch) = self.watches.get_mut(number) else { continue };
-            let is_due = std::mem::replace(&mut watch.is_quiet, true)
-                && watch.place == WatchState::Synced
-                && watch.next <= self.cursor + 1;
-            let (watch_id, stream) = (watch.id, watch.stream);
-            if is_due && self.has_room(StreamId(stream)) {
-                self.push(stream, Frame { watch_id, revision: self.cursor, body: Body::Progress });
-            }
         }
     }
 
@@ -522,6 +501,7 @@ impl Hub {
 
     fn remove(&mut self, number: u32) -> Option<(i64, u32)> {
         let watch = self.watches.remove(number)?;
+        self.watch_bytes -= watch.target.watch_bytes();
         match watch.place {
             WatchState::Synced => self.synced.remove(&watch.target, number),
             WatchState::Behind => {
@@ -546,38 +526,6 @@ impl Hub {
         of.push(frame);
         if !std::mem::replace(&mut of.is_ready, true) {
             self.ready.push(StreamId(stream));
-        }
-    }
-
-    /// Answers the pending progress requests of all streams that are up to date and have room in
-    /// their queues.
-    fn answer_progress(&mut self) {
-        let asking = std::mem::take(&mut self.asking);
-        for number in asking {
-            let Some(stream) = self.streams.get(number) else { continue };
-            let Some(reached) = stream.asked else { continue };
-            let mut watches = stream.watches.values().filter_map(|watch| self.watches.get(*watch));
-            let answers = self.cursor >= reached
-                && stream.behind == 0
-                && self.has_room(StreamId(number))
-                && watches.all(|watch| watch.next <= self.cursor + 1);
-            #[cfg(feature = "mutants")]
-            let answers = answers || Mutant::ProgressAheadOfEvents.is_on();
-            if !answers {
-                self.asking.push(number);
-                continue;
-            }
-            if let Some(stream) = self.streams.get_mut(number) {
-                stream.asked = None;
-            }
-            let revision = self.cursor;
-            #[cfg(feature = "mutants")]
-            let revision = if Mutant::ProgressOfRevisionZero.is_on() && revision > reached {
-                0
-            } else {
-                revision
-            };
-            self.push(number, Frame { watch_id: ALL_WATCHES, revision, body: Body::Progress });
         }
     }
 }

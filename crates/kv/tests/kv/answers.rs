@@ -27,17 +27,17 @@ use crate::{
     properties,
 };
 
-fn all_of(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
+pub(crate) fn all_of(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
     let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-fn named(sequence: u64, command: &Bytes) -> Bytes {
+pub(crate) fn named(sequence: u64, command: &Bytes) -> Bytes {
     command::identified(command, RequestId { client: ClientId(1), sequence })
 }
 
 /// The stored outcomes of requests, and the stored decisions of transactions across stores.
-fn stored(replica: &mut Replica) -> Vec<(Bytes, Bytes)> {
+pub(crate) fn stored(replica: &mut Replica) -> Vec<(Bytes, Bytes)> {
     replica.checkpoint();
     let view = replica.store.view();
     let pairs = view.scan(Bound::Unbounded).map(Result::unwrap);

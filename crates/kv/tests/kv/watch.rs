@@ -5,9 +5,10 @@ use bytes::Bytes;
 use conclave_api::etcdserverpb::{
     DeleteRangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op::Request,
 };
+use conclave_fair::Account;
 use conclave_kv::{
     Reader,
-    watch::{Body, Errand, Frame, Hub, Options, StreamId, Work},
+    watch::{Body, Courier, Errand, Frame, Hub, Options, StreamId, Work},
 };
 use proptest::{collection::vec, prelude::*};
 
@@ -168,6 +169,8 @@ enum Step {
     Close(usize),
     Take(usize, usize),
     Page,
+    /// A courier delivers a page. Between its steps, these other steps change the store.
+    Courier(Vec<Step>),
     ReadPage,
     GivePage,
 }
@@ -218,6 +221,11 @@ fn request() -> impl Strategy<Value = WatchCreateRequest> {
 
 fn step() -> impl Strategy<Value = Step> {
     let client = || 0..3_usize;
+    let between = prop_oneof![
+        3 => vec(write(), 1..5).prop_map(Step::Write),
+        1 => any::<u8>().prop_map(Step::Compact),
+        4 => prop::sample::select(vec![Step::Freeze, Step::Thaw, Step::Install]),
+    ];
     prop_oneof![
         12 => vec(write(), 1..5).prop_map(Step::Write),
         1 => any::<u8>().prop_map(Step::Compact),
@@ -230,7 +238,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::TellProgress),
         1 => client().prop_map(Step::Close),
         4 => (client(), 1..6_usize).prop_map(|(client, frames)| Step::Take(client, frames)),
-        6 => Just(Step::Page),
+        3 => Just(Step::Page),
+        8 => vec(between, 0..4).prop_map(Step::Courier),
         3 => Just(Step::ReadPage),
         4 => Just(Step::GivePage),
     ]
@@ -280,6 +289,20 @@ fn run(world: &mut World, options: Options, step: Step) -> Verdict {
                 page(&mut world.hub, &world.replica.reader, world.page_bytes);
             }
         }
+        Step::Courier(mut between) => {
+            run(world, options, Step::GivePage)?;
+            let mut courier = Courier::new(&mut world.hub, Account::default());
+            let mut next = world.hub.work(world.replica.reader.revision());
+            while let Some(work) = next {
+                courier.step(&mut world.hub, &world.replica.reader, work, true).unwrap();
+                next = courier.unfinished();
+                if next.is_some()
+                    && let Some(step) = between.pop()
+                {
+                    run(world, options, step)?;
+                }
+            }
+        }
         Step::ReadPage => {
             if world.pending.is_none()
                 && let Some(work) = world.hub.work(world.replica.reader.revision())
@@ -302,9 +325,10 @@ proptest! {
     #[test]
     fn every_watch_gets_every_change_once_and_in_order(
         steps in vec(step(), 1..150),
-        small in (1..600_usize, 1..600_usize, 1..300_usize, 1..900_usize),
+        small in (1..600_usize, 1..600_usize, 1..300_usize),
+        page_bytes in prop_oneof![1..20_usize, 1..900_usize],
     ) {
-        let (queue_bytes_max, response_bytes_max, fragment_bytes_max, page_bytes) = small;
+        let (queue_bytes_max, response_bytes_max, fragment_bytes_max) = small;
         let options =
             Options { queue_bytes_max, response_bytes_max, fragment_bytes_max, page_bytes };
         let mut world = World::new(options);

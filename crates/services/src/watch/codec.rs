@@ -1,6 +1,8 @@
 //! Encodes watch responses. The fields of the response come first, then its events. Each event is
 //! encoded only once, and all receivers get the same bytes.
 
+use std::convert::Infallible;
+
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use conclave_kv::watch::{Body, Frame, Refusal};
@@ -12,41 +14,37 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 /// Initial size of a stream's decoding buffer. The buffer is small because a stream is idle most of
 /// the time.
 const REQUEST_BYTES: usize = 256;
-/// Initial size of a stream's encoding buffer in bytes. At first, the buffer needs room only for
-/// gRPC's prefix of 5 bytes.
-const PREFIX_BYTES: usize = 8;
-/// Number of encoded bytes after which a stream passes its data to the HTTP/2 library.
-const YIELD_BYTES: usize = 32 * 1024;
+/// Usual maximum size of a response without its events.
+pub(super) const HEAD_BYTES: usize = 96;
 
-/// A watch response from the [`Hub`](conclave_kv::watch::Hub), and the header fields that the hub
-/// does not set.
-#[derive(Debug)]
-pub struct Reply {
-    pub(super) header: ResponseHeader,
-    pub(super) frame: Frame,
-}
-
-impl Reply {
-    /// The response without its events.
-    fn head(&self) -> WatchResponse {
-        let mut head = WatchResponse {
-            header: Some(ResponseHeader { revision: self.frame.revision, ..self.header }),
-            watch_id: self.frame.watch_id,
-            ..WatchResponse::default()
-        };
-        match &self.frame.body {
-            Body::Created => head.created = true,
-            Body::Refused(refusal) => {
-                (head.created, head.canceled) = (true, true);
-                head.cancel_reason = reason(refusal);
-            }
-            Body::Canceled => head.canceled = true,
-            Body::Compacted(oldest) => (head.canceled, head.compact_revision) = (true, *oldest),
-            Body::Progress => {}
-            Body::Events { fragment, .. } => head.fragment = *fragment,
+/// Appends gRPC's prefix and the response without its events. Returns the size of the events, which
+/// must follow.
+pub(super) fn begin(header: ResponseHeader, frame: &Frame, out: &mut Vec<u8>) -> usize {
+    let mut events_bytes = 0;
+    let mut head = WatchResponse {
+        header: Some(ResponseHeader { revision: frame.revision, ..header }),
+        watch_id: frame.watch_id,
+        ..WatchResponse::default()
+    };
+    match &frame.body {
+        Body::Created => head.created = true,
+        Body::Refused(refusal) => {
+            (head.created, head.canceled) = (true, true);
+            head.cancel_reason = reason(refusal);
         }
-        head
+        Body::Canceled => head.canceled = true,
+        Body::Compacted(oldest) => (head.canceled, head.compact_revision) = (true, *oldest),
+        Body::Progress => {}
+        Body::Events { fragment, events } => {
+            head.fragment = *fragment;
+            events_bytes = events.iter().map(|events| events.len()).sum();
+        }
     }
+
+    out.put_u8(0);
+    out.put_u32((head.encoded_len() + events_bytes) as u32);
+    head.encode_raw(out);
+    events_bytes
 }
 
 /// The text of a refusal. For a missing permission, the text has the form
@@ -61,11 +59,12 @@ fn reason(refusal: &Refusal) -> String {
     }
 }
 
+/// Decodes requests. Responses bypass the codec, which would copy each of them as a whole.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatchCodec;
 
 impl Codec for WatchCodec {
-    type Encode = Reply;
+    type Encode = Infallible;
     type Decode = WatchRequest;
     type Encoder = Self;
     type Decoder = Self;
@@ -80,23 +79,11 @@ impl Codec for WatchCodec {
 }
 
 impl Encoder for WatchCodec {
-    type Item = Reply;
+    type Item = Infallible;
     type Error = Status;
 
-    fn encode(&mut self, reply: Reply, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let head = reply.head();
-        let events = match &reply.frame.body {
-            Body::Events { events, .. } => &events[..],
-            _ => &[],
-        };
-        into.reserve(head.encoded_len() + events.iter().map(|event| event.len()).sum::<usize>());
-        head.encode(into).map_err(|error| Status::internal(error.to_string()))?;
-        events.iter().for_each(|event| into.put_slice(event));
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(PREFIX_BYTES, YIELD_BYTES)
+    fn encode(&mut self, never: Infallible, _: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        match never {}
     }
 }
 
@@ -109,6 +96,6 @@ impl Decoder for WatchCodec {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(REQUEST_BYTES, YIELD_BYTES)
+        BufferSettings::new(REQUEST_BYTES, REQUEST_BYTES)
     }
 }

@@ -1,33 +1,34 @@
 //! `etcdserverpb.Watch`: sends changes when this member applies them.
 //!
-//! The hub in `conclave_kv::watch` contains the logic. This module adds gRPC, a thread that reads
-//! the store, and timers.
+//! The hub in `conclave_kv::watch` contains the logic. This module adds gRPC, threads and timers.
 //!
 //! ```text
-//!   client ──requests──> Responses ──create, cancel──> ┌─────┐ <──pages── pump thread <──signals──
-//!   apply thread
-//!          <──frames──── (polled by its connection) <──│ hub │                 │
-//!                                                      └─────┘                 └──reads──> store
+//!   client ──requests──> Responses ──orders──> pump of the store <──signals── apply
+//!          <───chunks─── outbox <───frames──── (owns the hub)    ───reads───> store
 //! ```
 //! A stream has no separate task: its connection polls it. The connection reads the stream's next
-//! request only if the stream's queue has room. So if a client does not read its responses, the
-//! size of the queue limits the memory that its stream uses.
+//! request only if the stream's queue has room. The pumps of all stores take turns on one pool of
+//! threads. Within a store, watches that are up to date go before those that read the history.
 //!
-//! Watches that are up to date have priority. For watches that lag behind, the thread reads the
-//! history. The thread normally spends at most half of its time on history, no matter how much
-//! history these watches need.
+//! Watches and unsent events count in the store's account. If the account has no room, the store's
+//! events wait in the history, and the streams of clients that do not read end.
 //!
 //! A stream ends with `Stopped` when the member stops, and with an internal error if the store
 //! cannot be read. The server ends a stream if the client requires a leader and the leader
 //! is lost. In each case, the client can connect to another member and continue from the last
 //! revision that it saw. The same is true after a restart of the member. Streams stay open when a
-//! member installs a snapshot. The thread then reads the missed changes from the snapshot. If a
+//! member installs a snapshot. The pump then reads the missed changes from the snapshot. If a
 //! compaction has removed the next change of a watch, the watch gets an error.
 
 mod codec;
 mod details;
+mod outbox;
+mod pool;
 mod pump;
 mod responses;
+mod streams;
+#[cfg(test)]
+mod tests;
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -39,16 +40,17 @@ use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::WatchRequest;
 use conclave_auth::Credentials;
 use conclave_load::Connected;
+use futures::stream::{Empty, empty};
 use http::Request;
 use tonic::body::Body;
 use tonic::server::{Grpc, StreamingService};
 use tonic::{Response, Status, Streaming};
 
-use self::codec::{Reply, WatchCodec};
+use self::codec::WatchCodec;
 use self::responses::Responses;
 use super::ServiceContext;
 
-pub use self::pump::Watches;
+pub use self::streams::Watches;
 
 /// Serves `etcdserverpb.Watch` for one store.
 #[derive(Clone)]
@@ -75,26 +77,36 @@ impl WatchService {
         Box::pin(async move {
             let mut grpc = Grpc::new(WatchCodec)
                 .apply_max_message_size_config(Some(service.message_bytes_max), None);
-            Ok(grpc.streaming(service, request).await)
+            let mut opening = Opening { context: service.context, responses: None };
+            let response = grpc.streaming(&mut opening, request).await;
+            Ok(response.map(|refusal| opening.responses.map_or(refusal, Body::new)))
         })
     }
 }
 
-impl StreamingService<WatchRequest> for WatchService {
-    type Response = Reply;
-    type ResponseStream = Responses;
-    type Future = std::future::Ready<Result<Response<Responses>, Status>>;
+/// Lets the gRPC library check a call and decode its requests. `responses` then replaces the empty
+/// body of the library's answer.
+struct Opening {
+    context: Arc<ServiceContext>,
+    responses: Option<Responses>,
+}
+
+impl StreamingService<WatchRequest> for &mut Opening {
+    type Response = Infallible;
+    type ResponseStream = Empty<Result<Infallible, Status>>;
+    type Future = std::future::Ready<Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: tonic::Request<Streaming<WatchRequest>>) -> Self::Future {
         let opened = self.context.admit(request.metadata(), false).and_then(|()| {
             let connected = request.extensions().get::<Arc<Connected>>().cloned();
             let stream = self.context.watches.open(connected).ok_or(EtcdError::Stopped)?;
-            Ok(Response::new(Responses::new(
+            self.responses = Some(Responses::new(
                 Arc::clone(&self.context),
                 stream,
                 Credentials::of(&request),
                 request.into_inner(),
-            )))
+            ));
+            Ok(Response::new(empty()))
         });
         std::future::ready(opened)
     }

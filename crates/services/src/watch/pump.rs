@@ -1,23 +1,25 @@
-//! Runs the [`Hub`], which manages all watches of a store. Also runs the *pump* thread, which reads
-//! the store for the hub.
+//! Drives the [`Hub`] of a store in short turns, within the store's limits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::task::{Context, Waker};
-use std::thread::{self, Thread};
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::WatchCreateRequest;
 use conclave_config::Config;
+use conclave_fair::{Account, Limit, Memory, Reservation, Resource};
+use conclave_kv::Reader;
 use conclave_kv::watch::{
-    Errand, Frame, Hub, Now, OpenWatch, Options, Refusal, Stats, StreamId, Work,
+    Courier, Delivery, Hub, OpenWatch, Options, Refusal, Stats, StreamId, Work,
 };
-use conclave_kv::{Reader, RevisionObserver};
 use conclave_load::Connected;
+use conclave_runtime::limits::{refuse, refuse_with};
 use parking_lot::{Mutex, MutexGuard};
+use tonic::Status;
 
 use super::details::Details;
+use super::outbox::Outbox;
 
 /// Number of groups into which streams are divided. Each group gets its progress notifications at a
 /// different time, to spread the load.
@@ -25,393 +27,360 @@ const PROGRESS_PARTS: usize = 16;
 /// Minimum interval of progress notifications. This constant matters only for programs that embed a
 /// node, because the flag `--watch-progress-notify-interval` has a higher minimum of 100 ms.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// Maximum pause after reading a page of history. The pause normally equals the duration of the
-/// read. This limit keeps the pause short on a slow disk.
-const REST_MAX: Duration = Duration::from_millis(100);
 /// Pause after the store has returned an error.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+/// Interval at which the pump looks for stalled clients, while any outbox is full.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the pump asks again for memory that was refused.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
+/// If the events of one revision do not fit for this long, their watches end.
+const MEMORY_PATIENCE: Duration = Duration::from_secs(30);
+/// Even on a full node, a store can have watches of this size, and unsent events of this size.
+const GRANTED_BYTES: usize = 256 << 10;
+/// A store with unsent events of this size gets further events only after it has sent some.
+const UNSENT_BYTES_MAX: usize = 256 << 20;
+/// A store with fewer unsent bytes keeps its stalled clients, unless they hold up its own events.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+/// Estimated memory of a stream, or of an order without its keys.
+const ITEM_BYTES: usize = 512;
 
-/// All watches of a store.
-#[derive(Debug)]
-pub struct Watches {
-    shared: Arc<Shared>,
-    /// The state for the pump thread, until that thread starts. `None` afterwards. The thread
-    /// starts only when the first stream opens, because many stores have no watches.
-    waiting: Mutex<Option<Pump>>,
-    has_console: bool,
+/// The error for a stalled client. With one of etcd's texts, etcd's client would not reopen its
+/// watches.
+const STALLED: &str = "the client reads its watches too slowly, and the member is short of memory";
+
+/// What a stream wants from the pump.
+pub(super) enum Order {
+    Open(Option<Arc<Connected>>),
+    Create(Box<WatchCreateRequest>),
+    Refuse(EtcdError),
+    Cancel(i64),
+    AskProgress,
+    /// The outbox has room again.
+    Refill,
+    Close,
 }
 
-/// The state that the thread shares with the streams.
-struct Shared {
-    inner: Mutex<Inner>,
-    reader: Reader,
-    /// Number of open streams. If there are none, new revisions do not wake the thread.
-    open: AtomicUsize,
-    /// Whether there is new work for the thread.
-    signalled: AtomicBool,
-    stopped: AtomicBool,
-    thread: Mutex<Option<Thread>>,
-    page_bytes: usize,
-}
-
-impl std::fmt::Debug for Shared {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("open", &self.open).finish_non_exhaustive()
+impl Order {
+    pub(super) fn size_bytes(&self) -> usize {
+        match self {
+            Self::Create(of) => {
+                ITEM_BYTES + of.key.len() + of.range_end.len() + size_of_val(&*of.filters)
+            }
+            _ => ITEM_BYTES,
+        }
     }
 }
 
-struct Inner {
-    hub: Hub,
-    streams: Vec<Option<StreamState>>,
-}
-
 /// The state of a stream, except the part that the [`Hub`] manages.
-struct StreamState {
-    waker: Option<Waker>,
-    /// Whether the stream must end, because the store cannot be read.
-    has_failed: bool,
+struct Stream {
+    outbox: Arc<Mutex<Outbox>>,
     /// `None` if the console is turned off.
     details: Option<Box<Details>>,
 }
 
-impl RevisionObserver for Shared {
-    fn advanced(&self) {
-        if self.open.load(SeqCst) > 0 {
-            self.signal();
-        }
-    }
+/// Work that waits for memory.
+#[derive(Clone, Copy)]
+struct Lack {
+    work: Work,
+    since: Instant,
+    asked_at: Instant,
 }
 
-impl Shared {
-    fn signal(&self) {
-        if !self.signalled.swap(true, SeqCst)
-            && let Some(thread) = &*self.thread.lock()
-        {
-            thread.unpark();
-        }
-    }
+/// Reads a store for its watches, and fills the outboxes of the streams.
+pub(super) struct Pump {
+    hub: Hub,
+    options: Options,
+    courier: Courier,
+    reader: Reader,
+    account: Account,
+    /// The memory of the streams, the watches, and the lists of events in the hub.
+    memory: Reservation,
+    streams: Vec<Option<Stream>>,
+    has_console: bool,
+    /// The streams whose outboxes are full.
+    full: BTreeSet<StreamId>,
+    wakers: Vec<Waker>,
+    lack: Option<Lack>,
+    progress_pause: Duration,
+    progress_part: usize,
+    progress_at: Instant,
+    sweep_at: Instant,
+    paused_until: Instant,
 }
 
-impl Watches {
-    /// Creates the [`Hub`], which manages the watches. The hub starts at the store's current
-    /// revision.
-    pub(crate) fn new(config: &Config, reader: &Reader) -> Self {
+impl Pump {
+    pub(super) fn new(config: &Config, reader: &Reader, account: &Account) -> Self {
         let options =
             Options { fragment_bytes_max: config.message_bytes_max(), ..Options::default() };
-        let hub = Hub::new(options, reader.revision());
-        let shared = Arc::new(Shared {
-            inner: Mutex::new(Inner { hub, streams: Vec::new() }),
+        let (mut hub, now) = (Hub::new(options, reader.revision()), Instant::now());
+        let interval = config.watch_progress_notify_interval.max(PROGRESS_INTERVAL_MIN);
+        Self {
+            courier: Courier::new(&mut hub, account.clone()),
+            hub,
+            options,
             reader: reader.clone(),
-            open: AtomicUsize::new(0),
-            signalled: AtomicBool::new(false),
-            stopped: AtomicBool::new(false),
-            thread: Mutex::new(None),
-            page_bytes: options.page_bytes,
-        });
-        let observer: Arc<dyn RevisionObserver> = shared.clone();
-        reader.observe(&observer);
-        let pump = Pump {
-            shared: shared.clone(),
-            progress_pause: config.watch_progress_notify_interval.max(PROGRESS_INTERVAL_MIN)
-                / PROGRESS_PARTS as u32,
-            part: 0,
-            history_at: Instant::now(),
-        };
-        Self { shared, waiting: Mutex::new(Some(pump)), has_console: config.console }
-    }
-
-    /// Starts the thread that reads the store for the watches.
-    fn start(&self, pump: Pump) {
-        if let Err(error) =
-            thread::Builder::new().name("conclave-watch".to_owned()).spawn(move || pump.run())
-        {
-            tracing::error!(
-                error = &error as &dyn std::error::Error,
-                "cannot start the thread for watches"
-            );
-            self.shared.stopped.store(true, SeqCst);
+            account: account.clone(),
+            memory: account.count(Memory::Watches, 0),
+            streams: Vec::new(),
+            has_console: config.console,
+            full: BTreeSet::new(),
+            wakers: Vec::new(),
+            lack: None,
+            progress_pause: interval / PROGRESS_PARTS as u32,
+            progress_part: 0,
+            progress_at: now,
+            sweep_at: now,
+            paused_until: now,
         }
     }
 
-    /// Counts the watches and their events.
-    pub fn stats(&self) -> Stats {
-        self.shared.inner.lock().hub.stats()
+    pub(super) fn stats(&self) -> Stats {
+        self.hub.stats()
     }
 
-    /// Returns at most `watches_max` watches, each with its client and the time of its creation.
-    /// See [`Hub::list`].
-    pub fn list(
+    pub(super) fn list(
         &self,
         after: Option<(usize, i64)>,
         watches_max: usize,
     ) -> Vec<(OpenWatch, Option<Arc<Connected>>, u64)> {
-        let inner = self.shared.inner.lock();
-        let found = inner.hub.list(after, watches_max).into_iter();
-        let details =
-            |stream: StreamId| inner.streams.get(stream.number())?.as_ref()?.details.as_ref();
-        found
-            .map(|watch| {
-                let details = details(watch.stream);
-                let created_ms = details.map_or(0, |of| of.created_ms(watch.id));
-                (watch, details.and_then(|of| of.connected.clone()), created_ms)
-            })
-            .collect()
+        let describe = |watch: OpenWatch| {
+            let details = self.stream(watch.stream).and_then(|stream| stream.details.as_ref());
+            let created_ms = details.map_or(0, |of| of.created_ms(watch.id));
+            (watch, details.and_then(|of| of.connected.clone()), created_ms)
+        };
+        self.hub.list(after, watches_max).into_iter().map(describe).collect()
     }
 
-    /// Opens a stream. Returns `None` if the thread has stopped.
-    pub(super) fn open(&self, connected: Option<Arc<Connected>>) -> Option<OpenStream> {
-        let waiting = self.waiting.lock().take();
-        if let Some(pump) = waiting {
-            self.start(pump);
+    fn stream(&self, id: StreamId) -> Option<&Stream> {
+        self.streams.get(id.number())?.as_ref()
+    }
+
+    /// False while a huge revision is being encoded, during which the hub must not change.
+    pub(super) fn takes_orders(&self) -> bool {
+        self.courier.unfinished().is_none()
+    }
+
+    pub(super) fn handle(&mut self, outbox: &Arc<Mutex<Outbox>>, order: Order) {
+        let mut of = outbox.lock();
+        if !of.takes_requests() {
+            self.wakers.extend(of.waker.take());
         }
-        if self.shared.stopped.load(SeqCst) {
-            return None;
+        of.asked_bytes -= order.size_bytes();
+        let id = of.id;
+        drop(of);
+        match (order, id) {
+            (Order::Open(connected), _) => self.open(outbox, connected),
+            (_, None) => {}
+            (Order::Create(request), Some(id)) => match self.admit_watch() {
+                Ok(()) => self.hub.create(id, &request, self.reader.now()),
+                Err(limit) => {
+                    // The stream continues, so the client cannot get a status with a trailer.
+                    drop(refuse(&self.account, limit));
+                    self.refuse(id, EtcdError::TooManyRequests);
+                }
+            },
+            (Order::Refuse(error), Some(id)) => self.refuse(id, error),
+            (Order::Cancel(watch), Some(id)) => self.hub.cancel(id, watch, self.reader.now()),
+            (Order::AskProgress, Some(id)) => self.hub.ask_progress(id, self.reader.now()),
+            (Order::Refill, Some(id)) => self.fill(id),
+            (Order::Close, Some(id)) => self.close(id, Status::cancelled("")),
         }
-        self.shared.open.fetch_add(1, SeqCst);
-        let inner = &mut *self.shared.inner.lock();
-        let id = inner.hub.open();
-        if inner.streams.len() <= id.number() {
-            inner.streams.resize_with(id.number() + 1, || None);
+    }
+
+    fn open(&mut self, outbox: &Arc<Mutex<Outbox>>, connected: Option<Arc<Connected>>) {
+        if self.hub.stats().streams == 0 {
+            self.progress_at = Instant::now() + self.progress_pause;
+        }
+        let id = self.hub.open();
+        outbox.lock().id = Some(id);
+        if self.streams.len() <= id.number() {
+            self.streams.resize_with(id.number() + 1, || None);
         }
         let details = self.has_console.then(|| Box::new(Details::new(connected)));
-        inner.streams[id.number()] = Some(StreamState { waker: None, has_failed: false, details });
-        // Wake the thread now, because it sleeps without a timer while no stream is open.
-        self.shared.signal();
-        Some(OpenStream { shared: self.shared.clone(), id })
-    }
-}
-
-impl Drop for Watches {
-    fn drop(&mut self) {
-        self.shared.stopped.store(true, SeqCst);
-        self.shared.signal();
-    }
-}
-
-/// An open stream. Dropping this value closes the stream.
-pub(super) struct OpenStream {
-    shared: Arc<Shared>,
-    id: StreamId,
-}
-
-/// The result of polling a stream.
-#[derive(Debug)]
-pub(super) enum Next {
-    Frame(Frame),
-    /// The store cannot be read.
-    Failed,
-    /// There is nothing to send yet. The caller's waker is called when there is something to send.
-    Nothing,
-}
-
-impl OpenStream {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.shared.inner.lock()
+        self.streams[id.number()] = Some(Stream { outbox: Arc::clone(outbox), details });
     }
 
-    /// Whether the stream's queue has room. Do not read the next request of the stream before this
-    /// is true.
-    pub(super) fn has_room(&self) -> bool {
-        self.inner().hub.has_room(self.id)
+    fn admit_watch(&self) -> Result<(), Limit> {
+        if self.account.watches_max().is_some_and(|max| self.stats().watches >= max as usize) {
+            return Err(Limit::Watches);
+        }
+        if self.hub.watch_bytes() < GRANTED_BYTES {
+            return Ok(());
+        }
+        self.account.try_reserve(Memory::Watches, GRANTED_BYTES).map(drop)
     }
 
-    pub(super) fn create(&self, request: &WatchCreateRequest) {
-        self.with_current_revision(|hub, now| hub.create(self.id, request, now));
+    fn refuse(&mut self, id: StreamId, error: EtcdError) {
+        self.hub.refuse(id, Refusal::Etcd(error), self.reader.now());
     }
 
-    pub(super) fn refuse(&self, error: EtcdError) {
-        self.with_current_revision(|hub, now| hub.refuse(self.id, Refusal::Etcd(error), now));
-    }
-
-    pub(super) fn cancel(&self, watch_id: i64) {
-        self.with_current_revision(|hub, now| hub.cancel(self.id, watch_id, now));
-    }
-
-    pub(super) fn ask_progress(&self) {
-        self.with_current_revision(|hub, now| hub.ask_progress(self.id, now));
-    }
-
-    fn with_current_revision(&self, asks: impl FnOnce(&mut Hub, Now)) {
-        let mut inner = self.inner();
-        // Read the current revision under the hub's lock. Without the lock, the hub could deliver
-        // newer events between this read and the call of `asks`.
-        let now = self.shared.reader.now();
-        asks(&mut inner.hub, now);
-        let has_work = inner.hub.work(now.revision).is_some();
-        drop(inner);
-        if has_work {
-            self.shared.signal();
+    fn close(&mut self, id: StreamId, status: Status) {
+        self.hub.close(id);
+        self.full.remove(&id);
+        if let Some(stream) = self.streams[id.number()].take() {
+            self.end(&stream, status);
         }
     }
 
-    /// Returns the next frame to send, or registers the caller's waker.
-    pub(super) fn next(&self, cx: &Context<'_>) -> Next {
-        let mut inner = self.inner();
-        let Inner { hub, streams, .. } = &mut *inner;
-        let Some(state) = streams.get_mut(self.id.number()).and_then(Option::as_mut) else {
-            return Next::Failed;
-        };
-        if state.has_failed {
-            return Next::Failed;
-        }
-        // `take` makes room in the stream's queue, which may let the pump thread read more history.
-        // Signal the thread only if it has history to read now, but had none before `take`.
-        let had_history = hub.has_history_to_read();
-        let Some(frame) = hub.take(self.id) else {
-            state.waker = Some(cx.waker().clone());
-            return Next::Nothing;
-        };
-        if let Some(details) = &mut state.details {
-            details.observe(&frame);
-        }
-        let has_history = hub.has_history_to_read();
-        drop(inner);
-        if has_history && !had_history {
-            self.shared.signal();
-        }
-        Next::Frame(frame)
+    fn end(&mut self, stream: &Stream, status: Status) {
+        let mut outbox = stream.outbox.lock();
+        outbox.end(status);
+        self.wakers.extend(outbox.waker.take());
     }
-}
 
-impl Drop for OpenStream {
-    fn drop(&mut self) {
-        let mut inner = self.inner();
-        inner.hub.close(self.id);
-        if let Some(state) = inner.streams.get_mut(self.id.number()) {
-            *state = None;
+    /// Ends all streams, because the store cannot be read.
+    pub(super) fn fail(&mut self, now: Instant) {
+        for stream in std::mem::take(&mut self.streams).into_iter().flatten() {
+            self.end(&stream, Status::internal("the store cannot be read"));
         }
-        drop(inner);
-        self.shared.open.fetch_sub(1, SeqCst);
+        self.hub = Hub::new(self.options, self.reader.revision());
+        self.courier = Courier::new(&mut self.hub, self.account.clone());
+        (self.full, self.lack, self.paused_until) = (BTreeSet::new(), None, now + FAILURE_PAUSE);
     }
-}
 
-impl Inner {
-    /// Takes the wakers of all streams that have something to send.
-    fn wakers(&mut self) -> Vec<Waker> {
+    /// Does one step of the delivery, and all that is due. Returns whether more work is ready.
+    pub(super) fn advance(&mut self, now: Instant) -> bool {
+        let is_blocked =
+            now < self.paused_until || self.work().is_some_and(|work| !self.deliver(work, now));
+        if self.takes_orders() {
+            if self.progress_at <= now {
+                self.progress_at = now + self.progress_pause;
+                self.hub.tell_progress(self.progress_part, PROGRESS_PARTS);
+                self.progress_part = (self.progress_part + 1) % PROGRESS_PARTS;
+            }
+            if self.sweep_at <= now {
+                self.sweep_at = now + SWEEP_INTERVAL;
+                self.end_stalled(now);
+            }
+        }
+        // Both the search for work and a filled outbox can produce further frames and further work.
         let mut ready = Vec::new();
-        self.hub.ready(&mut ready);
-        let waker_of = |id: StreamId| self.streams.get_mut(id.number())?.as_mut()?.waker.take();
-        ready.into_iter().filter_map(waker_of).collect()
+        let has_work = loop {
+            let has_work = self.work().is_some();
+            if self.takes_orders() {
+                self.hub.ready(&mut ready);
+            }
+            if ready.is_empty() {
+                break has_work;
+            }
+            ready.drain(..).for_each(|id| self.fill(id));
+        };
+        self.lack = self.lack.filter(|_| has_work);
+        let list_bytes = self.stats().pending_events * size_of::<bytes::Bytes>();
+        self.memory.resize(self.lasting_bytes() + list_bytes);
+        has_work && !is_blocked
     }
 
-    /// Marks all streams as failed, and returns their wakers.
-    fn fail(&mut self) -> Vec<Waker> {
-        let states = self.streams.iter_mut().flatten();
-        states
-            .filter_map(|state| {
-                state.has_failed = true;
-                state.waker.take()
-            })
-            .collect()
+    fn work(&mut self) -> Option<Work> {
+        self.courier.unfinished().or_else(|| self.hub.work(self.reader.revision()))
     }
-}
 
-/// The state of the thread that reads the store for the watches.
-#[derive(Debug)]
-struct Pump {
-    shared: Arc<Shared>,
-    progress_pause: Duration,
-    part: usize,
-    /// The earliest time to read history again.
-    history_at: Instant,
-}
-
-/// Ends all streams if the thread panics, so that no client waits forever.
-struct EndStreams(Arc<Shared>);
-
-impl Drop for EndStreams {
-    fn drop(&mut self) {
-        self.0.stopped.store(true, SeqCst);
-        let wakers = self.0.inner.lock().fail();
-        wakers.into_iter().for_each(Waker::wake);
+    /// The memory that the store keeps even if all clients read their events.
+    fn lasting_bytes(&self) -> usize {
+        self.hub.watch_bytes() + self.stats().streams * ITEM_BYTES
     }
-}
 
-impl Pump {
-    fn run(mut self) {
-        let _end_streams = EndStreams(self.shared.clone());
-        // A signal that was sent before this line is lost. This does no harm, because the loop
-        // starts by reading all new changes.
-        *self.shared.thread.lock() = Some(thread::current());
-        let mut progress_at = Instant::now() + self.progress_pause;
-        while !self.shared.stopped.load(SeqCst) {
-            self.shared.signalled.store(false, SeqCst);
-            let has_history = self.read_all();
-            let now = Instant::now();
-            if progress_at <= now {
-                progress_at = now + self.progress_pause;
-                self.send_progress();
-            }
-            let until = if has_history { progress_at.min(self.history_at) } else { progress_at };
-            if self.shared.signalled.load(SeqCst) {
-                continue;
-            }
-            if self.shared.open.load(SeqCst) > 0 {
-                thread::park_timeout(until.saturating_duration_since(now));
-            } else {
-                thread::park();
-            }
+    fn unsent_bytes(&self) -> usize {
+        self.account.bytes_of(Memory::Watches).saturating_sub(self.lasting_bytes())
+    }
+
+    fn has_room_for_events(&self) -> bool {
+        match self.unsent_bytes() {
+            ..GRANTED_BYTES => true,
+            UNSENT_BYTES_MAX.. => false,
+            _ => self.account.try_reserve(Memory::Watches, ITEM_BYTES).is_ok(),
         }
     }
 
-    /// Reads all changes that the watches can get now. Returns whether the thread must read more
-    /// history later.
-    fn read_all(&mut self) -> bool {
-        while !self.shared.stopped.load(SeqCst) {
-            let work = self.shared.inner.lock().hub.work(self.shared.reader.revision());
-            match work {
-                None => return false,
-                Some(work @ Work::Newest(_)) => self.read_page(work),
-                Some(Work::History(_)) if Instant::now() < self.history_at => return true,
-                Some(work @ Work::History(_)) => {
-                    let begun = Instant::now();
-                    self.read_page(work);
-                    // Pause before the next page of history. The pause lasts as long as the read of
-                    // this page, but at most `REST_MAX`. So new changes normally get at least half
-                    // of the thread's time.
-                    let ended = Instant::now();
-                    self.history_at = ended + (ended - begun).min(REST_MAX);
-                }
+    /// Returns false if the work must wait.
+    fn deliver(&mut self, work: Work, now: Instant) -> bool {
+        let lack = self.lack.filter(|lack| lack.work == work);
+        let Lack { since, asked_at, .. } = lack.unwrap_or(Lack { work, since: now, asked_at: now });
+        let delivery = if self.takes_orders() && !self.has_room_for_events() {
+            Ok(Delivery::LacksMemory)
+        } else {
+            self.courier.step(&mut self.hub, &self.reader, work, now < since + MEMORY_PATIENCE)
+        };
+        match delivery {
+            Ok(Delivery::LacksMemory) => {
+                self.account.add_wait(Resource::Memory, now - asked_at);
+                self.lack = Some(Lack { work, since, asked_at: now });
+                return false;
+            }
+            Ok(Delivery::EndedWatches) => drop(refuse(&self.account, Limit::Memory)),
+            Ok(_) if lack.is_some() && self.takes_orders() => self.lack = None,
+            Ok(_) => {}
+            Err(error) => {
+                tracing::error!(
+                    error = &error as &dyn std::error::Error,
+                    "cannot read the changes for watches; all watches end"
+                );
+                self.fail(now);
             }
         }
-        false
+        true
     }
 
-    /// Reads one page of new or old changes, and delivers it to the streams.
-    fn read_page(&self, work: Work) {
-        let Shared { inner, reader, page_bytes, .. } = &*self.shared;
-        let mut errand = Errand::fetch(work, reader, *page_bytes);
-        let lacks = errand.ask(&inner.lock().hub);
-        if lacks {
-            errand.complete(reader);
-        }
-        let mut inner = inner.lock();
-        if let Err(error) = errand.deliver(&mut inner.hub) {
-            tracing::error!(
-                error = &error as &dyn std::error::Error,
-                "cannot read the changes for watches; all watches end"
-            );
-            let wakers = inner.fail();
-            drop(inner);
-            wakers.into_iter().for_each(Waker::wake);
-            thread::sleep(FAILURE_PAUSE);
+    /// Ends the streams of stalled clients, if this store or the node is short of memory.
+    fn end_stalled(&mut self, now: Instant) {
+        let is_stalled = |stream: &Stream| stream.outbox.lock().check_stalled(now);
+        let stalled: Vec<StreamId> = if self.lack.is_some() {
+            // Many streams that are not full can also hold the store's memory.
+            let streams = self.streams.iter().flatten().filter(|stream| is_stalled(stream));
+            streams.filter_map(|stream| stream.outbox.lock().id).collect()
+        } else if self.account.excess_bytes() > 0 && self.unsent_bytes() > KEPT_BYTES_MAX {
+            self.full
+                .iter()
+                .copied()
+                .filter(|id| self.stream(*id).is_some_and(is_stalled))
+                .collect()
+        } else {
             return;
+        };
+        for id in stalled {
+            self.close(id, refuse_with(&self.account, Limit::Memory, Status::unavailable(STALLED)));
         }
-        let wakers = inner.wakers();
-        drop(inner);
-        // Call the wakers only after the lock is released, because a waker can run other code.
-        wakers.into_iter().for_each(Waker::wake);
     }
 
-    fn send_progress(&mut self) {
-        let mut inner = self.shared.inner.lock();
-        inner.hub.tell_progress(self.part, PROGRESS_PARTS);
-        self.part = (self.part + 1) % PROGRESS_PARTS;
-        let wakers = inner.wakers();
-        drop(inner);
-        wakers.into_iter().for_each(Waker::wake);
+    /// Moves frames from the hub to the outbox of a stream.
+    fn fill(&mut self, id: StreamId) {
+        let Some(stream) = &mut self.streams[id.number()] else { return };
+        let mut outbox = stream.outbox.lock();
+        // Taking a frame can resume all watches of the stream, so the connection must not wait.
+        while !outbox.is_full()
+            && let Some(frame) = MutexGuard::unlocked(&mut outbox, || {
+                let frame = self.hub.take(id)?;
+                if let Some(details) = &mut stream.details {
+                    details.observe(&frame);
+                }
+                Some(frame)
+            })
+        {
+            outbox.push(frame);
+        }
+        outbox.has_backlog = outbox.is_full();
+        outbox.is_hub_full = !self.hub.has_room(id);
+        self.wakers.extend(outbox.waker.take());
+        if outbox.has_backlog {
+            self.full.insert(id);
+        } else {
+            self.full.remove(&id);
+        }
+    }
+
+    /// When the pump needs a turn although nothing happens.
+    pub(super) fn due_at(&self, now: Instant) -> Option<Instant> {
+        let times = [
+            (self.stats().streams > 0).then_some(self.progress_at),
+            (!self.full.is_empty()).then_some(self.sweep_at),
+            self.lack.map(|_| now + MEMORY_INTERVAL),
+            (now < self.paused_until).then_some(self.paused_until),
+        ];
+        times.into_iter().flatten().min()
+    }
+
+    /// Wakes the connections for which the last turn has changed something.
+    pub(super) fn wake(&mut self) {
+        self.wakers.drain(..).for_each(Waker::wake);
     }
 }
-
-const _: () =
-    assert!(size_of::<StreamState>() <= 32, "each open stream has this state, so keep it small");

@@ -12,17 +12,19 @@ use conclave_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchReques
 use conclave_auth::Credentials;
 use conclave_kv::auth::{Access, Permit};
 use futures::Stream;
+use http::HeaderMap;
+use hyper::body::{Body, Frame};
 use tokio::time::{Duration, sleep};
 use tonic::{Status, Streaming};
 
-use super::codec::Reply;
-use super::pump::{Next, OpenStream};
+use super::pump::Order;
+use super::streams::OpenStream;
 use crate::ServiceContext;
 
 /// Maximum number of requests that the stream reads before it sends responses.
 const REQUESTS_MAX: usize = 64;
-/// Maximum number of consecutive responses that the stream sends before it reads requests again.
-const RESPONSES_MAX: u32 = 64;
+/// Maximum number of consecutive chunks that the stream sends before it reads requests again.
+const CHUNKS_MAX: u32 = 64;
 /// Time for which an ending stream continues, so that it can report its progress.
 const LAST_PROGRESS: Duration = Duration::from_millis(250);
 
@@ -35,7 +37,7 @@ fn read_access(WatchCreateRequest { key, range_end, .. }: &WatchCreateRequest) -
 }
 
 /// The responses of a stream. Polling this stream also reads requests.
-pub struct Responses {
+pub(super) struct Responses {
     context: Arc<ServiceContext>,
     stream: OpenStream,
     credentials: Credentials,
@@ -47,10 +49,12 @@ pub struct Responses {
     /// requests of this stream wait for the result.
     second_check: Option<SecondCheck>,
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// Number of responses that the stream has sent since it last looked for requests.
-    responses_since_read: u32,
+    /// Number of chunks that the stream has sent since it last looked for requests.
+    chunks_since_read: u32,
     /// The oldest revision in the history when the stream opened. `None` once the stream is ending.
     oldest_at_start: Option<i64>,
+    /// Whether the client has only a part of the last response. The stream should not end then.
+    is_within_response: bool,
     ended: bool,
 }
 
@@ -71,8 +75,9 @@ impl Responses {
             requests: Some(requests),
             second_check: None,
             stops: Box::pin(stops),
-            responses_since_read: 0,
+            chunks_since_read: 0,
             oldest_at_start,
+            is_within_response: false,
             ended: false,
         }
     }
@@ -86,14 +91,12 @@ impl Responses {
                 };
                 self.second_check = None;
                 match verdict {
-                    Ok(_) => self.stream.create(&create),
-                    Err(error) => self.stream.refuse(error),
+                    Ok(_) => self.stream.order(Order::Create(create.into())),
+                    Err(error) => self.stream.order(Order::Refuse(error)),
                 }
             }
             let Some(requests) = &mut self.requests else { return Ok(()) };
-            if !self.stream.has_room() {
-                // The queue is full. No waker is needed, because the connection polls this stream
-                // again after it has sent a response.
+            if !self.stream.takes_requests(cx) {
                 return Ok(());
             }
             match pin!(requests).poll_next(cx) {
@@ -109,8 +112,10 @@ impl Responses {
     fn handle(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create),
-            Some(RequestUnion::CancelRequest(cancel)) => self.stream.cancel(cancel.watch_id),
-            Some(RequestUnion::ProgressRequest(_)) => self.stream.ask_progress(),
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                self.stream.order(Order::Cancel(cancel.watch_id))
+            }
+            Some(RequestUnion::ProgressRequest(_)) => self.stream.order(Order::AskProgress),
             // The request is empty, or has a type from a later version. Ignore it, because an error
             // would end all watches of the stream.
             None => {}
@@ -126,7 +131,7 @@ impl Responses {
             create.key = Bytes::from_static(&[0]);
         }
         if self.context.permit(&self.credentials, read_access(&create)).is_ok() {
-            return self.stream.create(&create);
+            return self.stream.order(Order::Create(create.into()));
         }
         let (context, credentials) = (Arc::clone(&self.context), self.credentials.clone());
         self.second_check = Some(Box::pin(async move {
@@ -138,19 +143,19 @@ impl Responses {
     /// Sends the responses that are ready, and only then looks for requests. Requests are rare, so
     /// looking first would usually be wasted work. This order matters when ten thousand streams
     /// have responses at once.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {
-        if self.responses_since_read < RESPONSES_MAX
-            && let Poll::Ready(reply) = self.poll_frame(cx)
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
+        if (self.is_within_response || self.chunks_since_read < CHUNKS_MAX)
+            && let Poll::Ready(chunk) = self.poll_chunk(cx)
         {
-            self.responses_since_read += 1;
-            return Poll::Ready(reply);
+            self.chunks_since_read += 1;
+            return Poll::Ready(chunk);
         }
-        self.responses_since_read = 0;
+        self.chunks_since_read = 0;
         while self.stops.as_mut().poll(cx).is_ready() {
             if !self.sends_last_progress() {
                 return Poll::Ready(Err(EtcdError::Stopped.into()));
             }
-            self.stream.ask_progress();
+            self.stream.order(Order::AskProgress);
             self.stops = Box::pin(sleep(LAST_PROGRESS));
         }
         if let Err(status) = self.poll_requests(cx) {
@@ -159,7 +164,7 @@ impl Responses {
                 _ => status,
             }));
         }
-        self.poll_frame(cx)
+        self.poll_chunk(cx)
     }
 
     /// Whether the client needs the current revision before the stream ends. A client continues a
@@ -173,28 +178,40 @@ impl Responses {
             && oldest.is_some_and(|oldest| oldest < backend.reader().now().oldest)
     }
 
-    fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Result<Reply, Status>> {
-        match self.stream.next(cx) {
-            Next::Frame(frame) => {
-                let mut header = ResponseHeader::default();
-                self.context.fill(&mut header);
-                Poll::Ready(Ok(Reply { header, frame }))
-            }
-            Next::Failed => Poll::Ready(Err(Status::internal("the store cannot be read"))),
-            Next::Nothing => Poll::Pending,
-        }
+    fn poll_chunk(&mut self, cx: &Context<'_>) -> Poll<Result<Bytes, Status>> {
+        let header = || {
+            let mut header = ResponseHeader::default();
+            self.context.fill(&mut header);
+            header
+        };
+        let (chunk, is_within_response) = ready!(self.stream.poll_chunk(header, cx))?;
+        self.is_within_response = is_within_response;
+        Poll::Ready(Ok(chunk))
     }
 }
 
-impl Stream for Responses {
-    type Item = Result<Reply, Status>;
+impl Body for Responses {
+    type Data = Bytes;
+    type Error = Status;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.ended {
             return Poll::Ready(None);
         }
-        let reply = ready!(self.poll(cx));
-        self.ended = reply.is_err();
-        Poll::Ready(Some(reply))
+        Poll::Ready(Some(match ready!(self.poll(cx)) {
+            Ok(chunk) => Ok(Frame::data(chunk)),
+            Err(status) => {
+                self.ended = true;
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+            }
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.ended
     }
 }

@@ -7,6 +7,7 @@ use conclave_consensus::Ballot;
 use conclave_kv::{Duty, Keeper, Lessor, Proposed};
 use conclave_membership::group::CommandError;
 use conclave_replica::{ProposeError, boot_time};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::{Leadership, Leases};
@@ -17,6 +18,9 @@ use super::{Leadership, Leases};
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// Pause after a failed attempt to load the leases of an unused store.
 const LOAD_PAUSE: Duration = Duration::from_secs(5);
+/// With more leases, a separate thread builds and drops the deadlines. All stores share the thread
+/// of this task.
+const INLINE_LEASES_MAX: usize = 1024;
 
 impl Leases {
     /// Tracks the deadlines of the leases whenever this member leads. Runs until the task is
@@ -24,7 +28,10 @@ impl Leases {
     pub(super) async fn track_deadlines(self: Arc<Self>) {
         loop {
             let goes_on = self.group.lead_once(|ballot| self.run_keeper(ballot)).await;
-            *self.deadlines.leadership.lock() = None;
+            let ended = self.deadlines.leadership.lock().take();
+            if self.has_many() {
+                spawn_blocking(move || drop(ended));
+            }
             if !goes_on {
                 return;
             }
@@ -53,11 +60,17 @@ impl Leases {
                     self.with_keeper(|keeper| keeper.confirmed(boot_time(), confirmed));
                 }
                 Duty::TakeOver => {
-                    let leases = self.group.reader.leases();
-                    let lessor = Lessor::new(boot_time(), self.election_timeout, &leases);
+                    let (reader, extension) = (self.group.reader.clone(), self.election_timeout);
+                    let build = move || {
+                        let leases = reader.leases();
+                        (Lessor::new(boot_time(), extension, &leases), leases.len())
+                    };
+                    let built =
+                        if self.has_many() { spawn_blocking(build).await } else { Ok(build()) };
+                    let Ok((lessor, leases)) = built else { return };
                     self.with_keeper(|keeper| keeper.take_over(boot_time(), lessor));
                     tracing::debug!(
-                        leases = leases.len(),
+                        leases,
                         term = ballot.round,
                         "this leader now tracks the deadlines of leases"
                     );
@@ -80,6 +93,10 @@ impl Leases {
                 }
             }
         }
+    }
+
+    fn has_many(&self) -> bool {
+        self.group.reader.stats().leases > INLINE_LEASES_MAX
     }
 
     /// Loads the leases into memory. Returns false if this fails.

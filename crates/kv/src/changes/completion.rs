@@ -1,0 +1,99 @@
+//! Reads the values that a page of the history lacks.
+
+use bytes::Bytes;
+use conclave_api::mvccpb::KeyValue;
+use conclave_storage::StateStore;
+
+use super::{Before, Change, Changes, HistoryError, Need, Payload, Span};
+use crate::{
+    generations::{generation_at, newest_at},
+    layout::damaged,
+    pages::key_value,
+    state::Shared,
+};
+
+impl Shared {
+    /// Reads the missing data of a page. After `bytes_max` bytes, [cuts](Changes::cut) the page.
+    pub(crate) fn complete_page(
+        &self,
+        page: &mut Changes,
+        needs: &[Need],
+        bytes_max: usize,
+    ) -> Result<(), HistoryError> {
+        let mut size_bytes = 0;
+        for need in needs {
+            let Some(change) = page.changes.get_mut(need.at) else { continue };
+            if size_bytes > bytes_max {
+                let revision = change.revision;
+                page.cut(revision);
+                break;
+            }
+            self.complete_change(page.span, change, need.before)?;
+            size_bytes += change.size_bytes();
+        }
+        if page.is_from_engine {
+            self.still_there(page.span, page.from)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the value of a change. Also reads the key's previous state, if `before` is true.
+    pub(crate) fn complete_change(
+        &self,
+        span: Span,
+        change: &mut Change,
+        before: bool,
+    ) -> Result<(), HistoryError> {
+        if !change.is_read() {
+            self.count_engine_reads(1);
+            change.payload = Payload::Read(self.generation(&*self.store, span, change)?);
+        }
+        if before && change.lacks_before() {
+            self.count_engine_reads(1);
+            change.before = self.before(&*self.store, span, change)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the key-value pair that a put has written. The pair comes from the state engine.
+    fn generation(
+        &self,
+        store: &dyn StateStore,
+        span: Span,
+        change: &Change,
+    ) -> Result<KeyValue, HistoryError> {
+        let key = change.key();
+        if let Some((numbers, value)) = generation_at(store, key, change.revision)? {
+            return Ok(key_value(Bytes::copy_from_slice(key), &numbers, value));
+        }
+        self.still_there(span, change.revision)?;
+        Err(damaged("a generation is missing although the history names it").into())
+    }
+
+    /// Reads the previous state of a changed key from the state engine. Returns `Nothing` if the
+    /// previous state is compacted.
+    fn before(
+        &self,
+        store: &dyn StateStore,
+        span: Span,
+        change: &Change,
+    ) -> Result<Before, HistoryError> {
+        let is_creation =
+            matches!(&change.payload, Payload::Read(kv) if kv.create_revision == kv.mod_revision);
+        if is_creation || self.is_superseded(span, change.revision) {
+            return Ok(Before::Nothing);
+        }
+        let key = change.key();
+        match newest_at(store, key, change.revision - 1)? {
+            Some((numbers, value)) => {
+                Ok(Before::Read(key_value(Bytes::copy_from_slice(key), &numbers, value)))
+            }
+            // One revision can create and delete the same key. In this case, the key had no
+            // previous state.
+            None if change.is_deletion || self.is_superseded(span, change.revision) => {
+                Ok(Before::Nothing)
+            }
+            None => Err(damaged("the previous generation of a changed key is missing").into()),
+        }
+    }
+}
