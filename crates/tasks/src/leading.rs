@@ -12,7 +12,7 @@ use conclave_consensus::{GroupId, Membership};
 use conclave_kv::{Reader, stores::Seal};
 use tokio::time::{sleep, timeout};
 
-use crate::{Node, PAUSE, Replica, leaving, sealing};
+use crate::{Node, PAUSE, Replica, leaving, repairing, sealing};
 
 /// Maximum time for each step of [`lead`]. An unfinished step continues in the
 /// next call for this store.
@@ -57,7 +57,7 @@ pub async fn lead(node: &dyn Node, store: &Store) {
 /// must wait for another replica.
 async fn change_membership(node: &dyn Node, store: &Store, group: &dyn Replica) {
     let mut has_changed = false;
-    let mut announced = Vec::new();
+    let (mut announced, mut checked) = (Vec::new(), Vec::new());
     loop {
         let is_settled = group.is_settled().await;
         #[cfg(feature = "mutants")]
@@ -78,6 +78,15 @@ async fn change_membership(node: &dyn Node, store: &Store, group: &dyn Replica) 
                 // that has not answered since then looks dead, and would get no announcement.
                 if group.membership_if_led_for(node.config().election_timeout).await.is_none() {
                     return;
+                }
+                // A damaged replica can look active. The store must not shrink to such replicas.
+                let fewer = repairing::fewer_voters(store, &status.config, &changes);
+                if let Some(voters) = fewer.filter(|voters| *voters != checked) {
+                    if !repairing::most_are_healthy(node, GroupId(store.group), &voters).await {
+                        return;
+                    }
+                    checked = voters;
+                    continue;
                 }
                 let leaving = leaving::nodes(&status, &changes);
                 if leaving != announced {

@@ -37,7 +37,7 @@ pub trait Node: Send + Sync {
     /// Lets another member call [`prepare_removal`](crate::prepare_removal). Can wait forever.
     fn prepare_removal_at(&self, member: NodeId, group: GroupId) -> BoxFuture<'_, ()>;
 
-    /// Asks the node of another replica whether this replica passes a read barrier, and has found
+    /// Asks the node of a replica whether this replica passes a read barrier, and has found
     /// no damage. Can wait forever.
     fn is_healthy_at(&self, group: GroupId, replica: catalog::Replica) -> BoxFuture<'_, bool>;
 }

@@ -6,8 +6,8 @@
 //! replicas cannot both rely on the same entry.
 
 use conclave_catalog::{Command, Place, Reader, Replica, Store};
-use conclave_consensus::GroupId;
-use futures::future::join_all;
+use conclave_consensus::{GroupId, Membership, MembershipChange, ReplicaId};
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::time::timeout;
 
 use crate::Node;
@@ -62,6 +62,34 @@ fn places_without(store: &Store, damaged: u64, healthy: &[Replica]) -> Option<Ve
         all.iter().filter(|replica| healthy.contains(replica)).count() > all.len() / 2
     };
     (is_healthy(&before) && is_healthy(&after)).then(|| after.iter().map(Replica::place).collect())
+}
+
+/// The voters that remain after `changes`, if they are fewer than before.
+pub(crate) fn fewer_voters(
+    store: &Store,
+    membership: &Membership,
+    changes: &[MembershipChange],
+) -> Option<Vec<Replica>> {
+    let remains = |replica: &&Replica| {
+        let id = ReplicaId(replica.id);
+        changes.contains(&MembershipChange::Promote(id))
+            || membership.is_voter(id) && !changes.contains(&MembershipChange::Remove(id))
+    };
+    let voters: Vec<Replica> =
+        store.replicas.iter().chain(&store.leaving).filter(remains).copied().collect();
+    (voters.len() < membership.voters.len()).then_some(voters)
+}
+
+/// Whether a majority of `voters` is healthy. Can wait forever.
+pub(crate) async fn most_are_healthy(node: &dyn Node, group: GroupId, voters: &[Replica]) -> bool {
+    let mut answers: FuturesUnordered<_> =
+        voters.iter().map(|voter| node.is_healthy_at(group, *voter)).collect();
+    let mut healthy = 0;
+    while healthy <= voters.len() / 2 {
+        let Some(is_healthy) = answers.next().await else { return false };
+        healthy += usize::from(is_healthy);
+    }
+    true
 }
 
 #[cfg(test)]

@@ -179,6 +179,11 @@ impl NodeStores {
             .cloned()
     }
 
+    /// The time since this node last found damage in a replica, even if the replica is rebuilt.
+    pub(crate) fn damage_age(&self, group: GroupId) -> Option<Duration> {
+        self.maintenance.repairs.cases.lock().get(&group).map(|case| case.found.elapsed())
+    }
+
     /// Records why this node's replica of the catalog cannot start, if the reason is damage.
     pub(crate) fn report_catalog(&self, error: &OpenError) {
         if is_damaged(error) && !self.maintenance.repairs.has(CATALOG) {
@@ -197,7 +202,11 @@ impl NodeStores {
 
     pub(crate) async fn ask_for_health(&self, GroupId(group): GroupId, replica: Replica) -> bool {
         let question = Question { group, replica: replica.id };
-        let answer = calls::ask(&self.handle, NodeId(replica.node), &question).await;
+        if replica.node == self.place.node {
+            return self.is_healthy(question).await;
+        }
+        let answer =
+            calls::ask_for(&self.handle, GroupId(group), NodeId(replica.node), &question).await;
         answer.is_some_and(|answer| !answer.is_unhealthy)
     }
 

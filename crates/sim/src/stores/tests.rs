@@ -101,6 +101,19 @@ fn a_damaged_replica_is_rebuilt_only_while_most_are_healthy() {
     }
 }
 
+#[test]
+fn a_store_does_not_shrink_to_its_damaged_replicas() {
+    let mut world = World::on_three_nodes();
+    let group = GroupId(world.context.checks.catalog.stores()[0].group);
+    for id in &world.usable()[1..] {
+        world.nodes[*id as usize - 1].damage(&mut world.context, group, false).unwrap();
+    }
+    world.drain_one();
+    world.run_until(world.context.now + 10 * SECOND).unwrap();
+    assert_eq!(world.context.checks.catalog.store(group).unwrap().leaving.len(), 1);
+    assert_eq!(world.context.checks.membership(group).unwrap().voters.len(), 3);
+}
+
 #[cfg(feature = "mutants")]
 #[test]
 fn a_rebuild_needs_a_committed_removal_and_a_new_id() {
