@@ -130,9 +130,9 @@ pub static FLAGS: &[Flag] = &[
         Member,
         Number,
         "5000",
-        "Minimum number of saved entries that the log keeps. They let members that lag behind \
-         catch up without a snapshot. An idle store other than `default` keeps only 128 entries \
-         if all its members are running.",
+        "Number of saved entries that the log keeps, up to 64 MiB for a store (1 MiB for an idle \
+         store). They let members that lag behind catch up without a snapshot. An idle store other \
+         than `default` keeps only 128 entries if all its members are running.",
     ),
     served(
         "memory-limit",

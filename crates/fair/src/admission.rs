@@ -1,8 +1,8 @@
 //! Decides whether a request of a tenant gets memory.
 //!
-//! The rules are dynamic thresholds (Choudhury and Hahne, 1998): a tenant must leave free a multiple
-//! of what it holds. So a tenant can use much of an empty budget, and the next tenant still finds
-//! room. The README lists the rules.
+//! The rules are dynamic thresholds (Choudhury and Hahne, 1998): a tenant must leave free a
+//! multiple of what it holds. So a tenant can use much of an empty budget, and the next tenant
+//! still finds room. The README lists the rules.
 
 use crate::{Limit, Memory};
 

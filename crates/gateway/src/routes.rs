@@ -2,7 +2,7 @@
 //! HTTP annotations of etcd's services.
 
 /// The gRPC method of each path. The paths in this list are without the prefix `/v3/`.
-pub(super) const ROUTES: [(&str, &str); 76] = [
+pub(super) const ROUTES: [(&str, &str); 80] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -62,6 +62,10 @@ pub(super) const ROUTES: [(&str, &str); 76] = [
     ("stores/undelete", "/conclave.v1.Stores/Undelete"),
     ("stores/purge", "/conclave.v1.Stores/Purge"),
     ("stores/domain", "/conclave.v1.Stores/SetDomain"),
+    ("tenants/create", "/conclave.v1.Tenants/Create"),
+    ("tenants/list", "/conclave.v1.Tenants/List"),
+    ("tenants/set", "/conclave.v1.Tenants/Set"),
+    ("tenants/cluster", "/conclave.v1.Tenants/SetCluster"),
     ("nodes/list", "/conclave.v1.Nodes/List"),
     ("nodes/set", "/conclave.v1.Nodes/Set"),
     ("nodes/preview", "/conclave.v1.Nodes/Preview"),
@@ -118,6 +122,9 @@ mod tests {
                 "/grpc.health.v1.Health/Check",
                 "/grpc.health.v1.Health/Watch",
                 "/conclave.v1.Stores/CreateFromSnapshot",
+                "/conclave.v1.Tenants/CreateFromSnapshot",
+                "/conclave.v1.Following/Position",
+                "/conclave.v1.Following/Apply",
                 "/grpc.health.v1.Health/List",
             ]
         );

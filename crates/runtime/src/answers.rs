@@ -33,13 +33,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const STALLED_CHECKS_MAX: u32 = 15;
 /// While other stores wait for its memory, an answer must make this much progress in each interval.
 const HURRIED_BYTES_MIN: usize = 1 << 20;
-/// A store can always have this many relayed answers that wait for their clients.
-const RELAYED_MIN: usize = 4;
 
 type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
-/// Marks a response that comes from another member. Contains the number of bytes that this member
-/// receives ahead of the client.
+/// Marks a response that is made from arriving data, such as the answer of another member. Contains
+/// the number of bytes that can arrive while the client does not read.
 #[derive(Clone, Copy, Debug)]
 pub struct Relayed(pub usize);
 
@@ -175,7 +173,7 @@ pub fn send(mut response: Response<Body>, call: CallMemory, kind: Kind) -> Respo
     }
     let window_bytes = response.extensions().get::<Relayed>().map_or(0, |relayed| relayed.0);
     response.map(|body| {
-        let rest = Rest { body, window: None, sent_bytes: 0, is_awaited: false, failure: None };
+        let rest = Rest { body, ..Rest::default() };
         Body::new(Sending { rest: Place::Here(rest), call, kind, window_bytes })
     })
 }
@@ -199,6 +197,8 @@ struct Rest {
     body: Body,
     /// The memory for data that another member sends while the client does not read.
     window: Option<Reservation>,
+    /// The limit because of which the last frame got no `window`.
+    lacks_window: Option<Limit>,
     sent_bytes: usize,
     /// Whether the client waits for this member.
     is_awaited: bool,
@@ -224,7 +224,7 @@ impl Rest {
             None => {}
         }
         let reserved = self.window.take();
-        self.is_awaited = true;
+        (self.is_awaited, self.lacks_window) = (true, None);
         let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)?) else {
             return Poll::Ready(None);
         };
@@ -238,8 +238,11 @@ impl Rest {
         if window > 0 && (kind == Kind::Stream || self.sent_bytes > UNCOUNTED_BYTES) {
             match reserved.map_or_else(|| account.try_reserve(memory, window), Ok) {
                 Ok(reserved) => self.window = Some(reserved),
-                Err(_) if account.bytes_of(memory) < RELAYED_MIN * window => {
-                    self.window = Some(account.count(memory, window));
+                // Most clients read, and then the window stays empty.
+                Err(limit)
+                    if data.len() <= UNCOUNTED_BYTES || account.bytes_of(memory) < window =>
+                {
+                    self.lacks_window = Some(limit);
                 }
                 Err(limit) => {
                     self.fail(account, limit, kind);
@@ -266,6 +269,12 @@ async fn drop_if_unread(rest: Weak<Mutex<Rest>>, account: Account, kind: Kind) {
         }
         let progress = rest.sent_bytes.saturating_sub(seen_bytes);
         seen_bytes = rest.sent_bytes;
+        if let Some(limit) = rest.lacks_window.filter(|_| progress == 0) {
+            return rest.fail(&account, limit, kind);
+        }
+        if kind == Kind::Stream {
+            continue;
+        }
         stalled = if progress > 0 || rest.is_awaited { 0 } else { stalled + 1 };
         let is_slow = progress < HURRIED_BYTES_MIN && !rest.is_awaited;
         if stalled >= STALLED_CHECKS_MAX || (is_slow && account.delays_others()) {
@@ -287,7 +296,8 @@ impl hyper::body::Body for Sending {
             }
         };
         let polled = rest.poll(cx, call.account(), *kind, *window_bytes);
-        if *kind != Kind::Stream && (rest.sent_bytes > UNWATCHED_BYTES || rest.window.is_some()) {
+        let is_large = rest.sent_bytes > UNWATCHED_BYTES || rest.window.is_some();
+        if (*kind != Kind::Stream && is_large) || rest.lacks_window.is_some() {
             let rest = Arc::new(Mutex::new(std::mem::take(rest)));
             tokio::spawn(drop_if_unread(Arc::downgrade(&rest), call.account().clone(), *kind));
             *place = Place::Watched(rest);
@@ -370,7 +380,7 @@ mod tests {
         list(2).await.unwrap();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn relayed_streams_that_no_client_reads_stay_within_the_budget() {
         let (budget, mut open) = (Budget::new(64 << 20), Vec::new());
         let account = budget.account(1);
@@ -379,10 +389,12 @@ mod tests {
             response.extensions_mut().insert(Relayed(1 << 20));
             let call = CallMemory::admit(&account, Memory::Watches, 0).unwrap();
             let mut body = send(response, call, Kind::Stream).into_body();
-            if body.frame().await.unwrap().unwrap().is_data() {
-                open.push(body);
-            }
+            assert!(body.frame().await.unwrap().unwrap().is_data());
+            open.push(body);
         }
-        assert!((16..32).contains(&open.len()), "{}", open.len());
+        sleep(3 * CHECK_INTERVAL).await;
+        assert!((68..84).contains(&account.refusals(Limit::Memory)));
+        assert!(open[0].frame().await.is_none());
+        assert_eq!(end(open.pop().unwrap()).await.code(), Code::Unavailable);
     }
 }

@@ -68,6 +68,10 @@ impl CallMemory {
     }
 }
 
+/// Maximum number of unread bytes per stream. Most requests are smaller than this, so they need no
+/// window update.
+pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
+
 /// Length of the prefix of each gRPC message, in bytes. The prefix contains a flag and the length
 /// of the rest of the message.
 pub const PREFIX_BYTES: usize = 5;

@@ -1,16 +1,20 @@
 //! Refuses requests at a limit. All refusals look the same to clients and to operators.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
 use conclave_fair::{Account, Limit, Memory, Reservation, Resource};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Status, metadata::MetadataValue};
 
 use crate::utc;
 
 /// The trailer that names the limit.
 pub const TRAILER: &str = "conclave-limit";
+
+/// If a client gives up after it has waited this long for memory, its request counts as refused.
+/// Otherwise operators would not see a limit whose clients have short timeouts.
+const ABANDONED_MIN: Duration = Duration::from_secs(1);
 
 /// Counts a refusal, and returns the error for the client. The error says that the request had no
 /// effect. The log gets at most one line a minute for each store and limit.
@@ -83,8 +87,42 @@ pub async fn reserve(
     bytes: usize,
     patience: Duration,
 ) -> Result<Reservation, Limit> {
-    let began = Instant::now();
+    let mut wait = Wait { account, began: Instant::now(), is_abandoned: true };
     let outcome = timeout(patience, account.reserve(memory, bytes)).await;
-    account.add_wait(Resource::Memory, began.elapsed());
+    wait.is_abandoned = false;
     outcome.unwrap_or_else(|_| account.try_reserve(memory, bytes))
+}
+
+struct Wait<'a> {
+    account: &'a Account,
+    began: Instant,
+    is_abandoned: bool,
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        let waited = self.began.elapsed();
+        self.account.add_wait(Resource::Memory, waited);
+        if self.is_abandoned && waited >= ABANDONED_MIN {
+            drop(refuse(self.account, Limit::Memory));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_fair::Budget;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_wait_counts_as_a_refusal_if_the_client_gives_up() {
+        let account = Budget::new(1 << 20).account(1);
+        let _full = account.count(Memory::Cache, 1 << 20);
+        for (patience, refusals) in [(ABANDONED_MIN / 2, 0), (5 * ABANDONED_MIN, 1)] {
+            let waiting = reserve(&account, Memory::Answers, 1 << 19, 7 * ABANDONED_MIN);
+            timeout(patience, waiting).await.unwrap_err();
+            assert_eq!(account.refusals(Limit::Memory), refusals);
+        }
+    }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_config::Config;
+pub(super) use conclave_runtime::body_limits::STREAM_WINDOW_BYTES;
 use conclave_runtime::thread::{Thread, cores};
 use conclave_services::ServiceContext;
 use hyper::service::{Service as _, service_fn};
@@ -36,10 +37,6 @@ use super::streams::Streams;
 
 /// Maximum time from the first data of a request until its headers are complete.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum number of unread bytes per stream. Most requests are smaller than this, so they need no
-/// window update.
-pub(super) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 
 /// Maximum number of unread bytes per connection.
 ///
@@ -215,7 +212,9 @@ impl Connections {
         // Do not limit the number of HTTP/2 streams. The configured limit is meant for a single
         // client, but this connection carries the calls of many clients.
         let options = Options { max_concurrent_streams: u32::MAX, ..self.options };
-        let http = options.http(streams.clone(), HeadTimer::default());
+        let mut http = options.http(streams.clone(), HeadTimer::default());
+        // The unread requests of one store must not fill the window that all stores share.
+        http.http2().initial_connection_window_size(i32::MAX.cast_unsigned());
         // The connection carries the calls of many stores, so each call takes its own turns.
         let service = service_fn(move |request| {
             let account = dispatch.tenants().account(dispatch.store_of(&request));

@@ -1,13 +1,12 @@
 //! Routes each request to the generated server of its gRPC service. The request's path names the
 //! service.
 
+mod answer;
+
 use std::convert::Infallible;
 use std::fmt;
-use std::future::Future;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use conclave_api::conclave::v1::nodes_server::NodesServer;
 use conclave_api::conclave::v1::stores_server::StoresServer;
@@ -22,7 +21,6 @@ use conclave_console::{Console, page};
 use conclave_fair::Memory;
 use conclave_gateway::Gateway;
 use conclave_load::Connected;
-use conclave_runtime::answers::{self, Kind};
 use conclave_runtime::body_limits::{CallMemory, LimitedBody};
 use conclave_services::{
     HealthService, NodesService, ServiceContext, StoresService, TransactionsService,
@@ -32,9 +30,10 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, Version};
 use hyper::body::Incoming;
 use tokio::sync::watch;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::{Code, Status};
 
+use self::answer::Answer;
 use super::Offer;
 use super::access::{self, Access};
 use super::call::{Call, Records};
@@ -44,7 +43,6 @@ use super::console;
 use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
 use super::handshake::Presented;
-use super::leaderless::ResponseFuture;
 use super::retries;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::slow::SlowCalls;
@@ -447,67 +445,4 @@ impl Dispatch {
             (false, _) => self.http(request),
         }
     }
-}
-
-/// A response in progress. If a message of the client is too large, this future replaces tonic's
-/// error with the error of Go's server.
-pub(super) struct Answer {
-    future: ResponseFuture,
-    /// The gRPC call, and the maximum size of its messages in bytes.
-    of: Option<(Call, usize)>,
-    admitted: Option<(CallMemory, Kind)>,
-    /// The index of the method in [`METHODS`], if the call comes from etcd's Go client.
-    go_method: Option<usize>,
-}
-
-impl Answer {
-    fn ready(status: Status) -> Self {
-        Self::other(std::future::ready(Ok(status.into_http())))
-    }
-
-    /// The response to a request that does not count as a gRPC call.
-    fn other(
-        future: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
-    ) -> Self {
-        Self { future: Box::pin(future), of: None, admitted: None, go_method: None }
-    }
-}
-
-impl Future for Answer {
-    type Output = Result<Response<Body>, Infallible>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Ok(mut response) = ready!(self.future.as_mut().poll(cx));
-        if let Some((memory, kind)) = self.admitted.take() {
-            response = answers::send(response, memory, kind);
-        }
-        if let Some(method) = self.go_method {
-            response = retries::for_go_client(&METHODS[method], response);
-        }
-        let Some((call, message_bytes_max)) = self.of.take() else {
-            return Poll::Ready(Ok(response));
-        };
-        let response = match response.extensions_mut().remove::<Status>() {
-            None => call.succeed(response),
-            Some(status) if is_oversized(&status) => {
-                call.end(Code::ResourceExhausted);
-                Status::resource_exhausted(format!(
-                    "grpc: received message larger than max ({message_bytes_max} bytes)"
-                ))
-                .into_http()
-            }
-            Some(status) => {
-                call.end(status.code());
-                response
-            }
-        };
-        Poll::Ready(Ok(response))
-    }
-}
-
-/// Whether tonic refused a message because of its size. Tonic reports this as `OutOfRange`. Clients
-/// would misunderstand that code, because etcd uses it for errors about revisions.
-fn is_oversized(status: &Status) -> bool {
-    status.code() == Code::OutOfRange
-        && status.message().starts_with("Error, decoded message length too large")
 }

@@ -16,7 +16,8 @@ use conclave_kv::auth::Access;
 use conclave_kv::command::{self, Revision};
 use conclave_kv::{Granted, LEASE_TTL_MAX_SECONDS, Reply};
 use conclave_load::{Connected, LeaseClient, LeaseUse};
-use conclave_runtime::answers::PIECE_BYTES;
+use conclave_runtime::answers::{PIECE_BYTES, Relayed};
+use conclave_runtime::body_limits::STREAM_WINDOW_BYTES;
 use conclave_runtime::utc::now_ms;
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming, async_trait};
@@ -187,7 +188,10 @@ impl Lease for LeaseService {
                 let continues = !std::mem::replace(failed, renewal.is_err());
                 std::future::ready(continues.then_some(renewal))
             });
-        Ok(Response::new(renewals.boxed()))
+        let mut response = Response::new(renewals.boxed());
+        // If the client does not read, its further requests pile up in the stream's window.
+        response.extensions_mut().insert(Relayed(STREAM_WINDOW_BYTES as usize));
+        Ok(response)
     }
 
     async fn lease_time_to_live(

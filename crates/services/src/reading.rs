@@ -93,7 +93,12 @@ impl ReadRequest for RangeRequest {
 
     fn is_short(&self, reader: &Reader) -> bool {
         let is_limited = ends_at_limit(self) && self.limit <= SHORT_RANGE_KEYS;
-        self.range_end.is_empty() || (is_limited && reader.live_keys() <= COUNTED_KEYS)
+        // The read also passes deleted keys. At an old revision, it reads all keys from the disk.
+        let has_few_keys = || {
+            reader.live_keys() <= COUNTED_KEYS
+                && reader.has_at_most(&self.key, &self.range_end, COUNTED_KEYS as usize)
+        };
+        self.range_end.is_empty() || (is_limited && self.revision <= 0 && has_few_keys())
     }
 
     fn ranges(&self) -> Vec<(Bytes, Bytes)> {

@@ -53,7 +53,7 @@ impl ServiceContext {
     /// Refuses a command that adds keys, if the keys fill the memory.
     pub(crate) fn check_growth(&self, command: &Bytes, has_id: bool) -> Result<(), Status> {
         match self.account.check_growth().err().filter(|_| takes_space(command)) {
-            // An earlier attempt with this id may have taken effect, so the error must not be final.
+            // An earlier attempt with this id may have taken effect, so the error is not final.
             Some(limit) if has_id => {
                 Err(refuse_with(&self.account, limit, EtcdError::TooManyRequests.into()))
             }

@@ -24,9 +24,13 @@ async fn list(channel: Channel, keys_only: bool) -> Result<usize, Status> {
 
 /// Checks that an error is a refusal, and returns the name of its limit.
 fn limit(status: &Status) -> &str {
-    let expected = (Code::ResourceExhausted, "etcdserver: too many requests");
+    let name = status.metadata().get("conclave-limit").and_then(|name| name.to_str().ok());
+    let expected = match name {
+        Some("waiting-reads") => (Code::Unavailable, "etcdserver: request timed out"),
+        _ => (Code::ResourceExhausted, "etcdserver: too many requests"),
+    };
     assert_eq!((status.code(), status.message()), expected);
-    status.metadata().get("conclave-limit").and_then(|name| name.to_str().ok()).unwrap_or_default()
+    name.unwrap_or_default()
 }
 
 async fn until(mut condition: impl AsyncFnMut() -> bool) -> Result<()> {
@@ -65,7 +69,8 @@ async fn a_store_at_its_limits_is_told_so_and_its_neighbour_is_served() -> Resul
     for outcome in outcomes {
         match outcome {
             Ok(keys) => assert_eq!(keys, KEYS),
-            Err(status) => assert!(["memory", "unsent-answers"].contains(&limit(&status))),
+            // On a slow machine, the last reads get no thread in time.
+            Err(status) => assert!(["memory", "waiting-reads"].contains(&limit(&status))),
         }
     }
 

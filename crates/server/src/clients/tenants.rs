@@ -141,13 +141,18 @@ pub(crate) fn admit(
     method: &Method,
     headers: &HeaderMap,
 ) -> Result<(CallMemory, Kind), Status> {
-    let (memory, kind) = match method.kind() {
-        Some(conclave_load::Kind::Read) => (Memory::Requests, Kind::Read),
-        // Renewals must work while the watches of their store fill its share.
-        None if method.is_stream() && method.server == Server::Lease => {
-            (Memory::Requests, Kind::Stream)
+    let (memory, kind) = match method.path.rsplit('/').next().unwrap_or_default() {
+        "Range" | "RangeStream" => (Memory::Requests, Kind::Read),
+        // Calls that free memory must not depend on the store's other requests. Each use of memory
+        // has its own minimum.
+        "DeleteRange" | "Compact" | "LeaseRevoke" | "Unlock" | "Resign"
+            if account.bytes_of(Memory::Answers) < account.bytes_of(Memory::Requests) =>
+        {
+            (Memory::Answers, Kind::Write)
         }
-        None if method.is_stream() => (Memory::Watches, Kind::Stream),
+        // Renewals must work while the watches of their store fill its share.
+        "LeaseKeepAlive" => (Memory::Requests, Kind::Stream),
+        _ if method.is_stream() => (Memory::Watches, Kind::Stream),
         _ => (Memory::Requests, Kind::Write),
     };
     Ok((CallMemory::admit(account, memory, head_bytes(headers))?, kind))

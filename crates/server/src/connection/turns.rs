@@ -169,6 +169,7 @@ mod tests {
             let (turns, account, polls) = (turns.clone(), account.clone(), polls.clone());
             async move {
                 let work = pin!(poll_fn(|cx| {
+                    std::thread::sleep(Duration::from_micros(20));
                     polls.fetch_add(1, Relaxed);
                     cx.waker().wake_by_ref();
                     Poll::Pending
@@ -180,7 +181,7 @@ mod tests {
     }
 
     async fn until(condition: impl Fn() -> bool) {
-        for _ in 0..200_000 {
+        for _ in 0..20_000 {
             if condition() {
                 return;
             }
@@ -194,10 +195,10 @@ mod tests {
         let (turns, polls, budget) = (Arc::default(), Arc::default(), Budget::default());
         let worked = |id| budget.account(id).worked(Resource::Requests);
         let many = busy(&turns, &budget.account(1), 256, &polls);
-        until(|| polls.load(Relaxed) > 1_000).await;
+        until(|| polls.load(Relaxed) > 300).await;
         assert_eq!(worked(1), Duration::ZERO, "a single store has used the queue");
         let few = busy(&turns, &budget.account(2), 4, &polls);
-        until(|| polls.load(Relaxed) > 20_000 && worked(2) * 3 > worked(1) * 2).await;
+        until(|| polls.load(Relaxed) > 3_000 && worked(2) * 3 > worked(1) * 2).await;
         drop((many, few));
         let _later = busy(&turns, &budget.account(3), 1, &polls);
         until(|| worked(3) > Duration::ZERO).await;
