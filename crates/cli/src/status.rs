@@ -44,8 +44,12 @@ impl Problem {
 }
 
 /// Kinds of problems that the members' own answers can show too, each with words of that problem.
-const SHOWN_BY_MEMBERS: [(&str, &str); 3] =
-    [("full", "NOSPACE"), ("almost-full", "of its quota"), ("corrupt", "CORRUPT")];
+const SHOWN_BY_MEMBERS: [(&str, &str); 4] = [
+    ("full", "NOSPACE"),
+    ("full", "of its quota"),
+    ("almost-full", "of its quota"),
+    ("corrupt", "CORRUPT"),
+];
 
 /// The state of a cluster, as the JSON output shows it.
 #[derive(Serialize)]
@@ -79,13 +83,13 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     match fleet {
         Ok(Some(fleet)) => {
             (checked_stores, unknown_stores) = (Some(fleet.checked_count), fleet.unknown_count);
-            let mut known = vec![MEMBER];
+            // A named store describes its problem better than the members do.
             for (kind, words) in SHOWN_BY_MEMBERS {
-                if fleet.checked_count == 1 && problems.iter().any(|of| of.what.contains(words)) {
-                    known.push(kind);
+                if fleet.checked_count == 1 && fleet.problems.iter().any(|of| of.kind == kind) {
+                    problems.retain(|of| !of.what.contains(words));
                 }
             }
-            let new = fleet.problems.into_iter().filter(|of| !known.contains(&&*of.kind));
+            let new = fleet.problems.into_iter().filter(|of| of.kind != MEMBER);
             problems.extend(new.map(|of| Problem {
                 what: sentence(&of, usize::MAX),
                 remedy: with_connection(&of.remedy, arguments),

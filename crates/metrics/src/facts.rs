@@ -32,6 +32,9 @@ pub struct StoreFacts {
     /// Whether the store waits for the snapshot from which it is created.
     #[prost(bool, tag = "9")]
     pub awaits_snapshot: bool,
+    /// The seconds since this member last found damage in its replica, even if it is rebuilt.
+    #[prost(uint64, optional, tag = "10")]
+    pub damage_age_seconds: Option<u64>,
 }
 
 /// The state of a running replica.

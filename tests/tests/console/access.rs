@@ -115,8 +115,7 @@ fn the_console_works_behind_tls() -> Result<()> {
     let start = || Nodes::start_with(1, &flags, Some(files.dir())).map(Arc::new);
     let Some(site) = Site::of(start)? else { return Ok(()) };
     site.page.open(&format!("{}/console/", site.nodes.servers().servers()[0].endpoint()))?;
-    site.page
-        .until("location.protocol === 'https:' && pick('.headline p', '1 member answers.')")?;
+    site.page.until("location.protocol === 'https:' && pick('td a', 'default')")?;
     site.page.click("#views a", "Keys")?;
     site.page.click("a.button", "New key")?;
     site.page.fill(".name input", "secure")?;
@@ -135,6 +134,8 @@ fn the_address_for_metrics_shows_the_state_but_no_keys() -> Result<()> {
     let Some(site) = Site::of(start)? else { return Ok(()) };
     site.node.put("key", "value")?;
     site.page.open(&format!("{url}/console/"))?;
+    site.page.until("pick('td a', 'default')")?;
+    site.page.click("#views a", "Now")?;
     site.page.until("pick('.headline p', '1 member answers.')")?;
     site.page.until("pick('.plot', 'Requests per second, now: reads ')")?;
     site.page.open(&format!("{url}/console/#/keys?key=key"))?;

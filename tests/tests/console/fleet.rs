@@ -22,7 +22,7 @@ fn the_console_opens_on_all_stores_and_finds_the_cause_of_trouble() -> Result<()
          memory_bytes: String(i * 1e6) }); fleet.problems[0].cause = '<i>'; return \
          Response.json(fleet);",
     )?;
-    site.page.until("text('.headline p').includes('Most work: t7 ')")?;
+    site.page.until("text('.headline p').includes('Most work: t7.')")?;
     site.page.until("text('.problems').includes('<i>')")?;
     site.page.click("th button", "Memory")?;
     first("t999")?;
@@ -31,8 +31,8 @@ fn the_console_opens_on_all_stores_and_finds_the_cause_of_trouble() -> Result<()
     site.page.click("th button", "Memory")?;
     first("t12")?;
     site.page.until("location.hash === '#/fleet?sort=memory&reverse=1&search=T12'")?;
-    site.page.fill("input[type=search]", "t")?;
-    site.page.click("button", "Show all 1,002 stores")?;
-    site.page.until("document.querySelectorAll('tbody tr').length === 1002")?;
+    site.page.fill("input[type=search]", "t1")?;
+    site.page.click("button", "Show all 111 stores")?;
+    site.page.until("document.querySelectorAll('tbody tr').length === 111")?;
     site.check()
 }

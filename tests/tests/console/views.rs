@@ -112,7 +112,9 @@ fn every_view_fits_on_a_phone() -> Result<()> {
     let Some(site) = Site::shared()? else { return Ok(()) };
     site.node.put("phone/key", "long ".repeat(100))?;
     site.page.resize(PHONE.0, PHONE.1, true)?;
-    for view in ["now", "keys?prefix=phone/", "keys?key=phone/key", "busy", "held", "cluster"] {
+    for view in
+        ["fleet", "now", "keys?prefix=phone/", "keys?key=phone/key", "busy", "held", "cluster"]
+    {
         site.open(view)?;
         site.page.until("document.querySelector('main :is(.panel, .row, pre)')")?;
         site.page.until("document.querySelector('main').scrollWidth <= innerWidth")?;

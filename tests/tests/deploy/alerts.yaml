@@ -59,6 +59,8 @@ tests:
         values: 100+0x60
       - series: 'conclave_disk_full{instance="a"}'
         values: 1+0x60
+      - series: 'conclave_store_damage_age_seconds{instance="a",store="rebuilt"}'
+        values: 9+60x60
       # The following series cause no alert.
       - series: 'conclave_memory_used_bytes{instance="b"}'
         values: 75+0x60
@@ -122,10 +124,14 @@ tests:
       - alertname: ConclaveReplicaDamaged
         eval_time: 0m
         exp_alerts:
-          - exp_labels: {severity: warning, store: t-damaged-replica, problem: damaged-replica, instance: a}
+          - exp_labels: {severity: warning, store: t-damaged-replica, instance: a}
             exp_annotations:
               summary: A replica is damaged.
-              description: "The replica of the store t-damaged-replica on a is damaged. Check the disk. If the cluster does not rebuild the replica, see docs/operations/damage.md."
+              description: "The replica of the store t-damaged-replica on a was damaged. Check the disk. If the cluster does not rebuild the replica, see docs/operations/damage.md."
+          - exp_labels: {severity: warning, store: rebuilt, instance: a}
+            exp_annotations:
+              summary: A replica is damaged.
+              description: "The replica of the store rebuilt on a was damaged. Check the disk. If the cluster does not rebuild the replica, see docs/operations/damage.md."
       - {alertname: ConclaveStoreRefusesRequests, eval_time: 4m}
       - alertname: ConclaveStoreRefusesRequests
         eval_time: 5m

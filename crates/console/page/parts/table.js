@@ -50,22 +50,21 @@ export function table({ title, columns, empty }) {
   const show = (rows) => {
     none.hidden = rows.length > 0;
     grid.hidden = copy.hidden = rows.length === 0;
-    while (body.rows.length > rows.length) body.lastChild.remove();
+    // `body.rows` counts the rows again after each change, which is slow in a long table.
+    const lines = [...body.rows];
+    for (const line of lines.splice(rows.length)) line.remove();
     rows.forEach((row, at) => {
-      if (!body.rows[at]) {
-        body.append(
-          el(
-            'tr',
-            null,
-            columns.map(({ title: name, isNumber }) =>
-              el('td', { 'data-title': name, class: isNumber && 'number' }, el('div')),
-            ),
+      const line =
+        lines[at] ??
+        el(
+          'tr',
+          null,
+          columns.map(({ title: name, isNumber }) =>
+            el('td', { 'data-title': name, class: isNumber && 'number' }, el('div')),
           ),
         );
-      }
-      columns.forEach(({ cell }, column) =>
-        update(body.rows[at].cells[column].firstChild, cell(row)),
-      );
+      columns.forEach(({ cell }, column) => update(line.cells[column].firstChild, cell(row)));
+      if (!lines[at]) body.append(line);
     });
   };
   // Until the first answer arrives, the table is neither full nor empty.

@@ -94,9 +94,9 @@ function headline({ problems = [], stores = [], unknown_count: unknown }) {
   const { colour, symbol } = HEALTH[problems[0]?.severity ?? 'well'];
   const ill = stores.filter((row) => row.problems).length;
   const most = (sort) => {
-    const [{ value, cell }, [first]] = [COLUMNS[sort], sorted(stores, sort)];
+    const [{ value }, [first]] = [COLUMNS[sort], sorted(stores, sort)];
     if (stores.length < 2 || value(first) < 1e-3) return null;
-    return [` Most ${sort}: `, COLUMNS.name.cell(first), ' (', cell(first), ').'];
+    return [` Most ${sort}: `, COLUMNS.name.cell(first), '.'];
   };
   return el(
     'div',

@@ -41,12 +41,13 @@ function headline(now) {
 
 export function problemCard({ severity, what, remedy }) {
   const [kind, label] = BADGES[severity] ?? ['warn', severity];
+  const command = (text, at) => (at % 2 ? el('code', { class: 'key' }, text) : text);
   return el(
     'li',
     { class: `notice ${kind}` },
     el('span', { class: 'badge' }, label),
     el('p', null, el('strong', null, what)),
-    remedy && el('p', null, remedy),
+    remedy && el('p', null, remedy.split('`').map(command)),
   );
 }
 

@@ -94,6 +94,14 @@ impl Console {
                 out.sample(name, &[("store", &view.facts.name), ("problem", &kind.name())], 1);
             }
         }
+        // A rebuild often ends between two scrapes.
+        let name = "conclave_store_damage_age_seconds";
+        out.family(name, "gauge", "The time since this member last found damage in its replica.");
+        for Store { view, .. } in &all {
+            if let Some(age) = view.facts.damage_age_seconds {
+                out.sample(name, &[("store", &view.facts.name)], age);
+            }
+        }
         let name = "conclave_store_refusals_total";
         out.family(name, "counter", "The number of requests that a limit has refused.");
         for Store { view, totals, .. } in &all {

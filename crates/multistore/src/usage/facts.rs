@@ -17,7 +17,7 @@ const CATALOG_NAME: &str = "(catalog)";
 /// What the facts of all stores have in common.
 pub(super) struct Survey<'a> {
     stores: &'a NodeStores,
-    /// This node, and the nodes to which it has a connection.
+    /// This node, and the connected nodes that answer.
     reachable: BTreeSet<u64>,
     nodes: Vec<Node>,
     disk_stall_seconds: u64,
@@ -27,9 +27,15 @@ impl<'a> Survey<'a> {
     pub(super) fn new(stores: &'a NodeStores) -> Self {
         let peers = stores.node.transport.stats().peers;
         let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
+        let mut reachable: BTreeSet<u64> = connected.map(|peer| peer.node.0).collect();
+        // A frozen process keeps its connections.
+        for member in stores.node.members.silent() {
+            reachable.remove(&member);
+        }
+        reachable.insert(stores.place.node);
         Self {
             stores,
-            reachable: connected.map(|peer| peer.node.0).chain([stores.place.node]).collect(),
+            reachable,
             nodes: stores.catalog.get().map(|catalog| catalog.reader.nodes()).unwrap_or_default(),
             disk_stall_seconds: stores.handle.log_stalled_for().as_secs(),
         }
@@ -85,6 +91,7 @@ impl<'a> Survey<'a> {
         let mut facts = StoreFacts::default();
         (facts.id, facts.name) = (id.0, name.to_owned());
         facts.damage = self.stores.damage(id);
+        facts.damage_age_seconds = self.stores.damage_age(id).map(|age| age.as_secs());
         facts.backup_error = self.stores.maintenance.backups.errors.lock().get(&id).cloned();
         if let Some(group) = group {
             let mut replica = ReplicaFacts::default();

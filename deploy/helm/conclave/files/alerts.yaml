@@ -128,12 +128,13 @@ groups:
           summary: A member cannot save back-ups of a store.
           description: "{{ $labels.instance }} cannot save the store {{ $labels.store }}. Check that --backup-dir is writable and has space."
       - alert: ConclaveReplicaDamaged
-        expr: conclave_store_problem{problem="damaged-replica"}
+        # A rebuild often ends between two scrapes, but the disk still needs a check.
+        expr: max without (problem) (conclave_store_problem{problem="damaged-replica"}) or conclave_store_damage_age_seconds < 3600
         labels:
           severity: warning
         annotations:
           summary: A replica is damaged.
-          description: "The replica of the store {{ $labels.store }} on {{ $labels.instance }} is damaged. Check the disk. If the cluster does not rebuild the replica, see docs/operations/damage.md."
+          description: "The replica of the store {{ $labels.store }} on {{ $labels.instance }} was damaged. Check the disk. If the cluster does not rebuild the replica, see docs/operations/damage.md."
       - alert: ConclaveStoreRefusesRequests
         expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="refusals"})
         for: 5m
