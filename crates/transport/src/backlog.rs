@@ -12,12 +12,26 @@ const ALL_GROUPS_FACTOR: usize = 4;
 /// A group with fewer waiting bytes can add a packet, however much the other groups have queued.
 const ASSURED_BYTES: usize = 256 << 10;
 
+/// The packets of a flow keep their order. Forwarded commands have their own flow, so that they do
+/// not delay the answers for which the group's leader waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Flow {
+    group: Option<GroupId>,
+    is_forwarded: bool,
+}
+
+impl Flow {
+    fn of(packet: &Packet) -> Self {
+        Self { group: packet.group(), is_forwarded: matches!(packet, Packet::Forward { .. }) }
+    }
+}
+
 /// Shares a lane between groups, by bytes. The packets of all services count as one group.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    packets: Queue<Option<GroupId>, Packet>,
-    /// The waiting bytes of each group that has packets.
-    groups: BTreeMap<Option<GroupId>, usize>,
+    packets: Queue<Flow, Packet>,
+    /// The waiting bytes of each flow that has packets.
+    flows: BTreeMap<Flow, usize>,
     bytes: usize,
 }
 
@@ -34,25 +48,26 @@ impl Backlog {
         self.bytes
     }
 
-    pub(crate) fn has(&self, group: GroupId) -> bool {
-        self.groups.contains_key(&Some(group))
+    /// Whether the packet must wait behind an earlier packet of its group.
+    pub(crate) fn precedes(&self, packet: &Packet) -> bool {
+        packet.group().is_some() && self.flows.contains_key(&Flow::of(packet))
     }
 
     /// Adds a packet. Returns false if its group has no room for it.
     pub(crate) fn push(&mut self, packet: Packet, bounds: QueueBounds, budget: &Budget) -> bool {
-        let (group, size) = (packet.group(), packet.size_bytes());
-        let own = self.groups.entry(group).or_default();
+        let (flow, size) = (Flow::of(&packet), packet.size_bytes());
+        let own = self.flows.entry(flow).or_default();
         let all_bytes_max = bounds.bytes_max.saturating_mul(ALL_GROUPS_FACTOR);
         let is_full = *own + size > bounds.bytes_max
-            || self.packets.len_of(group) >= bounds.packets_max
+            || self.packets.len_of(flow) >= bounds.packets_max
             || (*own >= ASSURED_BYTES && self.bytes + size > all_bytes_max);
         if *own > 0 && is_full {
             return false;
         }
         *own += size;
         self.bytes += size;
-        let weight = group.map_or(Weight::DEFAULT, |group| budget.account(group.0).weight());
-        self.packets.push(group, weight, size as u64, packet);
+        let weight = flow.group.map_or(Weight::DEFAULT, |group| budget.account(group.0).weight());
+        self.packets.push(flow, weight, size as u64, packet);
         true
     }
 
@@ -60,14 +75,14 @@ impl Backlog {
     pub(crate) fn take(&mut self, bytes_max: usize, batch: &mut Vec<Packet>) {
         let before = self.bytes;
         while before - self.bytes < bytes_max
-            && let Some((group, packet)) = self.packets.pop()
+            && let Some((flow, packet)) = self.packets.pop()
         {
             let size = packet.size_bytes();
             self.bytes -= size;
-            let own = self.groups.entry(group).or_default();
+            let own = self.flows.entry(flow).or_default();
             *own -= size;
             if *own == 0 {
-                self.groups.remove(&group);
+                self.flows.remove(&flow);
             }
             batch.push(packet);
         }

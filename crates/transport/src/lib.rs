@@ -83,9 +83,9 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// do not fit into the queue are dropped and counted.
     fn send(&self, to: NodeId, packets: &mut Vec<Packet>);
 
-    /// Like [`send`](Self::send), but keeps only the order of each group's packets. If packets must
-    /// wait, the groups share the lane by the weights of their accounts in `budget`. The default
-    /// calls `send`.
+    /// Like [`send`](Self::send), but keeps only the order of each group's forwarded commands, and
+    /// the order of its other packets. If packets must wait, the groups share the lane by the
+    /// weights of their accounts in `budget`. The default calls `send`.
     fn send_fairly(&self, to: NodeId, packets: &mut Vec<Packet>, _budget: &Budget) {
         self.send(to, packets);
     }

@@ -92,7 +92,7 @@ impl Queue {
             && (size <= SMALL_BYTES || self.backlog.is_empty());
         // A heartbeat must not overtake the entries of its own group. The engines would conclude
         // that these entries are lost.
-        if (is_urgent || fits) && !group.is_some_and(|group| self.backlog.has(group)) {
+        if (is_urgent || fits) && !self.backlog.precedes(&packet) {
             return self.push(packet, counters);
         }
         let bounds = self.bounds.for_packet(&packet);
@@ -209,11 +209,15 @@ mod tests {
         let renewal = Packet::Request { id: 1, body: Bytes::new() };
         let first = [
             Packet::Alive { epoch: Epoch(1) },
-            message(Class::Control, 1, 1),
+            message(Class::Control, 1, 10),
             data(1, 20_000),
             renewal,
         ];
-        let later = [data(2, 1 << 20), message(Class::Beat, 1, 2)];
+        let mut append = message(Class::Append, 1, 2);
+        if let Packet::Consensus { message, .. } = &mut append {
+            message.head = Bytes::from(vec![0; 1 << 20]).into();
+        }
+        let later = [append, message(Class::Beat, 1, 2)];
         for packet in later.iter().chain(&first) {
             queue.push_fairly(packet.clone(), &budget, &counters);
         }

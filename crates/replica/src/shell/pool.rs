@@ -84,16 +84,27 @@ impl<S, J> Pool<S, J> {
 
     /// Adds jobs to the mailboxes of their groups. Drops the jobs of unknown groups.
     pub(super) fn push_all(&self, jobs: impl ExactSizeIterator<Item = (GroupId, J)>) {
-        if jobs.len() == 0 || self.is_closed() {
+        if jobs.len() > 0 {
+            self.deliver(jobs, Some(clock::now()));
+        }
+    }
+
+    /// Like [`push_all`](Self::push_all), for jobs for which nobody waits. Their turns do not count
+    /// in the accounts.
+    pub(super) fn push_unawaited(&self, jobs: impl Iterator<Item = (GroupId, J)>) {
+        self.deliver(jobs, None);
+    }
+
+    fn deliver(&self, jobs: impl Iterator<Item = (GroupId, J)>, waits_since: Option<Time>) {
+        if self.is_closed() {
             return;
         }
-        let now = clock::now();
         let mut inner = self.inner.lock();
         let Inner { schedule, members, .. } = &mut *inner;
         for (id, job) in jobs {
             let Some(member) = members.get_mut(id) else { continue };
             member.jobs.push(job);
-            member.waits_since.get_or_insert(now);
+            member.waits_since = member.waits_since.or(waits_since);
             schedule.wake(id, member.group.account.weight(), member.group.is_urgent);
         }
         self.unlock_and_wake(inner);
@@ -124,9 +135,12 @@ impl<S, J> Pool<S, J> {
             let length = if let Next::Work(length) = next { Some(length) } else { None };
             inner.schedule.end(turn, ended.since(began), length);
             let Some(member) = inner.members.get_mut(id) else { return };
-            member.group.account.add_wait(self.resource, began.since(since.unwrap_or(began)));
-            member.group.account.add_work(self.resource, ended.since(began));
-            member.waits_since = (length.is_some() || !member.jobs.is_empty()).then_some(ended);
+            if let Some(since) = since {
+                member.group.account.add_wait(self.resource, began.since(since));
+                member.group.account.add_work(self.resource, ended.since(began));
+            }
+            member.waits_since =
+                (length.is_some() || member.waits_since.is_some()).then_some(ended);
             if member.jobs.is_empty() {
                 member.jobs = jobs;
             }

@@ -92,7 +92,9 @@ fn sweep(shared: &Shared, number: u64, unload_after: Option<Duration>) {
         let due = due.filter(|of| !matches!(regular(of), Some((_, Chore::Unload))));
         chores.extend(due.map(|group| (group.id, Chore::UnloadEarly)));
     }
-    shared.applies.push_all(chores.into_iter().map(|(id, chore)| (id, ApplyJob::Chore(chore))));
+    shared
+        .applies
+        .push_unawaited(chores.into_iter().map(|(id, chore)| (id, ApplyJob::Chore(chore))));
 }
 
 /// Chooses chores that free `excess_bytes`: first caches and then unsaved changes, each with the

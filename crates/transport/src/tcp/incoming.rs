@@ -25,6 +25,8 @@ use crate::{
 
 /// Minimum free space in a new read buffer.
 const READ_BYTES: usize = 64 << 10;
+/// A connection yields after this many bytes, so that a stream of data cannot delay heartbeats.
+const TURN_BYTES: usize = 256 << 10;
 /// Minimum free space in the read buffer before each read. If there is less free space, the buffer
 /// grows.
 const ROOM_BYTES_MIN: usize = 4 << 10;
@@ -236,7 +238,7 @@ impl Visit {
         let mut decoder = Decoder::new(self.shared.options.frame_bytes_max);
         let mut buffer = BytesMut::with_capacity(READ_BYTES);
         let mut packets = Vec::new();
-        let mut missing = 0;
+        let (mut missing, mut turn_bytes) = (0, 0);
         loop {
             let wanted = missing.min(buffer.len().max(GROW_BYTES));
             if buffer.capacity() - buffer.len() < wanted.max(ROOM_BYTES_MIN) {
@@ -262,6 +264,11 @@ impl Visit {
                 self.inbound.receive(node, std::mem::take(&mut packets));
             }
             missing = decoded?;
+            turn_bytes += read;
+            if turn_bytes >= TURN_BYTES {
+                turn_bytes = 0;
+                tokio::task::yield_now().await;
+            }
         }
     }
 }

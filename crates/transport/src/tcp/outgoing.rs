@@ -416,6 +416,10 @@ async fn write(
             }
         }
         encoder.clear();
+        // A socket can accept data for a long time. Heartbeats need this thread too.
+        if bytes >= BATCH_BYTES as u64 {
+            tokio::task::yield_now().await;
+        }
     }
 }
 
