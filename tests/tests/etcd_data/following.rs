@@ -19,7 +19,7 @@ use conclave_tests::{
 };
 use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
-use xtask::server::Ports;
+use xtask::server::{Ports, Server};
 
 use super::importing::{change, everything};
 use super::{peer, start_etcd};
@@ -198,7 +198,9 @@ async fn a_standby_of_another_cluster_opens_far_above_its_lost_source() -> Resul
     source.put("k", "first").await?;
     let mut following = run(&create)?;
     following.catches_up(&source).await?;
-    solo.restart()?;
+    solo.kill()?;
+    Server::restart(&mut solo)?;
+    solo.0.wait_ready(PATIENCE)?;
     source.put("k", "second").await?;
     following.catches_up(&source).await?;
     check_equal(&source, &store, Revision(2)).await?;
@@ -217,7 +219,9 @@ async fn a_standby_of_another_cluster_opens_far_above_its_lost_source() -> Resul
 
     drop(trial);
     run("promote spare --force")?.ends(0, "at revision 1000000003").await?;
-    solo.restart()?;
+    solo.kill()?;
+    Server::restart(&mut solo)?;
+    solo.0.wait_ready(PATIENCE)?;
     // A client has seen a revision of the source that the store never got.
     let ended = store.watch(Watch::new("k").after(Revision(4))).next().await;
     ensure!(matches!(ended, Err(WatchError::Compacted { .. })), "{ended:?}");

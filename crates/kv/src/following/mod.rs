@@ -76,9 +76,9 @@ pub fn command(piece: &FollowPiece) -> Bytes {
     command::encode(Revision::Next, 27, piece)
 }
 
-/// Lets a store follow `source`. Call this after the [import](crate::snapshot_file::import_at_level)
-/// at the level of [`Feature::Tenants`](crate::feature::Feature::Tenants), and before the store
-/// opens.
+/// Lets a store follow `source`. Call this before the store opens, and after its
+/// [import](crate::snapshot_file::import_at_level) at the level of
+/// [`Feature::Tenants`](crate::feature::Feature::Tenants).
 ///
 /// # Errors
 /// Fails if the store has no checkpoint, or if the engine fails.

@@ -40,6 +40,8 @@ use crate::output::{Format, notice};
 
 /// Maximum pause between attempts. The pause grows, because an attempt can download a snapshot.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
+/// Maximum wait for the import that another command has begun.
+const IMPORT_WAIT: Duration = Duration::from_secs(300);
 
 /// Creates a store from a snapshot and an encoded [`Source`].
 type Create<'a> = dyn Fn(File, Bytes) -> Result<(), Failure> + 'a;
@@ -63,12 +65,10 @@ pub(crate) fn create_store(
     create: &Create<'_>,
 ) -> Result<ExitCode, Failure> {
     let runtime = runtime()?;
-    let (standby, exists) = runtime.block_on(async {
+    let (standby, existed) = runtime.block_on(async {
         let name = &arguments.operands()[0];
         conclave_catalog::check_name(name)?;
-        let list = |channel, request| async move { StoresClient::new(channel).list(request).await };
-        let all = crate::store::client(arguments).await?.ask(ListRequest {}, list).await?.stores;
-        let exists = all.iter().any(|store| store.name == *name && store.state == "active");
+        let exists = exists(arguments, Duration::ZERO).await?;
         let store = Store::at(&Connection::of(arguments)?, name).await?;
         if exists && store.refresh().await?.is_none() {
             let why = format!("the store {name:?} exists and follows nothing: choose another name");
@@ -77,17 +77,44 @@ pub(crate) fn create_store(
         Ok((Standby::connect(store, arguments, BTreeMap::new()).await?, exists))
     })?;
     let mut spooled = None;
-    if exists {
-        notice("the store exists: it keeps its settings, and continues to follow");
-    } else {
+    if !existed {
         let (events, file) = runtime.block_on(standby.watch_and_download())?;
         standby.progress.show("copying: creating the store from the snapshot")?;
-        create(file, standby.description.encode_to_vec().into())?;
-        spooled = Some(events);
+        if let Err(error) = create(file, standby.description.encode_to_vec().into()) {
+            // The cluster completes the creation that a killed command has begun.
+            let is_created = runtime.block_on(async {
+                exists(arguments, IMPORT_WAIT).await.unwrap_or(false)
+                    && standby.follows().await.unwrap_or(false)
+            });
+            if !is_created {
+                return Err(error);
+            }
+        } else {
+            spooled = Some(events);
+        }
+    }
+    if spooled.is_none() {
+        notice("the store exists: it keeps its settings, and continues to follow");
     }
     let ended = runtime.block_on(standby.run(spooled));
     runtime.shutdown_background();
     Ok(ended.map(|()| ExitCode::SUCCESS)?)
+}
+
+/// Whether the store is active. Waits up to `patience` while the cluster imports its snapshot.
+async fn exists(arguments: &Arguments, patience: Duration) -> Result<bool, Failure> {
+    let (client, began) = (crate::store::client(arguments).await?, Instant::now());
+    let list = |channel, request| async move { StoresClient::new(channel).list(request).await };
+    loop {
+        let mut stores = client.ask(ListRequest {}, list).await?.stores;
+        stores.retain(|store| store.name == arguments.operands()[0]);
+        let is = |state: &str| stores.iter().any(|store| store.state == state);
+        if is("active") || !is("incomplete") || began.elapsed() >= patience {
+            return Ok(is("active"));
+        }
+        notice("waiting: the cluster still imports an earlier snapshot for this store");
+        sleep(5 * PAUSE).await;
+    }
 }
 
 /// Creates a runtime that reads the watch even while the main thread reads or sends a snapshot.

@@ -128,7 +128,7 @@ impl Standby {
                 deleted.extend((mod_revision == end).then_some(key));
             }
         }
-        // Nobody can read the revisions in the gap. So its first revision deletes all outdated keys.
+        // Nobody can read inside the gap. So its first revision deletes all outdated keys.
         let mut unchanged = 0;
         let mut pages = Pages::whole(&self.store.client, Revision(batch.after));
         while let Some(page) = pages.next().await.map_err(|error| Stop::of(TARGET, &error))? {
@@ -150,7 +150,7 @@ impl Standby {
         if live.values().filter(|revision| **revision < first).count() != unchanged {
             return Err(diverged("the source has old keys that the store lacks"));
         }
-        // A watch can begin at `end`. It must see each deletion, so each such key must exist before.
+        // A watch can begin at `end`. It must see each deletion, so these keys must exist before.
         batch.changes.extend(deleted.into_iter().map(|key| {
             let (create_revision, mod_revision) = (first, first);
             KeyValue { key, create_revision, mod_revision, version: 1, ..KeyValue::default() }

@@ -24,6 +24,9 @@ pub(super) struct Store {
 
 impl Store {
     pub(super) async fn at(cluster: &Connection, name: &str) -> Result<Self, Failure> {
+        if name == conclave_catalog::DEFAULT_NAME {
+            return Err("the store default cannot follow: name another store".into());
+        }
         let client = cluster.client_of(cluster.endpoints().to_vec(), REQUEST_TIMEOUT).await?;
         let client = client.in_store(name)?.as_administrator();
         Ok(Self { name: name.to_owned(), client, position: RefCell::default() })
