@@ -93,7 +93,11 @@ impl Condition {
             true => "the cluster rebuilds it if most replicas are healthy",
             false => "empty this member's directories, and start it with --rejoin",
         };
-        tracing::error!(%group, %cause, "a replica of a store has failed: check the disk; {remedy}");
+        tracing::error!(
+            %group,
+            %cause,
+            "a replica of a store has failed: check the disk; {remedy}"
+        );
         let mut cases = repairs.cases.lock();
         let delay =
             cases.get(&group).map_or(Duration::ZERO, |last| DELAY_MAX.min(last.delay + DELAY));
