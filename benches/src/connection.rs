@@ -68,10 +68,24 @@ pub enum Call {
     NodeSet,
     /// `Transactions.Txn`
     TxnAcross,
+    /// `KV.DeleteRange`
+    DeleteRange,
+    /// `KV.Compact`
+    Compact,
+    /// `Maintenance.Snapshot`
+    Snapshot,
+    /// `Auth.Authenticate`
+    Authenticate,
+    /// `Auth.UserAdd`
+    UserAdd,
+    /// `Auth.UserGrantRole`
+    UserGrantRole,
+    /// `Auth.AuthEnable`
+    AuthEnable,
 }
 
 impl Call {
-    const ALL: [Call; 17] = [
+    const ALL: [Call; 24] = [
         Call::Range,
         Call::Put,
         Call::Txn,
@@ -89,6 +103,13 @@ impl Call {
         Call::NodeList,
         Call::NodeSet,
         Call::TxnAcross,
+        Call::DeleteRange,
+        Call::Compact,
+        Call::Snapshot,
+        Call::Authenticate,
+        Call::UserAdd,
+        Call::UserGrantRole,
+        Call::AuthEnable,
     ];
 
     /// The path of the method in HTTP requests.
@@ -111,6 +132,13 @@ impl Call {
             Call::NodeList => "/conclave.v1.Nodes/List",
             Call::NodeSet => "/conclave.v1.Nodes/Set",
             Call::TxnAcross => "/conclave.v1.Transactions/Txn",
+            Call::DeleteRange => "/etcdserverpb.KV/DeleteRange",
+            Call::Compact => "/etcdserverpb.KV/Compact",
+            Call::Snapshot => "/etcdserverpb.Maintenance/Snapshot",
+            Call::Authenticate => "/etcdserverpb.Auth/Authenticate",
+            Call::UserAdd => "/etcdserverpb.Auth/UserAdd",
+            Call::UserGrantRole => "/etcdserverpb.Auth/UserGrantRole",
+            Call::AuthEnable => "/etcdserverpb.Auth/AuthEnable",
         }
     }
 }
@@ -120,6 +148,8 @@ impl Call {
 pub enum CallError {
     /// The server returned an error. The fields are the gRPC status code and the error message.
     Status(i32, String),
+    /// The server refused the call. The fields are the name of the limit and the error message.
+    Limit(String, String),
     /// The connection broke. It is unknown whether the server executed the call.
     Broken(String),
 }
@@ -128,6 +158,7 @@ impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             CallError::Status(code, message) => write!(f, "code {code}: {message}"),
+            CallError::Limit(limit, message) => write!(f, "limit {limit}: {message}"),
             CallError::Broken(why) => write!(f, "connection: {why}"),
         }
     }
@@ -293,13 +324,22 @@ impl Connection {
     /// # Errors
     /// See [`CallError`].
     pub async fn call(&mut self, call: Call, request: &Framed) -> Result<Answer, CallError> {
+        match self.call_unread(call, request).await? {
+            Some(body) => receive(body).await,
+            None => Ok(Answer::default()),
+        }
+    }
+
+    /// Sends a request, and returns the body of its answer without reading it.
+    pub(crate) async fn call_unread(
+        &mut self,
+        call: Call,
+        request: &Framed,
+    ) -> Result<Option<RecvStream>, CallError> {
         let (response, mut body) = self.begin(call).await?;
         body.send_data(request.0.clone(), true).map_err(broken)?;
         let (head, body) = response.await.map_err(broken)?.into_parts();
-        match status_of(&head.headers) {
-            Some(status) => status.map(|()| Answer::default()),
-            None => receive(body).await,
-        }
+        status_of(&head.headers).map_or(Ok(Some(body)), |status| status.map(|()| None))
     }
 
     /// Opens a stream on which each request gets one answer.
@@ -352,6 +392,14 @@ impl Conversation {
     /// See [`CallError`]. The call also fails if the server ends the stream.
     pub async fn ask(&mut self, request: &Framed) -> Result<Answer, CallError> {
         self.requests.send_data(request.0.clone(), false).map_err(broken)?;
+        self.receive().await
+    }
+
+    /// Waits for the next answer. The server must send one answer at a time.
+    ///
+    /// # Errors
+    /// See [`ask`](Self::ask).
+    pub async fn receive(&mut self) -> Result<Answer, CallError> {
         if let Answers::Awaited(response) = &mut self.answers {
             let (head, body) = response.await.map_err(broken)?.into_parts();
             if let Some(Err(error)) = status_of(&head.headers) {
@@ -395,7 +443,11 @@ fn status_of(headers: &HeaderMap) -> Option<Result<(), CallError>> {
     }
     let code = status.to_str().ok().and_then(|s| s.parse().ok()).unwrap_or(-1);
     let message = headers.get("grpc-message").and_then(|m| m.to_str().ok()).unwrap_or_default();
-    Some(Err(CallError::Status(code, message.to_owned())))
+    let message = message.replace("%20", " ");
+    Some(Err(match headers.get("conclave-limit").and_then(|limit| limit.to_str().ok()) {
+        Some(limit) => CallError::Limit(limit.to_owned(), message),
+        None => CallError::Status(code, message),
+    }))
 }
 
 fn broken(error: h2::Error) -> CallError {

@@ -10,6 +10,7 @@
 //! - [`growth`] measures writes while a store grows, and can draw a [`chart`].
 //! - [`arrivals`] measures writes while many clients connect.
 //! - [`stores`] measures the cost of many stores in one cluster.
+//! - [`neighbours`] measures what the heavy use of some stores does to another store.
 //! - [`console`] measures the cost of an open web console.
 //! - [`demo`] shows that no data is lost when nodes fail.
 
@@ -26,6 +27,7 @@ pub mod expiry;
 pub mod growth;
 pub mod load;
 pub mod memory;
+pub mod neighbours;
 pub mod process;
 pub mod report;
 pub mod side_by_side;

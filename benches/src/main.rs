@@ -11,6 +11,7 @@ use anyhow::{Result, ensure};
 use clap::builder::PossibleValue;
 use clap::{Parser, ValueEnum};
 use conclave_benches::growth::{self, Growth};
+use conclave_benches::neighbours::{self, Case};
 use conclave_benches::side_by_side::{self, Course};
 use conclave_benches::stores::{self, Figure, Sizes};
 use conclave_benches::subject::Programs;
@@ -84,6 +85,16 @@ struct Cli {
     /// With `--console`: number of seconds for which each view stays open.
     #[arg(long, default_value_t = 30.0)]
     view_seconds: f64,
+    /// Run no workloads. Instead, use stores heavily, and measure the waits in another store.
+    /// Without a value, all cases run.
+    #[arg(long, value_name = "CASES", value_delimiter = ',', num_args = 0..)]
+    neighbours: Option<Vec<Case>>,
+    /// With `--neighbours`: numbers of stores that are used heavily at the same time.
+    #[arg(long, value_delimiter = ',', default_values_t = [1, 20])]
+    heavy_stores: Vec<usize>,
+    /// Run no workloads. Instead, measure how two stores share the resources of the nodes.
+    #[arg(long)]
+    shares: bool,
 }
 
 /// The values of `--only`.
@@ -137,6 +148,12 @@ async fn run(cli: Cli) -> Result<()> {
         return console::run(&subjects, cli.keys, duration).await;
     }
     let duration = Duration::try_from_secs_f64(cli.seconds)?;
+    if let Some(cases) = &cli.neighbours {
+        return neighbours::run(&subjects, cases, &cli.heavy_stores, duration).await;
+    }
+    if cli.shares {
+        return neighbours::shares::run(&subjects, duration).await;
+    }
     if let Some(rate) = cli.new_connections {
         return arrivals::run(&subjects, rate, duration).await;
     }

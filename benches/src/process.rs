@@ -81,13 +81,13 @@ impl Sample {
 /// # Errors
 /// Fails if a process has exited.
 pub fn resident_bytes(pids: &[u32]) -> Result<Vec<u64>> {
-    pids.iter()
-        .map(|pid| {
-            Ok(number(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:")
-                .context("no VmRSS")?
-                * 1024)
-        })
-        .collect()
+    pids.iter().map(|&pid| Ok(status_number(pid, "VmRSS:")? * 1024)).collect()
+}
+
+/// The number after a label in `/proc/PID/status`.
+pub(crate) fn status_number(pid: u32, label: &str) -> Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    number(&status, label).with_context(|| format!("no {label}"))
 }
 
 /// Total bytes written to the device that contains `path`, by all processes since the machine

@@ -83,6 +83,18 @@ impl Certificates {
         self.write(name, &Subject::new(common_name, [LOOPBACK]))
     }
 
+    /// Takes the credentials that `conclave store create` has written to `dir`, under the name of
+    /// their store. They replace [`ROOT`] in this store.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be copied.
+    pub fn adopt(&self, store: &str, dir: &Path) -> Result<()> {
+        let (certificate, key) = self.files(store);
+        fs::copy(dir.join("tls.crt"), certificate)?;
+        fs::copy(dir.join("tls.key"), key)?;
+        Ok(fs::write(self.path(&format!("{store}.adopted")), "")?)
+    }
+
     fn write(&self, name: &str, subject: &Subject) -> Result<()> {
         let authority = Authority::with_key(AUTHORITY, &fs::read_to_string(self.path("ca.key"))?)?;
         let (made, (certificate, key)) = (authority.issue(subject)?, self.files(name));
@@ -167,7 +179,10 @@ impl Target {
     /// # Errors
     /// Fails if the certificate cannot be read.
     pub fn channel(&self, limit: Duration) -> Result<Channel> {
-        self.channel_with(ROOT, limit)
+        let mark =
+            self.certificates.as_ref().map(|all| all.path(&format!("{}.adopted", self.store)));
+        let has_own = mark.is_some_and(|mark| mark.exists());
+        self.channel_with(if has_own { &self.store } else { ROOT }, limit)
     }
 
     /// Connects with this certificate. The connection opens at the first request, and reconnects

@@ -16,6 +16,8 @@ mod leases;
 mod lists;
 #[path = "cluster/moving.rs"]
 mod moving;
+#[path = "cluster/neighbours.rs"]
+mod neighbours;
 #[path = "cluster/recovery.rs"]
 mod recovery;
 #[path = "cluster/rejoining.rs"]

@@ -220,3 +220,19 @@ fn the_job_gives_an_existing_root_the_password_of_a_secret() -> Result<()> {
     ensure!(refused.contains("root cannot log in"), "{refused}");
     release.check("default")
 }
+
+#[test]
+fn the_job_creates_and_prunes_the_stores_of_the_values() -> Result<()> {
+    let mut release = Release::secured("")?;
+    let authority = Authority::new("etcd-ca")?.certificate();
+    let a = json!({ "name": "a", "quota-bytes": 1_u64 << 33, "client-ca": authority });
+    release.values["stores"] = json!([a, { "name": "b", "compaction": false }]);
+    release.helm(UPGRADE)?;
+    ensure!(release.conclave("store show a")?["quota_bytes"] == 1_u64 << 33);
+    ensure!(word(&release.conclave("store credentials")?, "/credentials/0/store") == "a");
+    (release.values["stores"], release.values["pruneStores"]) = (json!([a]), json!(true));
+    release.helm(UPGRADE)?;
+    let all = release.conclave("store list")?;
+    ensure!(all["default_closed"] == true && word(&all, "/stores/2/state") == "deleted", "{all}");
+    Ok(())
+}

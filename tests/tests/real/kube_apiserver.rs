@@ -1,4 +1,4 @@
-//! kube-apiserver: it chooses its store by host name, and its certificate names its user.
+//! kube-apiserver: its certificate chooses its store and names its user, as the manual describes.
 //!
 //! If one of its watches of the store ends, kube-apiserver reads all objects of that kind again,
 //! and ends the watches of its own clients. The test looks for both effects.
@@ -7,16 +7,15 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::access::{DOMAIN, ROOT};
 use serde_json::json;
 use xtask::server::Ports;
 
 use crate::disturbances::{Counts, Program, Writer, cluster, disturb};
 use crate::sandbox::{Process, for_store};
-use crate::{directory, output, programs};
+use crate::{directory, output, pages, programs};
 
 const STORE: &str = "kubernetes";
-const MAPS: &str = "api/v1/namespaces/default/configmaps";
+pub(crate) const MAPS: &str = "api/v1/namespaces/default/configmaps";
 
 struct Kubernetes {
     writer: Writer,
@@ -52,7 +51,7 @@ impl Program for Kubernetes {
     }
 }
 
-fn request(certificates: &Path, port: u16, path: &str) -> Result<Command> {
+pub(crate) fn request(certificates: &Path, port: u16, path: &str) -> Result<Command> {
     let mut curl = programs::curl()?;
     curl.current_dir(certificates).args(["--cacert", "ca.pem", "--cert", "app.pem"]);
     curl.args(["--key", "app.key", "--no-buffer", "--header", "Content-Type: application/json"]);
@@ -66,15 +65,14 @@ async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
     let program = programs::from_conda("kube-apiserver", "kubernetes-server")?;
     let (dir, port) = (directory()?, Ports::free(1)[0].client);
     let mut command = for_store(dir.path(), STORE)?;
-    let mut trial = cluster(&[STORE]).await?;
+    let mut trial = cluster(&[]).await?;
     let certificates = trial.certificates()?.path("");
-    let servers = trial.endpoints().join(",").replace("127.0.0.1", &format!("{STORE}.{DOMAIN}"));
-    command.arg(&program).args(["--etcd-servers", &servers, "--secure-port", &port.to_string()]);
+    let printed = pages::create_store(&trial, STORE, dir.path()).await?;
+    let flags: Vec<_> = printed.split_whitespace().filter(|it| it.starts_with("--etcd-")).collect();
+    let files = flags[1..].join("\n").replace(&format!("{}/", dir.path().display()), "");
+    ensure!(pages::block(STORE, "text")?.contains(&files), "the page lacks {files}");
+    command.arg(&program).args(flags).args(["--secure-port", &port.to_string()]);
     for (flag, file) in [
-        ("--etcd-cafile", "ca.pem"),
-        // Only root may compact the history.
-        ("--etcd-certfile", &format!("{ROOT}.pem")),
-        ("--etcd-keyfile", &format!("{ROOT}.key")),
         ("--client-ca-file", "ca.pem"),
         ("--tls-cert-file", "server.pem"),
         ("--tls-private-key-file", "server.key"),
@@ -98,7 +96,11 @@ async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
         let map = json!({ "metadata": { "name": format!("m{number}") } });
         output(request(&certificates, port, MAPS)?.args(["--data", &map.to_string()]))
     });
-    let stored = trial.client()?.in_store(STORE)?.get("/registry/namespaces/default").await?;
+    let stored = trial
+        .client_of(trial.endpoints(), STORE)?
+        .in_store(STORE)?
+        .get("/registry/namespaces/default")
+        .await?;
     stored.context("kube-apiserver uses another store")?;
     disturb(&mut trial, STORE, &mut Kubernetes { writer, watch, server, lines_read: 0 }).await
 }

@@ -8,6 +8,8 @@ mod chart;
 mod disturbances;
 mod go_client;
 mod kube_apiserver;
+mod moving_in;
+mod pages;
 mod patroni;
 mod pods;
 mod programs;

@@ -1,4 +1,5 @@
-//! Patroni: a primary and a standby of PostgreSQL use the JSON gateway, with a password.
+//! Patroni: a primary and a standby of PostgreSQL use the JSON gateway, with a password. Their
+//! certificate chooses the store, as the manual describes.
 //!
 //! The test changes Patroni's shared settings through the primary. The standby learns them from its
 //! watch. Patroni opens this watch again after each error, and logs the error.
@@ -8,14 +9,14 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::access::{DEFAULT, DOMAIN, PASSWORD, USER};
+use conclave_tests::access::{DEFAULT, PASSWORD, ROOT, USER};
 use conclave_tests::trial::Trial;
 use serde_json::{Value as Json, json};
 use xtask::{postgres, server::Ports};
 
 use crate::disturbances::{Counts, Program, Writer, cluster, disturb};
 use crate::sandbox::{Process, for_store};
-use crate::{directory, output, programs};
+use crate::{directory, output, pages, programs, yaml};
 
 const STORE: &str = "patroni";
 /// A replica that moves away closes its watch streams with this error. etcd's Go client opens such
@@ -39,9 +40,13 @@ fn request(port: u16, path: &str) -> Result<Command> {
 
 impl Database {
     fn start(trial: &Trial, dir: &Path, name: &str) -> Result<Self> {
-        let (ports, certificates) = (Ports::free(1)[0], trial.certificates()?);
+        let ports = Ports::free(1)[0];
         let [api, sql] = [ports.client, ports.peer].map(|port| format!("127.0.0.1:{port}"));
-        let hosts = trial.ports().iter().map(|ports| format!("{STORE}.{DOMAIN}:{}", ports.client));
+        let section = pages::block(STORE, "yaml")?.replace("/etc/conclave", &dir.to_string_lossy());
+        let mut etcd = yaml::parse(&section)?[0]["etcd3"].take();
+        // Patroni must learn the other addresses from the list of members.
+        etcd["hosts"] = json!(format!("127.0.0.1:{}", trial.ports()[0].client));
+        (etcd["username"], etcd["password"]) = (json!(USER), json!(PASSWORD));
         // The PATH may have links to only some of PostgreSQL's programs.
         let linked = postgres::programs().context("install the server of PostgreSQL")?;
         let initdb = linked.join("initdb").canonicalize()?;
@@ -50,15 +55,7 @@ impl Database {
             "name": name,
             "restapi": { "listen": api, "connect_address": api },
             "watchdog": { "mode": "off" },
-            "etcd3": {
-                "protocol": "https",
-                "hosts": hosts.collect::<Vec<_>>(),
-                "username": USER,
-                "password": PASSWORD,
-                "cacert": certificates.path("ca.pem"),
-                "cert": certificates.path("nameless.pem"),
-                "key": certificates.path("nameless.key"),
-            },
+            "etcd3": etcd,
             "bootstrap": { "dcs": { "loop_wait": 1 }, "initdb": ["no-sync", { "auth": "trust" }] },
             "postgresql": {
                 "listen": sql,
@@ -129,7 +126,8 @@ impl Program for Pair {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_primary_keeps_its_role_and_planned_work_fails_no_request() -> Result<()> {
     print!("{}", output(Command::new(programs::patroni()?).arg("--version"))?);
-    let (mut trial, dir) = (cluster(&[STORE]).await?, directory()?);
+    let (mut trial, dir) = (cluster(&[]).await?, directory()?);
+    pages::create_store(&trial, STORE, dir.path()).await?;
     let mut primary = Database::start(&trial, dir.path(), "a")?;
     primary.wait_for("primary")?;
     let mut standby = Database::start(&trial, dir.path(), "b")?;
@@ -146,8 +144,12 @@ async fn the_primary_keeps_its_role_and_planned_work_fails_no_request() -> Resul
     let Pair { writer, primary, mut standby } = pair;
     drop((writer, primary));
     standby.wait_for("primary")?;
-    for store in [STORE, DEFAULT] {
-        let leader = trial.client()?.in_store(store)?.get("/service/db/leader").await?;
+    for (store, certificate) in [(STORE, STORE), (DEFAULT, ROOT)] {
+        let leader = trial
+            .client_of(trial.endpoints(), certificate)?
+            .in_store(store)?
+            .get("/service/db/leader")
+            .await?;
         ensure!(leader.is_some() == (store == STORE), "the store {store} has {leader:?}");
     }
     Ok(())

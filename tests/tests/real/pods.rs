@@ -89,8 +89,9 @@ impl Pods {
     /// the other, and runs the jobs.
     pub(crate) fn apply(&mut self, objects: &[Json]) -> Result<()> {
         let all = |kind: &'static str| objects.iter().filter(move |object| object["kind"] == kind);
-        for secret in all("Secret") {
-            for (key, value) in secret["stringData"].as_object().context("no data")? {
+        for secret in all("Secret").chain(all("ConfigMap")) {
+            let data = secret.get("stringData").unwrap_or(&secret["data"]);
+            for (key, value) in data.as_object().context("no data")? {
                 fs::write(self.volume(word(secret, "/metadata/name"))?.join(key), word(value, ""))?;
             }
         }
@@ -104,7 +105,9 @@ impl Pods {
             self.start(number)?;
             self.probe(number)?;
         }
-        all("Job").try_for_each(|job| self.run(&job["spec"]["template"]).map(drop))
+        let mut jobs: Vec<_> = all("Job").collect();
+        jobs.sort_by_key(|job| word(job, "/metadata/annotations/helm.sh~1hook-weight"));
+        jobs.into_iter().try_for_each(|job| self.run(&job["spec"]["template"]).map(drop))
     }
 
     /// Stops all members. Their volumes stay.
@@ -170,7 +173,9 @@ impl Pods {
         for mount in list(container, "/volumeMounts") {
             let volume = list(pod, "/spec/volumes").iter().find(|it| it["name"] == mount["name"]);
             let named = volume.and_then(|it| {
-                it.pointer("/secret/secretName").or(it.pointer("/persistentVolumeClaim/claimName"))
+                let names =
+                    ["/secret/secretName", "/configMap/name", "/persistentVolumeClaim/claimName"];
+                names.into_iter().find_map(|name| it.pointer(name))
             });
             let own = format!("{}-{name}", word(mount, "/name"));
             command.arg(if mount["readOnly"] == true { "--ro-bind" } else { "--bind" });
