@@ -416,6 +416,10 @@ fn copy(
     size_bytes: &mut usize,
     page: &mut Changes,
 ) -> Slice {
+    // A batch can have closed a gap since the caller's check. Its changes are not the source's.
+    if page.from < state.stores.follower.gap_end() {
+        return Slice::Gone;
+    }
     let end = state.head.end();
     let mut at = from;
     while at < end {

@@ -5,7 +5,9 @@ use std::convert::Infallible;
 
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
+use conclave_fair::Limit;
 use conclave_kv::watch::{Body, Frame, Refusal};
+use conclave_runtime::limits::TRAILER;
 use prost::Message;
 use prost::bytes::BufMut;
 use tonic::Status;
@@ -18,8 +20,13 @@ const REQUEST_BYTES: usize = 256;
 pub(super) const HEAD_BYTES: usize = 96;
 
 /// Appends gRPC's prefix and the response without its events. Returns the size of the events, which
-/// must follow.
-pub(super) fn begin(header: ResponseHeader, frame: &Frame, out: &mut Vec<u8>) -> usize {
+/// must follow. A refusal for too many requests names `limit`.
+pub(super) fn begin(
+    header: ResponseHeader,
+    frame: &Frame,
+    limit: Option<Limit>,
+    out: &mut Vec<u8>,
+) -> usize {
     let mut events_bytes = 0;
     let mut head = WatchResponse {
         header: Some(ResponseHeader { revision: frame.revision, ..header }),
@@ -30,7 +37,7 @@ pub(super) fn begin(header: ResponseHeader, frame: &Frame, out: &mut Vec<u8>) ->
         Body::Created => head.created = true,
         Body::Refused(refusal) => {
             (head.created, head.canceled) = (true, true);
-            head.cancel_reason = reason(refusal);
+            head.cancel_reason = reason(refusal, limit);
         }
         Body::Canceled => head.canceled = true,
         Body::Compacted(oldest) => (head.canceled, head.compact_revision) = (true, *oldest),
@@ -49,8 +56,11 @@ pub(super) fn begin(header: ResponseHeader, frame: &Frame, out: &mut Vec<u8>) ->
 
 /// The text of a refusal. For a missing permission, the text has the form
 /// `rpc error: code = ... desc = ...`, as in etcd.
-fn reason(refusal: &Refusal) -> String {
+fn reason(refusal: &Refusal, limit: Option<Limit>) -> String {
     use EtcdError::{AuthOldRevision, InvalidAuthToken, PermissionDenied, UserEmpty};
+    if let (Refusal::Etcd(EtcdError::TooManyRequests), Some(limit)) = (refusal, limit) {
+        return format!("{refusal} ({TRAILER}: {})", limit.name());
+    }
     match refusal {
         Refusal::Etcd(
             error @ (AuthOldRevision | InvalidAuthToken | PermissionDenied | UserEmpty),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use conclave_api::etcdserverpb::ResponseHeader;
-use conclave_fair::{Account, Memory, Reservation};
+use conclave_fair::{Account, Limit, Memory, Reservation};
 use conclave_kv::watch::{Body, Frame, StreamId};
 use tonic::Status;
 
@@ -39,6 +39,8 @@ pub(super) struct Outbox {
     pub(super) has_backlog: bool,
     /// Whether the stream's queue in the hub is full too.
     pub(super) is_hub_full: bool,
+    /// The last limit at which the pump has refused a watch of this stream.
+    pub(super) limit: Option<Limit>,
     frames: VecDeque<Frame>,
     /// The unsent events of the response that is being sent.
     rest: VecDeque<Bytes>,
@@ -59,6 +61,7 @@ impl Outbox {
             asked_bytes: 0,
             has_backlog: false,
             is_hub_full: false,
+            limit: None,
             frames: VecDeque::new(),
             rest: VecDeque::new(),
             size_bytes: 0,
@@ -139,7 +142,8 @@ impl Outbox {
                     self.events -= 1;
                 }
             } else if !continues && let Some(frame) = self.frames.pop_front() {
-                self.size_bytes -= frame.size_bytes() - codec::begin(header(), &frame, &mut chunk);
+                let events_bytes = codec::begin(header(), &frame, self.limit, &mut chunk);
+                self.size_bytes -= frame.size_bytes() - events_bytes;
                 if let Body::Events { events, .. } = frame.body {
                     self.rest = events.into();
                 }

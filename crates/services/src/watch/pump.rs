@@ -174,7 +174,8 @@ impl Pump {
             (Order::Create(request), Some(id)) => match self.admit_watch() {
                 Ok(()) => self.hub.create(id, &request, self.reader.now()),
                 Err(limit) => {
-                    // The stream continues, so the client cannot get a status with a trailer.
+                    // The stream continues, so the reason names the limit in place of a trailer.
+                    outbox.lock().limit = Some(limit);
                     drop(refuse(&self.account, limit));
                     self.refuse(id, EtcdError::TooManyRequests);
                 }

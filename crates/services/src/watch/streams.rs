@@ -77,6 +77,10 @@ impl Shared {
             pump.handle(&outbox, order);
             handled += 1;
         }
+        if handled > 0 {
+            // The metrics must count a watch before its client can read the confirmation.
+            *self.stats.lock() = pump.stats();
+        }
         pump.advance(now) || !self.orders.lock().is_empty()
     }
 }

@@ -5,7 +5,6 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{PutRequest, WatchCreateRequest, WatchResponse};
 use conclave_config::Config;
 use conclave_consensus::{Ballot, Entry, Epoch, GroupId, Kind, NodeId, ProposalId};
@@ -89,7 +88,8 @@ fn a_store_at_its_limit_refuses_watches_until_one_ends() {
     let mut store = Store::new(Account::default());
     store.account.set_limits(0, 1);
     let (first, _) = store.watch();
-    assert_eq!(store.watch().1.cancel_reason, EtcdError::TooManyRequests.text());
+    let reason = store.watch().1.cancel_reason;
+    assert_eq!(reason, "etcdserver: too many requests (conclave-limit: watches)");
     assert_eq!(store.account.refusals(Limit::Watches), 1);
     store.order(&first, Order::Close);
     assert!(!store.watch().1.canceled);
