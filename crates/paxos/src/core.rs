@@ -118,7 +118,7 @@ pub struct Paxos {
     /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. During this
     /// time, the priority in `settings` is 0, and this field saves the configured priority.
     yielded_priority: Option<u8>,
-    memory_limits: MemoryLimits,
+    pub(crate) memory_limits: MemoryLimits,
     pub(crate) random: Random,
     pub(crate) now: Time,
 

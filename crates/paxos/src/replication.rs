@@ -189,7 +189,9 @@ impl Paxos {
     /// its undecided entries, including this entry.
     fn has_room_for(&self, slot: Slot, unchosen_bytes: usize) -> bool {
         let slots_max = self.settings.uncommitted_entries_max.saturating_mul(WINDOW);
-        let bytes_max = self.settings.uncommitted_bytes_max.saturating_mul(WINDOW as usize);
+        // A shortage of memory must not lower this limit. The follower could then refuse the entry
+        // for a gap, or a new leader's entries. Its undecided entries would stay forever.
+        let bytes_max = self.memory_limits.uncommitted_bytes_max().saturating_mul(WINDOW as usize);
         slot.0 <= self.received.0.saturating_add(slots_max) && unchosen_bytes <= bytes_max
     }
 

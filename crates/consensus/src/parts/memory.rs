@@ -23,6 +23,12 @@ impl MemoryLimits {
         }
     }
 
+    /// The value of [`Settings::uncommitted_bytes_max`] at the boot.
+    #[must_use]
+    pub fn uncommitted_bytes_max(&self) -> usize {
+        self.uncommitted
+    }
+
     /// Changes `settings` for [`Consensus::limit_memory`](crate::Consensus::limit_memory).
     pub fn lower(&self, settings: &mut Settings, bytes: usize) {
         let bytes = bytes.max(1);

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use conclave_consensus::{
     Input, Kind, MembershipChange, Message, NodeId, Outcome, ReplicaId, Settings, Slot,
-    cluster::{Cluster, ELECTION, HEARTBEAT, replica},
+    cluster::{Cluster, ELECTION, Engine, HEARTBEAT, replica},
 };
 use conclave_paxos::describe;
 
@@ -62,7 +62,27 @@ fn slots_are_chosen_in_any_order_and_delivered_in_log_order() {
 
 #[test]
 fn a_lost_proposal_is_resent() {
-    let mut cluster = led_by_one(3);
+    lose_the_first_of_two_proposals(led_by_one(3));
+}
+
+#[test]
+fn a_follower_that_is_short_of_memory_still_fills_its_gap() {
+    let engine = Engine {
+        boot: |boot, settings| {
+            let mut core = (PAXOS.boot)(boot, settings)?;
+            if core.replica() == replica(2) {
+                core.limit_memory(1);
+            }
+            Ok(core)
+        },
+        ..PAXOS
+    };
+    let mut cluster = Cluster::new(engine, 3, 1);
+    cluster.elect_this(replica(1));
+    lose_the_first_of_two_proposals(cluster);
+}
+
+fn lose_the_first_of_two_proposals(mut cluster: Cluster) {
     cluster.cut.insert((replica(1), replica(3)));
     for lost in [true, false] {
         cluster.propose(replica(1), 1).unwrap();

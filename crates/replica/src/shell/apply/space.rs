@@ -135,6 +135,9 @@ impl Applying {
             // The host refuses the cut while a node of the group is down, so check again later.
             results.inputs.push(ShellInput::CutIdleLog { group, below });
             self.usage.idle_cut_at = Some(now.after(IDLE_LOG_AFTER));
+            // The log always keeps its last entry, which can exceed the limit. So count what an
+            // earlier cut has left.
+            self.usage.log.set(shared.log().newest_within(group, self.usage.log.bytes()).0);
         } else {
             self.usage.log.set(bytes);
             self.usage.idle_cut_at = Some(Time(u64::MAX));
