@@ -3,15 +3,16 @@
 use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
+use conclave_api::grpc::health::v1::{HealthCheckRequest, health_client::HealthClient};
 use conclave_client::Error;
-use conclave_console::problems::{CRITICAL, MEMBER, problems, sentence};
-use futures::future::join3;
+use conclave_console::problems::{CRITICAL, MEMBER, is_slow_disk, problems, sentence};
+use futures::future::{join_all, try_join3};
 use serde::Serialize;
 
 use super::advice::with_connection;
 use super::arguments::Arguments;
 use super::connection::{Connection, block_on};
-use super::members::{self, Member};
+use super::members::{self, MEMBER_TIMEOUT, Member};
 use super::output::{Format, bytes, table};
 use super::top::{fleet, shown};
 use super::{Command, Failure, Run};
@@ -56,6 +57,8 @@ const SHOWN_BY_MEMBERS: [(&str, &str); 4] = [
 struct Report {
     well: bool,
     problems: Vec<Problem>,
+    /// Slow disks. On a quiet member, one slow sync is enough, so the command does not fail.
+    notes: Vec<Problem>,
     /// The id in hexadecimal form, as in etcd's tools.
     cluster_id: String,
     members: Vec<Member>,
@@ -70,9 +73,11 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let (found, clusters, fleet) = block_on(async {
         let fleet = async { Ok::<_, Failure>(fleet(&connection.client().await?, true).await) };
-        let (found, clusters, fleet) =
-            join3(members::find(&connection), members::clusters(&connection), fleet).await;
-        Ok((found.map_err(|error| explain_silence(error, arguments))?, clusters, fleet?))
+        let clusters = async { Ok(members::clusters(&connection).await) };
+        match try_join3(members::find(&connection), clusters, fleet).await {
+            Err(error) => Err(explain_silence(error, &connection, arguments).await),
+            answers => answers,
+        }
     })?;
     let problems = problems(&found.members.iter().map(judged).collect::<Vec<_>>());
     let problems = problems
@@ -106,9 +111,12 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Ok(None) | Err(_) => {}
     }
     problems.sort_by_key(|problem| problem.severity != CRITICAL);
+    let (notes, problems): (Vec<Problem>, Vec<Problem>) =
+        problems.into_iter().partition(|of| is_slow_disk(&of.kind, &of.what));
     let report = Report {
         well: problems.is_empty(),
         problems,
+        notes,
         cluster_id: format!("{:x}", found.cluster_id),
         members: found.members,
         checked_stores,
@@ -118,19 +126,33 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Adds advice if no member has answered a user. Running members without a leader cannot log a user
-/// in, so the command cannot tell them from stopped ones.
-fn explain_silence(error: Failure, arguments: &Arguments) -> Failure {
-    let is_silence =
-        matches!(error.downcast_ref(), Some(Error::Unavailable { .. } | Error::NoAnswer { .. }));
-    if !is_silence || arguments.text("user").is_none() {
+/// Adds advice if members run but do not answer. Without a quorum, a member cannot log a user in.
+/// After a restart, it also needs a quorum to learn what a client certificate allows.
+async fn explain_silence(error: Failure, to: &Connection, arguments: &Arguments) -> Failure {
+    if !error.downcast_ref::<Error>().is_some_and(Error::is_transient) {
+        return error;
+    }
+    let checks = to.endpoints().iter().map(|url| if_running(url, arguments));
+    let running: Vec<&str> = join_all(checks).await.into_iter().flatten().collect();
+    if running.is_empty() {
         return error;
     }
     format!(
-        "{error}; a login needs a leader, so if the members run, see their logs: \"it belongs to \
-         cluster\" means that their cluster ids differ"
+        "{error}; a member runs at {}, but probably has no quorum: start the other members, or \
+         repair the network; if they run, see their logs: \"it belongs to cluster\" means that \
+         their cluster ids differ; if their data is lost, see docs/operations/lost-quorum.md",
+        running.join(" and at ")
     )
     .into()
+}
+
+/// Returns `url` if it answers gRPC's health check, which needs no login, store or quorum.
+async fn if_running<'a>(url: &'a str, arguments: &Arguments) -> Option<&'a str> {
+    let value = |flag: &str| arguments.text(flag).filter(|_| !matches!(flag, "user" | "store"));
+    let connection = Connection::read(url, value, "").ok()?;
+    let client = connection.client_of(vec![url.to_owned()], MEMBER_TIMEOUT).await.ok()?;
+    let check = |channel, request| async move { HealthClient::new(channel).check(request).await };
+    client.ask(HealthCheckRequest::default(), check).await.is_ok().then_some(url)
 }
 
 /// The problem that the endpoints belong to more than one cluster.
@@ -218,7 +240,12 @@ impl Report {
                 &format!("\nStores whose members do not report their health: {unknown}.\n")
             }
         };
-        text + "\n" + &table(&rows) + stores
+        text.push_str(&format!("\n{}{stores}", table(&rows)));
+        for Problem { what, remedy, .. } in &self.notes {
+            let (what, remedy) = (shown(what.as_bytes()), shown(remedy.as_bytes()));
+            text.push_str(&format!("\nNote: {what}\n  {remedy}\n"));
+        }
+        text
     }
 }
 

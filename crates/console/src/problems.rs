@@ -29,6 +29,14 @@ pub const CRITICAL: &str = "critical";
 pub(crate) const WARNING: &str = "warning";
 /// The kind of the problems that [`problems`] finds.
 pub const MEMBER: &str = "member";
+/// The kind of the problems that `of_machines` finds.
+pub(crate) const MACHINE: &str = "machine";
+const SLOW_DISK: &str = "has a slow disk:";
+
+/// Whether a problem is only about slow syncs that have ended.
+pub fn is_slow_disk(kind: &str, cause: &str) -> bool {
+    kind == MACHINE && cause.contains(SLOW_DISK)
+}
 
 /// The problems found so far, and the member that is being checked.
 struct Findings {
@@ -225,7 +233,7 @@ fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut F
         findings.add(
             WARNING,
             format!(
-                "{name} has a slow disk: in the last minute, 1 of 100 syncs took up to {} ms.",
+                "{name} {SLOW_DISK} in the last minute, 1 of 100 syncs took up to {} ms.",
                 state.sync_p99_us / 1_000
             ),
             "Check what else uses the disk, or use a faster one. `conclave check` measures a disk.",
@@ -447,7 +455,9 @@ mod tests {
             ),
         ];
         for (change, words) in cases {
-            assert_only(&after(|members| change(members[1].state.as_mut().unwrap())), &[words]);
+            let found = after(|members| change(members[1].state.as_mut().unwrap()));
+            assert_only(&found, &[words]);
+            assert_eq!(is_slow_disk(MACHINE, &found[0]), words.starts_with("syncs"));
         }
     }
 

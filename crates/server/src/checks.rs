@@ -5,9 +5,8 @@ use std::sync::atomic::AtomicU64;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{AlarmMember, AlarmType};
 use conclave_backend::Stores;
-use conclave_catalog::{CATALOG, DEFAULT};
+use conclave_catalog::{Reader, State};
 use conclave_kv::KvError;
-use conclave_metrics::StoreFacts;
 use conclave_services::{ServiceContext, check_read};
 
 /// One check of `/livez` or `/readyz`. Each check also has a separate path, for example
@@ -54,13 +53,10 @@ pub(super) struct CheckCounts {
 
 /// The alarms that make this node useless to clients. An alarm of `default` is active on all nodes
 /// at once. If the cluster has other stores, a load balancer must not cut them off because of it.
-pub(super) async fn alarms_of_node(
-    context: &ServiceContext,
-    stores: &dyn Stores,
-) -> Vec<AlarmMember> {
+pub(super) fn alarms_of_node(context: &ServiceContext, stores: &dyn Stores) -> Vec<AlarmMember> {
     let mut alarms = context.refusing_alarms();
-    let is_named = |store: &StoreFacts| ![DEFAULT.0, CATALOG.0].contains(&store.id);
-    if !alarms.is_empty() && stores.metrics().await.facts.iter().any(is_named) {
+    let has_others = |of: &Reader| of.stores().iter().any(|store| store.state() == State::Active);
+    if !alarms.is_empty() && stores.catalog_reader().is_some_and(has_others) {
         alarms.clear();
     }
     alarms
@@ -87,7 +83,7 @@ impl Check {
         match self {
             Self::DataCorruption => {
                 let is_corrupt = |alarm: &AlarmMember| alarm.alarm() == AlarmType::Corrupt;
-                match alarms_of_node(context, stores).await.iter().any(is_corrupt) {
+                match alarms_of_node(context, stores).iter().any(is_corrupt) {
                     true => Err("alarm activated: CORRUPT".to_owned()),
                     false => Ok(()),
                 }

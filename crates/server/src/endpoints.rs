@@ -158,7 +158,7 @@ impl Endpoints {
     async fn health(&self, uri: &Uri) -> Response<Body> {
         let serializable = parameters(uri, "serializable").next() == Some("true");
         let is_excluded = |alarm: &str| parameters(uri, "exclude").any(|name| name == alarm);
-        let alarms = alarms_of_node(&self.context, &*self.stores).await;
+        let alarms = alarms_of_node(&self.context, &*self.stores);
         let mut alarms = alarms.iter().map(|alarm| alarm.alarm().as_str_name());
         let reason = if let Some(alarm) = alarms.find(|alarm| !is_excluded(alarm)) {
             Some(format!("ALARM {alarm}"))

@@ -26,7 +26,7 @@ use self::report::Report;
 pub(crate) use self::usage::Meters;
 use self::usage::Usage;
 use crate::peer_requests::Topic;
-use crate::problems::{CRITICAL, MEMBER, WARNING, bytes, of_machines, problems};
+use crate::problems::{CRITICAL, MACHINE, MEMBER, WARNING, bytes, of_machines, problems};
 use crate::{Console, count, now_ms};
 
 /// Time that a store gets to finish an election before it counts as leaderless.
@@ -66,7 +66,7 @@ impl Console {
             member_id: 0,
         }));
         now.problems.sort_by_key(|problem| problem.severity != CRITICAL);
-        for (kind, found) in [("machine", of_machines), (MEMBER, of_members)] {
+        for (kind, found) in [(MACHINE, of_machines), (MEMBER, of_members)] {
             let found = found.into_iter().map(|of| problem(kind, &of.severity, of.what, of.remedy));
             fleet.problems.splice(..0, found);
         }

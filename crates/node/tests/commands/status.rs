@@ -1,9 +1,13 @@
 //! Tests `conclave status`, and what all commands have in common.
 
+use std::fs;
+
 use conclave_node::config::url::Url;
+use conclave_tls::{Authority, Subject};
 use serde_json::Value;
 
 use crate::cluster::{Cluster, LIMIT, conclave};
+use crate::secured::{secure, shell};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_healthy_cluster_is_shown_from_any_member() {
@@ -37,6 +41,29 @@ async fn a_stopped_member_and_a_lost_quorum_are_named() {
     let problem = "at least 1 of these members: n1, n2";
     let told = async { while !conclave(&line).await.output.contains(problem) {} };
     tokio::time::timeout(LIMIT, told).await.unwrap();
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_with_a_certificate_learns_that_a_restarted_member_has_no_quorum() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, authority) = (directory.path(), Authority::new("test").unwrap());
+    let own = authority.issue(&Subject::new("own", ["127.0.0.1"])).unwrap();
+    fs::write(path.join("the ca.pem"), authority.certificate()).unwrap();
+    fs::write(path.join("own.pem"), &own.certificate).unwrap();
+    fs::write(path.join("own.key"), &own.key).unwrap();
+    let mut cluster = Cluster::start(2, |config| secure(config, path)).await;
+    let [first, second] = [0, 1].map(|at| format!("https://{}", cluster.endpoint(at)));
+    let flags =
+        format!("--endpoints={first},{second} --cacert='the ca.pem' --cert=own.pem --key=own.key");
+    let created = shell(path, &format!("conclave store create t1 {flags}")).await;
+    assert_eq!(created.code, 0, "{created:?}");
+    cluster.stop(0).await;
+    cluster.stop(1).await;
+    cluster.start_member(0).await;
+    let shown = shell(path, &format!("conclave status {flags}")).await;
+    let diagnosis = format!("a member runs at {first}, but probably has no quorum");
+    assert!(shown.code == 1 && shown.errors.contains(&diagnosis), "{shown:?}");
     cluster.shutdown().await;
 }
 
