@@ -180,7 +180,9 @@ async fn a_running_etcd_becomes_a_store_despite_kills_and_compactions() -> Resul
     ensure!(everything(&source).await? == everything(&store).await?);
     ensure!(store.get("lock").await?.is_none() && store.renew(&[LeaseId(9)]).await?[0].is_some());
     store.put("k", "v").await?;
-    ensure!(trial.nodes().any(|node| trial.log_text(node).contains("store promote")), "no audit");
+    let logs: String = trial.nodes().map(|node| trial.log_text(node)).collect();
+    let is_audit = |line: &str| ["store promote", "t7", "127."].iter().all(|it| line.contains(*it));
+    ensure!(logs.lines().any(is_audit), "no audit line names the store and the client");
     create()?.ends(1, "follows nothing").await
 }
 
