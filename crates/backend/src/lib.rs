@@ -265,6 +265,13 @@ pub trait Backend: Send + Sync {
         false
     }
 
+    /// If this store's keys need this much memory, another member with a replica has no memory for
+    /// more. The services call this method for every command, so it must be cheap. By default,
+    /// there is no limit.
+    fn others_keys_bytes_max(&self) -> Option<u64> {
+        None
+    }
+
     /// The node's metrics for `/metrics`. The services add their own metrics.
     fn metrics(&self) -> BackendMetrics;
 

@@ -110,7 +110,10 @@ impl Account {
     /// # Errors
     /// [`Limit::Keys`] if the keys of all tenants fill the budget.
     pub fn check_growth(&self) -> Result<(), Limit> {
-        self.0.totals.check_growth(self.bytes_of(Memory::Keys))
+        match self.0.totals.keys_bytes_max() {
+            Some(max) if self.bytes_of(Memory::Keys) >= max => Err(Limit::Keys),
+            _ => Ok(()),
+        }
     }
 
     /// The [`excess_bytes`](Budget::excess_bytes) of the whole budget.

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 
+use crate::Account;
 use crate::admission::oversized_bytes_max;
 use crate::waiting::Lines;
-use crate::{Account, Limit};
 
 /// The memory budget of a process, with an [`Account`] for each tenant. Clones share the budget.
 /// The default budget has no limit.
@@ -48,17 +48,14 @@ impl Totals {
         bytes.saturating_add(self.keys_bytes.load(Relaxed)) <= oversized_bytes_max(self.limit_bytes)
     }
 
-    /// Checks whether a tenant whose keys need `own_bytes` can add keys.
-    pub(crate) fn check_growth(&self, own_bytes: usize) -> Result<(), Limit> {
+    pub(crate) fn keys_bytes_max(&self) -> Option<usize> {
         let (keys, sixteenth) = (self.keys_bytes.load(Relaxed), self.limit_bytes / 16);
         // The size of keys is an estimate. If it is too low, the rest shows as uncounted memory.
         let with_uncounted = keys.saturating_add(self.uncounted_bytes.load(Relaxed));
+        let free_below = |end: usize, used: usize| (end * sixteenth).saturating_sub(used);
+        let free = free_below(11, keys).min(free_below(14, with_uncounted));
         // Tenants with few keys can grow longer than those that have filled the memory.
-        let fits = |used: usize, end: usize| {
-            let free = (end * sixteenth).saturating_sub(used);
-            free > sixteenth || own_bytes < free / 2
-        };
-        if fits(keys, 11) && fits(with_uncounted, 14) { Ok(()) } else { Err(Limit::Keys) }
+        (free <= sixteenth).then_some(free / 2)
     }
 }
 
@@ -134,6 +131,12 @@ impl Budget {
     #[must_use]
     pub fn excess_bytes(&self) -> usize {
         self.totals.excess_bytes()
+    }
+
+    /// A tenant whose keys need this much memory cannot add keys. `None` while all tenants can.
+    #[must_use]
+    pub fn keys_bytes_max(&self) -> Option<usize> {
+        self.totals.keys_bytes_max()
     }
 
     /// Whether this value has a clone.

@@ -215,6 +215,7 @@ fn begin_tasks(
         group.clone(),
         registry,
         Arc::clone(&transport),
+        budget.clone(),
     );
     let features = Features::new(
         own,

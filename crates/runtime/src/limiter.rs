@@ -164,6 +164,10 @@ impl Drop for WorkPermit {
             turns.queue.retain_of(account.id(), |(ticket, ..)| *ticket != self.ticket);
         }
         turns.start_work();
+        // An idle limiter forgets all debts. Otherwise old work would count in the next backlog.
+        if turns.running.is_empty() && turns.queue.is_empty() {
+            turns.queue = Queue::new();
+        }
     }
 }
 
@@ -229,6 +233,17 @@ mod tests {
             sleep(Duration::from_millis(700)).await;
             assert!(quiet.next().now_or_never().is_some());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_work_before_an_idle_time_leaves_no_debt() {
+        let [early, busy] = stores(0);
+        let turn = early.next().await;
+        sleep(Duration::from_secs(30)).await;
+        drop(turn);
+        let _clients = clients(&busy, 8, 10);
+        sleep(Duration::from_millis(100)).await;
+        tokio::time::timeout(Duration::from_millis(50), early.next()).await.unwrap();
     }
 
     #[tokio::test]

@@ -52,6 +52,10 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 /// has no limit.
 const CANCELLED_MAX: usize = 16 * 1024;
 
+/// Maximum number of stream errors in the life of a connection, after which the HTTP/2 library
+/// closes it. Data that still arrives for a refused request can count as such an error.
+const STREAM_ERRORS_MAX: usize = 64 * 1024;
+
 /// Maximum size of a request's headers in bytes. The HTTP/2 library's default of 16 KiB is too
 /// small for some authentication tokens.
 pub(super) const HEADERS_BYTES_MAX: u32 = 1024 * 1024;
@@ -84,6 +88,7 @@ impl Options {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_concurrent_streams(self.max_concurrent_streams)
             .max_pending_accept_reset_streams(CANCELLED_MAX)
+            .max_local_error_reset_streams(STREAM_ERRORS_MAX)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .keep_alive_interval(self.keepalive_interval)
             .keep_alive_timeout(self.keepalive_timeout)
@@ -215,6 +220,10 @@ impl Connections {
         let mut http = options.http(streams.clone(), HeadTimer::default());
         // The unread requests of one store must not fill the window that all stores share.
         http.http2().initial_connection_window_size(i32::MAX.cast_unsigned());
+        // The refused and cancelled calls of one store must not close the connection either.
+        http.http2()
+            .max_local_error_reset_streams(None)
+            .max_pending_accept_reset_streams(usize::MAX);
         // The connection carries the calls of many stores, so each call takes its own turns.
         let service = service_fn(move |request| {
             let account = dispatch.tenants().account(dispatch.store_of(&request));

@@ -21,7 +21,7 @@ use conclave_console::{Console, page};
 use conclave_fair::Memory;
 use conclave_gateway::Gateway;
 use conclave_load::Connected;
-use conclave_runtime::body_limits::{CallMemory, LimitedBody};
+use conclave_runtime::body_limits::CallMemory;
 use conclave_services::{
     HealthService, NodesService, ServiceContext, StoresService, TransactionsService,
     methods::{self, Calls, METHODS, Need, Server},
@@ -39,6 +39,7 @@ use super::access::{self, Access};
 use super::call::{Call, Records};
 use super::clients::Client;
 use super::clients::tenants::{self, Tenants};
+use super::connection::NO_STORE;
 use super::console;
 use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
@@ -257,8 +258,7 @@ impl Dispatch {
                 Ok(admitted) => admitted,
                 Err(status) => return Answer { of, ..Answer::ready(status) },
             };
-        let limited = |body| LimitedBody::new(body, called.takes_one_message()).counted_in(&memory);
-        let mut request = request.map(|body| CallBody::Limited(Box::new(limited(body))));
+        let mut request = request.map(|body| body.limited(called.takes_one_message(), &memory));
         self.mark(method, &mut request);
         // The log of changes names the client.
         if matches!(METHODS[method].need, Need::Admin | Need::Root) {
@@ -314,7 +314,8 @@ impl Dispatch {
         }
         let is_call = gateway.is_some() && conclave_gateway::serves(request.uri().path());
         if !is_call {
-            self.seat(None);
+            // A store's connections must not take the seats of operators and health checks.
+            self.seat(self.client.as_deref().map(Client::store).filter(|id| *id != NO_STORE));
         }
         let known = if is_call && others.must_wait(&request, self.client.as_deref()) {
             others.know_domain(self.from_member).await

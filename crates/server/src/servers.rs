@@ -23,7 +23,7 @@ use conclave_api::v3electionpb::election_server::ElectionServer;
 use conclave_api::v3lockpb::lock_server::LockServer;
 use conclave_config::Config;
 use conclave_console::{Console, ConsoleService};
-use conclave_runtime::body_limits::LimitedBody;
+use conclave_runtime::body_limits::{CallMemory, LimitedBody};
 use conclave_services::{
     AuthService, ClusterService, ElectionService, FollowingService, HealthService, KvService,
     LeaseService, LockService, MaintenanceService, NodesService, ServiceContext, StoresService,
@@ -49,8 +49,23 @@ const START_PAUSE: Duration = Duration::from_millis(10);
 pub(super) enum CallBody {
     Client(Incoming),
     Gateway(Body),
-    /// One of the other kinds, after the admission of its call.
-    Limited(Box<LimitedBody<Self>>),
+    LimitedClient(LimitedBody<Incoming>),
+    LimitedGateway(LimitedBody<Body>),
+}
+
+impl CallBody {
+    /// Counts the body in the memory of its call. `single` says whether the body is one message.
+    pub(super) fn limited(self, single: bool, memory: &CallMemory) -> Self {
+        match self {
+            Self::Client(body) => {
+                Self::LimitedClient(LimitedBody::new(body, single).counted_in(memory))
+            }
+            Self::Gateway(body) => {
+                Self::LimitedGateway(LimitedBody::new(body, single).counted_in(memory))
+            }
+            limited => limited,
+        }
+    }
 }
 
 impl hyper::body::Body for CallBody {
@@ -63,7 +78,8 @@ impl hyper::body::Body for CallBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         match self.get_mut() {
             Self::Client(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Self::Limited(body) => Pin::new(&mut **body).poll_frame(cx),
+            Self::LimitedClient(body) => Pin::new(body).poll_frame(cx),
+            Self::LimitedGateway(body) => Pin::new(body).poll_frame(cx),
             Self::Gateway(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
         }
     }
@@ -71,7 +87,8 @@ impl hyper::body::Body for CallBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Client(body) => body.is_end_stream(),
-            Self::Limited(body) => body.is_end_stream(),
+            Self::LimitedClient(body) => body.is_end_stream(),
+            Self::LimitedGateway(body) => body.is_end_stream(),
             Self::Gateway(body) => body.is_end_stream(),
         }
     }
@@ -79,7 +96,8 @@ impl hyper::body::Body for CallBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Client(body) => body.size_hint(),
-            Self::Limited(body) => body.size_hint(),
+            Self::LimitedClient(body) => body.size_hint(),
+            Self::LimitedGateway(body) => body.size_hint(),
             Self::Gateway(body) => body.size_hint(),
         }
     }

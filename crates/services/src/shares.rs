@@ -50,9 +50,17 @@ impl ServiceContext {
         room.map_err(|limit| refuse(&self.account, limit))
     }
 
+    /// Checks that all replicas have memory for more keys. They cannot refuse a committed write.
+    pub(crate) fn check_memory_for_keys(&self) -> Result<(), Limit> {
+        match self.backend.others_keys_bytes_max() {
+            Some(max) if self.account.bytes_of(Memory::Keys) as u64 >= max => Err(Limit::Keys),
+            _ => self.account.check_growth(),
+        }
+    }
+
     /// Refuses a command that adds keys, if the keys fill the memory.
     pub(crate) fn check_growth(&self, command: &Bytes, has_id: bool) -> Result<(), Status> {
-        match self.account.check_growth().err().filter(|_| takes_space(command)) {
+        match self.check_memory_for_keys().err().filter(|_| takes_space(command)) {
             // An earlier attempt with this id may have taken effect, so the error is not final.
             Some(limit) if has_id => {
                 Err(refuse_with(&self.account, limit, EtcdError::TooManyRequests.into()))

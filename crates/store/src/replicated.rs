@@ -428,6 +428,10 @@ impl Backend for ReplicatedBackend {
         self.node.members.have_full_disks(&self.store.group.membership)
     }
 
+    fn others_keys_bytes_max(&self) -> Option<u64> {
+        self.node.members.keys_bytes_max(&self.store.group.membership)
+    }
+
     fn metrics(&self) -> BackendMetrics {
         let stats = self.node.transport.stats();
         let peers = stats.peers.iter().map(|peer| PeerMetrics {
