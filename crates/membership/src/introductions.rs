@@ -10,7 +10,7 @@
 //! - It measures the round trip time. This works because members answer immediately.
 //! - It compares clocks, using the time that each answer contains. Members with different clocks
 //!   can refuse each other's tokens and certificates.
-//! - It reports whether the sender's disk is almost full. If this state changes, a member
+//! - It reports whether the sender's disk or memory is almost full. If this state changes, a member
 //!   immediately tells all others.
 
 use std::{
@@ -22,6 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_consensus::NodeId;
+use conclave_fair::Budget;
 use conclave_metrics::{Histogram, HistogramSnapshot};
 use conclave_replica::{Handle, Room};
 use conclave_runtime::utc::{self, CLOCK_DIFFERENCE_MAX};
@@ -33,13 +34,16 @@ use super::wire::{Introduction, PeerRequest};
 
 /// Interval between requests to members that have answered.
 const REFRESH: Duration = Duration::from_secs(30);
-/// Short interval between two rounds of requests. It applies while a member has not answered yet,
-/// or while a member's disk is almost full.
+/// Short interval between two rounds of requests. It applies while a member does not answer,
+/// or while a member's disk or memory is almost full.
 const RETRY: Duration = Duration::from_millis(500);
 /// Maximum size of an introduction in bytes. The receiving member ignores a larger introduction.
 const INTRODUCTION_BYTES_MAX: usize = 16 << 10;
 /// Maximum time to wait for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A member is absent if requests have failed for this long. One failure proves little, because the
+/// request may have been sent before the member started.
+const ABSENCE: Duration = Duration::from_secs(4);
 
 /// The introductions that members have sent.
 #[derive(Debug)]
@@ -50,8 +54,12 @@ pub(super) struct Introductions {
     /// Whether the disk of at least one other member is almost full. Callers can read this flag
     /// without locking `received`.
     any_disk_full: AtomicBool,
+    /// The same for the memory.
+    any_memory_full: AtomicBool,
+    budget: Budget,
     /// The members that did not answer the last request, and have sent no request since then.
-    silent: Mutex<BTreeSet<u64>>,
+    /// Each has the times of its first and its last failure.
+    silent: Mutex<BTreeMap<u64, (Instant, Instant)>>,
     round_trips: Mutex<BTreeMap<u64, Histogram>>,
     /// The members whose clocks differ from the clock of this machine.
     differing_clocks: Mutex<BTreeSet<u64>>,
@@ -65,23 +73,39 @@ impl Introductions {
             received: Mutex::new(BTreeMap::from([(this, own.clone())])),
             own,
             any_disk_full: AtomicBool::default(),
+            any_memory_full: AtomicBool::default(),
+            budget: Budget::default(),
             silent: Mutex::default(),
             round_trips: Mutex::default(),
             differing_clocks: Mutex::default(),
         }
     }
 
+    /// Sets the budget whose state this member reports.
+    pub(super) fn with_budget(self, budget: Budget) -> Self {
+        Self { budget, ..self }
+    }
+
+    /// Whether keys almost fill this member's memory.
+    pub(super) fn is_memory_full(&self) -> bool {
+        self.budget.keys_bytes_max().is_some()
+    }
+
+    fn own_with(&self, room: Room) -> Introduction {
+        let keys_bytes_max = self.budget.keys_bytes_max().map(|bytes| bytes as u64);
+        Introduction { disk_full: room != Room::Enough, keys_bytes_max, ..self.own.clone() }
+    }
+
     /// Returns the answer to a request from another member. `room` says whether this member's disks
     /// have enough free space.
     pub(super) fn answer(&self, room: Room) -> Bytes {
-        let (unix_milliseconds, disk_full) = (utc::now_ms(), room != Room::Enough);
-        let own = Introduction { unix_milliseconds, disk_full, ..self.own.clone() };
+        let own = Introduction { unix_milliseconds: utc::now_ms(), ..self.own_with(room) };
         own.encode_to_vec().into()
     }
 
     /// The encoded request, which carries this member's introduction.
     fn peer_request(&self, room: Room) -> Bytes {
-        let own = Introduction { disk_full: room != Room::Enough, ..self.own.clone() };
+        let own = self.own_with(room);
         PeerRequest { introduction: Some(own), ..PeerRequest::default() }.encode_to_vec().into()
     }
 
@@ -96,13 +120,26 @@ impl Introductions {
         if said.encoded_len() <= INTRODUCTION_BYTES_MAX {
             let mut received = self.received.lock();
             received.insert(member, said);
-            self.update_any_disk_full(&received);
+            self.update_any_full(&received);
         }
     }
 
-    fn update_any_disk_full(&self, received: &BTreeMap<u64, Introduction>) {
+    fn update_any_full(&self, received: &BTreeMap<u64, Introduction>) {
         let any = received.values().any(|said| said.disk_full);
         self.any_disk_full.store(any, Ordering::Relaxed);
+        let any = received.values().any(|said| said.keys_bytes_max.is_some());
+        self.any_memory_full.store(any, Ordering::Relaxed);
+    }
+
+    /// The other members that answer and whose memory is almost full, each with its limit for the
+    /// keys of a store. This is cheap if there are none.
+    pub(super) fn full_memories(&self) -> Vec<(u64, u64)> {
+        if !self.any_memory_full.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let (silent, received) = (self.silent(), self.received.lock());
+        let answering = received.iter().filter(|(id, _)| !silent.contains(*id));
+        answering.filter_map(|(id, said)| Some((*id, said.keys_bytes_max?))).collect()
     }
 
     /// The other members whose disks are almost full. This is cheap if there are none.
@@ -117,16 +154,27 @@ impl Introductions {
     /// The members that did not answer the last request. If a member restarts between two requests,
     /// this function does not report it.
     pub(super) fn silent(&self) -> BTreeSet<u64> {
-        self.silent.lock().clone()
+        self.silent.lock().keys().copied().collect()
+    }
+
+    /// The members that have been silent for [`ABSENCE`].
+    pub(super) fn absent(&self) -> BTreeSet<u64> {
+        let silent = self.silent.lock();
+        let long = silent.iter().filter(|(_, (first, last))| *last >= *first + ABSENCE);
+        long.map(|(id, _)| *id).collect()
+    }
+
+    fn note_silence(&self, member: u64, now: Instant) {
+        self.silent.lock().entry(member).or_insert((now, now)).1 = now;
     }
 
     /// Removes the introductions of nodes that are no longer members.
     pub(super) fn retain_members(&self, others: &[u64]) {
         let mut received = self.received.lock();
         received.retain(|id, _| *id == self.this || others.contains(id));
-        self.update_any_disk_full(&received);
+        self.update_any_full(&received);
         drop(received);
-        self.silent.lock().retain(|id| others.contains(id));
+        self.silent.lock().retain(|id, _| others.contains(id));
         self.round_trips.lock().retain(|id, _| others.contains(id));
         self.differing_clocks.lock().retain(|id| others.contains(id));
     }
@@ -142,7 +190,7 @@ impl Introductions {
         let (began, asked_at) = (Instant::now(), utc::now());
         let asked = handle.ask(NodeId(other), self.peer_request(handle.room()));
         let Ok(Some(answer)) = tokio::time::timeout(ANSWER_TIMEOUT, asked).await else {
-            self.silent.lock().insert(other);
+            self.note_silence(other, Instant::now());
             return false;
         };
         let mut round_trips = self.round_trips.lock();
@@ -187,12 +235,15 @@ impl Introductions {
     /// Exchanges introductions with each of the other members. Returns the pause before the next
     /// exchange.
     pub(super) async fn exchange_with_all(&self, handle: &Handle, others: &[u64]) -> Duration {
-        join_all(others.iter().map(|id| self.exchange(handle, *id))).await;
+        let answered = join_all(others.iter().map(|id| self.exchange(handle, *id))).await;
         let received = self.received.lock();
         // Use the short pause while a disk is almost full. Writes of new data need a quorum of
         // members that have enough space. So this quorum may need members that do not answer at the
         // moment. When they answer again, this member must notice it quickly.
-        let is_calm = !self.any_disk_full.load(Ordering::Relaxed);
+        let is_calm = !self.any_disk_full.load(Ordering::Relaxed)
+            && !self.any_memory_full.load(Ordering::Relaxed)
+            && !self.is_memory_full()
+            && !answered.contains(&false);
         if is_calm && others.iter().all(|id| received.contains_key(id)) { REFRESH } else { RETRY }
     }
 }
@@ -215,6 +266,17 @@ mod tests {
     }
 
     #[test]
+    fn a_request_from_before_the_start_of_a_member_does_not_make_it_absent() {
+        let (introductions, began) = (Introductions::new(1, "a", Vec::new()), Instant::now());
+        introductions.note_silence(2, began);
+        introductions.note_silence(2, began + ABSENCE);
+        assert_eq!(introductions.absent(), BTreeSet::from([2]));
+        introductions.store(2, Introduction::default());
+        introductions.note_silence(2, began + 2 * ABSENCE);
+        assert_eq!(introductions.absent(), BTreeSet::new());
+    }
+
+    #[test]
     fn members_know_whose_disks_are_almost_full() {
         let introductions = Introductions::new(1, "a", Vec::new());
         let full = Introductions::new(2, "b", Vec::new());
@@ -230,6 +292,22 @@ mod tests {
         introductions.retain_members(&[3]);
         assert_eq!(introductions.full_disks(), BTreeSet::from([3]));
         assert_eq!(tell(Room::Enough), BTreeSet::new());
+    }
+
+    #[test]
+    fn a_full_memory_counts_until_it_has_room_or_its_member_is_silent() {
+        let (introductions, budget) = (Introductions::new(1, "a", Vec::new()), Budget::new(1_600));
+        let keys = budget.account(7).count(conclave_fair::Memory::Keys, 1_200);
+        let full = Introductions::new(2, "b", Vec::new()).with_budget(budget);
+        let tell = || {
+            introductions.store(2, Introduction::decode(full.answer(Room::Enough)).unwrap());
+            introductions.full_memories()
+        };
+        assert_eq!(tell(), [(2, 0)]);
+        introductions.note_silence(2, Instant::now());
+        assert_eq!(introductions.full_memories().first(), None);
+        drop(keys);
+        assert_eq!(tell().first(), None);
     }
 
     #[test]

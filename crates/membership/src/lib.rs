@@ -53,6 +53,7 @@ use std::{
 use bytes::Bytes;
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_consensus::{Membership, NodeId, ReplicaId};
+use conclave_fair::Budget;
 use conclave_kv::StoreObserver;
 use conclave_replica::{Responder, Room};
 use conclave_transport::TcpTransport;
@@ -169,11 +170,13 @@ impl Members {
         group: Group,
         registry: RegistryChanges,
         transport: Arc<TcpTransport>,
+        budget: Budget,
     ) -> Arc<Self> {
         let urls = config.advertise_client_urls.iter().map(ToString::to_string).collect();
         let members = Arc::new(Self {
             settings: Settings::of(config),
-            introductions: Introductions::new(admission.own().0, &config.name, urls),
+            introductions: Introductions::new(admission.own().0, &config.name, urls)
+                .with_budget(budget),
             learns: AtomicBool::new(!admission.bootstrap.founding),
             knows_role: AtomicBool::new(admission.bootstrap.founding),
             admission,
@@ -385,9 +388,9 @@ impl Members {
         }
     }
 
-    /// The members that have not answered the last regular question.
+    /// The members that have not answered the regular questions for several seconds.
     pub fn silent(&self) -> impl Iterator<Item = u64> {
-        self.introductions.silent().into_iter()
+        self.introductions.absent().into_iter()
     }
 
     /// The measured round-trip times to a member.
@@ -416,13 +419,20 @@ impl Members {
                 .is_commit_quorum(|replica| membership.nodes.get(&replica).is_some_and(has_space))
     }
 
+    /// The lowest [`Budget::keys_bytes_max`] of the other members of this group that answer.
+    pub fn keys_bytes_max(&self, membership: &watch::Receiver<Membership>) -> Option<u64> {
+        let has_replica = |id: u64| membership.borrow().nodes.values().any(|node| node.0 == id);
+        let full = self.introductions.full_memories().into_iter();
+        full.filter_map(|(id, bytes)| has_replica(id).then_some(bytes)).min()
+    }
+
     /// Exchanges names and addresses with the other members. Runs until the task is aborted.
     async fn refresh_introductions(self: Arc<Self>) {
         let mut changes = self.registry.0.subscribe();
         let own = self.own().0;
         let others = || self.addresses().into_keys().filter(|id| *id != own).collect::<Vec<_>>();
         loop {
-            let told = self.group.handle.room();
+            let told = self.room();
             let pause = self.introductions.exchange_with_all(&self.group.handle, &others()).await;
             // Call `others` again. A new member may have introduced itself during the exchange, and
             // its entry must not be removed.
@@ -430,8 +440,8 @@ impl Members {
             // End the pause early in two cases:
             //
             // - The registry changes, so there may be a new member.
-            // - This member's disk becomes full, or has space again. The others must learn this
-            //   soon.
+            // - This member's disk or memory becomes full, or has space again. The others must
+            //   learn this soon.
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 Ok(()) = changes.changed() => {}
@@ -440,10 +450,15 @@ impl Members {
         }
     }
 
-    /// Waits until this member's `Room` differs from `told`. A `Room` says how full the disks are.
+    /// How full this member's disks are, and whether keys almost fill its memory.
+    fn room(&self) -> (Room, bool) {
+        (self.group.handle.room(), self.introductions.is_memory_full())
+    }
+
+    /// Waits until this member's room differs from `told`.
     /// `told` is the value at the start of the last exchange of introductions.
-    async fn until_room_differs(&self, told: Room) {
-        while self.group.handle.room() == told {
+    async fn until_room_differs(&self, told: (Room, bool)) {
+        while self.room() == told {
             tokio::time::sleep(ROOM_PAUSE).await;
         }
     }

@@ -66,6 +66,10 @@ pub(super) struct Introduction {
     /// Whether the member's disk is almost full. Older versions do not send this field.
     #[prost(bool, tag = "4")]
     pub(super) disk_full: bool,
+    /// Set while keys almost fill the member's memory. A store whose keys need this much memory
+    /// must not grow. Older versions do not send this field.
+    #[prost(uint64, optional, tag = "5")]
+    pub(super) keys_bytes_max: Option<u64>,
 }
 
 /// The answer to an enquiry at a member's peer address.
