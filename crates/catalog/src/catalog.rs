@@ -298,7 +298,7 @@ impl Catalog {
         self.version += 1;
         match key {
             Key::Store(group) | Key::Settings(group) => self.untold.push(GroupId(group)),
-            Key::BuriedKey(_) => self.authorities_version = self.version,
+            Key::BuriedAuthority(_) => self.authorities_version = self.version,
             Key::Node(_) | Key::BuriedName(_) => {}
         }
         self.changed.insert(key);

@@ -21,7 +21,7 @@ const FORMAT_AMENDED: u32 = 2;
 const NODE: u8 = b'n';
 const STORE: u8 = b's';
 const SETTINGS: u8 = b't';
-const BURIED_KEY: u8 = b'u';
+const BURIED_AUTHORITY: u8 = b'u';
 const BURIED_NAME: u8 = b'v';
 
 /// Identifies an entry of the catalog. Keys have the same order as their encoded forms.
@@ -30,7 +30,7 @@ pub(crate) enum Key {
     Node(u64),
     Store(u64),
     Settings(u64),
-    BuriedKey(Bytes),
+    BuriedAuthority(Bytes),
     BuriedName(String),
 }
 
@@ -62,7 +62,7 @@ impl Key {
             Self::Node(id) => join(NODE, &id.to_be_bytes()),
             Self::Store(group) => join(STORE, &group.to_be_bytes()),
             Self::Settings(group) => join(SETTINGS, &group.to_be_bytes()),
-            Self::BuriedKey(key) => join(BURIED_KEY, key),
+            Self::BuriedAuthority(key) => join(BURIED_AUTHORITY, key),
             Self::BuriedName(name) => join(BURIED_NAME, name.as_bytes()),
         }
     }
@@ -74,7 +74,7 @@ impl Key {
             NODE => id.map(Self::Node),
             STORE => id.map(Self::Store),
             SETTINGS => id.map(Self::Settings),
-            BURIED_KEY => Some(Self::BuriedKey(Bytes::copy_from_slice(rest))),
+            BURIED_AUTHORITY => Some(Self::BuriedAuthority(Bytes::copy_from_slice(rest))),
             BURIED_NAME => String::from_utf8(rest.to_vec()).ok().map(Self::BuriedName),
             _ => None,
         }
@@ -104,7 +104,7 @@ impl Catalog {
             Key::Node(id) => self.nodes.get(id).map(Message::encode_to_vec),
             Key::Store(group) => self.stores.get(group).map(|store| store.encode_to_vec()),
             Key::Settings(group) => self.settings.get(group).map(|of| of.encode_to_vec()),
-            Key::BuriedKey(key) => self.tombstones.keys.get(key).map(Message::encode_to_vec),
+            Key::BuriedAuthority(key) => self.tombstones.keys.get(key).map(Message::encode_to_vec),
             Key::BuriedName(name) => self.tombstones.names.get(name).map(Message::encode_to_vec),
         };
         (key.encode(), value.map(Bytes::from))

@@ -42,7 +42,7 @@ impl Tombstones {
             Key::BuriedName(name)
         } else {
             self.keys.insert(key.clone(), tombstone);
-            Key::BuriedKey(key)
+            Key::BuriedAuthority(key)
         }
     }
 }
@@ -132,7 +132,7 @@ impl Catalog {
 
     pub(crate) fn release_key(&mut self, key: &Bytes) {
         if self.tombstones.keys.remove(key).is_some() {
-            self.touch(Key::BuriedKey(key.clone()));
+            self.touch(Key::BuriedAuthority(key.clone()));
         }
     }
 

@@ -11,7 +11,7 @@ use conclave_auth::Credentials;
 use conclave_backend::Backend;
 use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
 use conclave_services::methods::{METHODS, Method, Need, Server};
-use conclave_services::{PartStores, ServiceContext};
+use conclave_services::{FollowingService, PartStores, ServiceContext};
 use http::header::{AUTHORIZATION, HeaderName};
 use http::{Request, Response};
 use tonic::Status;
@@ -96,15 +96,19 @@ impl OtherStores {
     pub(super) fn id_of<B>(&self, request: &Request<B>, client: Option<&Client>) -> Option<u64> {
         let (access, by_host) = (client.and_then(Client::access), self.named_by_host(request));
         let headers = request.headers();
-        let named = headers.get(STORE).or_else(|| headers.get("grpc-metadata-conclave-store"));
+        // In a gRPC call, this header chooses no store. So it must not choose who pays.
+        let of_gateway = || {
+            let named = headers.get("grpc-metadata-conclave-store");
+            named.filter(|_| conclave_gateway::serves(request.uri().path()))
+        };
+        let named = headers.get(STORE).or_else(of_gateway);
         let named = named.map(|name| name.to_str().unwrap_or_default());
         let name = named.or(by_host.as_ref().map(|host| &*host.store)).unwrap_or(DEFAULT_NAME);
+        let own = || access?.identity.store(&*self.stores).map(|store| store.group);
         match access {
-            Some(access) if !access.is_admitted(name) => {
-                access.identity.store(&*self.stores).map(|store| store.group)
-            }
+            Some(access) if !access.is_admitted(name) => own(),
             _ if name == DEFAULT_NAME => Some(DEFAULT.0),
-            _ => self.stores.id(name),
+            _ => self.stores.id(name).or_else(own),
         }
     }
 
@@ -271,6 +275,7 @@ impl OtherStores {
             let certificate = access.own_names().0;
             tracing::info!(store, user, ?certificate, "an administrator uses a store");
         }
+        FollowingService::name_caller(&self.default, &mut request);
         request.extensions_mut().insert(role);
         let Ok(answer) = self.answer(store, method, request, Some(client)).await;
         Ok(answer)

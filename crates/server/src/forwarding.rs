@@ -20,6 +20,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use conclave_api::errors::EtcdError;
 use conclave_auth::Secured;
 use conclave_backend::Stores;
 use conclave_catalog::STORES_MAX;
@@ -38,6 +39,7 @@ use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+use super::clients::tenants::head_bytes;
 use super::connection::{HEADERS_BYTES_MAX, STREAM_WINDOW_BYTES};
 use super::entrance::Administrator;
 use super::servers::CallBody;
@@ -68,6 +70,11 @@ const REST_FACTOR: u32 = 20;
 /// HTTP/2 allows. With a lower value, a client that reads slowly could stop the calls of other
 /// clients. Each stream still has its own, smaller limit.
 const UNREAD_BYTES_MAX: u32 = (1 << 31) - 1;
+
+/// Maximum size of the metadata and the URI of a forwarded call. The encoding of HTTP/2 can make
+/// them almost four times as long. Far above its limit, the receiver closes the connection, which
+/// ends the calls of all stores.
+const HEAD_BYTES_MAX: usize = HEADERS_BYTES_MAX as usize / 4;
 
 /// The connection to one member. The lock is held while the connection opens, so that all waiting
 /// calls use the same connection.
@@ -113,6 +120,8 @@ impl Forwarding {
         let mut http = Builder::new(TokioExecutor::new());
         http.initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(UNREAD_BYTES_MAX)
+            // Late data for the dropped answers of one store must not close the connection.
+            .max_local_error_reset_streams(None)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .timer(TokioTimer::new())
             .keep_alive_interval(config.election_timeout)
@@ -130,6 +139,12 @@ impl Forwarding {
         mut request: Request<CallBody>,
     ) -> Option<Response<Body>> {
         address_to_member(&mut request);
+        let uri = request.uri();
+        let uri_bytes =
+            uri.authority().map_or(0, |host| host.as_str().len()) + uri.query().map_or(0, str::len);
+        if head_bytes(request.headers()) + uri_bytes > HEAD_BYTES_MAX {
+            return Some(Status::from(EtcdError::RequestTooLarge).into_http());
+        }
         let failed = self.failed.0.lock().get(store).copied();
         if let Some(at) = members.iter().position(|member| Some(*member) == failed) {
             members.rotate_left(at + 1);

@@ -11,6 +11,7 @@ use conclave_kv::command::{self, Revision};
 use conclave_kv::following::{self, Batch, FollowPiece};
 use conclave_kv::{KvError, Reply};
 use conclave_runtime::limits::refuse;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
@@ -37,6 +38,16 @@ impl ServiceContext {
 }
 
 impl FollowingService {
+    /// Names the administrator in a call of this service, for the log of changes. The store itself
+    /// knows neither the users of `default`, nor the client of a forwarded call.
+    pub fn name_caller<B>(default: &ServiceContext, request: &mut http::Request<B>) {
+        if request.uri().path().starts_with("/conclave.v1.Following/") {
+            let metadata = MetadataMap::from_headers(request.headers().clone());
+            let head = Request::from_parts(metadata, request.extensions().clone(), ());
+            Actor::of(default, &head).write(request.headers_mut());
+        }
+    }
+
     /// Refuses the store's own users. A tenant must not learn how the operator reaches the source,
     /// and must not open the store.
     fn admit<T>(&self, request: &Request<T>) -> Result<(), Status> {
@@ -98,15 +109,15 @@ impl Following for FollowingService {
         };
         match Batch::decode(request.get_ref().data.clone()) {
             Ok(batch) if batch.promotes && request.get_ref().index == 0 => {
-                let store = self.0.backend.store_id().to_string();
+                let store = self.0.account.name();
                 let details = format!("revision={} force={}", batch.after, batch.gap_end > 0);
-                let actor = Actor::of(&self.0, &request);
+                let actor = Actor::read(request.metadata().as_ref());
                 actor.record("store promote", store, details, applied).await?
             }
             Ok(batch) if batch.changes.is_empty() => applied.await?,
             _ => {
                 let account = &self.0.account;
-                account.check_growth().map_err(|limit| refuse(account, limit))?;
+                self.0.check_memory_for_keys().map_err(|limit| refuse(account, limit))?;
                 applied.await?
             }
         };

@@ -6,11 +6,16 @@ use std::net::SocketAddr;
 use conclave_auth::{Credentials, Secured};
 use conclave_backend::{NewStore, StoreChange};
 use conclave_catalog::{ClusterChange, Tombstone};
+use http::{HeaderMap, HeaderValue};
 use tonic::Request;
 
 use super::OwnNames;
 use crate::ServiceContext;
 use crate::uncancellable::Uncancellable;
+
+/// The metadata that carries the fields of an [`Actor`] to the replica of a store.
+const METADATA: [&str; 3] =
+    ["conclave-actor-user", "conclave-actor-certificate", "conclave-actor-address"];
 
 /// The client that requests a change. Each text is empty if the member does not know it.
 pub(crate) struct Actor {
@@ -30,6 +35,22 @@ impl Actor {
             certificate: names.or_else(common_name).unwrap_or_default(),
             address: extensions.get().map(SocketAddr::to_string).unwrap_or_default(),
         }
+    }
+
+    /// Names this actor in the metadata of a call. Replaces what the client has sent there.
+    pub(crate) fn write(self, headers: &mut HeaderMap) {
+        for (name, text) in METADATA.into_iter().zip([self.user, self.certificate, self.address]) {
+            let value = HeaderValue::from_bytes(text.replace(char::is_control, "?").as_bytes());
+            headers.insert(name, value.unwrap_or(HeaderValue::from_static("")));
+        }
+    }
+
+    /// Only for calls that cannot arrive without a previous [`write`](Self::write).
+    pub(crate) fn read(headers: &HeaderMap) -> Self {
+        let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
+        let [user, certificate, address] =
+            METADATA.map(|name| headers.get(name).map(text).unwrap_or_default());
+        Self { user, certificate, address }
     }
 
     /// Makes a change, and logs its outcome. The work continues if the client disconnects: a change

@@ -47,6 +47,26 @@ async fn equal_names_of_different_authorities_choose_different_stores() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metadata_neither_burdens_the_members_connection_nor_avoids_a_limit() {
+    let fleet = Fleet::start().await;
+    fleet.create_listing("a", &[CLIENT]).await;
+    fleet.create_listing("b", &[CLIENT]).await;
+    fleet.stores().set_domain("stores.example").await.unwrap();
+    fleet.settle(&["a", "b"]).await;
+    let connect = |at| fleet.connect(at, &fleet.authority, CLIENT);
+    let (forwarded, long) = (connect(FORWARDS).await, "a".repeat(300_000));
+    let status = forwarded.put("k", &[(STORE, "a"), ("long", long.as_str())]).await.unwrap_err();
+    assert_eq!(status.message(), "etcdserver: request is too large");
+
+    let store = fleet.cluster.open(SERVES, "a").await;
+    store.budget().unwrap().account(store.store_id()).set_limits(1, 0);
+    let first = connect(SERVES).await;
+    first.put("k", &[(STORE, "a")]).await.unwrap();
+    let second = Caller { host: "a.stores.example", ..connect(SERVES).await };
+    assert!(second.put("k", &[("grpc-metadata-conclave-store", "b")]).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revocation_holds_even_through_a_member_with_an_old_catalog() {
     let (fleet, old, new) = (Fleet::start().await, kubeadm(), kubeadm());
     fleet.create("a", &[&old, &new]).await.unwrap();
