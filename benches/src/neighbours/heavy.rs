@@ -31,6 +31,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// Maximum time for which a client repeats a write that it needs.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The time after which a client gives up its last request. The timeout of a node is shorter.
+const LAST_REQUEST_MAX: Duration = Duration::from_secs(8);
+
 /// A heavy use of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Case {
@@ -266,7 +269,9 @@ impl Tenant<'_> {
             }
             Ok(())
         });
-        try_join_all(repeating).await.map(drop)
+        // As in etcd, a login waits until its client gives up.
+        let limit = self.size.duration.saturating_add(LAST_REQUEST_MAX);
+        timeout(limit, try_join_all(repeating)).await.map_or(Ok(()), |ended| ended.map(drop))
     }
 
     /// Deletes all keys, and then waits for the work that follows, such as the checkpoint.

@@ -30,6 +30,7 @@ pub async fn run(subjects: &[Subject], duration: Duration) -> Result<()> {
         ("comparisons", 8, Call::Txn, compares(4)),
         ("logins", 8, Call::Authenticate, login()),
         ("puts of 256 B", 128, Call::Put, Framed::new(&put("key".into(), 256))),
+        ("puts of 256 B", 512, Call::Put, Framed::new(&put("key".into(), 256))),
         ("gets", 128, Call::Range, Framed::new(&get)),
         ("puts of 100 KB", 64, Call::Put, Framed::new(&put("key".into(), 100_000))),
     ];

@@ -31,6 +31,20 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// `AlreadyExists`, `StorageFull`, and other errors of the operating system.
     fn create(&self, name: &str, size_bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
 
+    /// Like [`create`](Self::create). Once `is_urgent` returns true, the disk can skip the work
+    /// that only makes later syncs faster.
+    ///
+    /// # Errors
+    /// See [`create`](Self::create).
+    fn create_in_time(
+        &self,
+        name: &str,
+        size_bytes: u64,
+        _is_urgent: &dyn Fn() -> bool,
+    ) -> io::Result<Arc<dyn DiskFile>> {
+        self.create(name, size_bytes)
+    }
+
     /// Renames a file. If a file with the new name already exists, it is replaced.
     ///
     /// # Errors

@@ -148,6 +148,15 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, name: &str, size_bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+        self.create_in_time(name, size_bytes, &|| false)
+    }
+
+    fn create_in_time(
+        &self,
+        name: &str,
+        size_bytes: u64,
+        is_urgent: &dyn Fn() -> bool,
+    ) -> io::Result<Arc<dyn DiskFile>> {
         // Fail early if the file does not fit. Without this check, some file systems use up all
         // free space before the allocation fails. During that time, other threads cannot write.
         let lacks_space = |space: DiskSpace| space.size_bytes > 0 && space.free_bytes < size_bytes;
@@ -158,17 +167,24 @@ impl Disk for RealDisk {
         let file = descriptors::open(|| {
             OpenOptions::new().read(true).write(true).create_new(true).open(&path)
         })?;
-        allocate(&file, size_bytes)?;
+        let is_allocated = allocate(&file, size_bytes)?;
         // Write the zeros although the blocks are already allocated. The file system changes its
         // metadata when an allocated range is written for the first time. Writing the zeros causes
         // this change now, so later writes do not have this cost.
         let zeros = vec![0; ZEROS_BYTES];
         let (mut offset, mut unsynced_bytes) = (0, 0);
         while offset < size_bytes {
+            let is_urgent = is_urgent();
+            if is_urgent && is_allocated {
+                break;
+            }
             let piece = (size_bytes - offset).min(ZEROS_BYTES as u64);
             file.write_all_at(&zeros[..piece as usize], offset)?;
-            thread::yield_now();
             offset += piece;
+            if is_urgent {
+                continue;
+            }
+            thread::yield_now();
             unsynced_bytes += piece;
             if unsynced_bytes >= ZEROS_UNSYNCED_BYTES_MAX {
                 file.sync_data()?;
@@ -204,14 +220,14 @@ impl Disk for RealDisk {
 
 /// Allocates the blocks of a new file, so that a full disk is noticed before megabytes of zeros are
 /// written. Some file systems cannot allocate blocks in advance. On those, a full disk is noticed
-/// only while the zeros are written.
-fn allocate(file: &File, size_bytes: u64) -> io::Result<()> {
+/// only while the zeros are written, and this function returns false.
+fn allocate(file: &File, size_bytes: u64) -> io::Result<bool> {
     if size_bytes == 0 {
-        return Ok(());
+        return Ok(true);
     }
     match fallocate(file, FallocateFlags::empty(), 0, size_bytes) {
         Err(error @ (Errno::NOSPC | Errno::DQUOT)) => Err(error.into()),
-        _ => Ok(()),
+        result => Ok(result.is_ok()),
     }
 }
 
@@ -266,6 +282,14 @@ mod tests {
         let error = disk.create("a", 2 * space.size_bytes).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(disk.list().unwrap().is_empty());
+    }
+
+    #[test]
+    fn an_urgent_file_has_all_its_zeros() {
+        let directory = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(directory.path()).unwrap();
+        disk.create_in_time("a", 300_000, &|| true).unwrap();
+        assert!(fs::read(directory.path().join("a")).unwrap() == [0; 300_000]);
     }
 
     #[test]

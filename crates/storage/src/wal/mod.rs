@@ -225,6 +225,8 @@ struct State {
     /// Whether a job, such as the preparation of a segment, is running. A job unlocks `State` while
     /// it uses the disk.
     busy: bool,
+    /// Whether an append needs a segment that the worker thread has not prepared in time.
+    awaits_next: bool,
     /// Encoded frames that the full disk did not accept. These frames belong at `offset`.
     unwritten: Vec<u8>,
     /// Whether the last attempt to prepare a segment has failed. The worker tries again regularly.

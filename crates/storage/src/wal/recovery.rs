@@ -60,7 +60,7 @@ pub(super) fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<(u64, Sta
             disk.remove(name).map_err(io("removal of an unused file"))?;
         }
         let stamp = Stamp { log_id, segment: 1 };
-        let first = segment::create(disk, stamp, options.segment_bytes, None)?;
+        let first = segment::create(disk, stamp, options.segment_bytes, None, &|| false)?;
         segments.push(Arc::new(first));
         let mut replay = Replay::new(log_id, 1);
         replay.usage.begin_segment();
@@ -392,6 +392,7 @@ impl Replay {
             retired: VecDeque::new(),
             spare: None,
             busy: false,
+            awaits_next: false,
             unwritten: Vec::new(),
             lacks_next: false,
             is_low: false,

@@ -80,8 +80,10 @@ impl Shared {
             // in the meantime.
             state.check()?;
             if let Some(next) = state.prepared.pop_front() {
+                state.awaits_next = false;
                 return Ok(Some(next));
             }
+            state.awaits_next = self.options.preparation == Preparation::Background;
             if state.busy {
                 self.changed.wait(state);
                 continue;
@@ -342,9 +344,22 @@ impl Shared {
         })?;
         let spare = state.spare.take();
         let recycled = spare.is_some();
+        // A gentle preparation can take a second on a busy machine. If the log waited for it, all
+        // groups would stop, and their leaders would step down.
+        let urgent_from = state.offset + self.options.segment_bytes / 2;
+        let is_urgent = || {
+            let state = self.state.lock();
+            state.awaits_next || state.offset >= urgent_from
+        };
         let segment = MutexGuard::unlocked(state, || {
             let spare = spare.map(|(name, segment)| (name, Arc::clone(&segment.file)));
-            segment::create(&*self.disk, self.stamp(number), self.options.segment_bytes, spare)
+            segment::create(
+                &*self.disk,
+                self.stamp(number),
+                self.options.segment_bytes,
+                spare,
+                &is_urgent,
+            )
         })?;
         state.prepared.push_back(Arc::new(segment));
         state.stats.segments_recycled += u64::from(recycled);

@@ -101,6 +101,7 @@ pub(super) fn create(
     stamp: Stamp,
     size_bytes: u64,
     spare: Option<(String, Arc<dyn DiskFile>)>,
+    is_urgent: &dyn Fn() -> bool,
 ) -> Result<Segment, LogError> {
     let failed_sync = |error| LogError::of_sync(SYNC, error);
     let failed = |error: io::Error| match Errno::from_io_error(&error) {
@@ -112,11 +113,12 @@ pub(super) fn create(
         Some((name, file)) => (name, Ok(file)),
         None => {
             let name = temporary_name(stamp.segment);
-            let created = match disk.create(&name, size_bytes) {
+            let create = || disk.create_in_time(&name, size_bytes, is_urgent);
+            let created = match create() {
                 // A failed attempt has left this file behind, because the full disk refused to
                 // remove it.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                    disk.remove(&name).and_then(|()| disk.create(&name, size_bytes))
+                    disk.remove(&name).and_then(|()| create())
                 }
                 created => created,
             };
