@@ -22,8 +22,8 @@ pub(crate) struct Args {
     /// The engine that replicates the data. An existing cluster keeps its engine.
     #[arg(long, value_enum, default_value_t)]
     engine: Engine,
-    /// Directory for data and logs. The directory is kept between runs. With `--secure`, the default
-    /// is `.conclave/secure`.
+    /// Directory for data and logs. The directory is kept between runs. With `--secure`, the
+    /// default is `.conclave/secure`.
     #[arg(
         long,
         default_value = ".conclave",

@@ -21,7 +21,7 @@ enum Rule {
 
 const RULES: [(&str, &str, Rule); 9] = [
     // The protocols never wait for I/O.
-    ("consensus twopc hashring", WITH_TESTS, Rule::Never("tokio storage transport")),
+    ("consensus twopc hashring fair", WITH_TESTS, Rule::Never("tokio storage transport")),
     ("raft", WITH_TESTS, Rule::Never("tokio storage transport paxos")),
     ("paxos", WITH_TESTS, Rule::Never("tokio storage transport raft")),
     ("kv catalog", WITH_TESTS, Rule::Never("replica")),
@@ -34,8 +34,8 @@ const RULES: [(&str, &str, Rule); 9] = [
     ),
     // Other programs use these crates without the server.
     ("client", WITH_TESTS, Rule::Only("api")),
-    ("commit", WITH_TESTS, Rule::Only("twopc storage consensus client api")),
-    ("embed", WITH_TESTS, Rule::Only("consensus paxos raft replica storage transport ports")),
+    ("commit", WITH_TESTS, Rule::Only("twopc storage fair consensus client api")),
+    ("embed", WITH_TESTS, Rule::Only("consensus fair paxos raft replica storage transport ports")),
 ];
 
 pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<()> {

@@ -27,6 +27,7 @@ const DETERMINISTIC: &[&str] = &[
     "crates/paxos/src/",
     "crates/twopc/src/",
     "crates/hashring/src/",
+    "crates/fair/src/",
     "crates/catalog/src/",
 ];
 /// Standard library items that deterministic code must not use. The `edges` check cannot find them,
