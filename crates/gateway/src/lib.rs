@@ -6,8 +6,8 @@
 //! gateway.
 //!
 //! ```text
-//!  HTTP request ── requests, metadata ──> gRPC request ──> front::dispatch ──> service
-//!  HTTP response <── responses, failure ── gRPC response <───────────────────────┘
+//!  HTTP request ── requests, metadata ──> gRPC request ──> server::dispatch ──> service
+//!  HTTP response <── responses, failure ── gRPC response <────────────────────────┘
 //! ```
 //!
 //! The user of a call comes only from its header `Authorization`, never from the certificate of the
@@ -26,6 +26,7 @@ mod failure;
 pub mod json;
 mod metadata;
 pub mod objects;
+mod renewals;
 mod requests;
 mod responses;
 mod routes;
@@ -53,6 +54,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use self::converter::Converter;
+use self::renewals::Renewals;
 use self::requests::{Requests, framed, only_request};
 use self::responses::{Lines, Responses};
 pub use self::routes::method_at;
@@ -105,7 +107,7 @@ impl Gateway {
         &self,
         request: Request<Incoming>,
         memory: Result<CallMemory, Status>,
-        call: impl FnOnce(Request<Body>) -> A,
+        call: impl Fn(Request<Body>) -> A,
     ) -> Response<Body>
     where
         A: Future<Output = Result<Response<Body>, Infallible>>,
@@ -118,7 +120,7 @@ impl Gateway {
         &self,
         request: Request<Incoming>,
         memory: Result<CallMemory, Status>,
-        call: impl FnOnce(Request<Body>) -> A,
+        call: impl Fn(Request<Body>) -> A,
     ) -> Result<Response<Body>, Status>
     where
         A: Future<Output = Result<Response<Body>, Infallible>>,
@@ -132,11 +134,17 @@ impl Gateway {
         let memory = memory?;
         let (places, converter) = self.of_store(memory.account());
         let (head, body) = request.into_parts();
-        let body = if method.takes_stream() {
+        let mut renewals = None;
+        let mut body = if method.takes_stream() {
+            let is_repeatable = Renewals::fit(path, &body);
             let arriving = LimitedBody::of_json(body, false).counted_in(&memory);
             let requests =
                 Requests::new(arriving, method.request(), self.json_bytes_max, converter.clone());
-            Body::new(StreamBody::new(requests.into_frames()))
+            if is_repeatable {
+                renewals.insert(Renewals::read(requests).await).body()
+            } else {
+                Body::new(StreamBody::new(requests.into_frames()))
+            }
         } else {
             let mut arriving = LimitedBody::of_json(body, true).counted_in(&memory);
             let expects = head.headers.contains_key(EXPECT);
@@ -148,22 +156,26 @@ impl Gateway {
             arriving.stop_counting();
             Body::new(Full::new(framed(&message)))
         };
-        let place = self.place(places, memory.account()).await?;
-
-        let Ok(answer) = call(grpc_request(path, &head.headers, body)).await;
-
-        let metadata = answer.headers().clone();
         let only_reads = path.ends_with("/Range") || method.returns_stream();
-        let responses =
-            Responses::new(answer, method.response(), converter, self.request_timeout, only_reads);
-        let mut response = if method.returns_stream() {
-            let lines = Lines { responses, _place: place };
-            match lines.into_body().await {
-                Ok(body) => json_response(StatusCode::OK, body),
-                Err(status) => return Ok(failure::stream_response(&status)),
+        let (mut response, metadata) = loop {
+            let place = self.place(Arc::clone(&places), memory.account()).await?;
+            let Ok(answer) = call(grpc_request(path, &head.headers, body)).await;
+            let (metadata, patience) = (answer.headers().clone(), self.request_timeout);
+            let responses =
+                Responses::new(answer, method.response(), converter.clone(), patience, only_reads);
+            if !method.returns_stream() {
+                let response = json_response(StatusCode::OK, responses.into_body().await?);
+                break (send(response, memory, Kind::Json), metadata);
             }
-        } else {
-            send(json_response(StatusCode::OK, responses.into_body().await?), memory, Kind::Json)
+            let lines = Lines { responses, _place: place };
+            let status = match lines.into_body().await {
+                Ok(body) => break (json_response(StatusCode::OK, body), metadata),
+                Err(status) => status,
+            };
+            match renewals.as_mut().and_then(|renewals| renewals.again(&status)) {
+                Some(again) => body = again,
+                None => return Ok(failure::stream_response(&status)),
+            }
         };
         response.headers_mut().extend(metadata::to_headers(&metadata));
         Ok(response)

@@ -355,8 +355,8 @@ impl Dispatch {
                 let client = self.client.as_deref();
                 let account = self.tenants().enter(payer, method.map(|it| &METHODS[it]), client);
                 let memory = account.and_then(|it| CallMemory::admit(&it, Memory::Requests, bytes));
-                let call = |call: Request<Body>| match known {
-                    Ok(()) => self.grpc(call.map(CallBody::Gateway), payer, by_host),
+                let call = |call: Request<Body>| match known.clone() {
+                    Ok(()) => self.grpc(call.map(CallBody::Gateway), payer, by_host.clone()),
                     Err(status) => Answer::ready(status),
                 };
                 gateway.answer(request, memory, call).await
