@@ -130,13 +130,16 @@ fn check_data(site: &mut Site, on: usize) -> Result<()> {
 fn check_refusals(site: &mut Site, on: usize) -> Result<()> {
     for variables in [
         format!("{IN_DEFAULT} {AS_APP}"),
-        format!("{IN_DEFAULT} {AS_TENANT} ETCDCTL_PASSWORD=r"),
         format!("{IN_7} ETCDCTL_PASSWORD=t"),
         format!("{IN_7} {AS_TENANT} ETCDCTL_USER= ETCDCTL_PASSWORD="),
     ] {
         site.expect(on, &format!("! {variables} etcdctl get k"), "PermissionDenied")?;
     }
-    Ok(())
+    // The tenant's certificate leads to its store. Even root's password does not open `default`.
+    site.expect(on, &format!("{IN_DEFAULT} {AS_TENANT} etcdctl get k"), "of-tenant")?;
+    let as_root = format!("! {IN_DEFAULT} {AS_TENANT} ETCDCTL_PASSWORD=r");
+    site.expect(on, &format!("{as_root} etcdctl get k"), "authentication failed")?;
+    site.expect(on, &format!("{as_root} conclave store list"), "permission denied")
 }
 
 #[test]

@@ -106,7 +106,8 @@ async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
     let holder =
         |store| (0..3).find(|at| fleet.cluster.stores(*at).elsewhere(store).is_empty()).unwrap();
     fleet.connect(SERVES, &other, "root").await.put(SECRET, &[]).await.unwrap();
-    let operator = fleet.connect(SERVES, &fleet.authority, "root").await;
+    // The metrics of a member name the stores of which it has a replica.
+    let operator = fleet.connect(holder(OTHERS[0]), &fleet.authority, "root").await;
     operator.add_root("secret").await;
     assert!(page(&operator, "/metrics").await.contains(SECRET));
 
