@@ -18,9 +18,17 @@ use crate::metadata::list;
 pub(crate) const COMMITS: [&str; 2] = ["c0fe8cc", "522afc4c"];
 
 /// Findings that are no new breaks, with the commit that they concern.
-const ACCEPTED: [(&str, &str); 3] = [
+const ACCEPTED: [(&str, &str); 10] = [
     // Programs must end a literal with `..Config::default()`, as the type's documentation says.
     ("c0fe8cc", "constructible_struct_adds_field: field Config.log_rotation"),
+    // Structs with settings and the simulator's `Counters` can get new fields.
+    ("c0fe8cc", "constructible_struct_adds_field: field Config.memory_limit"),
+    ("522afc4c", "constructible_struct_adds_field: field Config.memory_limit"),
+    ("c0fe8cc", "constructible_struct_adds_field: field ShellConfig.budget"),
+    ("522afc4c", "constructible_struct_adds_field: field ShellConfig.budget"),
+    ("c0fe8cc", "constructible_struct_adds_field: field ShellConfig.urgent_groups"),
+    ("522afc4c", "constructible_struct_adds_field: field ShellConfig.urgent_groups"),
+    ("522afc4c", "constructible_struct_adds_field: field Counters.repairs"),
     // The second release has the same findings, under the name `Front`.
     ("c0fe8cc", "auto_trait_impl_removed: type Server is no longer RefUnwindSafe,"),
     ("c0fe8cc", "auto_trait_impl_removed: type Server is no longer UnwindSafe,"),

@@ -50,7 +50,9 @@ impl Wish {
         let weigh = |bytes: usize| if is_small { bytes - bytes / 4 } else { bytes };
         let is_capped = self.memory == Memory::Answers && weigh(same_use) > ANSWERS_BYTES_MAX;
         let is_light = weigh(same_use) <= free_below(7) / 16;
-        if !is_capped && (weigh(held) <= free_below(6) || is_light) {
+        // Oversized reservations can have taken much of the room that the share has left free.
+        let to_leave = if is_small { held / 2 } else { held };
+        if !is_capped && (to_leave <= free_below(6) || is_light) {
             return Ok(Grant::WithinShare);
         }
         let is_oversized = self.may_be_oversized && !is_small && self.bytes > self.same_use_bytes;

@@ -108,3 +108,11 @@ fn the_tenant_that_fills_the_memory_with_keys_is_the_first_that_cannot_grow() {
     assert_eq!(growth(), [Some(Limit::Keys); 2]);
     assert!(large.try_reserve(Memory::Requests, 20_000).is_ok(), "a deletion must get through");
 }
+
+#[test]
+fn a_full_share_and_oversized_reservations_leave_room_for_a_small_answer() {
+    let heavy = Budget::new(LIMIT).account(1);
+    let steps = [(2, 300), (0, 40), (1, 40), (0, 60), (1, 60)];
+    let _held = steps.map(|(memory, mib)| heavy.try_reserve(USES[memory], mib * MIB).unwrap());
+    assert!(heavy.try_reserve(Memory::Answers, 20_000).is_ok());
+}
