@@ -14,7 +14,7 @@ use xtask::server::Launch;
 use xtask::{command, workspace};
 
 use crate::clients::{CLIENTS, Client};
-use crate::stages::{self, Stage};
+use crate::stages::{self, Ended, Stage};
 
 /// Time limit for each client. This limit also applies to the total time of all fault scenarios on
 /// one engine.
@@ -67,22 +67,30 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         !faults.is_empty() || !clients.is_empty(),
         "no scenario's name contains `{wanted}`; see --list"
     );
+    // The heavy tenants use all CPU cores and the disk, so no other scenario runs beside them.
+    let (heavy, others): (Vec<_>, Vec<_>) =
+        faults.into_iter().partition(|name| name.starts_with("neighbours::"));
+    let mut ended = run_faults(&others, &node, args.engine)?;
+    ended.extend(run_faults(&heavy, &node, args.engine)?);
+    let walked = walk(&clients, &node, args.engine);
+    let checked = stages::check(&ended);
+    walked.and(checked)
+}
+
+fn run_faults(faults: &[String], node: &Path, wanted: Option<Engine>) -> Result<Vec<Ended>> {
     // Run only one scenario per engine at a time, because each scenario starts several nodes and
     // measures time. The two engines can run in parallel, because together they need less than two
     // CPU cores.
     let mut scenarios = Engine::ALL.into_iter().filter_map(|engine| {
-        let its = faults.iter().zip(turns(args.engine)).filter(|(_, of)| *of == engine);
+        let its = faults.iter().zip(turns(wanted)).filter(|(_, of)| *of == engine);
         let its: Vec<&String> = its.map(|(name, _)| name).collect();
         let mut test = test_target();
         test.args(["--", "--exact", "--test-threads=1", "--nocapture"]).args(&its);
-        test.env("CONCLAVE_BIN", &node).env("CONCLAVE_TEST_ENGINE", engine.name());
+        test.env("CONCLAVE_BIN", node).env("CONCLAVE_TEST_ENGINE", engine.name());
         let name = format!("scenarios on {}", engine.name());
         (!its.is_empty()).then(|| Stage::new(&name, test).within(LIMIT))
     });
-    let ended = stages::run_beside(Vec::from_iter(scenarios.next()), scenarios.collect(), 0)?;
-    let walked = walk(&clients, &node, args.engine);
-    let checked = stages::check(&ended);
-    walked.and(checked)
+    stages::run_beside(Vec::from_iter(scenarios.next()), scenarios.collect(), 0)
 }
 
 /// Runs each client against a new cluster.

@@ -5,10 +5,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use conclave_api::conclave::v1::CreateRequest;
 use conclave_api::etcdserverpb::{
-    AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
+    AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, StatusResponse,
 };
 use futures::future::try_join_all;
 use tokio::time::sleep;
@@ -51,8 +51,15 @@ impl Site {
             .extend(["--client-cert-auth".into(), format!("--memory-limit={memory_bytes}")]);
         let site = Self { running: Arc::new(subject.start()?), subject, memory_bytes };
         site.create_store(NEIGHBOUR, 0).await?;
-        sleep(SETTLING).await;
-        Ok(site)
+        let (mut neighbour, mut term) = (site.connect(NEIGHBOUR, 0).await?, None);
+        for _ in 0..5 {
+            let now = neighbour.ask::<StatusResponse>(Call::Status, &()).await?.raft_term;
+            if term.replace(now) == Some(now) {
+                return Ok(site);
+            }
+            sleep(SETTLING).await;
+        }
+        bail!("the neighbour keeps no leader on idle nodes")
     }
 
     pub(super) async fn create_store(&self, name: &str, quota_bytes: u64) -> Result<()> {
