@@ -55,7 +55,9 @@ impl Totals {
         let free_below = |end: usize, used: usize| (end * sixteenth).saturating_sub(used);
         let free = free_below(11, keys).min(free_below(14, with_uncounted));
         // Tenants with few keys can grow longer than those that have filled the memory.
-        (free <= sixteenth).then_some(free / 2)
+        // The smallest ones also outlast a burst of uncounted memory, such as a large merge.
+        let last = free_below(12, keys).min(free_below(16, with_uncounted));
+        (free <= sixteenth).then_some((free / 2).max(last / 16))
     }
 }
 

@@ -104,6 +104,11 @@ fn the_tenant_that_fills_the_memory_with_keys_is_the_first_that_cannot_grow() {
     assert_eq!(growth(), [None, None]);
     keys.resize(650 * MIB);
     assert_eq!(growth(), [Some(Limit::Keys), None]);
+    budget.report_resident(950 * MIB);
+    assert_eq!(growth(), [Some(Limit::Keys), None], "during a merge");
+    keys.resize(720 * MIB);
+    budget.report_resident(800 * MIB);
+    assert_eq!(growth(), [Some(Limit::Keys), None], "after writes that were on their way");
     budget.report_resident(LIMIT);
     assert_eq!(growth(), [Some(Limit::Keys); 2]);
     assert!(large.try_reserve(Memory::Requests, 20_000).is_ok(), "a deletion must get through");
