@@ -56,16 +56,24 @@ async fn a_damaged_catalog_does_not_keep_the_survivor_of_a_lost_quorum_from_star
 impl Cluster {
     /// Creates the store `a`. Stops all members when each has two values of `k` on its disk.
     async fn with_saved_key(size: usize, engine: Engine) -> (Self, GroupId) {
-        let mut cluster = Self::start_with(size, |config| {
-            (config.engine, config.snapshot_count) = (engine, 1);
-        })
-        .await;
+        let mut cluster = Self::start_with(size, |config| config.engine = engine).await;
         cluster.create(0, "a").await;
         let group = GroupId(cluster.open(0, "a").await.store_id());
         put(&cluster.open(0, "a").await, "k", &value()).await;
+        // No checkpoint may hold the first value as the newest one. The start of the store reads
+        // such blocks, so their damage would keep the store from starting.
+        put(&cluster.open(0, "a").await, "k", "new").await;
+        for at in 0..size {
+            get(&cluster.open(at, "a").await, "k").await;
+        }
+        for at in 0..size {
+            cluster.stop(at).await;
+            cluster.configs[at].snapshot_count = 1;
+        }
+        cluster.start_all().await;
         for at in 0..size {
             let store = cluster.open(at, "a").await;
-            put(&store, "k", "new").await;
+            get(&store, "k").await;
             let slot = store.raft().committed_index;
             let backend = cluster.stores(at).hosted.read()[&group].backend().unwrap();
             let saved = async {
