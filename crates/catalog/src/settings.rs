@@ -61,6 +61,10 @@ impl Catalog {
         new.connections_max = change.connections_max.unwrap_or(new.connections_max);
         new.watches_max = change.watches_max.unwrap_or(new.watches_max);
         new.retention = change.retention.or(new.retention).filter(|_| !change.reset_retention);
+        new.archive_off = change.archive_off.unwrap_or(new.archive_off);
+        new.archive_interval_seconds =
+            change.archive_interval_seconds.unwrap_or(new.archive_interval_seconds);
+        new.archive_keep_seconds = change.archive_keep_seconds.unwrap_or(new.archive_keep_seconds);
         new.had_authority |= change.protect || !change.add_authorities.is_empty();
         if !change.revoke_keys.iter().all(|key| self.owners.get(key) == Some(&group)) {
             return Err(AmendError::NoAuthority);

@@ -17,7 +17,10 @@ use conclave_catalog::DEFAULT_NAME;
 use conclave_client::Client;
 
 pub(super) use self::restore::COMMAND as RESTORE;
-use self::settings::{CLIENTS, COMPACTION, CONNECTIONS, QUOTA, REPLICAS, WATCHES, WEIGHT};
+use self::settings::{
+    ARCHIVE, ARCHIVE_INTERVAL, ARCHIVE_KEEP, CLIENTS, COMPACTION, CONNECTIONS, QUOTA, REPLICAS,
+    WATCHES, WEIGHT,
+};
 use self::upload::Upload;
 use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::{Connection, block_on};
@@ -50,6 +53,9 @@ pub(super) const CREATE: Command = Command {
         CONNECTIONS,
         WATCHES,
         COMPACTION,
+        ARCHIVE,
+        ARCHIVE_INTERVAL,
+        ARCHIVE_KEEP,
         credentials::DIR_FLAG,
         credentials::CA_FLAG,
         credentials::DAYS_FLAG,
@@ -84,7 +90,18 @@ pub(super) const SET: Command = Command {
     operands: &["NAME"],
     summary: "Change the settings of a store.",
     connects: true,
-    flags: &[QUOTA, CLIENTS, REPLICAS, WEIGHT, CONNECTIONS, WATCHES, COMPACTION],
+    flags: &[
+        QUOTA,
+        CLIENTS,
+        REPLICAS,
+        WEIGHT,
+        CONNECTIONS,
+        WATCHES,
+        COMPACTION,
+        ARCHIVE,
+        ARCHIVE_INTERVAL,
+        ARCHIVE_KEEP,
+    ],
     run: Run::Plain(set),
 };
 
@@ -232,7 +249,8 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, request) = (Format::of(arguments)?, settings::of(arguments)?);
     if SET.flags.iter().all(|flag| arguments.text(flag.name).is_none()) {
         let why = "there is nothing to change: use --quota-bytes, --client-cert-name, --replicas, \
-                   --weight, --max-connections, --max-watches or --compaction";
+                   --weight, --max-connections, --max-watches, --compaction, --archive, \
+                   --archive-interval or --archive-keep";
         return Err(UsageError::Contradiction(why).into());
     }
     let tenant = block_on(async { calls::set(&client(arguments).await?, request).await })?;

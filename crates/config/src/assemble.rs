@@ -186,6 +186,7 @@ impl Config {
             auto_compaction: maintenance::auto_compaction(settings)?,
             corrupt_check_time: maintenance::corrupt_check_time(settings),
             backup: maintenance::backup(settings)?,
+            archive: super::archive::read(settings)?,
             unload_after: UNLOAD_AFTER,
             // As in etcd, zero selects the default.
             warning_unary_request_duration: match span("warning-unary-request-duration") {

@@ -57,6 +57,9 @@ pub enum Conflict {
         .0.display()
     )]
     BackupInDataDir(PathBuf),
+    /// The settings of the archive break this rule.
+    #[error("{0}")]
+    Archive(String),
     /// A host name does not resolve, so the node cannot compare this member's addresses in
     /// `--initial-cluster` with those in `--initial-advertise-peer-urls`.
     #[error(

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+mod archive;
 mod assemble;
 mod conflict;
 mod consensus;
@@ -40,6 +41,7 @@ use conclave_consensus::Quorums;
 use conclave_tls::Protocol;
 
 use crate::engine::Engine;
+pub use archive::{Archive, PERIOD_EXPECTED, format_period, parse_period};
 pub use conflict::Conflict;
 pub use error::{ConfigError, Source};
 pub use file::decode as decode_text;
@@ -274,6 +276,8 @@ pub struct Config {
     pub corrupt_check_time: Option<Duration>,
     /// Back-ups that the member makes by itself. Default: none.
     pub backup: Option<Backup>,
+    /// The archive of all stores. Default: none.
+    pub archive: Option<Archive>,
     /// Time after which the node can unload an unused store from memory. Only tests change this
     /// time. Default: 1 min.
     #[doc(hidden)]
@@ -342,6 +346,7 @@ impl Config {
         self.validate_listeners()?;
         tls::validate(self)?;
         maintenance::validate(self)?;
+        archive::validate(self)?;
         self.validate_timing()?;
         if self.snapshot_count == 0 {
             let (least, most) = (1, u64::MAX);

@@ -674,6 +674,16 @@ pub static FLAGS: &[Flag] = &[
         "24",
         "Number of back-ups to keep. Each is as large as the data.",
     ),
+    served(
+        "archive-url",
+        Maintenance,
+        Text,
+        "",
+        "Where the cluster archives all changes: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, \
+         az://CONTAINER/PREFIX or file:///DIRECTORY. All members need the same archive.",
+    ),
+    served("archive-interval", Maintenance, Text, "1m", "Time between two uploads. At least 1s."),
+    served("archive-keep", Maintenance, Text, "7d", "How far back a store can be restored."),
     ignored("downgrade-check-time", Maintenance, Span, "5s"),
     ignored("bootstrap-defrag-threshold-megabytes", Maintenance, Number, "0"),
     served(

@@ -35,6 +35,9 @@ pub struct StoreFacts {
     /// The seconds since this member last found damage in its replica, even if it is rebuilt.
     #[prost(uint64, optional, tag = "10")]
     pub damage_age_seconds: Option<u64>,
+    /// The archive of the store, if this member has a replica and archives it.
+    #[prost(message, optional, tag = "20")]
+    pub archive: Option<ArchiveFacts>,
 }
 
 /// The state of a running replica.
@@ -68,4 +71,42 @@ pub struct ReplicaFacts {
     /// For how many seconds the disk of the log has not answered.
     #[prost(uint64, tag = "9")]
     pub disk_stall_seconds: u64,
+}
+
+/// What a replica knows about the archive of its store.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[non_exhaustive]
+pub struct ArchiveFacts {
+    /// The age of the oldest change that the archive lacks. `None` if the replica cannot know it.
+    #[prost(uint64, optional, tag = "1")]
+    pub lag_seconds: Option<u64>,
+    /// The time between two uploads.
+    #[prost(uint64, tag = "2")]
+    pub interval_seconds: u64,
+    /// Why the last work on the store's archive has failed.
+    #[prost(string, optional, tag = "3")]
+    pub error: Option<String>,
+    /// The time since the replica last dropped changes that the archive lacks.
+    #[prost(uint64, optional, tag = "4")]
+    pub gap_age_seconds: Option<u64>,
+    /// The running members that leave no trace in this member's archive. Only for `default`.
+    #[prost(uint64, repeated, tag = "5")]
+    pub unseen_members: Vec<u64>,
+    /// Why this member cannot use the archive at all. Only for `default`.
+    #[prost(string, optional, tag = "6")]
+    pub probe_error: Option<String>,
+}
+
+/// The work of a member for the archive, since the member started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArchiveMetrics {
+    /// Number of requests to the bucket.
+    pub requests: u64,
+    /// Number of requests that have failed.
+    pub failures: u64,
+    /// The size of all uploaded objects.
+    pub uploaded_bytes: u64,
+    /// The size of the changes that the member keeps until they are archived.
+    pub kept_bytes: u64,
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 pub use self::exposition::Exposition;
-pub use self::facts::{ReplicaFacts, StoreFacts};
+pub use self::facts::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts};
 
 /// A counter that only grows.
 #[derive(Debug, Default)]
@@ -298,6 +298,8 @@ pub struct StoresMetrics {
     /// What this member knows about each store of the cluster. Unlike the other fields, this list
     /// includes `default`, the catalog, and the stores without a replica on this member.
     pub facts: Vec<StoreFacts>,
+    /// The work for the archive, or `None` if this member has no archive.
+    pub archive: Option<ArchiveMetrics>,
 }
 
 /// Metrics of one store on this member.

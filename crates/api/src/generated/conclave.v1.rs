@@ -23,6 +23,11 @@ pub struct FleetResponse {
     /// The number of stores that could not be checked, because no member with a replica reports.
     #[prost(uint32, tag = "4")]
     pub unknown_count: u32,
+    /// The number of stores with an archive, and the largest lag of these archives.
+    #[prost(uint32, tag = "5")]
+    pub archived_count: u32,
+    #[prost(uint64, tag = "6")]
+    pub archive_lag_seconds: u64,
 }
 /// Something that is wrong. Stores with the same cause and the same remedy share one problem.
 #[non_exhaustive]
@@ -95,6 +100,9 @@ pub struct FleetStore {
     pub waiting: f64,
     #[prost(string, tag = "16")]
     pub waiting_resource: ::prost::alloc::string::String,
+    /// The age of the oldest change that the archive lacks. Missing if the store has no archive.
+    #[prost(uint64, optional, tag = "17")]
+    pub archive_lag_seconds: ::core::option::Option<u64>,
 }
 /// Requests the name of the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3853,6 +3861,54 @@ pub struct StoreSettings {
     /// authorities, and the names that it lists.
     #[prost(bool, tag = "6")]
     pub had_authority: bool,
+    /// Where the first data of the store came from, if it was restored from an archive.
+    #[prost(message, optional, tag = "14")]
+    pub origin: ::core::option::Option<Origin>,
+    /// The id of the store that has taken over the name and the clients of this deleted store.
+    #[prost(uint64, tag = "15")]
+    pub replaced_by: u64,
+    /// Whether the archive leaves the store out.
+    #[prost(bool, tag = "7")]
+    pub archive_off: bool,
+    /// The time between two uploads to the archive.
+    #[prost(uint32, tag = "8")]
+    pub archive_interval_seconds: u32,
+    /// How far back the archive can restore the store.
+    #[prost(uint32, tag = "9")]
+    pub archive_keep_seconds: u32,
+}
+/// The place in an archive from which a store was restored. With it, a repeated command recognises
+/// its own work.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Origin {
+    /// The id under which the archive has the history of a cluster.
+    #[prost(fixed64, tag = "1")]
+    pub history: u64,
+    /// The id of the archived store.
+    #[prost(uint64, tag = "2")]
+    pub store: u64,
+    /// The position in the log of this store.
+    #[prost(uint64, tag = "3")]
+    pub slot: u64,
+    /// The moment that the operator has asked for, in milliseconds since 1970. 0 if there was none.
+    #[prost(uint64, tag = "4")]
+    pub requested_ms: u64,
+    /// The moment that the data shows, in milliseconds since 1970.
+    #[prost(uint64, tag = "5")]
+    pub reached_ms: u64,
+    /// The operator's words for the moment, such as `10m ago`.
+    #[prost(string, tag = "6")]
+    pub request: ::prost::alloc::string::String,
+    /// The ids of the earlier stores that this store continues, newest first. At most 64.
+    #[prost(uint64, repeated, tag = "7")]
+    pub ancestors: ::prost::alloc::vec::Vec<u64>,
+    /// The id of the store that this store replaces, or 0. Only CreateFromSnapshot accepts it. The
+    /// member deletes that store. The new store gets its settings and its clients, and continues
+    /// above its last revision. With `bump_revision`, the member also replaces a store that does not
+    /// answer.
+    #[prost(uint64, tag = "8")]
+    pub replaces: u64,
 }
 /// The history that automatic compaction keeps. At most one field can be set. If none is set, only
 /// clients compact the store.
@@ -3906,6 +3962,15 @@ pub struct SettingsChange {
     /// Sets `had_authority`, even if the store gets no authority. This cannot be undone.
     #[prost(bool, tag = "8")]
     pub protect: bool,
+    /// Only a new store can get an origin.
+    #[prost(message, optional, tag = "15")]
+    pub origin: ::core::option::Option<Origin>,
+    #[prost(bool, optional, tag = "9")]
+    pub archive_off: ::core::option::Option<bool>,
+    #[prost(uint32, optional, tag = "10")]
+    pub archive_interval_seconds: ::core::option::Option<u32>,
+    #[prost(uint32, optional, tag = "11")]
+    pub archive_keep_seconds: ::core::option::Option<u32>,
 }
 /// A certificate name or an authority that no longer has a store. Its clients are refused, so that
 /// they do not reach the store `default` by mistake.
@@ -3948,6 +4013,9 @@ pub struct ClusterChange {
     /// The tombstones of a back-up. Names and keys that belong to a store are skipped.
     #[prost(message, repeated, tag = "3")]
     pub restore: ::prost::alloc::vec::Vec<Tombstone>,
+    /// New stores get at least this id. A restored cluster does not repeat the ids of the lost one.
+    #[prost(uint64, tag = "15")]
+    pub next_id_min: u64,
 }
 /// Creates a store.
 #[non_exhaustive]
@@ -4002,6 +4070,9 @@ pub struct ListTenantsResponse {
     pub cluster: ::core::option::Option<ClusterSettings>,
     #[prost(message, repeated, tag = "4")]
     pub tombstones: ::prost::alloc::vec::Vec<Tombstone>,
+    /// The id of the cluster's history in its archive. 0 if the cluster has never had an archive.
+    #[prost(fixed64, tag = "15")]
+    pub archive_history: u64,
 }
 /// Generated client implementations.
 #[cfg(feature = "clients")]

@@ -67,14 +67,7 @@ async fn create(
     let store = pb::CreateRequest { name, engine, quota_bytes, client_cert_names, replica_count };
     let mut request = pb::CreateTenantRequest::default();
     request.store = Some(store);
-    let change = request.settings.get_or_insert_default();
-    let chosen = |number: u32| Some(number).filter(|number| *number > 0);
-    change.weight = chosen(settings.weight);
-    change.connections_max = chosen(settings.connections_max);
-    change.watches_max = chosen(settings.watches_max);
-    change.retention = settings.retention;
-    change.add_authorities = settings.authorities;
-    change.protect = settings.had_authority;
+    request.settings = Some(super::settings::as_change(settings));
     let path = file.display().to_string();
     let created = async { Upload::open(&file, bump_revision)?.send(client, request).await }.await;
     created.map(|_| path).map_err(|error| error.to_string())

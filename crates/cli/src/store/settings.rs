@@ -4,6 +4,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_catalog::STORE_WEIGHT_MAX;
 use conclave_config::flags::parse_duration;
 use conclave_config::sizes::{SIZE_EXPECTED, parse_size};
+use conclave_config::{PERIOD_EXPECTED, format_period, parse_period};
 
 use crate::arguments::{Arguments, Flag, UsageError};
 
@@ -44,6 +45,22 @@ pub(super) const COMPACTION: Flag = Flag::new(
     "The history to keep, such as 1h or 1000revisions. With off, only clients compact. With \
      default, the --auto-compaction-retention of the members applies.",
 );
+pub(super) const ARCHIVE: Flag = Flag::new(
+    "archive",
+    "on|off",
+    "With off, the members do not upload the store to their --archive-url.",
+);
+pub(super) const ARCHIVE_INTERVAL: Flag = Flag::new(
+    "archive-interval",
+    "TIME",
+    "Time between two uploads, such as 10s. With default, the flag of the members applies.",
+);
+pub(super) const ARCHIVE_KEEP: Flag = Flag::new(
+    "archive-keep",
+    "TIME",
+    "How far back the store can be restored, such as 30d. With default, the flag of the members \
+     applies.",
+);
 
 /// Builds the change of the store `name`. `value` returns the text of a flag, if it is given.
 ///
@@ -69,12 +86,28 @@ pub(crate) fn read(
         "default" => Ok(0),
         text => text.parse().map_err(|_| (REPLICAS.name, "expected 1, 3, 5 or 7".to_owned())),
     };
+    let period = |flag: Flag| {
+        let parse = |text: String| match parse_period(&text) {
+            Some(period) => Ok(u32::try_from(period.as_secs()).unwrap_or(u32::MAX)),
+            None if text == "default" => Ok(0),
+            None => Err((flag.name, format!("{PERIOD_EXPECTED}, or default"))),
+        };
+        value(flag.name).map(parse).transpose()
+    };
     // An empty value gives one empty name, which removes all names.
     let names = value(CLIENTS.name).map(|names| names.split(',').map(str::to_owned).collect());
     let mut settings = pb::SettingsChange::default();
     settings.weight = number(WEIGHT, 1, STORE_WEIGHT_MAX)?;
     settings.connections_max = number(CONNECTIONS, 0, u32::MAX)?;
     settings.watches_max = number(WATCHES, 0, u32::MAX)?;
+    settings.archive_interval_seconds = period(ARCHIVE_INTERVAL)?;
+    settings.archive_keep_seconds = period(ARCHIVE_KEEP)?;
+    settings.archive_off = match value(ARCHIVE.name).as_deref() {
+        None => None,
+        Some("on" | "true" | "default") => Some(false),
+        Some("off" | "false") => Some(true),
+        Some(_) => return Err((ARCHIVE.name, "expected on or off".to_owned())),
+    };
     match value(COMPACTION.name).as_deref() {
         None => {}
         Some("default") => settings.reset_retention = true,
@@ -118,6 +151,27 @@ pub(crate) fn for_new(change: pb::SetTenantRequest, engine: &str) -> pb::CreateT
         replica_count: store.replica_count.unwrap_or_default(),
     });
     request
+}
+
+/// The change that gives a new store these settings.
+pub(crate) fn as_change(settings: pb::StoreSettings) -> pb::SettingsChange {
+    let chosen = |number: u32| Some(number).filter(|number| *number > 0);
+    let mut change = pb::SettingsChange::default();
+    change.weight = chosen(settings.weight);
+    change.connections_max = chosen(settings.connections_max);
+    change.watches_max = chosen(settings.watches_max);
+    change.retention = settings.retention;
+    change.add_authorities = settings.authorities;
+    change.protect = settings.had_authority;
+    change.archive_off = settings.archive_off.then_some(true);
+    change.archive_interval_seconds = chosen(settings.archive_interval_seconds);
+    change.archive_keep_seconds = chosen(settings.archive_keep_seconds);
+    change
+}
+
+/// The value of `--archive-interval` or `--archive-keep` that sets this time.
+pub(super) fn period_text(seconds: u32) -> String {
+    if seconds == 0 { "default".to_owned() } else { format_period(seconds.into()) }
 }
 
 /// A number without a unit is refused, because etcd's flag reads it as hours or as revisions.

@@ -8,7 +8,7 @@ use conclave_fair::Weight;
 use conclave_runtime::utc;
 use serde::Serialize;
 
-use super::settings::compaction_text;
+use super::settings::{compaction_text, period_text};
 use crate::Failure;
 use crate::output::{Format, bytes, table};
 
@@ -36,6 +36,10 @@ struct Store {
     max_watches: Option<u32>,
     /// The value of `--compaction`.
     compaction: String,
+    /// `false` after `--archive=off`.
+    archive: bool,
+    archive_interval: String,
+    archive_keep: String,
     /// The time at which the data of a deleted store will be removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     removal: Option<String>,
@@ -92,6 +96,9 @@ impl From<pb::Tenant> for Store {
             max_connections: Some(settings.connections_max).filter(|max| *max > 0),
             max_watches: Some(settings.watches_max).filter(|max| *max > 0),
             compaction: compaction_text(settings.retention),
+            archive: !settings.archive_off,
+            archive_interval: period_text(settings.archive_interval_seconds),
+            archive_keep: period_text(settings.archive_keep_seconds),
             client_cert_names: store.client_cert_names,
             removal: (store.purge_at > 0).then(|| utc::timestamp(store.purge_at, 0)),
         }
@@ -138,11 +145,15 @@ impl Store {
 
     /// The settings that differ from their defaults.
     fn settings(&self) -> String {
+        let own = |flag, value: &str| (value != "default").then(|| format!("{flag}={value}"));
         let settings = [
             (self.weight != Weight::DEFAULT.get()).then(|| format!("weight={}", self.weight)),
             self.max_connections.map(|max| format!("max-connections={max}")),
             self.max_watches.map(|max| format!("max-watches={max}")),
-            (self.compaction != "default").then(|| format!("compaction={}", self.compaction)),
+            own("compaction", &self.compaction),
+            (!self.archive).then(|| "archive=off".to_owned()),
+            own("archive-interval", &self.archive_interval),
+            own("archive-keep", &self.archive_keep),
         ];
         settings.into_iter().flatten().collect::<Vec<_>>().join(",")
     }

@@ -95,6 +95,11 @@ fn settings_that_would_keep_nothing_or_too_much_are_refused() {
             &["--backup-dir=/b", "--backup-keep=0"],
             &["--data-dir=/d", "--backup-dir=/d/backup"],
             &["--backup-dir=default.conclave"],
+            &["--archive-keep=1d"],
+            &["--archive-url=s3://b", "--archive-interval=500ms"],
+            &["--archive-url=s3://key:secret@b"],
+            &["--archive-url=file://relative"],
+            &["--data-dir=/d", "--archive-url=file:///d/a"],
         ],
         expect![[r#"
             2: invalid value "9223372036854775808" for flag -quota-backend-bytes: the number is out of range
@@ -108,6 +113,27 @@ fn settings_that_would_keep_nothing_or_too_much_are_refused() {
             1: --backup-keep must be between 1 and 4294967295 (set to 0)
             1: --backup-dir /d/backup is inside the data directory: choose a directory outside it, if possible on another disk
             1: --backup-dir default.conclave is inside the data directory: choose a directory outside it, if possible on another disk
+            1: --archive-keep needs --archive-url: give both or neither
+            2: invalid value "500ms" for flag -archive-interval: expected a time from 1s to 36500d, such as 90s, 12h or 7d
+            1: --archive-url cannot contain credentials or options: set the cloud's environment variables, such as AWS_ACCESS_KEY_ID
+            1: --archive-url must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY
+            1: --archive-url is inside the data directory: choose a bucket, or a directory that all members share
         "#]],
     );
+}
+
+#[test]
+fn a_url_turns_the_archive_on() {
+    let archive = |arguments: &[&str]| serve(arguments, &[]).0.archive;
+    assert_eq!(archive(&[]), None);
+    assert_eq!(archive(&["--archive-url=s3://b/p"]), Some(crate::Archive::new("s3://b/p")));
+    let own = ["--archive-url=file:///a", "--archive-interval=1s", "--archive-keep=1d12h"];
+    let own = archive(&own).unwrap();
+    assert_eq!((own.interval.as_secs(), own.keep.as_secs()), (1, 129_600));
+    for text in ["90s", "5m", "36h", "7d"] {
+        assert_eq!(crate::format_period(crate::parse_period(text).unwrap().as_secs()), text);
+    }
+    for text in ["", "7", "0", "0d", "999ms", "-1d", "1d-1h", "d", "36501d", "4294967295d"] {
+        assert_eq!(crate::parse_period(text), None, "{text}");
+    }
 }

@@ -12,12 +12,22 @@ use super::yaml::{self, Node, at, entries, items, text};
 use crate::Failure;
 use crate::store::credentials::{CA_FLAG, DIR_FLAG, authority, in_file};
 use crate::store::settings::{
-    self, CLIENTS, COMPACTION, CONNECTIONS, QUOTA, REPLICAS, WATCHES, WEIGHT,
+    self, ARCHIVE, ARCHIVE_INTERVAL, ARCHIVE_KEEP, CLIENTS, COMPACTION, CONNECTIONS, QUOTA,
+    REPLICAS, WATCHES, WEIGHT,
 };
 
 /// The settings that return to their defaults if the file leaves them out.
-pub(super) const PLAIN: [&str; 6] =
-    [QUOTA.name, REPLICAS.name, WEIGHT.name, CONNECTIONS.name, WATCHES.name, COMPACTION.name];
+pub(super) const PLAIN: [&str; 9] = [
+    QUOTA.name,
+    REPLICAS.name,
+    WEIGHT.name,
+    CONNECTIONS.name,
+    WATCHES.name,
+    COMPACTION.name,
+    ARCHIVE.name,
+    ARCHIVE_INTERVAL.name,
+    ARCHIVE_KEEP.name,
+];
 const OTHERS: [&str; 5] = ["name", "engine", CLIENTS.name, CA_FLAG.name, DIR_FLAG.name];
 
 #[derive(Debug, PartialEq)]

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::file::{File, PLAIN, Wanted};
 use crate::store::credentials::{authorities_of, find, has_key, id};
-use crate::store::settings::{self, CLIENTS, compaction_text};
+use crate::store::settings::{self, CLIENTS, as_change, compaction_text, period_text};
 
 /// What happens to one store, as the JSON output shows it.
 #[derive(Debug, Serialize)]
@@ -99,13 +99,22 @@ fn check(wanted: &Wanted, all: &pb::ListTenantsResponse) -> Result<(), String> {
 }
 
 /// The values of the [`PLAIN`] settings, in a form that reads back exactly.
-fn texts(quota_bytes: u64, numbers: [u32; 4], retention: Option<pb::Retention>) -> Vec<String> {
+fn texts(quota_bytes: u64, replicas: Option<u32>, of: &pb::SettingsChange) -> [String; 9] {
     let number = |number: u64| if number == 0 { "default".to_owned() } else { number.to_string() };
     let size = Some(format_size(quota_bytes))
         .filter(|text| quota_bytes > 0 && parse_size(text) == Some(quota_bytes));
-    let numbers = numbers.map(u64::from).map(number);
-    [&[size.unwrap_or_else(|| number(quota_bytes))], &numbers[..], &[compaction_text(retention)]]
-        .concat()
+    let count = |count: Option<u32>| number(count.unwrap_or_default().into());
+    [
+        size.unwrap_or_else(|| number(quota_bytes)),
+        count(replicas),
+        count(of.weight),
+        count(of.connections_max),
+        count(of.watches_max),
+        compaction_text(of.retention),
+        if of.archive_off() { "off" } else { "on" }.to_owned(),
+        period_text(of.archive_interval_seconds()),
+        period_text(of.archive_keep_seconds()),
+    ]
 }
 
 fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<Step, String> {
@@ -119,17 +128,9 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
         wanted.change.store.clone().unwrap_or_default(),
         wanted.change.settings.clone().unwrap_or_default(),
     );
-    let before = texts(
-        tenant.own_quota_bytes,
-        [tenant.own_replica_count, old.weight, old.connections_max, old.watches_max],
-        old.retention,
-    );
-    let numbers = [set.replica_count, new.weight, new.connections_max, new.watches_max];
-    let after = texts(
-        set.quota_bytes.unwrap_or_default(),
-        numbers.map(Option::unwrap_or_default),
-        new.retention,
-    );
+    let before =
+        texts(tenant.own_quota_bytes, Some(tenant.own_replica_count), &as_change(old.clone()));
+    let after = texts(set.quota_bytes.unwrap_or_default(), set.replica_count, &new);
     let mut changes: Vec<_> = PLAIN.into_iter().zip(before.into_iter().zip(after)).collect();
     if !set.client_cert_names.is_empty() {
         let sorted = |names: Vec<String>| Vec::from_iter(BTreeSet::from_iter(names)).join(",");
