@@ -78,6 +78,7 @@ mod locks;
 mod owners;
 mod reader;
 mod records;
+mod settling;
 mod steps;
 mod waiting;
 mod wire;
@@ -94,6 +95,7 @@ pub use self::{
     },
     owners::{BYTES_MAX, PARTS_MAX, WAITING_MAX},
     reader::PreparedPart,
+    settling::Ledger,
 };
 use crate::{
     command::KvError,

@@ -89,6 +89,20 @@ impl Reader {
         log: LogPosition,
         scratch: &mut dyn FnMut() -> io::Result<Box<dyn Scratch>>,
     ) -> Result<Export, ExportError> {
+        self.export_until(i64::MAX, log, scratch)
+    }
+
+    /// Like [`export`](Self::export), but omits the changes of keys after `revision`, unless they
+    /// are compacted.
+    ///
+    /// # Errors
+    /// Errors of the engine and of the scratch file.
+    pub fn export_until(
+        &self,
+        revision: i64,
+        log: LogPosition,
+        scratch: &mut dyn FnMut() -> io::Result<Box<dyn Scratch>>,
+    ) -> Result<Export, ExportError> {
         let (moment, leases, auth) = {
             let state = self.shared.state.read_long();
             let leases = state.leases.infos_from(i64::MIN, usize::MAX);
@@ -101,7 +115,8 @@ impl Reader {
                 (id.cast_unsigned(), StoredLease { id, ttl_seconds, remaining_seconds })
             })
             .collect();
-        let (compacted, revision) = (moment.compacted, moment.newest);
+        let compacted = moment.compacted;
+        let revision = revision.max(compacted).min(moment.newest);
         let mut sorter = Sorter::new(scratch);
         let mut history = moment.history(revision)?.peekable();
         while let Some(generation) = history.next() {

@@ -1,0 +1,98 @@
+//! Deletes the objects that no promised moment needs.
+//!
+//! Retention keeps the newest complete base before the oldest promised moment, and everything after
+//! this base. So it never deletes a store's only base. It first records this base as the *floor*.
+//! Readers ignore everything below the floor, so an interrupted run does not look like damage.
+
+use std::time::Duration;
+
+use conclave_consensus::Slot;
+use futures::{StreamExt as _, stream};
+
+use crate::{
+    Bucket, BucketError, HistoryId, Object, Stream, Time, Timeline, Tolerance,
+    archive::REQUESTS_MAX, manifest, names::Name,
+};
+
+/// Parts without a head count as abandoned when another base has replaced them for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// Deletes the objects of a stream that no moment from `oldest` on needs. Returns their number.
+///
+/// # Errors
+/// Errors of the bucket. The next call continues the work.
+pub async fn prune(
+    bucket: &dyn Bucket,
+    stream: Stream,
+    oldest: Time,
+    now: Time,
+) -> Result<usize, BucketError> {
+    // A cut over several stores can fall back behind the requested moment.
+    let oldest = oldest - Tolerance::default().fallback.min(now.since(oldest));
+    let folder = |name: &str| format!("{}{name}/", stream.prefix());
+    let mut listing = bucket.list(&folder("bases")).await?;
+    listing.extend(bucket.list(&folder("parts")).await?);
+    // The list of segments has many pages, and a segment becomes obsolete only with its base.
+    if plan(&Timeline::of(stream, listing.clone()), oldest, now).1.is_empty() {
+        return Ok(0);
+    }
+    listing.extend(bucket.list(&folder("segments")).await?);
+    listing.extend(bucket.list(&folder("floors")).await?);
+    let timeline = Timeline::of(stream, listing);
+    let (floor, obsolete) = plan(&timeline, oldest, now);
+    if floor > timeline.floor {
+        let Object { name, bytes } = Object::seal(stream.name(Name::Floor(floor)), &[]);
+        // A full bucket refuses the floor, and needs the deletions most.
+        let _ = bucket.create(&name, bytes).await;
+    }
+    // The heads go last, so that the next run notices an interruption.
+    let (heads, others): (Vec<_>, _) =
+        obsolete.into_iter().partition(|name| matches!(name, Name::Base(_)));
+    let texts = |names: Vec<Name>| names.into_iter().map(|name| stream.name(name)).collect();
+    Ok(delete(bucket, texts(others)).await? + delete(bucket, texts(heads)).await?)
+}
+
+/// Returns the new floor and the obsolete objects.
+fn plan(timeline: &Timeline, oldest: Time, now: Time) -> (Slot, Vec<Name>) {
+    let base_before = |time| {
+        let mut bases = timeline.bases.iter();
+        bases.rfind(|base| base.time <= time && timeline.has_parts(**base)).map(|base| base.slot)
+    };
+    let floor = base_before(oldest).unwrap_or(timeline.floor);
+    let replaced = base_before(now - ABANDONED_AFTER);
+    let has_head = |of| timeline.bases.binary_search_by_key(&of, |it| (it.slot, it.time)).is_ok();
+    let is_obsolete = |name: &Name| match *name {
+        Name::Segment(segment) => segment.last <= floor,
+        Name::Part(slot, time, _) => {
+            let is_abandoned = Some(slot) <= replaced && time <= now - ABANDONED_AFTER;
+            slot < floor || (is_abandoned && !has_head((slot, time)))
+        }
+        Name::Base(base) => base.slot < floor,
+        Name::Floor(slot) => slot < floor,
+        Name::Erased => false,
+    };
+    (floor, timeline.objects.keys().copied().filter(is_obsolete).collect())
+}
+
+/// Deletes the manifests that readers no longer use, or that are older than `oldest`. The newest
+/// manifest always stays. Returns the number of deleted objects.
+///
+/// # Errors
+/// Errors of the bucket.
+pub async fn prune_manifests(
+    bucket: &dyn Bucket,
+    history: HistoryId,
+    oldest: Time,
+) -> Result<usize, BucketError> {
+    let older = manifest::list(bucket, history).await?.into_iter().skip(1);
+    let names = older.filter(|it| !it.is_used || it.time < oldest).map(|it| it.name).collect();
+    delete(bucket, names).await
+}
+
+pub(crate) async fn delete(bucket: &dyn Bucket, names: Vec<String>) -> Result<usize, BucketError> {
+    let count = names.len();
+    let delete = |name: String| async move { bucket.delete(&name).await };
+    let mut deletions = stream::iter(names).map(delete).buffered(REQUESTS_MAX).boxed();
+    while deletions.next().await.transpose()?.is_some() {}
+    Ok(count)
+}
