@@ -16,9 +16,11 @@ use rustix::{
 
 use crate::{Disk, DiskFile, DiskSpace, descriptors};
 
-/// Maximum number of zero bytes in one write to a new file. The kernel seldom interrupts a write,
-/// so a long write could keep other threads waiting for the CPU.
-const ZEROS_BYTES: usize = 64 << 10;
+/// Number of zero bytes in one write to a new file: one page. Linux caches a longer write as one
+/// unit (a *large folio*), and each small append of the log then makes the whole unit dirty.
+const ZEROS_BYTES: usize = 4 << 10;
+/// The thread that writes zeros yields its CPU core after this many bytes.
+const ZEROS_TURN_BYTES: u64 = 64 << 10;
 /// Maximum number of zero bytes that are written between two syncs. Without these intermediate
 /// syncs, a whole segment of zeros could pile up and delay the next sync of the log.
 const ZEROS_UNSYNCED_BYTES_MAX: u64 = 1 << 20;
@@ -171,15 +173,14 @@ impl Disk for RealDisk {
         // Write the zeros although the blocks are already allocated. The file system changes its
         // metadata when an allocated range is written for the first time. Writing the zeros causes
         // this change now, so later writes do not have this cost.
-        let zeros = vec![0; ZEROS_BYTES];
         let (mut offset, mut unsynced_bytes) = (0, 0);
         while offset < size_bytes {
             let is_urgent = is_urgent();
             if is_urgent && is_allocated {
                 break;
             }
-            let piece = (size_bytes - offset).min(ZEROS_BYTES as u64);
-            file.write_all_at(&zeros[..piece as usize], offset)?;
+            let piece = (size_bytes - offset).min(ZEROS_TURN_BYTES);
+            write_zeros(&file, offset, offset + piece)?;
             offset += piece;
             if is_urgent {
                 continue;
@@ -216,6 +217,12 @@ impl Disk for RealDisk {
         // Some file systems report a size of 0. Their space is unknown.
         DiskSpace::of(&self.path).ok().filter(|space| space.size_bytes > 0)
     }
+}
+
+fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
+    (from..to).step_by(ZEROS_BYTES).try_for_each(|offset| {
+        file.write_all_at(&[0; ZEROS_BYTES][..ZEROS_BYTES.min((to - offset) as usize)], offset)
+    })
 }
 
 /// Allocates the blocks of a new file, so that a full disk is noticed before megabytes of zeros are

@@ -11,6 +11,7 @@ use conclave_kv::{
     QuotaDuty, QuotaKeeper, RevisionObserver, Usage, alarms::Alarm, command, feature::Feature,
 };
 use conclave_membership::{features::Features, group::Group};
+use conclave_replica::boot_time;
 use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
@@ -130,7 +131,9 @@ impl QuotaEnforcer {
             if is_done && duty == QuotaDuty::Raise {
                 keeper.raised();
             }
-            sleep(if is_done { TICK } else { PAUSE }).await;
+            // All stores check at the same moments, so that their thread wakes only once.
+            let now = boot_time();
+            sleep(if is_done { now.next_multiple(TICK).since(now) } else { PAUSE }).await;
         }
     }
 

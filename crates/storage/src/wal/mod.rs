@@ -220,8 +220,8 @@ struct State {
     prepared: VecDeque<Arc<Segment>>,
     /// Released segments whose files are not removed or renamed yet.
     retired: VecDeque<Arc<Segment>>,
-    /// A released segment whose file will be reused for a new segment, and the file's name.
-    spare: Option<(String, Arc<Segment>)>,
+    /// Released segments whose files will be reused for new segments, with the files' names.
+    spares: Vec<(String, Arc<Segment>)>,
     /// Whether a job, such as the preparation of a segment, is running. A job unlocks `State` while
     /// it uses the disk.
     busy: bool,
@@ -257,9 +257,9 @@ impl State {
 
     /// The size of the log's files.
     fn size_bytes(&self) -> u64 {
-        let spare = self.spare.iter().map(|(_, segment)| segment);
+        let spares = self.spares.iter().map(|(_, segment)| segment);
         let named = self.segments.iter().chain(&self.prepared).chain(&self.retired);
-        named.chain(spare).map(|segment| segment.size_bytes).sum()
+        named.chain(spares).map(|segment| segment.size_bytes).sum()
     }
 
     fn check(&mut self) -> Result<(), LogError> {

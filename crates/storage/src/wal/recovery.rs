@@ -390,7 +390,7 @@ impl Replay {
             floor_lsn: 0,
             prepared: prepared.into(),
             retired: VecDeque::new(),
-            spare: None,
+            spares: Vec::new(),
             busy: false,
             awaits_next: false,
             unwritten: Vec::new(),

@@ -3,7 +3,7 @@
 //! A rotation syncs the active segment and continues in the prepared segment. The new segment
 //! starts with the state records of all groups and the *floor*, which is the number of the oldest
 //! segment that is still needed. When the record of the floor is durable, the log releases all
-//! segments below the floor, in order. The log renames one released segment and keeps it for reuse.
+//! segments below the floor, in order. The log renames a few released segments, to reuse them.
 //! Reuse makes syncs cheaper: the segment's blocks are already allocated and written, so a sync
 //! writes no metadata. The log removes the other released segments.
 
@@ -37,6 +37,12 @@ const COPIED_SHARE: u64 = 4;
 /// The full segments should take at most `1 / FULL_SEGMENTS_SHARE` of the usable space. The usable
 /// space is the size of the log's files plus the free space.
 const FULL_SEGMENTS_SHARE: u64 = 4;
+
+/// Maximum number of released segments that wait for reuse. A checkpoint often releases several
+/// segments at once, and each removed one must later be replaced by a file full of zeros.
+const SPARES_MAX: usize = 4;
+/// The log keeps more than one spare only if the free space is this multiple of a segment.
+const AMPLE_SEGMENTS: u64 = 64;
 
 /// The jobs that prepare and remove segments.
 #[derive(Debug)]
@@ -306,7 +312,7 @@ impl Shared {
 
     /// Checks whether the disk still has its reserve of free space. Once the check has failed, it
     /// passes again only when the free space reaches 125 % of the reserve. Without this margin, the
-    /// result could change with every write.
+    /// result could change with every write. Without the reserve, the log keeps only one spare.
     pub(super) fn measure(&self, state: &mut MutexGuard<'_, State>) {
         let space = MutexGuard::unlocked(state, || self.disk.space());
         let is_low = state.is_low;
@@ -314,6 +320,14 @@ impl Shared {
             let more_bytes = if is_low { space.reserve_bytes() / 4 } else { 0 };
             !space.has_room_for(more_bytes)
         });
+        // The removal of a spare needs no sync, because a boot removes all spares.
+        while state.is_low && state.spares.len() > 1 {
+            let spare = state.spares.remove(0);
+            if MutexGuard::unlocked(state, || self.disk.remove(&spare.0)).is_err() {
+                state.spares.push(spare);
+                break;
+            }
+        }
     }
 
     /// Runs a job. The job releases the lock of the log's state while it uses the disk, and holds
@@ -342,7 +356,7 @@ impl Shared {
             let exhausted = io::Error::other("segment numbers are exhausted");
             LogError::from_io("preparation of a segment", exhausted)
         })?;
-        let spare = state.spare.take();
+        let spare = state.spares.pop();
         let recycled = spare.is_some();
         // A gentle preparation can take a second on a busy machine. If the log waited for it, all
         // groups would stop, and their leaders would step down.
@@ -373,7 +387,9 @@ impl Shared {
         state: &mut MutexGuard<'_, State>,
         segment: Arc<Segment>,
     ) -> Result<(), LogError> {
-        let reusable = state.spare.is_none()
+        let is_ample = MutexGuard::unlocked(state, || self.disk.own_space())
+            .is_some_and(|space| space.has_room_for(AMPLE_SEGMENTS * segment.size_bytes));
+        let reusable = state.spares.len() < if is_ample { SPARES_MAX } else { 1 }
             && segment.size_bytes == self.options.segment_bytes
             && Arc::strong_count(&segment) == 1;
         let spare = reusable.then(|| segment::spare_name(segment.number));
@@ -395,7 +411,7 @@ impl Shared {
             state.retired.push_front(segment);
             return Err(error);
         }
-        state.spare = spare.map(|name| (name, segment)).or_else(|| state.spare.take());
+        state.spares.extend(spare.map(|name| (name, segment)));
         Ok(())
     }
 }

@@ -49,7 +49,8 @@ impl Leases {
             match duty {
                 Duty::Rest(None) => self.deadlines.wake_up.notified().await,
                 Duty::Rest(Some(at)) => {
-                    let pause = at.since(boot_time()).min(SLEEP_MAX);
+                    let now = boot_time();
+                    let pause = at.min(now.next_multiple(SLEEP_MAX)).since(now);
                     // A notification ends the sleep early, because a new lease or a renewal can
                     // give the keeper something to do before the time `at`.
                     let _ = timeout(pause, self.deadlines.wake_up.notified()).await;

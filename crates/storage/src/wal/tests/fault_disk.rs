@@ -68,6 +68,8 @@ struct Model {
     /// The free space on the disk of the state engine. `None` if the log and the state engine use
     /// the same disk.
     state_free_bytes: Option<u64>,
+    /// The used space that `space` reports. It determines the reserve.
+    used_bytes: u64,
     /// Whether the disk refuses writes, including writes into existing files.
     refuses_writes: bool,
     /// Injects a failure into the next sync of a file whose name ends with this suffix.
@@ -137,6 +139,10 @@ impl FaultDisk {
     /// Cuts the power during the operation with this number, counted from 0.
     pub(super) fn cut_at(&self, operation: u64) {
         self.0.lock().unwrap().cut_at = Some(operation);
+    }
+
+    pub(super) fn report_used(&self, bytes: u64) {
+        self.0.lock().unwrap().used_bytes = bytes;
     }
 
     pub(super) fn hold_at_most(&self, files: usize) {
@@ -342,7 +348,7 @@ impl Disk for FaultDisk {
     fn space(&self) -> Option<DiskSpace> {
         let model = self.0.lock().unwrap();
         let free_bytes = model.free_bytes.into_iter().chain(model.state_free_bytes).min()?;
-        Some(DiskSpace { free_bytes, size_bytes: free_bytes })
+        Some(DiskSpace { free_bytes, size_bytes: free_bytes + model.used_bytes })
     }
 
     fn own_space(&self) -> Option<DiskSpace> {

@@ -47,6 +47,27 @@ fn old_segments_are_reused() {
 }
 
 #[test]
+fn segments_that_are_released_together_are_reused_while_the_disk_has_space() {
+    let disk = FaultDisk::default();
+    let spares = || disk.files().keys().filter(|name| name.ends_with(".free")).count();
+    disk.report_free(1 << 30);
+    let log = open(&disk).unwrap();
+    write(&log, 1..100, 1000);
+    write(&log, 100..101, 1);
+    assert_eq!(spares(), 4);
+    write(&log, 101..150, 1000);
+    assert_eq!(spares(), 0);
+    assert!(log.stats().segments_recycled >= 4);
+
+    write(&log, 150..151, 1);
+    assert!(spares() > 1);
+    disk.report_used(1 << 30);
+    disk.report_free(0);
+    log.try_append(&[]).unwrap();
+    assert_eq!(spares(), 1);
+}
+
+#[test]
 fn a_group_that_only_cuts_frees_segments_without_a_rotation() {
     let disk = FaultDisk::default();
     let log = open(&disk).unwrap();
