@@ -53,6 +53,8 @@ struct Record {
     cluster: Option<ClusterSettings>,
     #[prost(uint64, tag = "8")]
     authorities_version: u64,
+    #[prost(fixed64, tag = "9")]
+    history: u64,
 }
 
 impl Key {
@@ -93,6 +95,7 @@ impl Catalog {
             moves_are_stopped: self.moves_are_stopped,
             cluster: self.cluster,
             authorities_version: self.authorities_version,
+            history: self.history,
         };
         record.encode_to_vec().into()
     }
@@ -121,6 +124,7 @@ impl Catalog {
             moves_are_stopped: record.moves_are_stopped,
             cluster: record.cluster,
             authorities_version: record.authorities_version,
+            history: record.history,
             domain: Some(Arc::from(record.domain)).filter(|domain: &Arc<str>| !domain.is_empty()),
             ..Self::default()
         };

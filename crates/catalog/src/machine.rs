@@ -6,7 +6,7 @@ use bytes::Bytes;
 use conclave_consensus::{Entry, Kind, ProposalId, Slot, SnapshotMeta};
 use conclave_storage::{
     Checkpoint, Job, PieceSink, PieceSource, Replies, SnapshotSink, SnapshotSource, StateError,
-    StateMachine, StateStore,
+    StateMachine, StateStore, StateView,
 };
 use parking_lot::RwLock;
 
@@ -46,6 +46,20 @@ impl Machine {
         let shared = Arc::new(RwLock::new(Shared { durable: catalog.version, catalog }));
         let reader = Reader { shared: Arc::clone(&shared) };
         Ok((Self { shared, store, observer, applied, frozen: None }, reader))
+    }
+
+    /// A new handle for readers.
+    #[must_use]
+    pub fn reader(&self) -> Reader {
+        Reader { shared: Arc::clone(&self.shared) }
+    }
+
+    /// The snapshot of a catalog's checkpoint. `None` if the view has no checkpoint.
+    #[must_use]
+    pub fn snapshot_of(view: Arc<dyn StateView>) -> Option<Box<dyn SnapshotSource>> {
+        let record = view.checkpoint()?.record;
+        let pairs = view.scan(std::ops::Bound::Unbounded);
+        Some(Box::new(PieceSource::new(view, layout::format_of(&record), Ok(record), pairs)?))
     }
 
     /// The last applied slot.
@@ -131,11 +145,7 @@ impl StateMachine for Machine {
     }
 
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        let view = self.store.view();
-        let record = view.checkpoint()?.record;
-        let pairs = view.scan(std::ops::Bound::Unbounded);
-        let source = PieceSource::new(view, layout::format_of(&record), Ok(record), pairs)?;
-        Some(Box::new(source))
+        Self::snapshot_of(self.store.view())
     }
 
     fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {

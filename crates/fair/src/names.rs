@@ -46,6 +46,8 @@ named! {
         Memory = "memory",
         /// The threads that serve connections, and the conversion of JSON.
         Requests = "requests",
+        /// The compression of uploads to the archive.
+        Archive = "archive",
     }
 }
 
@@ -66,6 +68,8 @@ named! {
         Cache = "cache",
         /// The index of keys, and other state that a loaded tenant always needs.
         Keys = "keys",
+        /// Entries and snapshots on their way to the archive.
+        Archive = "archive",
     }
 }
 

@@ -30,6 +30,7 @@ use crate::{
     request_id::RequestId,
     state::{Shared, State},
     stores,
+    trace::Trace,
     txn::Evaluation,
     validate::{self, Limits},
 };
@@ -53,6 +54,7 @@ pub(crate) struct Execution<'a> {
     pub(crate) replied_bytes: &'a mut usize,
     /// The position of the entry that is being applied.
     pub(crate) slot: Slot,
+    pub(crate) trace: &'a mut Option<Trace>,
 }
 
 impl Execution<'_> {

@@ -27,6 +27,8 @@ pub enum Field {
     Token = 17,
     /// Asks whether a replica of a store is healthy.
     Soundness = 24,
+    /// Tells how far the archive has come, or asks for an upload.
+    Archive = 30,
 }
 
 /// A request from one member to another.

@@ -29,7 +29,7 @@ use conclave_store::storage::OpenError;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
-    NodeStores, PAUSE, ReplicaError,
+    Archive, NodeStores, PAUSE, ReplicaError,
     replicas::{hurried, sleeping},
 };
 
@@ -113,6 +113,7 @@ impl NodeStores {
             && has_no_data(&self.node.storage.wal.state(CATALOG));
         let (node, observer) = (Arc::clone(&self.node), Arc::clone(&self.changes));
         let replica = catalog_replica(self.replica_of_default);
+        let archive = self.archive.clone();
         let opening = tokio::task::spawn_blocking(move || {
             let data = node.storage.group(CATALOG)?;
             let mut boot = data.boot_replica(replica, &initial)?;
@@ -120,6 +121,7 @@ impl NodeStores {
                 boot = hurried(boot, node.config.election_timeout);
             }
             let (machine, reader) = Machine::open(Arc::clone(&data.state), Some(observer))?;
+            let machine = Archive::tap(archive.as_deref(), CATALOG, machine, &data.state, &boot);
             let (engine, settings) = (node.config.engine, sleeping(&node.config));
             Ok::<_, OpenError>((data.setup(boot, machine, engine, settings)?, reader))
         });

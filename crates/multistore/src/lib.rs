@@ -11,6 +11,7 @@
 //! - The client-facing server uses the stores through the trait [`Stores`] (`requests`).
 //! - Transactions across stores find the replicas of a store by its id (`across`).
 //! - Each node saves, compares and compacts its stores regularly (`maintenance`).
+//! - Each node uploads the changes of the groups that it leads (`archive`).
 //!
 //! # Invariants
 //! 1. A node starts a replica only if the store's entry in the catalog lists the node's data
@@ -25,6 +26,7 @@
 #![forbid(unsafe_code)]
 
 mod across;
+mod archive;
 mod backups;
 mod catalog;
 mod catalog_backups;
@@ -67,7 +69,7 @@ use tokio::{
 };
 
 // The tests of `conclave-node` run whole clusters. They need the hidden items of this crate.
-pub use self::{across::DefaultObserver, recovery::continue_alone};
+pub use self::{across::DefaultObserver, archive::Archive, recovery::continue_alone};
 #[doc(hidden)]
 pub use self::{backups::Saved, members::DEPARTURE_MAX, readiness::PATIENCE, tasks::RETENTION};
 use conclave_backend::StoreError;
@@ -118,6 +120,7 @@ pub struct NodeStores {
     readiness: Mutex<Readiness>,
     maintenance: Maintenance,
     imports: Imports,
+    archive: Option<Arc<Archive>>,
     /// The cached result of `current_shares`, with the catalog version for which it was computed.
     shares: Mutex<Option<(u64, nodes::Shares)>>,
 }
@@ -167,6 +170,7 @@ impl NodeStores {
         peer_router: Arc<PeerRouter>,
         default: Arc<ReplicatedBackend>,
         in_transactions: Arc<InTransactions>,
+        archive: Option<Arc<Archive>>,
     ) -> (Arc<Self>, Vec<JoinHandle<()>>) {
         let place =
             Place { node: bootstrap.identity.member_id, incarnation: bootstrap.incarnation };
@@ -185,6 +189,7 @@ impl NodeStores {
             readiness: Mutex::new(Readiness::new(Instant::now())),
             maintenance: Maintenance::default(),
             imports: Imports::default(),
+            archive,
             shares: Mutex::default(),
         });
         let departures = Arc::downgrade(&stores);
@@ -196,6 +201,7 @@ impl NodeStores {
             tokio::spawn(Arc::clone(&stores).lead_catalog()),
             tokio::spawn(Arc::clone(&stores).spread_leaders()),
             tokio::spawn(Arc::clone(&stores).update_accounts()),
+            tokio::spawn(Arc::clone(&stores).run_archive()),
         ];
         tasks.extend(stores.begin_maintenance());
         (stores, tasks)
@@ -225,6 +231,7 @@ impl NodeStores {
 
     /// Transfers the leadership of all groups that this node leads, before the node stops.
     pub async fn hand_over(&self) {
+        self.flush_archive().await;
         let own = NodeId(self.place.node);
         let hosted: Vec<Arc<HostedReplica>> = self.hosted.read().values().cloned().collect();
         let stores = hosted.iter().map(|hosted| leadership::hand_over(&hosted.group, own));

@@ -41,7 +41,7 @@ use tokio::{
 use self::repair::Condition;
 pub(crate) use self::repair::Repairs;
 use super::{
-    NodeStores, ReplicaError,
+    Archive, NodeStores, ReplicaError,
     changes::{Changes, SealObserver},
     recovery::is_damaged,
 };
@@ -196,6 +196,7 @@ impl NodeStores {
         let observer = SealObserver { group: id, changes: Arc::clone(&self.changes) };
         let condition = self.maintenance.repairs.condition(id, replica.id);
         let account = self.node.budget.account(id.0);
+        let archive = self.archive.clone();
         let opening = spawn_blocking(move || {
             let data = node.storage.group(id)?;
             data.state.set_account(account);
@@ -210,6 +211,7 @@ impl NodeStores {
             // Remove the keys from memory. Right after the start of the node, most stores have no
             // clients.
             machine.unload();
+            let machine = Archive::tap(archive.as_deref(), id, machine, &data.state, &boot);
             let setup = data.setup(boot, machine, engine, sleeping(&node.config))?;
             Ok::<_, OpenError>((setup, open))
         });

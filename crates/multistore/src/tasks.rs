@@ -72,6 +72,7 @@ impl NodeStores {
             Error::NotDeleted => StoreError::NotDeleted(name),
             Error::InTransactions => StoreError::InTransactions(name),
             Error::Silent => StoreError::Silent(name),
+            Error::NotArchived => StoreError::NotArchived(name),
             Error::QuorumLost => StoreError::QuorumLost(name),
         })
     }
@@ -128,6 +129,15 @@ impl tasks::Node for NodeStores {
 
     fn seal_at(&self, member: NodeId, group: GroupId, seal: Seal) -> BoxFuture<'_, Option<bool>> {
         Box::pin(self.ask_for_seal(member, group, seal))
+    }
+
+    fn archive_end(&self, group: GroupId) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            match self.archive() {
+                Some(archive) => archive.archiver.finish(self, group).await,
+                None => true,
+            }
+        })
     }
 
     fn is_healthy_at(&self, group: GroupId, replica: catalog::Replica) -> BoxFuture<'_, bool> {

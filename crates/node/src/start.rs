@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use conclave_across::InTransactions;
-use conclave_config::{CHECKPOINT_BYTES, Config};
+use conclave_config::{CHECKPOINT_BYTES, Config, Conflict};
 use conclave_consensus::{Epoch, NodeId};
 use conclave_datadir::{DataDir, DefaultQuota, RequiredLevel, identity::Bootstrap};
 use conclave_fair::Budget;
@@ -13,7 +13,7 @@ use conclave_membership::{
     KnownPeers, Members, PeerAdmission, Promises, RegistryChanges, features::Features,
     supported_level, wait_until_recognised,
 };
-use conclave_multistore::{DefaultObserver, NodeStores};
+use conclave_multistore::{Archive, DefaultObserver, NodeStores};
 use conclave_peers::network::Network;
 use conclave_replica::{CheckpointPolicy, GroupSetup, HostConfig, Prepared, Shell, ShellConfig};
 use conclave_storage::LogStore;
@@ -105,7 +105,7 @@ pub(crate) async fn start(
         return Err(NodeError::Dismissed(refusal));
     }
 
-    let groups = vec![boot_group(config, bootstrap, storage, data, machine)?];
+    let groups = vec![boot_group(config, bootstrap, &opened, machine)?];
     let shell_config = shell_config(config, bootstrap, storage.epoch, observer, &opened.budget);
     let peer_router = Arc::new(PeerRouter::new(Arc::clone(&opened.tokens)));
     let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&peer_router) as _));
@@ -124,6 +124,7 @@ pub(crate) async fn start(
 /// The parts of a node that exist before the node has contact with its peers.
 struct Opened {
     budget: Budget,
+    archive: Option<Arc<Archive>>,
     storage: NodeStorage,
     /// The log and the state of the store `default`.
     data: GroupStorage,
@@ -144,11 +145,17 @@ fn open(
     data_dir: &mut DataDir,
 ) -> Result<(Opened, Machine), NodeError> {
     let budget = conclave_runtime::memory::budget(config.memory_limit);
+    let archive = config.archive.as_ref().map(|archive| Archive::open(&archive.url, &budget));
+    let archive = archive
+        .transpose()
+        .map_err(|error| NodeError::Config(Conflict::Archive(error.to_string()).into()))?;
     let observer = Arc::new(Observer::default());
-    let storage = NodeStorage::open(bootstrap, data_dir, Some(Arc::clone(&observer) as _))?;
+    let of_log = Some(Arc::clone(&observer) as _);
+    let storage = NodeStorage::open_within(bootstrap, data_dir, of_log, budget.limit_bytes())?;
+    let required_level = Arc::new(data_dir.required_level().expect("the directory is open"));
+    storage.compress_when_allowed(Arc::clone(&required_level));
     let data = storage.group(DATA)?;
     let log = Arc::clone(&storage.wal) as Arc<dyn LogStore>;
-    let required_level = Arc::new(data_dir.required_level().expect("the directory is open"));
     let default_quota = Arc::new(data_dir.default_quota().expect("the directory is open"));
     let admission = Arc::new(create_admission(
         config,
@@ -169,6 +176,7 @@ fn open(
         OpenStore::open(DATA, &tokens, Arc::clone(&data.state), of_default, LEVEL_FIRST)?;
     machine.reserve_answers_in(budget.account(DATA.0));
     let opened = Opened {
+        archive,
         budget,
         storage,
         data,
@@ -195,6 +203,7 @@ fn begin_tasks(
     accept_packets: impl FnOnce(),
 ) -> Running {
     let Opened {
+        archive,
         budget,
         storage,
         observer,
@@ -244,9 +253,17 @@ fn begin_tasks(
     let mut tasks = node.members.begin();
     tasks.extend(store_tasks);
     tasks.push(tokio::spawn(hash_checker.run()));
+    tasks.push(tokio::spawn(peer_router.wait_for_lease_owners(node.budget.clone())));
     let default = Arc::clone(&backend);
-    let (stores, store_tasks) =
-        NodeStores::begin(bootstrap, node, shell.handle(), peer_router, default, in_transactions);
+    let (stores, store_tasks) = NodeStores::begin(
+        bootstrap,
+        node,
+        shell.handle(),
+        peer_router,
+        default,
+        in_transactions,
+        archive,
+    );
     tasks.extend(store_tasks);
     Running { backend, stores, shell, admission, tasks }
 }
@@ -278,8 +295,7 @@ fn create_admission(
 fn boot_group(
     config: &Config,
     bootstrap: &Bootstrap,
-    storage: &NodeStorage,
-    data: &GroupStorage,
+    Opened { storage, data, archive, .. }: &Opened,
     machine: Machine,
 ) -> Result<GroupSetup, NodeError> {
     let boot = data.boot(bootstrap)?;
@@ -291,6 +307,7 @@ fn boot_group(
         first = boot.first.0,
         "opened log and state"
     );
+    let machine = Archive::tap(archive.as_deref(), DATA, machine, &data.state, &boot);
     Ok(data.setup(boot, machine, config.engine, config.consensus_settings())?)
 }
 

@@ -57,7 +57,7 @@ impl Deletions {
             let now = Instant::now();
             if now < until && self.are_over(&store, config.retention, node.unix_time(), now) {
                 match transactions_of(node, catalog, &store).await {
-                    Transactions::Unfinished => {
+                    Transactions::Unfinished | Transactions::NotArchived => {
                         self.postpone(&store, Instant::now() + config.purge_pause)
                     }
                     Transactions::Unknown => {

@@ -40,6 +40,12 @@ pub trait Node: Send + Sync {
     /// Asks the node of a replica whether this replica passes a read barrier, and has found
     /// no damage. Can wait forever.
     fn is_healthy_at(&self, group: GroupId, replica: catalog::Replica) -> BoxFuture<'_, bool>;
+
+    /// Uploads the last changes of a sealed store. Returns false if the store has an archive that
+    /// still lacks them after some seconds.
+    fn archive_end(&self, _group: GroupId) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
 }
 
 /// A node's replica of a store.
@@ -115,4 +121,7 @@ pub enum Error {
     /// The store can never answer again, and the request does not force its removal.
     #[error("the store has lost its quorum")]
     QuorumLost,
+    /// The archive lacks the last changes, and the request does not force the removal.
+    #[error("the archive lacks the last changes of the store")]
+    NotArchived,
 }

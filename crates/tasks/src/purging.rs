@@ -20,6 +20,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 pub(crate) enum Transactions {
     /// The store has no unfinished transaction, and begins no new one.
     Finished,
+    /// Like `Finished`, but the archive lacks the last steps and changes.
+    NotArchived,
     Unfinished,
     /// The store does not answer now.
     Unknown,
@@ -65,7 +67,10 @@ pub(crate) async fn transactions_of(
     // Ask the remaining replicas first. During a move, the catalog can lag behind the
     // membership of the group. So the store may answer although the catalog shows no quorum.
     match timeout(ANSWER_MAX, seal(node, store)).await {
-        Ok(Ok(false)) => Transactions::Finished,
+        Ok(Ok(false)) => match node.archive_end(GroupId(store.group)).await {
+            true => Transactions::Finished,
+            false => Transactions::NotArchived,
+        },
         #[cfg(feature = "mutants")]
         Ok(Ok(true)) if conclave_consensus::Mutant::PurgeDoesNotWait.is_on() => {
             Transactions::Finished
@@ -98,7 +103,7 @@ pub(crate) async fn remove_data(
 }
 
 /// Removes the data of a deleted store now, and returns the store's last entry. With `force`, also
-/// removes a store that has lost its quorum.
+/// removes a store that has lost its quorum, or whose last changes are not in the archive.
 ///
 /// # Errors
 /// If a transaction may still need the data, or if the store is no longer deleted.
@@ -114,7 +119,8 @@ pub async fn purge(
             Transactions::Unfinished => return Err(Error::InTransactions),
             Transactions::Unknown => return Err(Error::Silent),
             Transactions::Lost if !force => return Err(Error::QuorumLost),
-            Transactions::Finished | Transactions::Lost => {}
+            Transactions::NotArchived if !force => return Err(Error::NotArchived),
+            Transactions::Finished | Transactions::Lost | Transactions::NotArchived => {}
         }
         match remove_data(node, &store, transactions).await {
             // The entry has changed. For example, a replica has moved, or the store is active.

@@ -53,6 +53,12 @@ pub enum StoreError {
          committed transactions: save the output of `conclave txn list`, and then use --force"
     )]
     QuorumLost(String),
+    /// The data of a deleted store must stay, because the archive lacks its last changes.
+    #[error(
+        "etcdserver: the archive lacks the last changes of the store {0:?}: check the bucket and \
+         try again, or use --force to lose these changes"
+    )]
+    NotArchived(String),
     /// The store exists, but this member does not serve it. Another member may serve the store.
     #[error("etcdserver: this member does not serve the store {0:?} now")]
     NotServed(String),
@@ -153,6 +159,7 @@ impl From<StoreError> for Status {
             | StoreError::Ambiguous(_)
             | StoreError::InTransactions(_)
             | StoreError::Silent(_)
+            | StoreError::NotArchived(_)
             | StoreError::QuorumLost(_)
             | StoreError::Settings(_)
             | StoreError::Leaving

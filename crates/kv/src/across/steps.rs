@@ -13,8 +13,8 @@ use conclave_api::{
 use conclave_consensus::Mutant;
 use conclave_consensus::{Entry, NodeId};
 use conclave_twopc::{
-    Decision, Epoch, LogRefusal, Outcome, Patience, Refusal, Reply as Promise, Request, Rule,
-    TxnId, Vote, resource::Input,
+    Decision, Epoch, Listener, LogRefusal, Outcome, Patience, Refusal, Reply as Promise, Request,
+    Rule, TxnId, Vote, resource::Input,
 };
 use parking_lot::RwLockWriteGuard;
 use prost::Message;
@@ -32,6 +32,7 @@ use crate::{
     outcomes::ANSWER_BYTES_MAX,
     pages::View,
     state::State,
+    trace::StepKind,
     txn::Evaluation,
     validate::Limits,
 };
@@ -109,7 +110,31 @@ impl Execution<'_> {
             }
             Ok(Some(vote))
         });
-        Ok(vote.transpose().map(|vote| state.across().vote(txn, vote)))
+        Ok(vote.transpose().map(|vote| self.vote(state.across(), txn, vote)))
+    }
+
+    fn vote(&mut self, across: &mut Across, txn: TxnId, vote: Result<Vote, Refusal>) -> Answer {
+        if vote.as_ref().is_ok_and(|vote| !vote.read_only) {
+            self.trace_step(StepKind::Prepared, txn, &[], &[]);
+        }
+        across.vote(txn, vote)
+    }
+
+    fn record_decision(
+        &mut self,
+        across: &mut Across,
+        txn: TxnId,
+        decision: Decision,
+        listeners: Vec<Listener>,
+        floor: TxnId,
+    ) -> Answer {
+        if self.trace.is_some()
+            && let Outcome::Commit(path) = &decision.outcome
+            && across.standing(txn).is_none()
+        {
+            self.trace_step(StepKind::Decided, txn, &listeners, path);
+        }
+        across.decide(txn, decision, listeners, floor)
     }
 
     /// Evaluates the comparisons of a part, and checks whether each branch (success and failure)
@@ -173,6 +198,9 @@ impl Execution<'_> {
             if owner.vote.is_none() {
                 self.reply_late(&owner.clients, &Answer::Refused(Refusal::Late).encode());
             } else if let Outcome::Commit(path) = &outcome {
+                if owner.vote.as_ref().is_some_and(|vote| !vote.read_only) {
+                    self.trace_step(StepKind::Finished, txn, &[], path);
+                }
                 let part = owner.decoded.take().map_or_else(|| owner.part(), Ok)?;
                 #[cfg(feature = "mutants")]
                 let part = without_room(state, part);
@@ -207,7 +235,7 @@ impl Execution<'_> {
             Some(Verdict::Outcome(outcome)) => {
                 let decision = Decision { outcome: wire::to_outcome(Some(outcome))?, own: None };
                 let listeners = wire::to_listeners(message.listeners);
-                let answer = state.across().decide(txn, decision, listeners, floor);
+                let answer = self.record_decision(state.across(), txn, decision, listeners, floor);
                 if matches!(answer, Answer::Decided(_)) {
                     self.end_waiting_decision(state, txn, &answer);
                 }
@@ -246,7 +274,7 @@ impl Execution<'_> {
     /// Records the decision, and carries out the store's own part in the same step. Call this
     /// function only if no other command has conflicting locks.
     fn decide_with_part(
-        &self,
+        &mut self,
         state: &mut StateGuard<'_>,
         txn: TxnId,
         message: DecideTransaction,
@@ -280,7 +308,7 @@ impl Execution<'_> {
             }
         };
         let decision = Decision { outcome: outcome.clone(), own: Some(kept) };
-        Ok(match state.across().decide(txn, decision, listeners, floor) {
+        Ok(match self.record_decision(state.across(), txn, decision, listeners, floor) {
             Answer::Decided(_) => Answer::Decided(Decision { outcome, own: Some(own) }),
             // `Across::standing` has checked that the log accepts the decision.
             refused => panic!("the log refused a decision that was carried out: {refused:?}"),
@@ -346,7 +374,7 @@ impl Execution<'_> {
                     .examine(state, |state| admit(state, &part, caller))
                     .map(|part| self.judge(state, &part));
                 let is_prepared = vote.is_ok();
-                Ok((state.across().vote(txn, vote), is_prepared))
+                Ok((self.vote(state.across(), txn, vote), is_prepared))
             }
             Some(Step::Decide(mut message)) => {
                 let Some(Verdict::LastAgent(agent)) = message.verdict.take() else {

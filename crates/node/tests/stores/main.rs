@@ -4,6 +4,7 @@
 
 mod absence;
 mod across;
+mod archiving;
 mod consistency;
 mod damage;
 mod departures;
@@ -20,6 +21,7 @@ mod plain_client;
 mod planned_work;
 mod purging;
 mod readiness;
+mod rush;
 mod sealing;
 mod trust;
 mod users;

@@ -1,0 +1,297 @@
+//! Tells the other members and the bucket how far the uploads have come.
+//!
+//! One notice covers all groups that a node leads. Its answers confirm the leaderships, as a read
+//! barrier would, but no sleeping group wakes up.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use conclave_consensus::{GroupId, NodeId, Slot};
+use futures::{
+    FutureExt as _, Stream, StreamExt as _,
+    future::{BoxFuture, ready},
+    stream::FuturesUnordered,
+};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    Archiver, Node, Uploads,
+    schedule::{Attempts, Duty, PRUNE_PERIOD},
+};
+use crate::{Claim, HistoryId, Manifest, Time, retention};
+
+/// Maximum time to wait for another member, or for an upload that a member has asked for.
+pub(super) const PATIENCE: Duration = Duration::from_secs(3);
+
+/// A message about the archive from one member to another.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Notice {
+    #[prost(fixed64, tag = "1")]
+    history: u64,
+    /// How far the sender has uploaded its groups.
+    #[prost(message, repeated, tag = "2")]
+    reached: Vec<Position>,
+    /// Asks for the upload of the entries after this position.
+    #[prost(message, optional, tag = "3")]
+    missing: Option<Position>,
+    /// Asks the leader of this group for its last upload.
+    #[prost(uint64, optional, tag = "4")]
+    ending: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct Position {
+    #[prost(uint64, tag = "1")]
+    group: u64,
+    #[prost(uint64, tag = "2")]
+    slot: u64,
+    #[prost(uint64, tag = "3")]
+    complete_at: u64,
+}
+
+/// The answer to a [`Notice`]. A member that does not know notices answers with lower tags.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Answer {
+    /// The groups in which the receiver follows the sender.
+    #[prost(uint64, repeated, tag = "32")]
+    followed: Vec<u64>,
+    /// Whether the requested upload is complete.
+    #[prost(bool, tag = "33")]
+    has_uploaded: bool,
+}
+
+/// What this node has to tell.
+#[derive(Debug, Default)]
+pub(super) struct Reports {
+    reached: BTreeMap<GroupId, Position>,
+    unconfirmed: BTreeMap<GroupId, Claim>,
+    is_announcing: bool,
+    claims: BTreeMap<GroupId, Claim>,
+    has_new_claims: bool,
+    /// The attempts to upload a manifest.
+    pub(super) attempts: Attempts,
+    pruning: Attempts,
+}
+
+impl Reports {
+    pub(super) fn add(&mut self, group: GroupId, duty: &Duty, claim: Option<Claim>) {
+        let Some(Slot(slot)) = duty.archived.filter(|_| duty.leads) else { return };
+        self.reached
+            .insert(group, Position { group: group.0, slot, complete_at: duty.complete_at.0 });
+        self.unconfirmed.extend(claim.map(|claim| (group, claim)));
+    }
+
+    /// Whether all claims are in the bucket, or cannot get there now.
+    pub(super) fn is_settled(&self) -> bool {
+        let is_writing = self.has_new_claims || self.attempts.is_busy;
+        self.attempts.error.is_some()
+            || (self.unconfirmed.is_empty() && !self.is_announcing && !is_writing)
+    }
+}
+
+/// Sends a notice to other members, and returns the answers as they arrive.
+fn ask_all<'a>(
+    node: &'a dyn Node,
+    members: Vec<NodeId>,
+    notice: &Notice,
+) -> impl Stream<Item = (NodeId, Answer)> + Unpin + use<'a> {
+    let ask = |member| {
+        timeout(PATIENCE, node.ask(member, notice.clone()))
+            .map(move |answer| (member, answer.ok().flatten().unwrap_or_default()))
+    };
+    members
+        .into_iter()
+        .filter(|member| *member != node.id())
+        .map(ask)
+        .collect::<FuturesUnordered<_>>()
+}
+
+/// Asks other members for an upload, and waits for the first success.
+async fn ask_for_upload(node: &dyn Node, members: Vec<NodeId>, notice: &Notice) -> bool {
+    ask_all(node, members, notice).any(|(_, answer)| ready(answer.has_uploaded)).await
+}
+
+impl Archiver {
+    /// Handles the notice of another member.
+    pub async fn answer(&self, node: &dyn Node, from: NodeId, notice: Notice) -> Answer {
+        let groups = notice.reached.iter().map(|position| position.group);
+        let followed = groups.filter(|group| node.leader(GroupId(*group)) == Some(from)).collect();
+        if *self.history.lock() != Some(HistoryId(notice.history)) {
+            return Answer { followed, has_uploaded: false };
+        }
+        for Position { group, slot, complete_at } in notice.reached {
+            let Some(replica) = self.replica(GroupId(group)) else { continue };
+            let mut duty = replica.duty.lock();
+            if duty.archived < Some(Slot(slot)) {
+                // If this node leads, another leader has added objects in the meantime.
+                (duty.archived, duty.listing) = (Some(Slot(slot)), None);
+            }
+            if duty.archived == Some(Slot(slot)) {
+                (duty.complete_at, duty.uploader) = (Time(complete_at), Some(from));
+            }
+            replica.tail.lock().trim(Slot(slot));
+        }
+        let has_uploaded = match (notice.missing, notice.ending) {
+            (Some(after), _) => self.help(GroupId(after.group), Slot(after.slot)).await,
+            (_, Some(group)) => self.finish_here(node, GroupId(group)).await,
+            _ => false,
+        };
+        Answer { followed, has_uploaded }
+    }
+
+    /// Uploads the entries after `end`, if this node has them with their times.
+    async fn help(&self, group: GroupId, end: Slot) -> bool {
+        let Some(replica) = self.replica(group) else { return false };
+        let wanted = {
+            let (mut duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
+            tail.trim(end);
+            if tail.start.0 != end || tail.end().0 == end || !duty.is_witness() {
+                return false;
+            }
+            (duty.archived, duty.wanted) = (Some(end), Some(tail.end().0));
+            duty.wanted
+        };
+        self.wait_until(PATIENCE, || replica.duty.lock().archived >= wanted).await
+    }
+
+    /// Lets the leader of a sealed store upload its end. Returns whether a purge can follow.
+    pub async fn finish(&self, node: &dyn Node, group: GroupId) -> bool {
+        if node.policy(group).is_none() {
+            return true;
+        }
+        let Some(HistoryId(history)) = node.history() else { return false };
+        if node.leader(group) == Some(node.id()) {
+            return self.finish_here(node, group).await;
+        }
+        ask_for_upload(
+            node,
+            node.members(),
+            &Notice { history, ending: Some(group.0), ..Notice::default() },
+        )
+        .await
+    }
+
+    async fn finish_here(&self, node: &dyn Node, group: GroupId) -> bool {
+        let Some(replica) = self.replica(group) else { return false };
+        if node.leader(group) != Some(node.id())
+            || timeout(PATIENCE, node.barrier(group)).await != Ok(true)
+        {
+            return false;
+        }
+        // The request ends with this future, because an operator can still restore the store.
+        let (request, end) = (Arc::new(()), replica.tail.lock().end().0);
+        {
+            let mut duty = replica.duty.lock();
+            duty.ending = Arc::downgrade(&request);
+            duty.hurry();
+        }
+        self.wait_until(PATIENCE, || {
+            let duty = replica.duty.lock();
+            !duty.is_ending() && duty.archived >= Some(end)
+        })
+        .await
+    }
+}
+
+impl Uploads<'_> {
+    /// Asks the other members to upload the entries after `end`.
+    pub(super) async fn ask_for_help(&self, members: Vec<NodeId>, group: GroupId, end: Slot) {
+        let missing = Some(Position { group: group.0, slot: end.0, complete_at: 0 });
+        ask_for_upload(
+            self.node,
+            members,
+            &Notice { history: self.history.0, missing, ..Notice::default() },
+        )
+        .await;
+    }
+
+    /// Begins the notice and the manifest, if they are due.
+    pub(super) fn due_reports(&self, is_tick: bool) -> Vec<BoxFuture<'_, ()>> {
+        let (mut reports, mut jobs, now) =
+            (self.archiver.reports.lock(), Vec::new(), Instant::now());
+        if !reports.is_announcing && !reports.reached.is_empty() {
+            reports.is_announcing = true;
+            let reached = mem::take(&mut reports.reached).into_values().collect();
+            jobs.push(self.announce(reached, mem::take(&mut reports.unconfirmed)).boxed());
+        }
+        if reports.has_new_claims
+            && reports.attempts.can_begin(now)
+            && (is_tick || !reports.is_announcing)
+        {
+            (reports.has_new_claims, reports.attempts.is_busy) = (false, true);
+            jobs.push(self.upload_manifest().boxed());
+        }
+        let catalog = conclave_catalog::CATALOG;
+        if is_tick
+            && reports.pruning.can_begin(now)
+            && self.node.leader(catalog) == Some(self.node.id())
+            && let Some(policy) = self.node.policy(catalog)
+        {
+            reports.pruning.is_busy = true;
+            jobs.push(self.prune_manifests(policy.keep).boxed());
+        }
+        jobs
+    }
+
+    /// Sends a notice, and accepts the claims that a quorum confirms.
+    async fn announce(&self, reached: Vec<Position>, mut claims: BTreeMap<GroupId, Claim>) {
+        let mut answers = ask_all(
+            self.node,
+            self.node.members(),
+            &Notice { history: self.history.0, reached, ..Notice::default() },
+        );
+        let own = self.node.id();
+        let led = claims.keys().filter(|group| self.node.leader(**group) == Some(own));
+        let mut followers: BTreeSet<_> = led.map(|group| (group.0, own)).collect();
+        loop {
+            let answer = answers.next().await;
+            if let Some((member, answer)) = &answer {
+                followers.extend(answer.followed.iter().map(|group| (*group, *member)));
+            }
+            claims.retain(|group, claim| {
+                let Some(members) = self.node.membership(*group) else { return false };
+                let follows = |node: &NodeId| followers.contains(&(group.0, *node));
+                let is_confirmed = members.meets_every_elect_quorum(|voter| {
+                    members.nodes.get(&voter).is_some_and(follows)
+                });
+                if is_confirmed {
+                    let mut reports = self.archiver.reports.lock();
+                    reports.claims.insert(*group, *claim);
+                    reports.has_new_claims = true;
+                }
+                !is_confirmed
+            });
+            if claims.is_empty() || answer.is_none() {
+                break;
+            }
+        }
+        self.archiver.reports.lock().is_announcing = false;
+        self.archiver.wake.notify_one();
+        // The next notice does not wait for slow members, but these must still get this one.
+        answers.count().await;
+    }
+
+    async fn upload_manifest(&self) {
+        let claims = self.archiver.reports.lock().claims.values().copied().collect();
+        let object = Manifest { node: self.node.id(), time: self.archiver.now(), claims }
+            .encode(self.history);
+        let error = self.bucket.create(&object.name, object.bytes).await.err();
+        let mut reports = self.archiver.reports.lock();
+        reports.has_new_claims |= error.is_some();
+        reports.attempts.end("(manifests)", error.as_ref(), PATIENCE);
+        // The last segment of a purged store records its end.
+        reports.claims.retain(|group, _| error.is_some() || self.node.policy(*group).is_some());
+    }
+
+    async fn prune_manifests(&self, keep: Duration) {
+        let pruned =
+            retention::prune_manifests(self.bucket, self.history, self.archiver.now() - keep).await;
+        let pruning = &mut self.archiver.reports.lock().pruning;
+        pruning.rests_until = Some(Instant::now() + keep.min(PRUNE_PERIOD));
+        pruning.end("(manifests)", pruned.err().as_ref(), PATIENCE);
+    }
+}

@@ -1,0 +1,198 @@
+//! Finds the end of a group's archive, and uploads the entries that follow it.
+
+use conclave_consensus::{Entry, Kind, Slot, SlotRange};
+use conclave_fair::Memory;
+use tokio::time::{Instant, timeout};
+
+use super::{
+    Policy, Uploads,
+    node::compute,
+    notices::PATIENCE,
+    schedule::Listing,
+    tail::{Replica, has_commands, size_bytes},
+};
+use crate::{About, BucketError, Claim, Mark, Object, Segment, Time, Timeline, names::Name};
+
+/// What follows the end of the archive.
+enum Next {
+    /// Entries of the tail. They are all applied entries if there is a claim.
+    Kept(Vec<Entry>, Vec<Mark>, Option<Claim>),
+    /// Entries that the tail lacks. They were applied by the given time.
+    Missing(SlotRange, Time),
+}
+
+impl Uploads<'_> {
+    /// Uploads at most one segment, and returns its size.
+    pub(super) async fn upload_segment(
+        &self,
+        replica: &Replica,
+        policy: &Policy,
+    ) -> Result<u64, BucketError> {
+        let must_list = {
+            let duty = replica.duty.lock();
+            duty.leads && duty.listing.is_none()
+        };
+        if must_list {
+            self.find_end(replica).await?;
+        }
+        let is_due = replica.duty.lock().is_round_due(policy, self.archiver.now());
+        let (entries, marks, claim) = match self.next(replica) {
+            None => return Ok(0),
+            Some(Next::Kept(entries, marks, claim)) => (entries, marks, claim),
+            Some(Next::Missing(range, time)) => {
+                let entries =
+                    self.node.logged(replica.group, range, self.archiver.limits.object_bytes).await;
+                let Some(slot) = entries.last().map(|last| last.slot) else {
+                    if let Some(listing) = &mut replica.duty.lock().listing {
+                        listing.needs_base = true;
+                    }
+                    return Ok(0);
+                };
+                let mark = Mark { slot, time, is_late: has_commands(&entries), check: None };
+                (entries, vec![mark], None)
+            }
+        };
+        let (last, mut bytes) = (marks.last().copied(), 0);
+        if last.is_some() {
+            let _memory = replica.account.count(Memory::Archive, 2 * size_bytes(&entries));
+            let is_final = claim.is_some_and(|claim| claim.is_final);
+            let (segment, stream) = (
+                Segment { about: about(replica, policy), entries, marks, is_final },
+                self.stream(replica),
+            );
+            let object = compute(self.node, replica.group, move || segment.encode(stream)).await?;
+            bytes = object.bytes.len() as u64;
+            self.bucket.create(&object.name, object.bytes).await?;
+        }
+        let mut duty = replica.duty.lock();
+        if let Some(last) = last {
+            duty.archived = duty.archived.max(Some(last.slot));
+            replica.tail.lock().trim(last.slot);
+        }
+        if let Some(listing) = &mut duty.listing {
+            listing.bytes_after_base += bytes;
+        }
+        if let Some(claim) = claim {
+            (duty.complete_at, duty.is_hurried) = (claim.time, duty.is_hurried && !is_due);
+            if claim.is_final {
+                duty.ending = Default::default();
+            }
+        } else if let Some(last) = last.filter(|last| duty.leads && !last.is_late) {
+            // A group that never catches up still makes progress. The round stays due.
+            (duty.complete_at, duty.is_hurried) = (last.time, duty.is_hurried || is_due);
+        }
+        self.archiver.reports.lock().add(replica.group, &duty, claim.filter(|_| is_due));
+        Ok(bytes)
+    }
+
+    fn next(&self, replica: &Replica) -> Option<Next> {
+        let (duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
+        let end = duty.archived?;
+        tail.trim(end);
+        if end < tail.start.0 {
+            let range = SlotRange { from: end.next(), to: tail.start.0.next() };
+            return duty.leads.then_some(Next::Missing(range, tail.start.1));
+        }
+        let (mut entries, mut marks) = tail.oldest(2 * self.archiver.limits.object_bytes);
+        let is_all = marks.last().is_none_or(|mark| mark.slot == tail.end().0);
+        let is_needed =
+            duty.is_ending() || duty.can_help(&tail) || self.archiver.is_pressing(tail.bytes());
+        // The elections of an idle group cause no uploads.
+        if is_all && !is_needed && !has_commands(&entries) {
+            (entries, marks) = Default::default();
+        }
+        if let Some(last) = tail.last.clone().filter(|_| duty.is_ending() && marks.is_empty()) {
+            // Only a segment can record the end for longer than this node remembers it.
+            marks.push(Mark { slot: last.slot, time: tail.start.1, is_late: false, check: None });
+            entries.push(last);
+        }
+        let claim = Claim {
+            group: replica.group,
+            slot: marks.last().map_or(end, |mark| mark.slot),
+            time: self.archiver.now().max(Time(1)),
+            is_final: duty.is_ending(),
+        };
+        Some(Next::Kept(entries, marks, Some(claim).filter(|_| is_all && duty.leads)))
+    }
+
+    /// Reads from the bucket where the group's archive ends.
+    async fn find_end(&self, replica: &Replica) -> Result<(), BucketError> {
+        let mut timeline = Timeline::list(self.bucket, self.stream(replica)).await?;
+        if self.has_forked(replica, &timeline).await? {
+            tracing::warn!(group = %replica.group, "the archive has changes that this cluster lacks: the cluster begins a new history");
+            let _ = timeout(PATIENCE, self.node.replace_history(self.history)).await;
+            return Err(BucketError::new("the archive has changes that this cluster lacks"));
+        }
+        let helpers = |end: Slot| {
+            let (duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
+            tail.trim(end);
+            if end < tail.start.0 || (!duty.is_witness() && tail.has_commands()) {
+                return Some(self.node.members());
+            }
+            // This replica may have applied the entries much later than the former leader.
+            duty.uploader.filter(|_| tail.has_commands()).map(|former| vec![former])
+        };
+        if let Some(end) = timeline.end()
+            && let Some(helpers) = helpers(end)
+        {
+            self.ask_for_help(helpers, replica.group, end).await;
+            timeline = Timeline::list(self.bucket, self.stream(replica)).await?;
+        }
+        let mut duty = replica.duty.lock();
+        (duty.archived, duty.uploader) = (timeline.end(), None);
+        duty.listing = duty.leads.then(|| Listing {
+            at: Instant::now(),
+            base: timeline.newest_base(),
+            bytes_after_base: timeline.bytes_after_base(),
+            needs_base: timeline.end().is_none(),
+        });
+        Ok(())
+    }
+
+    /// Whether the archive has an entry that the group has not committed.
+    async fn has_forked(
+        &self,
+        replica: &Replica,
+        timeline: &Timeline,
+    ) -> Result<bool, BucketError> {
+        let is_ahead = || timeline.end() > Some(replica.tail.lock().end().0);
+        if is_ahead() {
+            // A newer leader can have uploaded these entries.
+            if timeout(PATIENCE, self.node.barrier(replica.group)).await != Ok(true) {
+                return Err(BucketError::new("the store has no quorum"));
+            }
+            if is_ahead() {
+                return Ok(true);
+            }
+        }
+        // A replica that has heard of this end has it in its own history.
+        if replica.duty.lock().archived >= timeline.end() {
+            return Ok(false);
+        }
+        let _memory = replica.account.count(Memory::Archive, 2 * self.archiver.limits.object_bytes);
+        let Some(&last) = timeline.segments.iter().max_by_key(|of| of.last) else {
+            return Ok(false);
+        };
+        let name = timeline.stream.name(Name::Segment(last));
+        let Some(bytes) = self.bucket.read(&name).await? else { return Ok(false) };
+        let decode = move || Segment::decode(&Object { name, bytes }, last);
+        let Ok(segment) = compute(self.node, replica.group, decode).await? else {
+            return Ok(false);
+        };
+        let applied = replica.tail.lock().end().0;
+        let command =
+            segment.entries.iter().rfind(|of| of.kind == Kind::Command && of.slot <= applied);
+        let Some(theirs) = command else { return Ok(false) };
+        let range = SlotRange { from: theirs.slot, to: theirs.slot.next() };
+        let own = self.node.logged(replica.group, range, 1).await;
+        Ok(own.iter().any(|own| (own.id, &own.payload) != (theirs.id, &theirs.payload)))
+    }
+}
+
+pub(super) fn about(replica: &Replica, policy: &Policy) -> About {
+    let mut about = replica.tail.lock().about.clone();
+    if about.name.is_empty() {
+        about.name.clone_from(&policy.name);
+    }
+    about
+}

@@ -1,0 +1,238 @@
+//! Copies the entries that a state machine applies into the replica's tail.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use conclave_consensus::{Entry, GroupId, ProposalId, Slot, SnapshotMeta};
+use conclave_storage::{
+    Job, LateReplies, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine, StateStore,
+    StateView,
+};
+
+use super::{
+    Archiver,
+    schedule::Duty,
+    tail::{Replica, Tail, has_commands},
+};
+use crate::{About, Check, Mark, Time};
+
+/// A state machine that the archive can replay.
+pub trait Archived: StateMachine {
+    /// Begins to record the effects of entries.
+    fn begin(&mut self) {}
+
+    /// Describes the state, and the effects of the entries since the last call.
+    fn take_effects(&mut self) -> (About, Check);
+
+    /// The snapshot of a checkpoint.
+    fn snapshot_of(view: Arc<dyn StateView>) -> Option<Box<dyn SnapshotSource>>;
+}
+
+impl Archived for conclave_kv::Machine {
+    fn begin(&mut self) {
+        self.begin_trace();
+    }
+
+    fn take_effects(&mut self) -> (About, Check) {
+        let trace = self.take_trace();
+        (About::of_store("", &self.reader()), Check { revision: trace.revision, hash: trace.hash })
+    }
+
+    fn snapshot_of(view: Arc<dyn StateView>) -> Option<Box<dyn SnapshotSource>> {
+        Self::snapshot_of(view)
+    }
+}
+
+impl Archived for conclave_catalog::Machine {
+    fn take_effects(&mut self) -> (About, Check) {
+        (About::of_catalog(), Check { revision: self.reader().version() as i64, hash: 0 })
+    }
+
+    fn snapshot_of(view: Arc<dyn StateView>) -> Option<Box<dyn SnapshotSource>> {
+        Self::snapshot_of(view)
+    }
+}
+
+/// A state machine whose entries go to the archive.
+#[derive(Debug)]
+pub struct Tap<M> {
+    machine: M,
+    /// `None` if the node has no archive.
+    to: Option<(Arc<Archiver>, Arc<Replica>)>,
+    replayed: Slot,
+    /// The position of the running checkpoint.
+    frozen: Option<(Slot, Time)>,
+}
+
+impl Archiver {
+    /// Begins to archive a replica. The caller must have just opened `machine` on `state`.
+    pub fn tap<M: Archived>(
+        self: &Arc<Self>,
+        group: GroupId,
+        mut machine: M,
+        state: &Arc<dyn StateStore>,
+    ) -> Tap<M> {
+        machine.begin();
+        let ((about, _), account) = (machine.take_effects(), self.budget.account(group.0));
+        let start = (machine.last_applied().unwrap_or_default(), self.now());
+        let replica = Arc::new(Replica {
+            group,
+            state: Arc::downgrade(state),
+            snapshot_of: M::snapshot_of,
+            first_level: about.feature_level,
+            duty: Duty::new(start.1).into(),
+            tail: Tail::new(start, about, &account, Arc::clone(&self.total_bytes)).into(),
+            account,
+        });
+        let mut replicas = self.replicas.lock();
+        replicas.insert(group, Arc::clone(&replica));
+        self.replica_count.store(replicas.len(), Relaxed);
+        Tap { machine, to: Some((Arc::clone(self), replica)), replayed: Slot(0), frozen: None }
+    }
+}
+
+impl<M: Archived> Tap<M> {
+    /// A tap that copies nothing, for a node without an archive.
+    pub fn closed(machine: M) -> Self {
+        Self { machine, to: None, replayed: Slot(0), frozen: None }
+    }
+
+    /// Says that the entries up to `last` come from an earlier run, so their times are unknown.
+    #[must_use]
+    pub fn replaying(mut self, last: Slot) -> Self {
+        self.replayed = last;
+        self
+    }
+
+    fn copy(&mut self, entries: &[Entry]) {
+        let (Some((archiver, replica)), Some(last)) = (&self.to, entries.last()) else { return };
+        let (about, check) = self.machine.take_effects();
+        let mut tail = replica.tail.lock();
+        // Read the clock under the lock. Then no entry is older than a claim that excludes it.
+        let time = archiver.now();
+        tail.about = about;
+        if tail.is_off {
+            return tail.restart((last.slot, time));
+        }
+        let is_late =
+            has_commands(&entries[..entries.partition_point(|of| of.slot <= self.replayed)]);
+        // A payload can be a part of a much larger buffer.
+        let own =
+            |entry: &Entry| Entry { payload: Bytes::copy_from_slice(&entry.payload), ..*entry };
+        let was_pressing = archiver.is_pressing(tail.bytes());
+        tail.push(
+            entries.iter().map(own).collect(),
+            Mark { slot: last.slot, time, is_late, check: Some(check) },
+        );
+        if !was_pressing && archiver.is_pressing(tail.bytes()) {
+            archiver.wake.notify_one();
+        }
+        let limits = &archiver.limits;
+        while tail.bytes() > limits.tail_bytes
+            || archiver.exceeds_share(tail.bytes(), limits.total_bytes)
+        {
+            tail.drop_oldest();
+        }
+    }
+}
+
+impl<M> Drop for Tap<M> {
+    fn drop(&mut self) {
+        if let Some((archiver, replica)) = &self.to {
+            replica.tail.lock().has_ended = true;
+            archiver.wake.notify_one();
+        }
+    }
+}
+
+#[warn(clippy::missing_trait_methods, reason = "a default would hide the machine's own method")]
+impl<M: Archived> StateMachine for Tap<M> {
+    fn apply(
+        &mut self,
+        entries: &[Entry],
+        waits: &dyn Fn(ProposalId) -> bool,
+        replies: &mut Replies,
+    ) {
+        self.machine.apply(entries, waits, replies);
+        self.copy(entries);
+    }
+
+    fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>> {
+        let job = self.machine.checkpoint(meta)?;
+        self.frozen = self.to.as_ref().map(|(_, replica)| replica.tail.lock().close());
+        Some(job)
+    }
+
+    fn checkpointed(&mut self) {
+        if let (Some((_, replica)), Some(frozen)) = (&self.to, self.frozen.take()) {
+            replica.tail.lock().checkpoint = frozen;
+        }
+        self.machine.checkpointed();
+    }
+
+    fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
+        self.machine.install(meta)?;
+        if let Some((archiver, replica)) = &self.to {
+            let ((about, _), start) = (self.machine.take_effects(), (meta.slot, archiver.now()));
+            let mut tail = replica.tail.lock();
+            tail.restart(start);
+            (tail.about, tail.checkpoint, self.frozen) = (about, start, None);
+        }
+        Ok(())
+    }
+
+    fn cost(&self, entry: &Entry) -> Duration {
+        self.machine.cost(entry)
+    }
+
+    fn take_late_replies(&mut self) -> LateReplies {
+        self.machine.take_late_replies()
+    }
+
+    fn last_applied(&self) -> Option<Slot> {
+        self.machine.last_applied()
+    }
+
+    fn pending_bytes(&self) -> usize {
+        self.machine.pending_bytes()
+    }
+
+    fn cached_bytes(&self) -> usize {
+        self.machine.cached_bytes()
+    }
+
+    fn index_bytes(&self) -> usize {
+        self.machine.index_bytes()
+    }
+
+    fn shrink_cache(&mut self) {
+        self.machine.shrink_cache();
+    }
+
+    fn checkpoint_bytes_min(&self) -> usize {
+        self.machine.checkpoint_bytes_min()
+    }
+
+    fn needs_checkpoint(&self) -> bool {
+        self.machine.needs_checkpoint()
+    }
+
+    fn unload(&mut self) {
+        self.machine.unload();
+    }
+
+    fn load(&self) -> Option<Box<dyn Job>> {
+        self.machine.load()
+    }
+
+    fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
+        self.machine.snapshot()
+    }
+
+    fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
+        self.machine.receive(generation)
+    }
+}

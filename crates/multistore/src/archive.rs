@@ -1,0 +1,254 @@
+//! Connects the uploads of [`conclave_archive`] to this node.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use conclave_archive::{
+    Bucket, HistoryId,
+    upload::{self, Answer, Archived, Archiver, Limits, Notice, Policy, Tap},
+};
+use conclave_backend::{BoxFuture, StoreError};
+use conclave_bucket::Probe;
+use conclave_catalog::{Amendment, CATALOG, DEFAULT, DEFAULT_NAME};
+use conclave_consensus::{Boot, Entry, GroupId, LogSlice, Membership, NodeId, SlotRange};
+use conclave_datadir::identity::new_incarnation;
+use conclave_fair::{Budget, Resource};
+use conclave_kv::feature::Feature;
+use conclave_membership::calls::{self, Call, Field};
+use conclave_runtime::{limiter::Limiter, utc};
+use conclave_storage::{LogStore as _, StateStore};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::NodeStores;
+
+/// The number of threads that read and compress for the archive.
+const THREADS: usize = 2;
+/// The longest pause between two attempts to begin the archive.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Maximum time for the last uploads of a node that stops.
+const FLUSH_LIMIT: Duration = Duration::from_secs(2);
+
+/// The archive of a node.
+pub struct Archive {
+    #[doc(hidden)]
+    pub archiver: Arc<Archiver>,
+    pub(crate) bucket: Arc<dyn Bucket>,
+    pub(crate) probe: Probe,
+    /// Why the cluster has no history yet.
+    pub(crate) start_error: Mutex<Option<String>>,
+    limiter: Limiter,
+    /// Whether the catalog has been up to date since the start of the node.
+    is_current: AtomicBool,
+}
+
+impl Archive {
+    /// Prepares the uploads to a bucket. Sends no request.
+    ///
+    /// # Errors
+    /// If the URL or the credentials are malformed.
+    pub fn open(url: &str, budget: &Budget) -> Result<Arc<Self>, conclave_bucket::OpenError> {
+        Ok(Arc::new(Self {
+            archiver: Archiver::new(budget.clone(), Arc::new(utc::now), Limits::default()),
+            bucket: conclave_bucket::open(url)?,
+            probe: Probe::default(),
+            start_error: Mutex::default(),
+            limiter: Limiter::new(THREADS),
+            is_current: AtomicBool::new(false),
+        }))
+    }
+
+    /// Connects the state machine of a starting replica to the archive, if there is one.
+    pub fn tap<M: Archived>(
+        archive: Option<&Self>,
+        group: GroupId,
+        machine: M,
+        state: &Arc<dyn StateStore>,
+        boot: &Boot,
+    ) -> Tap<M> {
+        let Some(archive) = archive else { return Tap::closed(machine) };
+        let logged = boot.entries.last().map_or(boot.state.slot, |entry| entry.slot);
+        archive.archiver.tap(group, machine, state).replaying(logged)
+    }
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Request {
+    #[prost(fixed64, tag = "1")]
+    from: u64,
+    #[prost(message, required, tag = "2")]
+    notice: Notice,
+}
+
+impl Call for Request {
+    const FIELD: Field = Field::Archive;
+    type Answer = Answer;
+}
+
+impl NodeStores {
+    /// The archive, if this node has one.
+    #[doc(hidden)]
+    pub fn archive(&self) -> Option<&Archive> {
+        self.archive.as_deref()
+    }
+
+    /// The id under which the archive keeps this cluster.
+    #[doc(hidden)]
+    pub fn archive_history(&self) -> Option<u64> {
+        self.archive().filter(|archive| archive.is_current.load(Ordering::Acquire))?;
+        let random = Some(self.catalog.get()?.reader.history()).filter(|id| *id != 0)?;
+        // `--force-new-cluster` keeps the catalog, but chooses a random id for the cluster.
+        Some(random ^ self.node.members.identity().cluster_id)
+    }
+
+    /// Runs the uploads until the task is aborted.
+    pub(super) async fn run_archive(self: Arc<Self>) {
+        let Some(archive) = self.archive() else { return };
+        self.peer_router.route(&self, |stores, Request { from, notice }, respond| {
+            tokio::spawn(async move {
+                let Some(Archive { archiver, .. }) = stores.archive() else { return };
+                calls::reply(respond, &archiver.answer(&*stores, NodeId(from), notice).await);
+            });
+        });
+        let begin = async {
+            let mut pause = crate::PAUSE;
+            while let Err(error) = self.begin_history().await {
+                if archive.start_error.lock().replace(error.to_string()).is_none() {
+                    tracing::warn!(%error, "the archive cannot begin yet: start and upgrade all members");
+                }
+                sleep(pause).await;
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+            *archive.start_error.lock() = None;
+            archive.is_current.store(true, Ordering::Release);
+        };
+        let (bucket, cluster) = (&*archive.bucket, self.node.members.identity().cluster_id);
+        let probe = archive.probe.run(bucket, cluster, self.place.node, || self.reachable());
+        futures::join!(begin, probe, archive.archiver.run(&*self, bucket));
+    }
+
+    /// Brings this node's catalog up to date, and makes sure that it has a history.
+    async fn begin_history(&self) -> Result<(), StoreError> {
+        self.node.features.require(Feature::Tenants).await?;
+        if self.catalog_barrier().await?.reader.history() == 0 {
+            self.change_history(0).await?;
+        }
+        Ok(())
+    }
+
+    async fn change_history(&self, old: u64) -> Result<(), StoreError> {
+        let new = new_incarnation().max(1);
+        self.propose_change(Amendment::History { old, new }.encode()).await.map(drop)
+    }
+
+    /// Uploads the last entries before the node stops, because their times are only in memory.
+    pub(super) async fn flush_archive(&self) {
+        if let Some(archive) = self.archive() {
+            archive.archiver.flush(FLUSH_LIMIT).await;
+        }
+    }
+
+    async fn archive_work<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let limiter =
+            self.archive()?.limiter.of_store(&self.node.budget.account(group.0), Resource::Archive);
+        limiter.next().await.run(work).await.ok()
+    }
+}
+
+impl upload::Node for NodeStores {
+    fn id(&self) -> NodeId {
+        NodeId(self.place.node)
+    }
+
+    fn members(&self) -> Vec<NodeId> {
+        self.default.store.group.membership.borrow().nodes.values().copied().collect()
+    }
+
+    fn history(&self) -> Option<HistoryId> {
+        self.archive_history().map(HistoryId)
+    }
+
+    fn replace_history(&self, old: HistoryId) -> BoxFuture<'_, ()> {
+        // After a failure, the next upload finds the reason again.
+        let old = old.0 ^ self.node.members.identity().cluster_id;
+        Box::pin(async move { drop(self.change_history(old).await) })
+    }
+
+    fn policy(&self, group: GroupId) -> Option<Policy> {
+        let flags = self.node.config.archive.as_ref()?;
+        if group == DEFAULT {
+            return Some(Policy::new(DEFAULT_NAME, flags.interval, flags.keep));
+        }
+        let catalog = &self.catalog.get()?.reader;
+        let or = |seconds: u32, flag| {
+            if seconds == 0 { flag } else { Duration::from_secs(seconds.into()) }
+        };
+        if group == CATALOG {
+            // The restore of a store needs the catalog of the same moment.
+            let settings = catalog
+                .stores()
+                .into_iter()
+                .filter_map(|store| catalog.settings(GroupId(store.group)));
+            let (interval, keep) =
+                settings.fold((flags.interval, flags.keep), |(interval, keep), of| {
+                    (
+                        interval.min(or(of.archive_interval_seconds, interval)),
+                        keep.max(or(of.archive_keep_seconds, keep)),
+                    )
+                });
+            return Some(Policy::new("(catalog)", interval, keep));
+        }
+        let (store, own) = (catalog.store(group)?, catalog.settings(group).unwrap_or_default());
+        let (interval, keep) = (
+            or(own.archive_interval_seconds, flags.interval),
+            or(own.archive_keep_seconds, flags.keep),
+        );
+        (!own.archive_off).then(|| Policy::new(&store.name, interval, keep))
+    }
+
+    fn leader(&self, group: GroupId) -> Option<NodeId> {
+        let role = *self.handle.role(group)?.borrow();
+        role.leader.filter(|leader| role.serving || leader.0 != self.place.node)
+    }
+
+    fn membership(&self, group: GroupId) -> Option<Membership> {
+        Some(self.handle.membership(group)?.borrow().clone())
+    }
+
+    fn barrier(&self, group: GroupId) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.handle.read_barrier(group).await.is_ok() })
+    }
+
+    fn ask(&self, member: NodeId, notice: Notice) -> BoxFuture<'_, Option<Answer>> {
+        let request = Request { from: self.place.node, notice };
+        Box::pin(async move { calls::ask(&self.handle, member, &request).await })
+    }
+
+    fn logged(
+        &self,
+        group: GroupId,
+        range: SlotRange,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, Vec<Entry>> {
+        let log = Arc::clone(&self.node.storage.wal);
+        Box::pin(async move {
+            match self.archive_work(group, move || log.read(group, range, bytes_max)).await {
+                Some(Ok(LogSlice::Entries(entries))) => entries,
+                _ => Vec::new(),
+            }
+        })
+    }
+
+    fn work(&self, group: GroupId, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.archive_work(group, work).await.unwrap_or_default() })
+    }
+}
