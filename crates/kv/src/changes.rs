@@ -45,18 +45,20 @@ const SLICE_CHANGES: usize = 1024;
 const CHANGE_COST_BYTES: usize = 128;
 
 /// Receives a notification when readers can see a new revision. The apply thread calls the
-/// observer, so the observer must not block.
+/// observer without the lock of the state. The next command waits, so the call must be short.
 pub trait RevisionObserver: Send + Sync + fmt::Debug {
     /// Called after one or more new revisions have become visible to readers.
     fn advanced(&self);
 }
 
+/// The list is shared, so that a new observer never waits for a notification.
 #[derive(Debug, Default)]
-pub(crate) struct Observers(RwLock<Vec<Weak<dyn RevisionObserver>>>);
+pub(crate) struct Observers(RwLock<Arc<Vec<Weak<dyn RevisionObserver>>>>);
 
 impl Observers {
     pub(crate) fn notify(&self) {
-        self.0.read().iter().filter_map(Weak::upgrade).for_each(|observer| observer.advanced());
+        let observers = Arc::clone(&self.0.read());
+        observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.advanced());
     }
 }
 
@@ -267,6 +269,7 @@ impl Reader {
     /// observer is dropped.
     pub fn observe(&self, observer: &Arc<dyn RevisionObserver>) {
         let mut observers = self.shared.observers.0.write();
+        let observers = Arc::make_mut(&mut observers);
         observers.retain(|known| known.strong_count() > 0);
         observers.push(Arc::downgrade(observer));
     }
@@ -332,7 +335,12 @@ impl Reader {
 impl Shared {
     /// Copies a page of the history from memory. Returns `None` if some of the changes are not in
     /// memory.
-    fn changes_in_memory(&self, span: Span, from: i64, size: PageSize) -> Option<Changes> {
+    pub(crate) fn changes_in_memory(
+        &self,
+        span: Span,
+        from: i64,
+        size: PageSize,
+    ) -> Option<Changes> {
         self.changes_in_slices(span, from, size, |state| RwLockReadGuard::bump(state))
     }
 

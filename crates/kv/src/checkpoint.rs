@@ -62,6 +62,8 @@ pub(crate) struct CheckpointJob {
     /// Whether this checkpoint may store version 1 of a key only in the index. If false, the
     /// checkpoint also writes that version as a separate key-value pair.
     pub(crate) stores_once: bool,
+    /// The number of existing keys. It only helps to plan the removal.
+    pub(crate) live_keys: u64,
     pub(crate) outcomes: Arc<Frozen>,
     /// The lease records to write to the state engine, in ascending key order. `None` removes a
     /// record.
@@ -83,6 +85,7 @@ impl Job for CheckpointJob {
             mut record,
             entries,
             stores_once,
+            live_keys,
             outcomes,
             leases,
             auth,
@@ -90,8 +93,9 @@ impl Job for CheckpointJob {
             garbage,
         } = *self;
         meta.generation = store.generation();
-        let removed = removal::next_part(&*store, &mut record, removal::cost_max(&entries))?;
-        let Removed { generations, blocks: superfluous, bytes: removed_bytes } = removed;
+        let cost_max = removal::cost_max(&entries);
+        let removed = removal::next_part(&*store, &mut record, &garbage, live_keys, cost_max)?;
+        let Removed { generations, blocks: superfluous, bytes: removed_bytes, .. } = removed;
         let Order { order, firsts, superseded } = order_of(&entries);
         let moved = match may_be_alone(store.checkpoint().as_ref())? {
             true => replaced_alone(&*store, &entries, &firsts)?,

@@ -82,12 +82,17 @@ pub(crate) fn newest_at(
     key: &[u8],
     revision: i64,
 ) -> Result<Option<Generation>, StateError> {
-    if may_be_alone(store.checkpoint().as_ref())?
-        && let Some((found, stored)) = alone(store, key)?
-        && let (_, modified) = layout::split_generation_key(&found)?
-        && modified <= revision
+    // Try the index first. A lookup reads one run of the engine, while a scan reads all runs.
+    let mut index_key = Vec::with_capacity(key.len() + 3);
+    layout::put_index_key(&mut index_key, key);
+    if let Some(stored) = store.get(&index_key)?
+        && let (numbers, value_at) = layout::read_index(&stored)?
+        && numbers.modified <= revision
     {
-        return generation(&stored, modified);
+        return match value_at {
+            Some(at) => Ok(Some((numbers, stored.slice(at..)))),
+            None => generation_at(store, key, numbers.modified),
+        };
     }
     let (first, last) = (layout::generation_key(key, 0), layout::generation_key(key, revision));
     let mut scan = store.scan(Bound::Included(&first), Bound::Included(&last), true);

@@ -22,8 +22,8 @@
 //! When the store applies a change, it adds the new generation to the map and the head. The next
 //! checkpoint writes the generation to the engine. After this checkpoint, the head drops the
 //! generation. The map keeps the numbers of all existing keys, and as many values as fit into
-//! [`Options::value_cache_bytes`]. So memory grows with the number of existing keys, not with their
-//! history.
+//! [`Options::value_cache_bytes`] or the [cache for repeated reads](Machine::cache_repeated_reads).
+//! So memory grows with the number of existing keys, not with their history.
 //!
 //! # Invariants
 //!
@@ -110,6 +110,7 @@ mod keymap;
 mod layout;
 mod leases;
 mod lessor;
+mod listing;
 mod machine;
 mod observable;
 mod outcomes;
@@ -127,6 +128,7 @@ mod snapshot;
 pub mod snapshot_file;
 mod state;
 pub mod stores;
+pub mod trace;
 mod txn;
 mod unloading;
 pub mod validate;
@@ -144,7 +146,7 @@ pub use leases::{
 pub use lessor::{CHECKPOINT_EVERY, Lessor, Renewal};
 pub use machine::{Machine, OpenError, Options};
 pub use outcomes::{ANSWER_BYTES_MAX, CLIENTS_MAX, OUTCOMES_MAX};
-pub use pages::View;
+pub use pages::{PACKED_BYTES_MAX, View};
 pub use quota::{QuotaDuty, QuotaKeeper, Usage};
 pub use range::RangeStream;
 pub use read_txn::only_reads;

@@ -30,8 +30,9 @@ use crate::{
     registry::StoreObserver,
     removal::{self, Garbage},
     snapshot,
-    state::{Shared, State, read_record},
+    state::{Misses, Shared, State, read_record},
     stores::SealFront,
+    trace::Trace,
     unloading::{LoadJob, StateLock},
 };
 
@@ -90,7 +91,7 @@ impl From<StateError> for OpenError {
 /// A key-value store that applies the commands of a log.
 #[derive(Debug)]
 pub struct Machine {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     options: Options,
     outcomes: Outcomes,
     /// Replies to commands that had to wait for locks. The log entries of these commands were
@@ -100,6 +101,7 @@ pub struct Machine {
     stored_once_from_keys: u64,
     garbage: Arc<Garbage>,
     account: Account,
+    pub(crate) trace: Option<Trace>,
 }
 
 impl Machine {
@@ -146,6 +148,7 @@ impl Machine {
             state: StateLock::new(state, Arc::clone(&store)),
             store,
             engine_reads: AtomicU64::new(0),
+            misses: Misses::default(),
             observers: Observers::default(),
             auth,
             alarms,
@@ -165,6 +168,7 @@ impl Machine {
             stored_once_from_keys,
             garbage,
             account,
+            trace: None,
         };
         machine.report_transactions();
         Ok((machine, reader))
@@ -187,7 +191,16 @@ impl Machine {
     /// store also unloads more keys than usual when it is idle.
     pub fn reserve_answers_in(&mut self, account: Account) {
         *self.shared.replies.lock() = account.count(Memory::Answers, 0);
+        self.shared.misses.set_account(account.clone());
         self.account = account;
+    }
+
+    /// Lets the cache grow beyond [`Options::value_cache_bytes`] while clients read the same values
+    /// again and again. Lists can fill it up to `bytes_max`, and reads of single keys up to an
+    /// eighth of that. The cache does not grow while the budget of the
+    /// [account](Self::reserve_answers_in) is short of memory. The default is 0.
+    pub fn cache_repeated_reads(&mut self, bytes_max: usize) {
+        self.shared.misses.set_bytes_max(bytes_max);
     }
 
     /// The last applied slot.
@@ -287,6 +300,7 @@ impl StateMachine for Machine {
                 late: &mut self.late,
                 replied_bytes: &mut replied_bytes,
                 slot: self.applied,
+                trace: &mut self.trace,
             };
             for entry in slice {
                 if !advance(&mut self.applied, entry) || entry.kind != Kind::Command {
@@ -310,6 +324,9 @@ impl StateMachine for Machine {
             let transactions = state.across.as_mut().map(|across| across.take_report());
             let advanced = state.head.end() != end;
             drop(state);
+            if let Some(trace) = &mut self.trace {
+                trace.add_changes(&self.shared.state.peek().head, end);
+            }
             self.shared.auth.notify_issued(&issued);
             if nodes_changed {
                 self.notify_nodes_changed();
@@ -385,9 +402,8 @@ impl StateMachine for Machine {
         if state.head.is_frozen() {
             return None;
         }
-        let record = state.record();
-        let stores_once =
-            state.live_keys >= self.stored_once_from_keys && !state.keeps_first_layout;
+        let (record, live_keys) = (state.record(), state.live_keys);
+        let stores_once = live_keys >= self.stored_once_from_keys && !state.keeps_first_layout;
         if stores_once {
             state.layout = FORMAT_WITH_ALONE;
         }
@@ -406,6 +422,7 @@ impl StateMachine for Machine {
             record,
             entries,
             stores_once,
+            live_keys,
             outcomes,
             leases,
             auth,
@@ -428,10 +445,12 @@ impl StateMachine for Machine {
         while state.retire(RETIRED_MAX) {
             RwLockWriteGuard::bump(&mut state);
         }
-        state.evict();
+        drop(state);
+        self.shared.age_cache();
     }
 
     fn unload(&mut self) {
+        self.shared.age_cache();
         if self.pending_bytes() == 0
             && self.outcomes.may_unload()
             && self.shared.state.unload(self.account.excess_bytes() > 0)
@@ -454,8 +473,7 @@ impl StateMachine for Machine {
     }
 
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        snapshot::source(self.shared.store.view())
-            .map(|source| Box::new(source) as Box<dyn SnapshotSource>)
+        Self::snapshot_of(self.shared.store.view())
     }
 
     fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {

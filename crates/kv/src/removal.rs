@@ -5,15 +5,19 @@
 //! more time or more memory after a large compaction. Until all compacted data is gone, the state
 //! machine asks for further checkpoints, even if no command is applied.
 //!
-//! A removal scans all generations once, in the order of their keys. Each checkpoint records the
-//! position of the scan (the *cursor*). So the removal continues after a restart. A replica that
-//! fetches the checkpoint as a snapshot also continues the removal.
+//! A removal scans generations in the order of their keys. It skips the keys that the
+//! [`plan`] does not name. Each checkpoint records the position of the scan (the *cursor*). So the
+//! removal continues after a restart, and in a replica that fetches the checkpoint as a snapshot.
 //!
 //! The scan uses the compaction revision of the *last completed* checkpoint. That checkpoint has
 //! written all generations up to this revision to the engine, where the scan can find them.
 //!
 //! The engine frees the space of removed key-value pairs only when it merges its files. So after a
 //! large removal, the store asks the engine to merge everything.
+
+mod plan;
+#[cfg(test)]
+mod tests;
 
 use std::{
     ops::Bound,
@@ -23,7 +27,9 @@ use std::{
 use bytes::Bytes;
 use conclave_api::conclave::kv::v1::CheckpointRecord;
 use conclave_storage::{StateError, StateStore, scheduling};
+use parking_lot::Mutex;
 
+use self::plan::{Begun, Wanted};
 use crate::{
     head::HeadEntry,
     history,
@@ -36,6 +42,8 @@ use crate::{
 /// most 128 Ki pairs or 32 MiB.
 const COST_MIN: usize = 128 << 10;
 const COST_BYTES: usize = 256;
+/// The cost of starting a scan at another key. A scan passes unwanted pairs up to this cost.
+const SEEK_COST: usize = 32;
 /// Threshold for a merge of the whole engine: the removed pairs must take at least
 /// `engine size / GARBAGE_SHARE` bytes.
 const GARBAGE_SHARE: u64 = 4;
@@ -52,6 +60,8 @@ pub(crate) struct Removed {
     pub(crate) blocks: Vec<Bytes>,
     /// The total size of the removed generations, in bytes.
     pub(crate) bytes: u64,
+    /// The cost of the scan.
+    spent: usize,
 }
 
 /// A generation that the scan may keep. The scan considers the current key's generations at or
@@ -87,6 +97,8 @@ pub(crate) fn removed_to(record: &CheckpointRecord) -> i64 {
 pub(crate) fn next_part(
     store: &dyn StateStore,
     record: &mut CheckpointRecord,
+    garbage: &Garbage,
+    live_keys: u64,
     cost_max: usize,
 ) -> Result<Removed, StateError> {
     let mut removed = Removed::default();
@@ -99,17 +111,25 @@ pub(crate) fn next_part(
     record.format = record.format.max(last.format);
     record.compact_target = last.compact_target;
     record.compact_cursor = last.compact_cursor;
-    if record.compact_cursor.is_empty() && last.compact_revision > last.compact_target {
-        record.compact_target = last.compact_revision;
-        record.compact_cursor = Bytes::from_static(&[GENERATIONS]);
+    let goal = last.compact_revision;
+    if !record.compact_cursor.is_empty() || goal > last.compact_target {
+        let begun = &mut garbage.begun.lock();
+        let wanted = if record.compact_cursor.is_empty() {
+            record.compact_cursor = Bytes::from_static(&[GENERATIONS]);
+            plan::begin(store, record, begun, goal, live_keys, cost_max)?
+        } else {
+            plan::resume(store, record, **begun)?
+        };
+        record.compact_cursor =
+            removed.scan(store, wanted, &record.compact_cursor, record.compact_target, cost_max)?;
     }
     if !record.compact_cursor.is_empty() {
-        record.compact_cursor =
-            removed.scan(store, &record.compact_cursor, record.compact_target, cost_max)?;
+        // The next part needs the history for its plan.
+        return Ok(removed);
     }
     let (blocks, left) =
         history::superfluous(store, record.history_revision, record.compact_target)?;
-    if record.compact_cursor.is_empty() && blocks.len() == history::REMOVED_MAX {
+    if blocks.len() == history::REMOVED_MAX {
         record.compact_cursor = Bytes::from_static(GENERATIONS_END);
     }
     (removed.blocks, record.history_revision) = (blocks, left);
@@ -123,14 +143,17 @@ impl Removed {
     fn scan(
         &mut self,
         store: &dyn StateStore,
+        mut wanted: Wanted,
         cursor: &[u8],
         target: i64,
         cost_max: usize,
     ) -> Result<Bytes, StateError> {
-        let (mut spent, mut candidate): (usize, Option<Candidate>) = (0, None);
         let end = [GENERATIONS + 1];
-        let scan = store.scan(Bound::Included(cursor), Bound::Excluded(&end), false);
-        for (scanned, pair) in scan.enumerate() {
+        let seek = |from: &[u8]| store.scan(Bound::Included(from), Bound::Excluded(&end), false);
+        let Some(mut scan) = wanted.next_from(cursor).map(seek) else { return Ok(Bytes::new()) };
+        let (mut passed, mut candidate): (usize, Option<Candidate>) = (0, None);
+        for scanned in 0_usize.. {
+            let Some(pair) = scan.next() else { break };
             // Give other threads time to answer clients. This does not change the result.
             scheduling::yield_periodically();
             let (key, stored) = pair?;
@@ -143,11 +166,21 @@ impl Removed {
             }
             // Stop when the budget is spent. `scanned > 1` ensures that the cursor advances by at
             // least one generation.
-            if spent >= cost_max && scanned > 1 {
+            if self.spent >= cost_max && scanned > 1 {
                 return Ok(candidate.map_or(key, |candidate| candidate.key));
             }
             let bytes = key.len() + stored.len();
-            spent += cost(bytes);
+            self.spent += cost(bytes);
+            let Some(next) = wanted.next_from(&key) else { break };
+            if *next > *key {
+                passed += cost(bytes);
+                if passed >= SEEK_COST {
+                    (scan, passed) = (seek(next), 0);
+                    self.spent += SEEK_COST;
+                }
+                continue;
+            }
+            passed = 0;
             if modified <= target {
                 let (numbers, ..) = layout::read_generation(&stored, modified)?;
                 let is_deletion = numbers.is_deletion();
@@ -185,6 +218,7 @@ pub(crate) struct Garbage {
     /// The highest compaction revision for which checkpoints have removed data, or are removing it
     /// now.
     removing_to: AtomicI64,
+    begun: Mutex<Option<Begun>>,
 }
 
 impl Garbage {
@@ -196,6 +230,7 @@ impl Garbage {
         Self {
             bytes: AtomicU64::new(if is_unknown { u64::MAX } else { 0 }),
             removing_to: AtomicI64::new(last.map_or(NEVER_COMPACTED, |last| last.compact_target)),
+            begun: Mutex::default(),
         }
     }
 
@@ -226,90 +261,5 @@ impl Garbage {
             store.reclaim();
         }
         self.bytes.store(if is_merged { 0 } else { bytes }, Ordering::Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use conclave_consensus::{GroupId, SnapshotMeta};
-    use conclave_storage::{Checkpoint, MemoryEngine, StateEngine};
-    use prost::Message;
-
-    use super::*;
-    use crate::layout::{FORMAT_OF_SNAPSHOTS, Numbers};
-
-    const TARGET: i64 = 11;
-
-    /// The checkpoint record of a store that is compacted to [`TARGET`].
-    fn record() -> CheckpointRecord {
-        CheckpointRecord {
-            format: FORMAT_OF_SNAPSHOTS,
-            compact_revision: TARGET,
-            ..CheckpointRecord::default()
-        }
-    }
-
-    fn ingest(
-        store: &dyn StateStore,
-        record: &CheckpointRecord,
-        run: impl IntoIterator<Item = (Bytes, Option<Bytes>)>,
-    ) {
-        let checkpoint =
-            Checkpoint { meta: SnapshotMeta::default(), record: record.encode_to_vec().into() };
-        store.ingest(checkpoint, &mut run.into_iter()).unwrap();
-    }
-
-    /// Creates a store with `keys`. Each key comes with the revisions of its changes. A negative
-    /// number is the revision of a deletion.
-    fn store_of(keys: &[(&str, &[i64])]) -> Arc<dyn StateStore> {
-        let store = MemoryEngine::new().store(GroupId(1), 0).unwrap();
-        let changes =
-            keys.iter().flat_map(|(key, changes)| changes.iter().map(move |at| (key, at)));
-        let run = changes.map(|(key, at)| {
-            let numbers =
-                Numbers { modified: at.abs(), version: i64::from(*at > 0), ..Numbers::default() };
-            let mut stored = Vec::new();
-            layout::put_generation(&mut stored, &numbers, 0, b"value");
-            (layout::generation_key(key.as_bytes(), at.abs()).into(), Some(stored.into()))
-        });
-        ingest(&*store, &record(), run);
-        store
-    }
-
-    #[test]
-    fn parts_of_any_size_remove_the_same_generations() {
-        let all: [(&str, &[i64]); 6] = [
-            ("a", &[2, 5, 9, 12, 13, 14, 15, 16, 17, 18]),
-            ("b", &[3, -4]),
-            ("c", &[6, -7, 20, 21, 22, 23]),
-            ("d", &[8]),
-            ("e", &[24, 25, -26]),
-            ("f", &[10, -TARGET, 27]),
-        ];
-        let left = store_of(&[
-            ("a", &[9, 12, 13, 14, 15, 16, 17, 18]),
-            ("c", &[20, 21, 22, 23]),
-            ("d", &[8]),
-            ("e", &[24, 25, -26]),
-            ("f", &[27]),
-        ]);
-        let pairs = |store: &dyn StateStore| {
-            let pairs = store.scan(Bound::Unbounded, Bound::Unbounded, false);
-            pairs.collect::<Result<Vec<_>, _>>().unwrap()
-        };
-        for cost_max in [0, 1, 2, 3, 5, 100] {
-            let store = store_of(&all);
-            let (mut parts, mut record) = (0, record());
-            while removed_to(&record) < TARGET {
-                record = self::record();
-                let removed = next_part(&*store, &mut record, cost_max).unwrap();
-                ingest(&*store, &record, removed.generations.into_iter().map(|key| (key, None)));
-                parts += 1;
-                assert!(parts < 50, "the removal makes no progress at {record:?}");
-            }
-            assert_eq!(pairs(&*store), pairs(&*left), "in parts of {cost_max}");
-        }
     }
 }

@@ -5,6 +5,8 @@
 //! - the store's revisions, leases and nodes.
 
 mod memory;
+mod misses;
+mod newest;
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -20,6 +22,8 @@ use conclave_storage::{Pair, StateError, StateStore, StateView};
 use parking_lot::Mutex;
 use prost::Message;
 
+use self::newest::{Payload, cost_bytes};
+pub(crate) use self::{misses::Misses, newest::Newest};
 use crate::{
     across::Across,
     alarms::{AlarmFront, Alarms},
@@ -53,35 +57,6 @@ const CACHE_BYTES_A_KEY_MIN: usize = 16;
 /// first compaction can be a compaction to revision 0, as in etcd.
 pub(crate) const NEVER_COMPACTED: i64 = -1;
 
-/// The newest generation of a key, which is the result of the key's last change. A deleted key
-/// stays in the map until the state engine has stored the deletion.
-#[derive(Debug)]
-pub(crate) struct Newest {
-    pub(crate) numbers: Numbers,
-    /// The position of this generation in the `Head`, counted from the first generation ever added.
-    /// The position stays the same when the `Head` drops old generations.
-    pub(crate) position: u64,
-    /// Key and value. `None` if the map does not keep the value. In that case, the value is in the
-    /// head (the changes since the last checkpoint) or in the state engine.
-    payload: Option<Arc<[u8]>>,
-}
-
-impl Newest {
-    /// Number of bytes that the value takes in the cache. The result is 0 while the value is still
-    /// in `head`. During this time, the map and `head` share one copy of the value.
-    fn cached_bytes(&self, head: &Head) -> usize {
-        match &self.payload {
-            Some(payload) if head.has_retired(self.position) => cost_bytes(payload),
-            _ => 0,
-        }
-    }
-}
-
-/// The memory of a payload, including its reference counts and allocation overhead.
-fn cost_bytes(payload: &Arc<[u8]>) -> usize {
-    payload.len() + 24
-}
-
 /// The state of a key at a revision.
 pub(crate) enum Seen<'a> {
     /// The key exists. The value is `None` if only the state engine has it.
@@ -114,14 +89,15 @@ impl Keys {
             .take_while(is_index)
             .map_while(|pair| {
                 let newest = pair.and_then(|(key, value)| {
-                    let (numbers, _) = layout::read_index(&value)?;
+                    let (numbers, value_at) = layout::read_index(&value)?;
+                    let payload = Payload::Elsewhere { is_large: value_at.is_none() };
                     let key = layout::user_key(&key)?.into_boxed_slice();
                     if numbers.lease != 0 && !leases.contains(numbers.lease) {
                         return Err(layout::damaged("a key belongs to an unknown lease"));
                     }
                     leases.attach(&key, 0, numbers.lease);
                     key_bytes += key.len();
-                    Ok((key, Newest { numbers, position: NOWHERE, payload: None }))
+                    Ok((key, Newest { numbers, position: NOWHERE, payload }))
                 });
                 newest.map_err(|error| failure = Some(error)).ok()
             })
@@ -142,6 +118,8 @@ pub(crate) struct State {
     /// Maximum total size, in bytes, of two kinds of data: the cached values, and the changes since
     /// the last completed checkpoint.
     cached_bytes_max: usize,
+    /// Further room for cached values, which [repeated reads](misses) have earned.
+    earned_bytes: usize,
     /// The key at which the next call of [`evict`](Self::evict) starts.
     evict_from: Box<[u8]>,
     /// The highest applied revision.
@@ -188,9 +166,9 @@ pub(crate) struct State {
     /// again.
     pub(crate) incarnation: u64,
     /// Counts the readers that share payloads with the [`Head`]. A payload is a key with its value.
-    /// A reader holds a clone of this `Arc` when it reads a history page, calculates a checksum or
-    /// makes a backup. [`retire`](Self::retire) checks the reference count to see whether any
-    /// payloads are shared.
+    /// A reader holds a clone of this `Arc` when it shares a value, reads a history page, calculates
+    /// a checksum or makes a backup. [`retire`](Self::retire) checks the reference count to see
+    /// whether any payloads are shared.
     pub(crate) pages: Arc<()>,
     /// Reusable buffer to join key and value.
     joint: Vec<u8>,
@@ -245,6 +223,7 @@ impl State {
             head: Head::default(),
             cached_bytes: 0,
             cached_bytes_max: value_cache_bytes,
+            earned_bytes: 0,
             evict_from: Box::default(),
             top: record.top_revision,
             readable: record.readable_revision,
@@ -276,7 +255,7 @@ impl State {
 
     /// Removes the keys and leases from the state.
     pub(crate) fn unload(&mut self) -> Keys {
-        self.unloaded_leases = self.leases.len();
+        (self.unloaded_leases, self.earned_bytes) = (self.leases.len(), 0);
         (self.cached_bytes, self.evict_from, self.joint) = (0, Box::default(), Vec::new());
         let keys = std::mem::replace(&mut self.keys, KeyMap::new());
         Keys {
@@ -333,9 +312,13 @@ impl State {
         if self.joint.capacity() > 64 << 10 {
             self.joint = Vec::new();
         }
-        let has_room = self.keys.len() <= self.cached_bytes_max / CACHE_BYTES_A_KEY_MIN;
+        let kept = if self.keys.len() <= self.cache_capacity_bytes() / CACHE_BYTES_A_KEY_MIN {
+            Payload::Here(payload.clone())
+        } else {
+            Payload::elsewhere(value.len())
+        };
         let entry = |numbers, previous| HeadEntry {
-            payload: payload.clone(),
+            payload,
             key_bytes: key.len() as u32,
             index,
             numbers,
@@ -354,14 +337,13 @@ impl State {
             };
             self.cached_bytes -= newest.cached_bytes(&self.head);
             let position = self.head.push(entry(numbers, newest.position));
-            *newest = Newest { numbers, position, payload: has_room.then_some(payload) };
+            *newest = Newest { numbers, position, payload: kept };
         } else {
             self.leases.attach(key, 0, lease);
             self.live_keys += 1;
             let position = self.head.push(entry(created, NOWHERE));
-            let payload = has_room.then_some(payload);
             self.key_bytes += key.len();
-            self.keys.insert(key, Newest { numbers: created, position, payload });
+            self.keys.insert(key, Newest { numbers: created, position, payload: kept });
         }
     }
 
@@ -434,10 +416,7 @@ impl State {
     /// The state of a key at a revision.
     pub(crate) fn see<'a>(&'a self, key: &[u8], newest: &'a Newest, revision: i64) -> Seen<'a> {
         if newest.numbers.modified <= revision {
-            let value = match &newest.payload {
-                Some(payload) => Some(&payload[key.len()..]),
-                None => self.head.get(newest.position).map(HeadEntry::value),
-            };
+            let value = newest.in_memory(&self.head).map(|payload| &payload[key.len()..]);
             return seen(&newest.numbers, value);
         }
         let mut position = newest.position;
@@ -464,7 +443,8 @@ impl State {
             // Such a lookup costs about a third as much as applying the entry.
             let is_newest = if is_deletion || shares_with_readers {
                 self.keys.get(entry.key()).is_some_and(|newest| {
-                    newest.position == position && (is_deletion || newest.payload.is_some())
+                    newest.position == position
+                        && (is_deletion || matches!(newest.payload, Payload::Here(_)))
                 })
             } else {
                 Arc::strong_count(&entry.payload) > 1
@@ -526,7 +506,7 @@ fn delete(head: &mut Head, key: &[u8], newest: &mut Newest, revision: i64, index
         numbers,
         previous: newest.position,
     };
-    *newest = Newest { numbers, position: head.push(entry), payload: None };
+    *newest = Newest { numbers, position: head.push(entry), payload: Payload::elsewhere(0) };
 }
 
 fn seen<'a>(numbers: &'a Numbers, value: Option<&'a [u8]>) -> Seen<'a> {
@@ -563,6 +543,7 @@ pub(crate) struct Shared {
     /// How often the store has read a value or an older version of a key from the state engine.
     /// Used for metrics.
     pub(crate) engine_reads: AtomicU64,
+    pub(crate) misses: Misses,
     /// Observers of the newest revision.
     pub(crate) observers: Observers,
     /// Says whether clients must authenticate, and holds the observers that receive issued tokens.

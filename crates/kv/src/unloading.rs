@@ -113,6 +113,11 @@ impl StateLock {
         self.state.write()
     }
 
+    /// Like [`peek_mut`](Self::peek_mut), but returns `None` instead of waiting.
+    pub(crate) fn try_peek_mut(&self) -> Option<RwLockWriteGuard<'_, State>> {
+        self.state.try_write()
+    }
+
     fn mark_used(&self) {
         // Usually the flag is already set. Do not write it again, because each write would slow
         // down the other threads that read it.

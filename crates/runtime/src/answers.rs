@@ -56,7 +56,14 @@ impl Encoded {
 /// A complete answer, which frees its memory while it is sent.
 #[derive(Debug)]
 pub struct Pieces {
-    pieces: VecDeque<Vec<u8>>,
+    /// Parts of any size, which are joined or split into pieces when they are sent.
+    parts: VecDeque<Bytes>,
+    /// The part that is being written.
+    open: Vec<u8>,
+    /// If false, each part is a piece.
+    has_shared: bool,
+    /// The sent bytes of the first part, which still take memory.
+    taken_bytes: usize,
     left_bytes: usize,
     reservation: Reservation,
     trailers: Option<HeaderMap>,
@@ -66,41 +73,83 @@ impl Pieces {
     /// Creates an empty answer.
     #[must_use]
     pub fn new(reservation: Reservation) -> Self {
-        Self { pieces: VecDeque::new(), left_bytes: 0, reservation, trailers: None }
+        Self {
+            parts: VecDeque::new(),
+            open: Vec::new(),
+            has_shared: false,
+            taken_bytes: 0,
+            left_bytes: 0,
+            reservation,
+            trailers: None,
+        }
     }
 
     /// Appends a copy of `bytes`.
     pub fn push(&mut self, mut bytes: &[u8]) {
         self.left_bytes += bytes.len();
         while !bytes.is_empty() {
-            match self.pieces.back_mut().filter(|last| last.len() < PIECE_BYTES) {
-                Some(last) => {
-                    let (head, rest) = bytes.split_at(bytes.len().min(PIECE_BYTES - last.len()));
-                    last.extend_from_slice(head);
-                    bytes = rest;
-                }
-                None => self.pieces.push_back(Vec::with_capacity(PIECE_BYTES)),
+            if self.open.len() == PIECE_BYTES {
+                self.parts.push_back(std::mem::take(&mut self.open).into());
             }
+            let room = PIECE_BYTES - self.open.len();
+            let (head, rest) = bytes.split_at(bytes.len().min(room));
+            self.open.reserve_exact(room);
+            self.open.extend_from_slice(head);
+            bytes = rest;
         }
     }
 
     /// Appends what `write` appends to a vector, which must be exactly `bytes` long.
     pub fn push_with(&mut self, bytes: usize, write: impl FnOnce(&mut Vec<u8>)) {
-        if let Some(last) = self.pieces.back_mut().filter(|it| it.len() + bytes <= PIECE_BYTES) {
+        if self.open.len() + bytes <= self.open.capacity().min(PIECE_BYTES) {
             self.left_bytes += bytes;
-            return write(last);
+            return write(&mut self.open);
         }
         let mut whole = Vec::with_capacity(bytes);
         write(&mut whole);
         self.push(&whole);
     }
 
+    /// Appends bytes without a copy. They should not keep a larger buffer alive.
+    pub fn push_shared(&mut self, bytes: Bytes) {
+        self.close_part();
+        self.left_bytes += bytes.len();
+        self.parts.push_back(bytes);
+        self.has_shared = true;
+    }
+
+    fn close_part(&mut self) {
+        if !self.open.is_empty() {
+            self.parts.push_back(Bytes::copy_from_slice(&self.open));
+            self.open.clear();
+        }
+    }
+
+    /// A piece is never a slice, which would keep a long part alive after the answer is dropped.
+    fn next_piece(&mut self) -> Option<Bytes> {
+        let bytes = self.left_bytes.min(PIECE_BYTES);
+        if !self.has_shared {
+            return self.parts.pop_front();
+        }
+        let mut piece = Vec::with_capacity(bytes);
+        while piece.len() < bytes {
+            let part = &self.parts.front()?[self.taken_bytes..];
+            let length = part.len().min(bytes - piece.len());
+            piece.extend_from_slice(&part[..length]);
+            self.taken_bytes += length;
+            if length == part.len() {
+                self.taken_bytes = 0;
+                self.parts.pop_front();
+            }
+        }
+        (bytes > 0).then(|| piece.into())
+    }
+
     /// Ends the answer. A gRPC answer has a `status`.
     #[must_use]
     pub fn finish(mut self, status: Option<&Status>) -> Body {
-        if let Some(last) = self.pieces.back_mut() {
-            last.shrink_to_fit();
-        }
+        self.close_part();
+        self.open = Vec::new();
         self.reservation.resize(self.left_bytes);
         self.trailers = status.map(trailers);
         Body::new(self)
@@ -120,12 +169,12 @@ impl hyper::body::Body for Pieces {
 
     fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled {
         let this = self.get_mut();
-        let Some(piece) = this.pieces.pop_front() else {
+        let Some(piece) = this.next_piece() else {
             return Poll::Ready(this.trailers.take().map(Frame::trailers).map(Ok));
         };
         this.left_bytes -= piece.len();
-        this.reservation.resize(this.left_bytes);
-        Poll::Ready(Some(Ok(Frame::data(piece.into()))))
+        this.reservation.resize(this.left_bytes + this.taken_bytes);
+        Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -2,17 +2,21 @@
 //!
 //! Tonic would encode an answer into one buffer, on the thread of the connection. That would delay
 //! other connections, and double the memory. This module frees each key as soon as it is encoded.
+//! The long values of a list are not copied until they are sent.
 
 use std::mem::take;
 
+use bytes::Bytes;
 use conclave_api::etcdserverpb::{
     DeleteRangeResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse, PutResponse, RangeResponse,
     TxnResponse, response_op::Response as Op,
 };
+use conclave_api::mvccpb::KeyValue;
 use conclave_fair::{Memory, Reservation};
+use conclave_kv::PACKED_BYTES_MAX;
 use conclave_runtime::answers::{Encoded, PIECE_BYTES, Pieces};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, message};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use tonic::{Response, Status};
 
 use crate::ServiceContext;
@@ -35,22 +39,33 @@ fn whole(message: &impl Message, out: &mut Pieces) {
     out.push_with(message.encoded_len(), |piece| message.encode_raw(piece));
 }
 
-fn repeated(tag: u32, items: Vec<impl Message>, out: &mut Pieces) {
-    for item in items {
-        out.push_with(message::encoded_len(tag, &item), |piece| message::encode(tag, &item, piece));
+/// Writes a list. Values above `copied_bytes_max` stay where they are.
+fn pairs(tag: u32, kvs: Vec<KeyValue>, copied_bytes_max: usize, out: &mut Pieces) {
+    for mut kv in kvs {
+        let bytes = kv.encoded_len();
+        begin(tag, bytes, out);
+        if kv.value.len() <= copied_bytes_max {
+            out.push_with(bytes, |piece| kv.encode_raw(piece));
+            continue;
+        }
+        let (value, lease) = (take(&mut kv.value), take(&mut kv.lease));
+        whole(&kv, out);
+        begin(5, value.len(), out);
+        out.push_shared(value);
+        whole(&KeyValue { lease, ..KeyValue::default() }, out);
     }
 }
 
-/// Writes the tag and the length of a field.
-fn begin(tag: u32, field: &impl Message, out: &mut Pieces) {
-    let mut head = Vec::new();
-    encode_key(tag, WireType::LengthDelimited, &mut head);
-    encode_varint(field.encoded_len() as u64, &mut head);
-    out.push(&head);
+/// Writes the tag and the length of a field. The tag must be below 16.
+fn begin(tag: u32, bytes: usize, out: &mut Pieces) {
+    out.push_with(1 + encoded_len_varint(bytes as u64), |piece| {
+        encode_key(tag, WireType::LengthDelimited, piece);
+        encode_varint(bytes as u64, piece);
+    });
 }
 
 fn nested(tag: u32, field: impl Answer, out: &mut Pieces) {
-    begin(tag, &field, out);
+    begin(tag, field.encoded_len(), out);
     field.write(out);
 }
 
@@ -61,7 +76,7 @@ impl Answer for LeaseTimeToLiveResponse {}
 impl Answer for RangeResponse {
     fn write(mut self, out: &mut Pieces) {
         whole(&Self { header: self.header.take(), ..Self::default() }, out);
-        repeated(2, take(&mut self.kvs), out);
+        pairs(2, take(&mut self.kvs), PACKED_BYTES_MAX, out);
         whole(&self, out);
     }
 }
@@ -70,7 +85,7 @@ impl Answer for DeleteRangeResponse {
     fn write(mut self, out: &mut Pieces) {
         let deleted = take(&mut self.prev_kvs);
         whole(&self, out);
-        repeated(3, deleted, out);
+        pairs(3, deleted, usize::MAX, out);
     }
 }
 
@@ -79,7 +94,7 @@ impl Answer for TxnResponse {
         let responses = take(&mut self.responses);
         whole(&self, out);
         for op in responses {
-            begin(3, &op, out);
+            begin(3, op.encoded_len(), out);
             match op.response {
                 Some(Op::ResponseRange(range)) => nested(1, range, out),
                 Some(Op::ResponsePut(put)) => nested(2, put, out),
@@ -97,12 +112,33 @@ pub(crate) fn encode<A: Answer>(answer: A, room: Reservation) -> Result<Response
     if room.bytes() <= PIECE_BYTES {
         return Ok(Response::new(answer));
     }
-    let length = u32::try_from(answer.encoded_len());
+    in_pieces(answer.encoded_len(), room, |out| answer.write(out))
+}
+
+/// Like [`encode`], for a list whose field `kvs` is already encoded.
+pub(crate) fn encode_list(
+    mut rest: RangeResponse,
+    kvs: Bytes,
+    room: Reservation,
+) -> Result<Response<RangeResponse>, Status> {
+    in_pieces(rest.encoded_len() + kvs.len(), room, |out| {
+        whole(&RangeResponse { header: rest.header.take(), ..RangeResponse::default() }, out);
+        out.push_shared(kvs);
+        whole(&rest, out);
+    })
+}
+
+fn in_pieces<A: Default>(
+    bytes: usize,
+    room: Reservation,
+    write: impl FnOnce(&mut Pieces),
+) -> Result<Response<A>, Status> {
+    let length = u32::try_from(bytes);
     let length = length.map_err(|_| Status::resource_exhausted(ANSWER_TOO_LARGE))?;
     let mut pieces = Pieces::new(room);
     pieces.push(&[0]);
     pieces.push(&length.to_be_bytes());
-    answer.write(&mut pieces);
+    write(&mut pieces);
     let mut response = Response::new(A::default());
     response.extensions_mut().insert(Encoded::new(pieces.finish(Some(&Status::ok("")))));
     Ok(response)
@@ -136,7 +172,6 @@ impl ServiceContext {
 #[cfg(test)]
 mod tests {
     use conclave_api::etcdserverpb::{ResponseHeader, ResponseOp};
-    use conclave_api::mvccpb::KeyValue;
     use conclave_fair::Account;
     use hyper::body::Body as _;
 
@@ -145,7 +180,12 @@ mod tests {
     #[tokio::test]
     async fn the_pieces_have_the_bytes_of_the_whole_message() {
         let header = Some(ResponseHeader { revision: 7, ..ResponseHeader::default() });
-        let pair = |bytes| KeyValue { value: vec![1; bytes].into(), ..KeyValue::default() };
+        let pair = |bytes| KeyValue {
+            key: "k".into(),
+            value: (0..bytes).map(|at| at as u8).collect(),
+            lease: bytes as i64 % 3,
+            ..KeyValue::default()
+        };
         let kvs = [0, 40_000, 40_000, 200_000, 3, PIECE_BYTES - 8].map(pair).to_vec();
         let txn = |ops: Vec<Op>| TxnResponse {
             header,

@@ -14,11 +14,14 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_auth::Credentials;
 use conclave_backend::BoxFuture;
-use conclave_fair::{Limit, Memory, Reservation};
+use conclave_fair::{Account, Limit, Memory, Reservation};
 use conclave_kv::auth::{Access, Caller, Permit};
 use conclave_kv::validate::ends_at_limit;
 use conclave_kv::{KvError, Reader, Reply, View};
-use conclave_runtime::{answers::UNCOUNTED_BYTES, limits::refuse};
+use conclave_runtime::{
+    answers::{PIECE_BYTES, UNCOUNTED_BYTES},
+    limits::refuse,
+};
 use conclave_tasks::{Consistency, ReadError, ReadSource, Reason};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -26,7 +29,7 @@ use tonic::{Request, Response, Status};
 use super::ServiceContext;
 use super::consistency::{chosen_level, unknown_revision, with_freshness};
 use super::context::{Origin, refusal};
-use super::encoding::{ANSWER_TOO_LARGE, Answer, SHORT_BYTES, encode};
+use super::encoding::{ANSWER_TOO_LARGE, Answer, SHORT_BYTES, encode, encode_list};
 
 /// Maximum number of attempts to read the newest revision. A read starts again if a compaction has
 /// removed the chosen revision in the meantime.
@@ -78,6 +81,16 @@ pub(super) trait ReadRequest: Clone + Send + Sync + 'static {
         room: Room<'_>,
     ) -> Result<Option<Self::Answer>, KvError>;
 
+    /// Answers in a faster way than [`read`](Self::read), if there is one and the answer has room.
+    fn shortcut(
+        &self,
+        _: (&Reader, View),
+        _ids: ResponseHeader,
+        _: &Account,
+    ) -> Option<Result<Response<Self::Answer>, Status>> {
+        None
+    }
+
     /// The room that the answer needs.
     fn size(&self, reader: &Reader, view: View) -> Result<usize, KvError>;
 
@@ -117,6 +130,24 @@ impl ReadRequest for RangeRequest {
         room: Room<'_>,
     ) -> Result<Option<RangeResponse>, KvError> {
         reader.range_within(self, view, room)
+    }
+
+    fn shortcut(
+        &self,
+        (reader, view): (&Reader, View),
+        ids: ResponseHeader,
+        account: &Account,
+    ) -> Option<Result<Response<RangeResponse>, Status>> {
+        // Without a limit, the shortcut examines at most one page.
+        if self.range_end.is_empty() || (self.limit > 0 && !self.is_short(reader)) {
+            return None;
+        }
+        let mut room = account.count(Memory::Answers, 0);
+        let mut fits = |bytes| bytes > PIECE_BYTES && room.try_grow(bytes).is_ok();
+        let (mut rest, kvs) = reader.encoded_list(self, view, &mut fits)?;
+        let header = Self::header(&mut rest);
+        *header = ResponseHeader { revision: header.revision, ..ids };
+        Some(encode_list(rest, kvs, room))
     }
 
     fn size(&self, reader: &Reader, view: View) -> Result<usize, KvError> {
@@ -273,6 +304,12 @@ impl ServiceContext {
     ) -> Result<Result<Attempt<R::Answer>, KvError>, Status> {
         let (reader, mut ids) = (self.backend.reader(), ResponseHeader::default());
         self.fill(&mut ids);
+        if reserved.is_none()
+            && reader.is_loaded()
+            && let Some(response) = request.shortcut((reader, view), ids, &self.account)
+        {
+            return Ok(Ok(Attempt::Answered(response)));
+        }
         let empty = || self.account.count(Memory::Answers, 0);
         if reserved.is_none()
             && reader.is_loaded()

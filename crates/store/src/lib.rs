@@ -36,9 +36,11 @@ use crate::{
     storage::DATA,
 };
 
-/// Maximum total size in bytes of the values that the store keeps in memory. Values that are not in
+/// Maximum size in bytes of the written values that a store keeps in memory. Values that are not in
 /// a checkpoint yet count towards the limit, but are never evicted.
-const VALUE_CACHE_BYTES: usize = 8 << 20;
+const VALUE_CACHE_BYTES: usize = 256 << 10;
+/// Maximum size in bytes of the cache of a store whose clients read the same values repeatedly.
+const READ_CACHE_BYTES: usize = 64 << 20;
 
 /// A store that serves clients.
 pub struct Store {
@@ -85,7 +87,9 @@ impl OpenStore {
             lease_observer: Some(Arc::clone(&deadlines) as _),
             key_observer: Some(Arc::clone(&awaited) as _),
         };
-        let (machine, reader) = Machine::open_at_level(Arc::clone(&state), options, first_level)?;
+        let (mut machine, reader) =
+            Machine::open_at_level(Arc::clone(&state), options, first_level)?;
+        machine.cache_repeated_reads(READ_CACHE_BYTES);
         let tokens = tokens.collect(id, &reader);
         Ok((Self { state, reader, tokens, deadlines, awaited }, machine))
     }

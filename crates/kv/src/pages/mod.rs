@@ -6,24 +6,27 @@
 //! readable. If the revision is no longer readable, a compaction may have removed a *generation* (a
 //! version of a key) that the page needs.
 
+mod copied;
 mod engine;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use conclave_api::{errors::EtcdError, mvccpb::KeyValue};
 
 use crate::{
     command::KvError,
+    generations::generation_at,
     interval::{Interval, successor},
     layout::{self, Numbers},
     state::{Seen, Shared, State},
 };
+use copied::{Copied, CopiedKey, KeyState};
 use engine::{Groups, Lookups};
 
 /// Maximum number of keys that a reader examines in the map before it releases the lock.
-const PAGE_KEYS_MAX: usize = 2048;
+pub(crate) const PAGE_KEYS_MAX: usize = 2048;
 /// Maximum number of bytes that a reader copies before it releases the lock. A single value that is
 /// larger than this is still copied as a whole.
-const PAGE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const PAGE_BYTES_MAX: usize = 1 << 20;
 /// A page ends when it has this many bytes of values. The map does not know the sizes of the values
 /// that are only in the engine, so [`PAGE_BYTES_MAX`] cannot limit them. This limit is higher,
 /// because the next page must copy the remaining keys again.
@@ -33,6 +36,10 @@ const COUNT_KEYS_MAX: usize = 16 << 10;
 /// Minimum number of keys for which the reader scans the engine. If a page needs fewer keys from
 /// the engine, the reader looks them up one by one.
 const SCAN_KEYS_MIN: usize = 4;
+
+/// In the answer to a range request, values up to this size can be slices of a larger buffer. A
+/// longer value keeps only its own memory alive, so a caller can hold it without a copy.
+pub const PACKED_BYTES_MAX: usize = layout::INDEXED_BYTES_MAX;
 
 /// The revision of a read. See [`Reader::view`](crate::Reader::view).
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +92,7 @@ impl Query {
     /// Builds the `KeyValue` that the query returns for one version of a key. Returns `None` if the
     /// filter excludes this version.
     fn answer(&self, key: Bytes, numbers: &Numbers, value: Bytes) -> Option<KeyValue> {
-        let value = if self.values { value } else { Bytes::new() };
+        let value = if self.values { unpacked(value) } else { Bytes::new() };
         self.filter.passes(numbers).then(|| key_value(key, numbers, value))
     }
 }
@@ -98,45 +105,6 @@ pub(crate) struct Page {
     pub(crate) seen: i64,
     /// The key at which the next page starts, if there may be more keys.
     pub(crate) resume: Option<Bytes>,
-}
-
-/// The part of a page that is in memory. The reader copies this data from the map of keys while it
-/// holds the lock.
-#[derive(Default)]
-struct Copied {
-    /// The keys and values, one after the other.
-    arena: Bytes,
-    keys: Vec<CopiedKey>,
-    /// The number of keys that exist, but were excluded by the filter.
-    excluded: i64,
-    /// The key at which the next page starts, if there may be more keys.
-    resume: Option<Bytes>,
-    /// Whether the map of keys has every key in this part of the range. If false, some keys may be
-    /// only in the engine.
-    complete: bool,
-    /// The number of keys that still need a read from the engine. The missing data is either just
-    /// the value, or the key's whole state at the revision.
-    in_engine: usize,
-}
-
-/// A key in the map of keys. All offsets are positions in [`Copied::arena`].
-struct CopiedKey {
-    key_at: usize,
-    value_at: usize,
-    end: usize,
-    state: KeyState,
-    /// How many of the [excluded](Copied::excluded) keys come before this key.
-    excluded_before: i64,
-}
-
-#[derive(Clone, Copy)]
-enum KeyState {
-    Here(Numbers),
-    /// The revisions, the version and the lease of the key are known, but its value is in the
-    /// engine.
-    ValueInEngine(Numbers),
-    InEngine,
-    Absent,
 }
 
 impl Shared {
@@ -166,66 +134,10 @@ impl Shared {
         Ok(page)
     }
 
-    /// Copies the first part of a range from the map of keys.
-    fn copy(&self, interval: &Interval, query: &Query, keys_max: usize) -> Result<Copied, KvError> {
-        let Query { view, filter, values } = query;
-        let state = self.state.read();
-        check(&state, *view)?;
-        let complete = view.revision >= state.forgotten;
-        let mut copied = Copied { complete, ..Copied::default() };
-        let mut arena = BytesMut::new();
-        let mut passed = 0;
-        for (looked_at, (key, newest)) in state.range(interval).enumerate() {
-            if looked_at == PAGE_KEYS_MAX || passed == keys_max || arena.len() >= PAGE_BYTES_MAX {
-                copied.resume = Some(Bytes::copy_from_slice(key));
-                break;
-            }
-            let mut value: &[u8] = &[];
-            let key_state = match state.see(key, newest, view.revision) {
-                Seen::Absent if complete => continue,
-                Seen::Absent => KeyState::Absent,
-                Seen::InEngine => KeyState::InEngine,
-                // The filter excludes this key. Drop it now only if the map of keys is `complete`.
-                // An incomplete map is later merged with the engine's keys. Without the excluded
-                // key, that merge could return an older state of this key from the engine.
-                Seen::Generation(numbers, _) if complete && !filter.passes(numbers) => {
-                    copied.excluded += 1;
-                    continue;
-                }
-                Seen::Generation(numbers, _) if !values => KeyState::Here(*numbers),
-                Seen::Generation(numbers, None) => KeyState::ValueInEngine(*numbers),
-                Seen::Generation(numbers, Some(in_memory)) => {
-                    value = in_memory;
-                    KeyState::Here(*numbers)
-                }
-            };
-            // Keys in the state `InEngine` count towards `keys_max`, although some may not exist at
-            // the revision. So the page can end up with fewer than `keys_max` keys.
-            passed += usize::from(!matches!(key_state, KeyState::Absent));
-            copied.in_engine +=
-                usize::from(matches!(key_state, KeyState::ValueInEngine(_) | KeyState::InEngine));
-            arena.reserve(key.len() + value.len());
-            let key_at = arena.len();
-            arena.put_slice(key);
-            let value_at = arena.len();
-            arena.put_slice(value);
-            let (end, excluded_before) = (arena.len(), copied.excluded);
-            copied.keys.push(CopiedKey {
-                key_at,
-                value_at,
-                end,
-                state: key_state,
-                excluded_before,
-            });
-        }
-        copied.arena = arena.freeze();
-        Ok(copied)
-    }
-
     /// Builds the page from the copied keys, and reads missing data from the engine key by key.
     fn complete(&self, copied: Copied, query: &Query) -> Result<Page, KvError> {
-        let Copied { arena, keys, excluded, resume, in_engine, .. } = copied;
-        let mut engine_reads = 0;
+        let Copied { arena, keys, excluded, resume, in_engine, live_keys, .. } = copied;
+        let (mut engine_reads, mut missed) = (0, Vec::new());
         let mut engine = Lookups::new(&*self.store, in_engine >= SCAN_KEYS_MIN);
         let mut page = Page { kvs: Vec::with_capacity(keys.len()), seen: excluded, resume };
         let mut size_bytes = 0;
@@ -238,14 +150,24 @@ impl Shared {
             }
             let at = page.kvs.len();
             engine_reads +=
-                usize::from(matches!(state, KeyState::ValueInEngine(_) | KeyState::InEngine));
+                usize::from(matches!(state, KeyState::ValueInEngine { .. } | KeyState::InEngine));
             match state {
                 KeyState::Here(numbers) => {
                     page.seen += 1;
                     page.kvs.push(key_value(key, &numbers, arena.slice(value_at..end)));
                 }
-                KeyState::ValueInEngine(numbers) => {
-                    let value = engine.value(&key, numbers.modified)?;
+                KeyState::Large(numbers, value) => {
+                    page.seen += 1;
+                    page.kvs.push(key_value(key, &numbers, value));
+                }
+                KeyState::ValueInEngine { numbers, is_large } => {
+                    let value = if is_large {
+                        generation_at(&*self.store, &key, numbers.modified)?
+                            .map(|(_, value)| unpacked(value))
+                    } else {
+                        engine.value(&key, numbers.modified)?
+                    };
+                    missed.push(at);
                     check_found(value.is_some(), self, query.view)?;
                     page.seen += 1;
                     page.kvs.push(key_value(key, &numbers, value.unwrap_or_default()));
@@ -261,6 +183,7 @@ impl Shared {
             size_bytes += page.kvs.get(at).map_or(0, |kv| kv.value.len());
         }
         self.count_engine_reads(engine_reads);
+        self.note_misses(&page.kvs, &missed, query.view, live_keys);
         Ok(page)
     }
 
@@ -312,7 +235,10 @@ impl Shared {
                 Some(CopiedKey { state: KeyState::Here(numbers), value_at, end, .. }) => {
                     Some((numbers, arena.slice(value_at..end)))
                 }
-                Some(CopiedKey { state: KeyState::ValueInEngine(numbers), .. }) => {
+                Some(CopiedKey { state: KeyState::Large(numbers, value), .. }) => {
+                    Some((numbers, value))
+                }
+                Some(CopiedKey { state: KeyState::ValueInEngine { numbers, .. }, .. }) => {
                     let value = stored.filter(|(at, _)| at.modified == numbers.modified);
                     check_found(value.is_some(), self, query.view)?;
                     value
@@ -408,7 +334,7 @@ impl Shared {
             Seen::Generation(_, None) => return Ok(None),
             Seen::Generation(numbers, Some(value)) => (numbers, Bytes::copy_from_slice(value)),
         };
-        Ok(Some(query.answer(key.clone(), numbers, value)))
+        Ok(Some(query.filter.passes(numbers).then(|| key_value(key.clone(), numbers, value))))
     }
 
     /// Reads the missing values of key-value pairs. The keys can be in any order.
@@ -446,8 +372,13 @@ impl Shared {
     }
 }
 
+/// Copies a long value out of its block of the engine. See [`PACKED_BYTES_MAX`].
+fn unpacked(value: Bytes) -> Bytes {
+    if value.len() > PACKED_BYTES_MAX { Bytes::copy_from_slice(&value) } else { value }
+}
+
 /// Checks that a revision can still be read.
-fn check(state: &State, view: View) -> Result<(), KvError> {
+pub(crate) fn check(state: &State, view: View) -> Result<(), KvError> {
     if state.compacted > view.revision || state.incarnation != view.incarnation {
         return Err(EtcdError::Compacted.into());
     }

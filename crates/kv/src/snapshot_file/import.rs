@@ -441,6 +441,7 @@ impl Parts<'_> {
             record,
             entries: Arc::new(std::mem::take(&mut self.entries)),
             stores_once: false,
+            live_keys: 0,
             outcomes: Arc::default(),
             leases,
             auth,

@@ -4,7 +4,7 @@ use std::ops::{Bound, ControlFlow};
 
 use parking_lot::RwLockWriteGuard;
 
-use super::{Shared, State};
+use super::{Payload, Shared, State};
 
 /// Maximum number of keys that one call of [`State::evict`] examines.
 const EVICT_KEYS_MAX: usize = 4096;
@@ -13,11 +13,27 @@ const KEY_COST_BYTES: usize = 120;
 /// A cache that shrinks keeps a multiple of this size.
 const SHRUNK_BYTES: usize = 1 << 20;
 
+/// Maximum number of calls of [`State::evict`] when the cache ages. Later commands do the rest.
+const AGEING_STEPS_MAX: usize = 16;
+
 impl Shared {
+    /// Lets past reads count less, and drops the values that no longer fit.
+    pub(crate) fn age_cache(&self) {
+        self.misses.halve();
+        let mut state = self.state.peek_mut();
+        state.reduce_earned();
+        for _ in 0..AGEING_STEPS_MAX {
+            state.evict();
+            RwLockWriteGuard::bump(&mut state);
+        }
+    }
+
     /// Drops at least half of the cached values.
     pub(crate) fn shrink_cache(&self) {
         let mut state = self.state.peek_mut();
         let room_bytes = state.cached_bytes / 2 / SHRUNK_BYTES * SHRUNK_BYTES;
+        state.earned_bytes = state.earned_bytes.min(room_bytes);
+        self.misses.restart();
         for _ in 0..state.keys.len() / EVICT_KEYS_MAX + 2 {
             state.evict_to(room_bytes);
             RwLockWriteGuard::bump(&mut state);
@@ -36,10 +52,19 @@ impl State {
         self.keys.len() * KEY_COST_BYTES + self.key_bytes + self.leases.size_bytes()
     }
 
-    /// Maximum total size of the cached values, in bytes. The cache gets only the bytes of
-    /// `cached_bytes_max` that the `Head` does not use.
+    pub(super) fn reduce_earned(&mut self) {
+        self.earned_bytes = self.earned_bytes / 8 * 7;
+    }
+
+    /// Maximum total size of the cached values while the `Head` is empty.
+    pub(super) fn cache_capacity_bytes(&self) -> usize {
+        self.cached_bytes_max.max(self.earned_bytes)
+    }
+
+    /// Maximum total size of the cached values, in bytes. Of `cached_bytes_max`, the cache gets
+    /// only what the `Head` does not use.
     fn room_bytes(&self) -> usize {
-        self.cached_bytes_max.saturating_sub(self.head.pending_bytes())
+        self.cached_bytes_max.saturating_sub(self.head.pending_bytes()).max(self.earned_bytes)
     }
 
     /// Drops cached values until the cache fits into its limit, or until `EVICT_KEYS_MAX` keys were
@@ -70,9 +95,11 @@ impl State {
                 }
                 looked_at += 1;
                 let cached_bytes = newest.cached_bytes(&self.head);
-                if cached_bytes > 0 {
+                if cached_bytes > 0
+                    && let Payload::Here(payload) = &newest.payload
+                {
                     self.cached_bytes -= cached_bytes;
-                    newest.payload = None;
+                    newest.payload = Payload::elsewhere(payload.len() - key.len());
                 }
                 ControlFlow::Continue(())
             },

@@ -12,6 +12,11 @@ use crate::{Changes, HistoryError, Reader, changes::PageSize};
 
 /// A step reads at most this many times [`page_bytes`](super::Options::page_bytes) and a change.
 const PAGES_MAX: usize = 8;
+/// Limits of a [short step](Courier::short_step): changes, pairs of a watch and a change, and
+/// bytes before the last change.
+const SHORT_CHANGES_MAX: usize = 4;
+const SHORT_MATCHES_MAX: usize = 8;
+const SHORT_BYTES_MAX: usize = 32 << 10;
 
 /// The result of [`Courier::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +79,42 @@ impl Courier {
             }
             Err(HistoryError::Engine(error)) => Err(error),
         }
+    }
+
+    /// Delivers the newest changes if they are few, and concern few watches. This takes about as
+    /// long as it took to apply them. Returns false if the work is left to [`step`](Self::step).
+    pub fn short_step(&mut self, hub: &mut Hub, reader: &Reader) -> bool {
+        let (from, revision) = (hub.cursor + 1, reader.revision());
+        let answers_progress = hub.asking.first().is_some_and(|(at, _)| *at <= revision);
+        if self.wide.is_some() || hub.stats().behind > 0 || answers_progress {
+            return false;
+        }
+        let Some(work) = hub.work(revision) else { return true };
+        if revision - from >= SHORT_CHANGES_MAX as i64 {
+            return false;
+        }
+        let size = PageSize { bytes: SHORT_BYTES_MAX, cut_bytes: SHORT_BYTES_MAX };
+        let Some(mut page) = reader.shared.changes_in_memory(work.span(), from, size) else {
+            return false;
+        };
+        let mut matches = 0;
+        let mut is_too_many = |_| {
+            matches += 1;
+            matches > SHORT_MATCHES_MAX
+        };
+        if page.len() > SHORT_CHANGES_MAX
+            || page.changes.iter().any(|change| hub.synced.any(change.key(), &mut is_too_many))
+        {
+            return false;
+        }
+        let needs = hub.needs(work, &page);
+        // After an error, `step` repeats the read and reports the error.
+        let is_complete = reader.shared.complete_page(&mut page, &needs.0, size.cut_bytes).is_ok()
+            && page.through >= from;
+        if is_complete {
+            hub.advance(work, page);
+        }
+        is_complete
     }
 
     fn try_step(

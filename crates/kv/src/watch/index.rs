@@ -295,6 +295,8 @@ impl Ranges {
 
     fn any_below(&self, at: u32, key: &[u8], each: &mut dyn FnMut(u32) -> bool) -> bool {
         let Some(node) = self.node(at) else { return false };
+        #[cfg(test)]
+        super::tests::count_step();
         if !reaches(node.greatest.as_ref(), key) {
             return false;
         }

@@ -61,7 +61,11 @@ mod progress;
 mod request;
 mod slab;
 mod stream;
+#[cfg(test)]
+mod tests;
 mod wide;
+
+use std::collections::BTreeSet;
 
 use conclave_api::{errors::EtcdError, etcdserverpb::WatchCreateRequest};
 #[cfg(feature = "mutants")]
@@ -209,8 +213,9 @@ pub struct Hub {
     cohorts: Cohorts,
     /// Streams that received frames since the last call of [`ready`](Self::ready).
     ready: Vec<StreamId>,
-    /// Streams with an unanswered progress request.
-    asking: Vec<u32>,
+    /// Streams with an unanswered progress request, each after its `due_at`. A stream is absent
+    /// while it waits for room or for watches that are behind.
+    asking: BTreeSet<(i64, u32)>,
     pending_events: usize,
     events: u64,
     watch_bytes: usize,
@@ -231,7 +236,7 @@ impl Hub {
             behind: Index::default(),
             cohorts: Cohorts::default(),
             ready: Vec::new(),
-            asking: Vec::new(),
+            asking: BTreeSet::new(),
             pending_events: 0,
             events: 0,
             watch_bytes: 0,
@@ -276,8 +281,9 @@ impl Hub {
         for watch in watches {
             self.remove(watch);
         }
-        self.streams.remove(stream.0);
-        self.asking.retain(|asking| *asking != stream.0);
+        if let Some(closed) = self.streams.remove(stream.0) {
+            self.asking.remove(&(closed.due_at, stream.0));
+        }
         self.ready.retain(|ready| *ready != stream);
     }
 
@@ -407,6 +413,7 @@ impl Hub {
         let of = self.streams.get_mut(stream.0)?;
         let frame = of.pop()?;
         self.pending_events -= frame.events();
+        of.ask_again(stream.0, &mut self.asking);
         // Let the parked watches continue only when at least half of the queue is free. Without
         // this margin, the hub would read a new page for every frame that a slow client takes.
         if of.queued_bytes() <= self.options.queue_bytes_max / 2 {
@@ -463,6 +470,7 @@ impl Hub {
                 && let Some(stream) = self.streams.get_mut(watch.stream)
             {
                 stream.behind = if was_slow { stream.behind - 1 } else { stream.behind + 1 };
+                stream.ask_again(watch.stream, &mut self.asking);
             }
         }
         watch.place = place;
@@ -516,6 +524,10 @@ impl Hub {
             if watch.place != WatchState::Synced {
                 stream.behind -= 1;
             }
+            if watch.next > stream.due_at {
+                self.asking.remove(&(std::mem::take(&mut stream.due_at), watch.stream));
+            }
+            stream.ask_again(watch.stream, &mut self.asking);
         }
         Some((watch.id, watch.stream))
     }

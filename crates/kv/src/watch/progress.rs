@@ -1,9 +1,20 @@
 //! Tells clients up to which revision they have received all changes.
 
+use std::collections::BTreeSet;
+
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
 
-use super::{ALL_WATCHES, Body, Frame, Hub, Now, StreamId, WatchState};
+use super::{ALL_WATCHES, Body, Frame, Hub, Now, StreamId, WatchState, stream::Stream};
+
+impl Stream {
+    /// Lets the hub examine the stream's progress request again, if there is one.
+    pub(super) fn ask_again(&self, number: u32, asking: &mut BTreeSet<(i64, u32)>) {
+        if self.asked.is_some() {
+            asking.insert((self.due_at, number));
+        }
+    }
+}
 
 impl Hub {
     /// Requests a progress message for a stream. The hub sends the message as soon as all watches
@@ -13,9 +24,8 @@ impl Hub {
         let Some(of) = self.streams.get_mut(stream.0).filter(|of| !of.watches.is_empty()) else {
             return;
         };
-        if of.asked.replace(now.revision).is_none() {
-            self.asking.push(stream.0);
-        }
+        of.asked = Some(now.revision);
+        of.ask_again(stream.0, &mut self.asking);
         self.answer_progress();
     }
 
@@ -46,26 +56,30 @@ impl Hub {
     }
 
     /// Answers the pending progress requests of all streams that are up to date and have room in
-    /// their queues.
+    /// their queues. The requests that must still wait cost nothing.
     pub(super) fn answer_progress(&mut self) {
-        let asking = std::mem::take(&mut self.asking);
-        for number in asking {
-            let Some(stream) = self.streams.get(number) else { continue };
+        while let Some(&(_, number)) = self.asking.first().filter(|(at, _)| *at <= self.cursor) {
+            #[cfg(test)]
+            super::tests::count_step();
+            self.asking.pop_first();
+            let has_room = self.has_room(StreamId(number));
+            let Some(stream) = self.streams.get_mut(number) else { continue };
             let Some(reached) = stream.asked else { continue };
-            let mut watches = stream.watches.values().filter_map(|watch| self.watches.get(*watch));
-            let answers = self.cursor >= reached
-                && stream.behind == 0
-                && self.has_room(StreamId(number))
-                && watches.all(|watch| watch.next <= self.cursor + 1);
+            let is_ready = has_room && stream.behind == 0;
+            if is_ready {
+                let watches = stream.watches.values().filter_map(|watch| self.watches.get(*watch));
+                stream.due_at = watches.map(|watch| watch.next - 1).fold(reached, i64::max);
+            }
+            let answers = is_ready && stream.due_at <= self.cursor;
             #[cfg(feature = "mutants")]
             let answers = answers || Mutant::ProgressAheadOfEvents.is_on();
             if !answers {
-                self.asking.push(number);
+                if is_ready {
+                    stream.ask_again(number, &mut self.asking);
+                }
                 continue;
             }
-            if let Some(stream) = self.streams.get_mut(number) {
-                stream.asked = None;
-            }
+            (stream.asked, stream.due_at) = (None, 0);
             let revision = self.cursor;
             #[cfg(feature = "mutants")]
             let revision = if Mutant::ProgressOfRevisionZero.is_on() && revision > reached {

@@ -1,6 +1,6 @@
 //! Stores values and gives each of them a small number. The number of a removed value is reused.
 //!
-//! Values are stored in pieces of a fixed size. So a growing slab never copies its values, and
+//! Values are stored in pieces of a fixed size. So a growing slab copies few values, and
 //! allocates at most one piece in advance.
 
 /// Number of values in a piece.
@@ -39,7 +39,8 @@ impl<T> Slab<T> {
             return number;
         }
         if self.pieces.last().is_none_or(|piece| piece.len() == PIECE) {
-            self.pieces.push(Vec::with_capacity(PIECE));
+            // Most stores have few watches, so the first piece grows as needed.
+            self.pieces.push(Vec::with_capacity(if self.pieces.is_empty() { 1 } else { PIECE }));
         }
         let last = self.pieces.len() - 1;
         self.pieces[last].push(Some(value));

@@ -87,6 +87,8 @@ pub(super) struct Stream {
     /// The revision that the stream must reach before its progress request is answered. `None` if
     /// no request is pending.
     pub(super) asked: Option<i64>,
+    /// The progress request cannot be answered before the hub's cursor reaches this revision.
+    pub(super) due_at: i64,
     /// Whether the stream is in the hub's list of streams that have received new frames.
     pub(super) is_ready: bool,
 }

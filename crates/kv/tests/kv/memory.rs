@@ -100,6 +100,51 @@ fn a_huge_delete_is_long_frees_its_memory_and_keeps_its_history() {
     assert_eq!(replica.reader.hash().unwrap(), hash);
 }
 
+#[test]
+fn only_repeated_reads_fill_the_cache_and_only_within_the_limits() {
+    let (mut replica, account) = (Replica::with_cache(0), Budget::new(64 * MIB).account(1));
+    replica.machine.reserve_answers_in(account.clone());
+    replica.machine.cache_repeated_reads(MIB);
+    let write = |replica: &mut Replica, keys, letter: &str| {
+        for at in 0..keys {
+            replica.set(&format!("k{at:03}"), &letter.repeat([3_000, 500][at % 2]));
+        }
+        replica.checkpoint();
+    };
+    // Returns the misses of the last list.
+    let lists = |replica: &Replica, times, letter| {
+        (0..times).fold(0, |_, _| {
+            let before = replica.reader.stats().engine_reads;
+            let kvs = replica.range(range("k", "l")).unwrap().kvs;
+            assert!(kvs.iter().all(|kv| kv.value.len() % 500 == 0 && kv.value[0] == letter));
+            replica.reader.stats().engine_reads - before
+        })
+    };
+    for _ in 0..10 {
+        write(&mut replica, 100, "a");
+        assert_eq!((lists(&replica, 1, b'a'), replica.machine.cached_bytes()), (100, 0));
+    }
+    let full = account.count(Memory::Keys, 60 * MIB);
+    assert_eq!(lists(&replica, 10, b'a'), 100);
+    drop(full);
+    assert_eq!(lists(&replica, 5, b'a'), 0);
+    let reader = &replica.reader;
+    assert!(reader.encoded_list(&range("k", "l"), reader.view(), &mut |_| true).is_some());
+
+    // An unsent answer shares a value, which must not count as cached after it is replaced.
+    replica.set("k000", &"x".repeat(3_000));
+    let unsent = replica.range(range("k", "l")).unwrap();
+    write(&mut replica, 100, "b");
+    assert_eq!(unsent.kvs[0].value[0], b'x');
+    assert_eq!((lists(&replica, 25, b'b'), replica.machine.cached_bytes()), (0, 100 * 1_778));
+
+    write(&mut replica, 1_000, "c");
+    assert!((400..600).contains(&lists(&replica, 20, b'c')));
+    assert!(replica.machine.cached_bytes() <= MIB);
+    (0..60).for_each(|_| replica.checkpoint());
+    assert_eq!(replica.machine.cached_bytes(), 0);
+}
+
 /// Streams with one watch each, after the deletion of 4 MiB.
 struct Deleted {
     replica: Replica,

@@ -217,6 +217,20 @@ fn check_stream(
     }
 }
 
+fn check_encoded_list(Replica { reader, .. }: &Replica, request: &RangeRequest) {
+    let mut asked = 0;
+    let mut room = |bytes| {
+        asked = bytes;
+        true
+    };
+    if let Some((rest, encoded)) = reader.encoded_list(request, reader.view(), &mut room) {
+        let mut whole = reader.range(request).unwrap();
+        let kvs = RangeResponse { kvs: std::mem::take(&mut whole.kvs), ..Default::default() };
+        let kvs = prost::Message::encode_to_vec(&kvs);
+        assert_eq!((rest, asked, encoded), (whole, kvs.len(), kvs.into()), "{request:?}");
+    }
+}
+
 fn run(steps: Vec<Step>, value_cache_bytes: usize) {
     let mut replica = Replica::with_cache(value_cache_bytes);
     // The follower's engine always stores each small value twice. The engine of the other replica
@@ -227,6 +241,7 @@ fn run(steps: Vec<Step>, value_cache_bytes: usize) {
     let mut grants: Vec<Granted> = Vec::new();
     let back = |grants: &[Granted], back: u64| (grants.len() as u64).checked_sub(back);
     for step in steps {
+        replica.machine.cache_repeated_reads(4 * value_cache_bytes);
         match step {
             Step::Put(request) => {
                 assert_eq!(etcd(replica.put(request.clone())), model.put(&request), "{request:?}")
@@ -308,6 +323,18 @@ fn run(steps: Vec<Step>, value_cache_bytes: usize) {
                 };
                 let request = RangeRequest { revision, ..request };
                 let expected = model.range(&request);
+                check_encoded_list(&replica, &request);
+                let RangeRequest { key, range_end, limit, revision, keys_only, .. } =
+                    request.clone();
+                let plain = RangeRequest {
+                    key,
+                    range_end,
+                    limit,
+                    revision,
+                    keys_only,
+                    ..Default::default()
+                };
+                check_encoded_list(&replica, &plain);
                 assert_eq!(etcd(replica.range(request.clone())), expected, "{request:?}");
                 check_stream(&replica, &request, &expected);
             }

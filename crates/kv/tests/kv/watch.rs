@@ -292,6 +292,9 @@ fn run(world: &mut World, options: Options, step: Step) -> Verdict {
         Step::Courier(mut between) => {
             run(world, options, Step::GivePage)?;
             let mut courier = Courier::new(&mut world.hub, Account::default());
+            if between.len() % 2 == 0 {
+                courier.short_step(&mut world.hub, &world.replica.reader);
+            }
             let mut next = world.hub.work(world.replica.reader.revision());
             while let Some(work) = next {
                 courier.step(&mut world.hub, &world.replica.reader, work, true).unwrap();

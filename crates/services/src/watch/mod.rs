@@ -9,6 +9,7 @@
 //! A stream has no separate task: its connection polls it. The connection reads the stream's next
 //! request only if the stream's queue has room. The pumps of all stores take turns on one pool of
 //! threads. Within a store, watches that are up to date go before those that read the history.
+//! If the pump is idle, the apply thread itself delivers a few events.
 //!
 //! Watches and unsent events count in the store's account. If the account has no room, the store's
 //! events wait in the history, and the streams of clients that do not read end.

@@ -42,6 +42,8 @@ struct State {
     queue: Queue<u64, (Arc<dyn Task>, Instant)>,
     reminders: BTreeMap<Reminder, Weak<dyn Task>>,
     reminders_set: u64,
+    /// The time until which a thread sleeps. The other threads need not wake up then.
+    alarm_at: Option<Instant>,
     is_stopped: bool,
 }
 
@@ -121,8 +123,12 @@ impl Shared {
                 if let Some(task) = again {
                     state.push(task);
                 }
-            } else if let Some(&(at, _)) = state.reminders.keys().next() {
+            } else if let Some(&(at, _)) = state.reminders.keys().next()
+                && state.alarm_at.is_none_or(|alarm_at| at < alarm_at)
+            {
+                state.alarm_at = Some(at);
                 self.changed.wait_until(&mut state, at);
+                state.alarm_at.take_if(|alarm_at| *alarm_at == at);
             } else {
                 self.changed.wait(&mut state);
             }

@@ -254,6 +254,20 @@ impl Pump {
                 self.end_stalled(now);
             }
         }
+        self.fill_ready() && !is_blocked
+    }
+
+    /// Delivers the newest changes if this is short work. Returns whether nothing is left to do.
+    pub(super) fn advance_briefly(&mut self, now: Instant) -> bool {
+        self.lack.is_none()
+            && self.paused_until <= now
+            && self.unsent_bytes() < GRANTED_BYTES
+            && self.courier.short_step(&mut self.hub, &self.reader)
+            && !self.fill_ready()
+    }
+
+    /// Fills the outboxes for which the hub has frames. Returns whether the hub has more work.
+    fn fill_ready(&mut self) -> bool {
         // Both the search for work and a filled outbox can produce further frames and further work.
         let mut ready = Vec::new();
         let has_work = loop {
@@ -269,7 +283,7 @@ impl Pump {
         self.lack = self.lack.filter(|_| has_work);
         let list_bytes = self.stats().pending_events * size_of::<bytes::Bytes>();
         self.memory.resize(self.lasting_bytes() + list_bytes);
-        has_work && !is_blocked
+        has_work
     }
 
     fn work(&mut self) -> Option<Work> {

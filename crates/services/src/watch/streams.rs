@@ -54,7 +54,7 @@ impl std::fmt::Debug for Shared {
 
 impl RevisionObserver for Shared {
     fn advanced(&self) {
-        if self.open.load(SeqCst) > 0 {
+        if self.open.load(SeqCst) > 0 && !self.deliver_here() {
             self.signal();
         }
     }
@@ -67,6 +67,24 @@ impl Shared {
         {
             self.pool.push(this);
         }
+    }
+
+    /// Delivers a few events on the thread that has applied them, which costs less than to wake
+    /// another thread. Returns false if the pump needs a turn.
+    fn deliver_here(&self) -> bool {
+        if self.signals.load(SeqCst) > 0 {
+            return false;
+        }
+        let Some(mut guard) = self.pump.try_lock() else { return false };
+        let ((pump, reminder), now) = (&mut *guard, Instant::now());
+        let is_done =
+            catch_unwind(AssertUnwindSafe(|| pump.advance_briefly(now))).unwrap_or_else(|_| {
+                pump.fail(now);
+                false
+            });
+        *self.stats.lock() = pump.stats();
+        pump.wake();
+        is_done && pump.due_at(now).is_none_or(|due| reminder.is_some_and(|(at, _)| at <= due))
     }
 
     /// Returns whether more work is ready.

@@ -57,13 +57,17 @@ impl Store {
     }
 
     fn put(&mut self) {
+        self.apply(1 << 20);
+        self.pass(0);
+    }
+
+    fn apply(&mut self, bytes: usize) {
         let put =
-            PutRequest { key: "k".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
+            PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() };
         let (slot, payload) = (self.machine.applied().next(), command::put(Revision::Next, &put));
         let id = ProposalId::new(NodeId(1), Epoch(1), slot.0);
         let entry = Entry { slot, ballot: Ballot::term(1), kind: Kind::Command, id, payload };
         self.machine.apply(&[entry], &|_| false, &mut Vec::new());
-        self.pass(0);
     }
 
     fn read(&mut self, stream: &Stream) -> Result<Vec<WatchResponse>, Status> {
@@ -117,4 +121,19 @@ fn a_client_that_does_not_read_loses_its_stream_only_if_memory_is_short() {
     assert_eq!(store.read(&reading).unwrap()[0].events[0].kv.as_ref().unwrap().mod_revision, 3);
     store.order(&reading, Order::Close);
     assert_eq!(store.account.bytes(), 0);
+}
+
+#[test]
+fn the_apply_thread_delivers_only_to_a_few_watches() {
+    let mut store = Store::new(Account::default());
+    for (watches, puts, is_short) in [(1, 1, true), (0, 5, false), (0, 2, true), (8, 1, false)] {
+        (0..watches).for_each(|_| drop(store.watch()));
+        let before = store.pump.stats();
+        (0..puts).for_each(|_| store.apply(100));
+        assert_eq!(store.pump.advance_briefly(Instant::now()), is_short);
+        let all = before.events + puts * before.watches as u64;
+        assert_eq!(store.pump.stats().events, if is_short { all } else { before.events });
+        store.pass(0);
+        assert_eq!(store.pump.stats().events, all);
+    }
 }
