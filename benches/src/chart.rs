@@ -14,9 +14,9 @@ const GRID: f64 = 8.0;
 
 /// One line of a chart.
 #[derive(Clone, Debug)]
-pub struct Line {
+pub struct Line<'a> {
     /// The line's name in the legend.
-    pub name: &'static str,
+    pub name: &'a str,
     /// The points from left to right.
     pub points: Vec<(f64, f64)>,
 }
@@ -25,12 +25,26 @@ pub struct Line {
 ///
 /// # Errors
 /// Never: writing to a string cannot fail.
-pub fn lines(title: &str, lines: &[Line]) -> Result<String, fmt::Error> {
+pub fn lines(title: &str, lines: &[Line<'_>]) -> Result<String, fmt::Error> {
+    draw(title, lines, false)
+}
+
+/// Draws a chart with a dot for each point. The vertical axis is logarithmic, and begins at 1.
+pub(crate) fn logarithmic(title: &str, lines: &[Line<'_>]) -> Result<String, fmt::Error> {
+    draw(title, lines, true)
+}
+
+fn draw(title: &str, lines: &[Line<'_>], logarithmic: bool) -> Result<String, fmt::Error> {
     let points = || lines.iter().flat_map(|line| &line.points);
     let across = points().map(|point| point.0).fold(1.0, f64::max);
     let up = points().map(|point| point.1).fold(1.0, f64::max);
     let x = |value: f64| LEFT + value / across * (WIDTH - LEFT - RIGHT);
-    let y = |value: f64| HEIGHT - BOTTOM - value / up * (HEIGHT - TOP - BOTTOM);
+    let decades = up.log10().floor() + 1.0;
+    let height =
+        |value: f64| if logarithmic { value.max(1.0).log10() / decades } else { value / up };
+    let powers = (0..=decades as i32).map(|power| 10_f64.powi(power));
+    let levels: Vec<f64> = if logarithmic { powers.collect() } else { grid(up).collect() };
+    let y = |value: f64| HEIGHT - BOTTOM - height(value) * (HEIGHT - TOP - BOTTOM);
     let mut svg = String::new();
     writeln!(
         svg,
@@ -38,7 +52,7 @@ pub fn lines(title: &str, lines: &[Line]) -> Result<String, fmt::Error> {
     )?;
     writeln!(svg, r##"<rect width="100%" height="100%" fill="#ffffff"/>"##)?;
     writeln!(svg, r##"<text x="20" y="24" font-size="15">{title}</text>"##)?;
-    for value in grid(up) {
+    for value in levels {
         let y = y(value);
         writeln!(
             svg,
@@ -71,6 +85,10 @@ pub fn lines(title: &str, lines: &[Line]) -> Result<String, fmt::Error> {
             r##"<polyline points="{}" fill="none" stroke="{color}" stroke-width="1.5"/>"##,
             path.join(" ")
         )?;
+        for point in line.points.iter().filter(|_| logarithmic) {
+            let (x, y) = (x(point.0), y(point.1));
+            writeln!(svg, r#"<circle cx="{x:.1}" cy="{y:.1}" r="4" fill="{color}"/>"#)?;
+        }
         let left = LEFT + 10.0 + 140.0 * at as f64;
         writeln!(
             svg,

@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::{BufMut, Bytes, BytesMut};
 use conclave_tls::Client;
 use h2::client::{Builder, ResponseFuture, SendRequest};
@@ -31,116 +31,51 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// The header with the name of the store that a request uses.
 static STORE: HeaderName = HeaderName::from_static("conclave-store");
 
-/// The gRPC methods that the load generator calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Call {
-    /// `KV.Range`
-    Range,
-    /// `KV.Put`
-    Put,
-    /// `KV.Txn`
-    Txn,
-    /// `Maintenance.Status`
-    Status,
-    /// `Lock.Lock`
-    Lock,
-    /// `Lock.Unlock`
-    Unlock,
-    /// `Lease.LeaseGrant`
-    LeaseGrant,
-    /// `Lease.LeaseLeases`
-    LeaseLeases,
-    /// `Lease.LeaseKeepAlive`, a stream
-    LeaseKeepAlive,
-    /// `Watch.Watch`, a stream
-    Watch,
-    /// `Cluster.MemberAdd`
-    MemberAdd,
-    /// `Maintenance.MoveLeader`
-    MoveLeader,
-    /// `Stores.Create`
-    StoreCreate,
-    /// `Stores.List`
-    StoreList,
-    /// `Nodes.List`
-    NodeList,
-    /// `Nodes.Set`
-    NodeSet,
-    /// `Transactions.Txn`
-    TxnAcross,
-    /// `KV.DeleteRange`
-    DeleteRange,
-    /// `KV.Compact`
-    Compact,
-    /// `Maintenance.Snapshot`
-    Snapshot,
-    /// `Auth.Authenticate`
-    Authenticate,
-    /// `Auth.UserAdd`
-    UserAdd,
-    /// `Auth.UserGrantRole`
-    UserGrantRole,
-    /// `Auth.AuthEnable`
-    AuthEnable,
+macro_rules! calls {
+    ($($name:ident = $path:literal,)*) => {
+        /// The gRPC methods that the load generator calls.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Call {
+            $(#[doc = concat!("`", $path, "`")] $name,)*
+        }
+
+        impl Call {
+            const ALL: &[Call] = &[$(Call::$name),*];
+
+            /// The path of the method in HTTP requests.
+            pub fn path(self) -> &'static str {
+                [$($path),*][self as usize]
+            }
+        }
+    };
 }
 
-impl Call {
-    const ALL: [Call; 24] = [
-        Call::Range,
-        Call::Put,
-        Call::Txn,
-        Call::Status,
-        Call::Lock,
-        Call::Unlock,
-        Call::LeaseGrant,
-        Call::LeaseLeases,
-        Call::LeaseKeepAlive,
-        Call::Watch,
-        Call::MemberAdd,
-        Call::MoveLeader,
-        Call::StoreCreate,
-        Call::StoreList,
-        Call::NodeList,
-        Call::NodeSet,
-        Call::TxnAcross,
-        Call::DeleteRange,
-        Call::Compact,
-        Call::Snapshot,
-        Call::Authenticate,
-        Call::UserAdd,
-        Call::UserGrantRole,
-        Call::AuthEnable,
-    ];
-
-    /// The path of the method in HTTP requests.
-    pub fn path(self) -> &'static str {
-        match self {
-            Call::Range => "/etcdserverpb.KV/Range",
-            Call::Put => "/etcdserverpb.KV/Put",
-            Call::Txn => "/etcdserverpb.KV/Txn",
-            Call::Status => "/etcdserverpb.Maintenance/Status",
-            Call::Lock => "/v3lockpb.Lock/Lock",
-            Call::Unlock => "/v3lockpb.Lock/Unlock",
-            Call::LeaseGrant => "/etcdserverpb.Lease/LeaseGrant",
-            Call::LeaseLeases => "/etcdserverpb.Lease/LeaseLeases",
-            Call::LeaseKeepAlive => "/etcdserverpb.Lease/LeaseKeepAlive",
-            Call::Watch => "/etcdserverpb.Watch/Watch",
-            Call::MemberAdd => "/etcdserverpb.Cluster/MemberAdd",
-            Call::MoveLeader => "/etcdserverpb.Maintenance/MoveLeader",
-            Call::StoreCreate => "/conclave.v1.Stores/Create",
-            Call::StoreList => "/conclave.v1.Stores/List",
-            Call::NodeList => "/conclave.v1.Nodes/List",
-            Call::NodeSet => "/conclave.v1.Nodes/Set",
-            Call::TxnAcross => "/conclave.v1.Transactions/Txn",
-            Call::DeleteRange => "/etcdserverpb.KV/DeleteRange",
-            Call::Compact => "/etcdserverpb.KV/Compact",
-            Call::Snapshot => "/etcdserverpb.Maintenance/Snapshot",
-            Call::Authenticate => "/etcdserverpb.Auth/Authenticate",
-            Call::UserAdd => "/etcdserverpb.Auth/UserAdd",
-            Call::UserGrantRole => "/etcdserverpb.Auth/UserGrantRole",
-            Call::AuthEnable => "/etcdserverpb.Auth/AuthEnable",
-        }
-    }
+calls! {
+    Range = "/etcdserverpb.KV/Range",
+    Put = "/etcdserverpb.KV/Put",
+    Txn = "/etcdserverpb.KV/Txn",
+    Status = "/etcdserverpb.Maintenance/Status",
+    Lock = "/v3lockpb.Lock/Lock",
+    Unlock = "/v3lockpb.Lock/Unlock",
+    LeaseGrant = "/etcdserverpb.Lease/LeaseGrant",
+    LeaseLeases = "/etcdserverpb.Lease/LeaseLeases",
+    LeaseKeepAlive = "/etcdserverpb.Lease/LeaseKeepAlive",
+    Watch = "/etcdserverpb.Watch/Watch",
+    MemberAdd = "/etcdserverpb.Cluster/MemberAdd",
+    MoveLeader = "/etcdserverpb.Maintenance/MoveLeader",
+    StoreCreate = "/conclave.v1.Stores/Create",
+    StoreList = "/conclave.v1.Stores/List",
+    NodeList = "/conclave.v1.Nodes/List",
+    NodeSet = "/conclave.v1.Nodes/Set",
+    TxnAcross = "/conclave.v1.Transactions/Txn",
+    DeleteRange = "/etcdserverpb.KV/DeleteRange",
+    Compact = "/etcdserverpb.KV/Compact",
+    Snapshot = "/etcdserverpb.Maintenance/Snapshot",
+    Authenticate = "/etcdserverpb.Auth/Authenticate",
+    UserAdd = "/etcdserverpb.Auth/UserAdd",
+    UserGrantRole = "/etcdserverpb.Auth/UserGrantRole",
+    AuthEnable = "/etcdserverpb.Auth/AuthEnable",
+    TenantSet = "/conclave.v1.Tenants/Set",
 }
 
 /// The reason why a call has no answer.
@@ -204,12 +139,16 @@ impl Answer {
         self.len() == 0
     }
 
-    /// Whether the complete message has arrived, according to the length in its prefix.
-    fn is_whole(&self) -> bool {
-        let mut prefix = self.chunks.iter().flatten().copied().skip(1).take(PREFIX_LEN - 1);
+    /// Removes the first message, if it has arrived completely.
+    fn split_first(&mut self) -> Option<Answer> {
+        let mut prefix = self.chunks.iter().flatten().copied().skip(1);
         let announced = (1..PREFIX_LEN)
-            .try_fold(0_usize, |len, _| Some(len << 8 | usize::from(prefix.next()?)));
-        announced.is_some_and(|len| self.len() >= len)
+            .try_fold(0_usize, |len, _| Some(len << 8 | usize::from(prefix.next()?)))?;
+        // The caller tries after each chunk, so the message ends in the last chunk.
+        let excess = self.len().checked_sub(announced)?;
+        let last = self.chunks.last_mut()?;
+        let rest = (excess > 0).then(|| last.split_off(last.len() - excess));
+        Some(std::mem::replace(self, Answer { chunks: Vec::from_iter(rest) }))
     }
 
     /// Decodes the message.
@@ -217,8 +156,12 @@ impl Answer {
     /// # Errors
     /// Fails if the answer is not a message of type `M`.
     pub fn decode<M: Message + Default>(&self) -> Result<M> {
-        let all = self.chunks.concat();
-        Ok(M::decode(all.get(PREFIX_LEN..).context("no message in the answer")?)?)
+        let all = match &self.chunks[..] {
+            [only] => only.clone(),
+            chunks => chunks.concat().into(),
+        };
+        ensure!(all.len() >= PREFIX_LEN, "no message in the answer");
+        Ok(M::decode(all.slice(PREFIX_LEN..))?)
     }
 }
 
@@ -229,6 +172,7 @@ pub struct Connection {
     uris: Arc<[Uri]>,
     /// The store that gets the requests. `None` means the store named `default`.
     store: Option<HeaderValue>,
+    token: Option<HeaderValue>,
 }
 
 impl Connection {
@@ -287,7 +231,7 @@ impl Connection {
                     .build()
             })
             .collect::<Result<_, _>>()?;
-        Ok(Connection { sender, uris, store: None })
+        Ok(Connection { sender, uris, store: None, token: None })
     }
 
     /// Returns a handle for requests to the store `name`. The handle uses the same HTTP/2
@@ -297,6 +241,12 @@ impl Connection {
     /// Fails if `name` is not a valid header value.
     pub fn in_store(&self, name: &str) -> Result<Connection> {
         Ok(Connection { store: Some(HeaderValue::from_str(name)?), ..self.clone() })
+    }
+
+    /// Sends a user's token with all later requests of this handle.
+    pub(crate) fn set_token(&mut self, token: &str) -> Result<()> {
+        self.token = Some(HeaderValue::from_str(token)?);
+        Ok(())
     }
 
     /// Calls [`in_store`](Self::in_store) for each connection.
@@ -348,7 +298,11 @@ impl Connection {
     /// See [`CallError`].
     pub async fn converse(&mut self, call: Call) -> Result<Conversation, CallError> {
         let (response, requests) = self.begin(call).await?;
-        Ok(Conversation { requests, answers: Answers::Awaited(response) })
+        Ok(Conversation {
+            requests,
+            answers: Answers::Awaited(response),
+            unread: Answer::default(),
+        })
     }
 
     async fn begin(
@@ -363,6 +317,9 @@ impl Connection {
         if let Some(store) = &self.store {
             http.headers_mut().insert(&STORE, store.clone());
         }
+        if let Some(token) = &self.token {
+            http.headers_mut().insert("token", token.clone());
+        }
         // The server limits the number of open streams. At this limit, this call waits until
         // another stream has ended.
         let mut ready = self.sender.clone().ready().await.map_err(broken)?;
@@ -375,6 +332,8 @@ impl Connection {
 pub struct Conversation {
     requests: SendStream<Bytes>,
     answers: Answers,
+    /// The bytes that have arrived after the last answer.
+    unread: Answer,
 }
 
 #[derive(Debug)]
@@ -395,7 +354,7 @@ impl Conversation {
         self.receive().await
     }
 
-    /// Waits for the next answer. The server must send one answer at a time.
+    /// Waits for the next answer.
     ///
     /// # Errors
     /// See [`ask`](Self::ask).
@@ -408,17 +367,18 @@ impl Conversation {
             self.answers = Answers::Coming(body);
         }
         let Answers::Coming(body) = &mut self.answers else { unreachable!("it was awaited above") };
-        let mut answer = Answer { chunks: Vec::with_capacity(1) };
-        while !answer.is_whole() {
+        loop {
+            if let Some(answer) = self.unread.split_first() {
+                return Ok(answer);
+            }
             let data = body
                 .data()
                 .await
                 .ok_or_else(|| CallError::Broken("the stream ended".to_owned()))?;
             let data = data.map_err(broken)?;
             body.flow_control().release_capacity(data.len()).map_err(broken)?;
-            answer.chunks.push(data);
+            self.unread.chunks.push(data);
         }
-        Ok(answer)
     }
 }
 
@@ -452,4 +412,25 @@ fn status_of(headers: &HeaderMap) -> Option<Result<(), CallError>> {
 
 fn broken(error: h2::Error) -> CallError {
     CallError::Broken(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_messages_of_a_stream_are_found_in_chunks_of_any_size() {
+        let sent = ["first", "", "the third"].map(String::from);
+        let stream = sent.each_ref().map(|text| Framed::new(text).0).concat();
+        for size in 1..=stream.len() {
+            let (mut unread, mut received) = (Answer::default(), Vec::new());
+            for chunk in stream.chunks(size) {
+                unread.chunks.push(Bytes::copy_from_slice(chunk));
+                while let Some(answer) = unread.split_first() {
+                    received.push(answer.decode::<String>().unwrap());
+                }
+            }
+            assert_eq!(received, sent, "chunks of {size} bytes");
+        }
+    }
 }

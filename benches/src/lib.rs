@@ -1,12 +1,13 @@
 //! The load generator and the benchmarks of Conclave.
 //!
 //! - A [`subject`] is one of the kinds of servers under test. It runs with three nodes.
+//! - [`fleet`] measures many tenants with a steady load.
 //! - [`load`] sends a [`workload`] over [`connection`]s. [`process`] measures the resources that
 //!   the servers use.
 //! - [`side_by_side`] runs the subjects in turn, and [`report`] prints a comparison.
 //! - [`watching`] and [`expiry`] contain workloads that need more than the simple request loop of
 //!   [`load`]. An [`audience`] opens ten thousand streams with very little CPU time on the client.
-//! - [`memory`] measures the memory usage and the restart time of a large store, for each subject.
+//! - [`failover`] measures the time without a write after a leader fails.
 //! - [`growth`] measures writes while a store grows, and can draw a [`chart`].
 //! - [`arrivals`] measures writes while many clients connect.
 //! - [`stores`] measures the cost of many stores in one cluster.
@@ -24,14 +25,16 @@ pub mod connection;
 pub mod console;
 pub mod demo;
 pub mod expiry;
+pub mod failover;
+pub mod fleet;
 pub mod growth;
 pub mod load;
-pub mod memory;
 pub mod neighbours;
 pub mod process;
 pub mod report;
 pub mod side_by_side;
 pub mod stores;
 pub mod subject;
+mod users;
 pub mod watching;
 pub mod workload;

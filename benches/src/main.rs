@@ -16,13 +16,13 @@ use conclave_benches::side_by_side::{self, Course};
 use conclave_benches::stores::{self, Figure, Sizes};
 use conclave_benches::subject::Programs;
 use conclave_benches::workload::Workload;
-use conclave_benches::{arrivals, console, memory, report};
+use conclave_benches::{arrivals, console, failover, fleet, report};
 use tokio::runtime::Builder;
 
 #[derive(Parser)]
 #[command(
     name = "cargo xtask bench",
-    about = "The same closed-loop load against Conclave and etcd, three nodes each, in turn."
+    about = "The same load against Conclave and etcd, three nodes each, in turn."
 )]
 struct Cli {
     #[command(flatten)]
@@ -33,9 +33,10 @@ struct Cli {
     /// Numbers of clients. Each workload runs with each of these numbers.
     #[arg(long, value_delimiter = ',', default_values_t = [64, 1, 512])]
     clients: Vec<usize>,
-    /// Duration of each measurement.
-    #[arg(long, default_value_t = 4.0)]
-    seconds: f64,
+    /// Duration of each measurement. Default: 4, or 660 with `--only fleet`. With
+    /// `--only failover`: the idle time before each failure, by default 10.
+    #[arg(long)]
+    seconds: Option<f64>,
     /// Duration of the warm-up before each measurement.
     #[arg(long, default_value_t = 1.0)]
     warm_up: f64,
@@ -51,10 +52,6 @@ struct Cli {
     /// Threads of the load generator.
     #[arg(long, default_value_t = 1)]
     threads: usize,
-    /// Run no workloads. Instead, write this many keys, show the memory, then kill and restart the
-    /// nodes.
-    #[arg(long, value_name = "KEYS")]
-    fill_keys: Option<u64>,
     /// Run no workloads. Instead, open this many new connections per second, and show whether
     /// writes become slower. Needs `--tls`.
     #[arg(long, value_name = "RATE")]
@@ -69,10 +66,11 @@ struct Cli {
     /// With `--grow-keys`: number of nodes.
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// With `--grow-keys`: draw the rates over time to this file.
+    /// With `--grow-keys` or `--only fleet`: draw the results to this file.
     #[arg(long, value_name = "FILE.svg")]
     plot: Option<PathBuf>,
-    /// Run no workloads. Instead, create this many stores, and measure what they cost.
+    /// Run no workloads. Instead, create this many stores, and measure what they cost. With
+    /// `--only failover`: the number of stores, by default 1000.
     #[arg(long, value_name = "NUMBER")]
     stores: Option<usize>,
     /// With `--stores`: number of seconds for which the stores stay idle.
@@ -95,11 +93,15 @@ struct Cli {
     /// Run no workloads. Instead, measure how two stores share the resources of the nodes.
     #[arg(long)]
     shares: bool,
+    #[command(flatten)]
+    fleet: fleet::Options,
 }
 
 /// The values of `--only`.
 #[derive(Clone, Copy)]
 enum Only {
+    Fleet,
+    Failover,
     Workload(Workload),
     Figure(Figure),
 }
@@ -108,13 +110,20 @@ impl ValueEnum for Only {
     fn value_variants<'a>() -> &'a [Self] {
         static ALL: LazyLock<Vec<Only>> = LazyLock::new(|| {
             let workloads = Workload::value_variants().iter().copied().map(Only::Workload);
-            workloads.chain(Figure::value_variants().iter().copied().map(Only::Figure)).collect()
+            let figures = Figure::value_variants().iter().copied().map(Only::Figure);
+            [Only::Fleet, Only::Failover].into_iter().chain(workloads).chain(figures).collect()
         });
         &ALL
     }
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
         match self {
+            Only::Fleet => {
+                Some(PossibleValue::new("fleet").help("Runs many tenants with a steady load"))
+            }
+            Only::Failover => {
+                Some(PossibleValue::new("failover").help("Kills or stops the leader during writes"))
+            }
             Only::Workload(workload) => workload.to_possible_value(),
             Only::Figure(figure) => figure.to_possible_value(),
         }
@@ -140,14 +149,11 @@ fn main() -> Result<()> {
 
 async fn run(cli: Cli) -> Result<()> {
     let subjects = cli.programs.subjects()?;
-    if let Some(keys) = cli.fill_keys {
-        return memory::run(&subjects, keys).await;
-    }
     if cli.console {
         let duration = Duration::try_from_secs_f64(cli.view_seconds)?;
         return console::run(&subjects, cli.keys, duration).await;
     }
-    let duration = Duration::try_from_secs_f64(cli.seconds)?;
+    let duration = Duration::try_from_secs_f64(cli.seconds.unwrap_or(4.0))?;
     if let Some(cases) = &cli.neighbours {
         return neighbours::run(&subjects, cases, &cli.heavy_stores, duration).await;
     }
@@ -163,11 +169,23 @@ async fn run(cli: Cli) -> Result<()> {
     }
     let warm_up = Duration::try_from_secs_f64(cli.warm_up)?;
     let (mut workloads, mut figures) = (Vec::new(), Vec::new());
-    for only in cli.only {
+    for &only in &cli.only {
         match only {
+            Only::Fleet => {
+                let duration = Duration::try_from_secs_f64(cli.seconds.unwrap_or(fleet::SECONDS))?;
+                fleet::run(&subjects, &cli.fleet, duration, cli.plot.as_deref()).await?;
+            }
+            Only::Failover => {
+                let idle = Duration::try_from_secs_f64(cli.seconds.unwrap_or(failover::SECONDS))?;
+                let stores = cli.stores.unwrap_or(failover::STORES);
+                failover::run(&subjects, stores, cli.rounds, idle).await?;
+            }
             Only::Workload(workload) => workloads.push(workload),
             Only::Figure(figure) => figures.push(figure),
         }
+    }
+    if !cli.only.is_empty() && workloads.is_empty() && figures.is_empty() {
+        return Ok(());
     }
     if let Some(stores) = cli.stores {
         ensure!(stores > 0 && workloads.is_empty(), "--stores runs no workloads");

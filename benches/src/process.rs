@@ -106,6 +106,39 @@ pub fn written_bytes(path: &Path) -> Option<u64> {
     Some(stat.split_whitespace().nth(6)?.parse::<u64>().ok()? * SECTOR_BYTES)
 }
 
+/// The sum of `write_bytes` in `/proc/PID/io`. This counter excludes other processes, but has the
+/// weakness that [`written_bytes`] describes.
+pub(crate) fn dirtied_bytes(pids: &[u32]) -> Option<u64> {
+    let of = |pid| number(&fs::read_to_string(format!("/proc/{pid}/io")).ok()?, "\nwrite_bytes:");
+    pids.iter().map(of).sum()
+}
+
+/// The disk space of all files below a directory. Ignores files that are deleted during this call.
+pub(crate) fn disk_bytes(directory: &Path) -> u64 {
+    const BLOCK_BYTES: u64 = 512;
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let used = entries.map(|entry| match entry.metadata() {
+        Ok(about) if about.is_dir() => about.blocks() * BLOCK_BYTES + disk_bytes(&entry.path()),
+        Ok(about) => about.blocks() * BLOCK_BYTES,
+        Err(_) => 0,
+    });
+    used.sum()
+}
+
+/// The memory that new processes can use.
+pub(crate) fn available_bytes() -> Result<u64> {
+    let kib = number(&fs::read_to_string("/proc/meminfo")?, "MemAvailable:");
+    Ok(kib.context("/proc/meminfo has no MemAvailable")? << 10)
+}
+
+/// Raises this process's soft limit of open files to the hard limit.
+pub(crate) fn allow_many_files() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If the limit stays too low, a connection fails with a clear error.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}
+
 /// The CPU time of this process in microseconds.
 ///
 /// # Errors

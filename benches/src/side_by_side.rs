@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::connection::Connection;
+use crate::connection::{Call, Connection};
 use crate::load::{self, Measured, Plan};
 use crate::subject::{Running, Subject, fill};
-use crate::workload::{LEASE_SECONDS, Workload};
+use crate::workload::{LEASE_SECONDS, Workload, large_values};
 use crate::{expiry, stores, watching};
 
 /// Approximate number of clients per connection.
@@ -112,13 +112,19 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
     running.fill(course.keys, &Arc::default()).await?;
     for &workload in &course.workloads {
         if workload == Workload::TxnAcross {
-            if subject.name.starts_with("etcd") {
+            if subject.is_etcd() {
                 continue;
             }
             let connections = running.connect(1).await?;
             stores::create(&connections, 0..1).await?;
             let second = Connection::all_in_store(&connections, &stores::name(0))?;
             fill(&second, course.keys, &Arc::default()).await?;
+        }
+        if workload == Workload::RangeLarge {
+            let mut connection = running.connect_to(0).await?;
+            for txn in large_values() {
+                connection.call(Call::Txn, &txn).await?;
+            }
         }
         for &clients in &course.clients {
             if clients != course.clients[0] && workload.has_own_clients() {

@@ -19,7 +19,7 @@ use crate::certificates;
 use crate::connection::{Call, Connection, Framed};
 use crate::workload::{put_op, random_of};
 
-const NODES: usize = 3;
+pub(crate) const NODES: usize = 3;
 /// Maximum wait for restarted nodes to become ready. The limit is high, because the nodes can have
 /// a lot of data.
 const RESTART_LIMIT: Duration = Duration::from_secs(300);
@@ -55,6 +55,10 @@ impl Subject {
         Self { name, program, flags: vec![engine.flag()], tls: false }
     }
 
+    pub(crate) fn is_etcd(&self) -> bool {
+        self.name.starts_with("etcd")
+    }
+
     /// Returns a copy of this subject that uses TLS.
     fn secured(&self) -> Self {
         let name = match self.name {
@@ -83,7 +87,7 @@ impl Subject {
         std::fs::create_dir_all(&parent)?;
         let dir = tempfile::Builder::new().prefix(self.name).tempdir_in(parent)?;
         let certificates = dir.path().join("certificates");
-        let tls = self.tls.then(|| certificates::make(&certificates)).transpose()?;
+        let tls = self.tls.then(|| certificates::make(&certificates)).transpose()?.map(Arc::new);
         let launch = Launch::nodes(nodes).program(&self.program).dir(dir.path()).flags(&self.flags);
         let cluster = launch.certificates(self.tls.then_some(&certificates)).start();
         Ok(Running {
@@ -94,13 +98,30 @@ impl Subject {
     }
 }
 
+/// Opens connections to the nodes of a cluster.
+pub(crate) struct Dialer {
+    endpoints: Vec<String>,
+    tls: Option<Arc<Client>>,
+}
+
+impl Dialer {
+    /// See [`Running::connect_to`].
+    pub(crate) async fn connect_to(&self, node: usize) -> Result<Connection> {
+        let endpoint = &self.endpoints[node % self.endpoints.len()];
+        match &self.tls {
+            Some(tls) => Connection::open_secure(endpoint, tls).await,
+            None => Connection::open(endpoint).await,
+        }
+    }
+}
+
 /// Running nodes. Dropping this value ends the nodes and deletes their data.
 #[derive(Debug)]
 pub struct Running {
     /// The processes.
     pub cluster: Cluster,
     /// The TLS settings of connections to the nodes, if the nodes use TLS.
-    tls: Option<Client>,
+    tls: Option<Arc<Client>>,
     dir: TempDir,
 }
 
@@ -147,12 +168,11 @@ impl Running {
     /// # Errors
     /// The node does not answer.
     pub async fn connect_to(&self, node: usize) -> Result<Connection> {
-        let endpoints = self.cluster.endpoints();
-        let endpoint = &endpoints[node % endpoints.len()];
-        match &self.tls {
-            Some(tls) => Connection::open_secure(endpoint, tls).await,
-            None => Connection::open(endpoint).await,
-        }
+        self.dialer().connect_to(node).await
+    }
+
+    pub(crate) fn dialer(&self) -> Dialer {
+        Dialer { endpoints: self.cluster.endpoints(), tls: self.tls.clone() }
     }
 
     /// Writes keys to the store `default`. See [`fill`].
@@ -201,15 +221,16 @@ impl Running {
     /// # Errors
     /// Fails if a node does not restart.
     pub fn restart(&mut self) -> Result<Duration> {
-        for server in self.cluster.servers_mut() {
-            server.kill()?;
-        }
+        self.crash()?;
         let started = Instant::now();
-        for server in self.cluster.servers_mut() {
-            server.restart()?;
-        }
         self.cluster.wait_ready(RESTART_LIMIT)?;
         Ok(started.elapsed())
+    }
+
+    /// Kills all nodes and starts them again, without waiting for them.
+    pub(crate) fn crash(&mut self) -> Result<()> {
+        self.cluster.servers_mut().iter_mut().try_for_each(Server::kill)?;
+        self.cluster.servers_mut().iter_mut().try_for_each(Server::restart)
     }
 
     /// Stops the nodes with SIGTERM, as an operator does.
@@ -272,6 +293,9 @@ pub struct Programs {
     /// The program `conclave`.
     #[arg(long, value_name = "PATH")]
     conclave: Option<PathBuf>,
+    /// One more flag for the nodes of Conclave, such as `--node-flag=--log-level=debug`.
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
+    node_flag: Vec<String>,
     /// The program `etcd`.
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
@@ -303,6 +327,9 @@ impl Programs {
                 self.engine.iter().map(|engine| Subject::conclave(program.clone(), *engine)),
             );
         }
+        subjects
+            .iter_mut()
+            .for_each(|it: &mut Subject| it.flags.extend_from_slice(&self.node_flag));
         if let Some(program) = given("etcd", &self.etcd)? {
             subjects.push(Subject { name: "etcd", program, flags: Vec::new(), tls: false });
         }

@@ -15,6 +15,7 @@ use conclave_api::v3lockpb::LockRequest;
 use conclave_consensus::Random;
 
 use crate::connection::{Answer, Call, Framed};
+use crate::fleet::objects;
 use crate::stores;
 
 /// Size of every value in bytes.
@@ -42,6 +43,8 @@ pub enum Workload {
     Txn,
     /// Reads a thousand keys with a linearizable read.
     Range,
+    /// Does the same as `Range`, with values of 3 KB instead of 256 bytes.
+    RangeLarge,
     /// Acquires and releases a lock. Each client uses a different lock.
     Lock,
     /// Acquires and releases a lock. All clients use the same lock.
@@ -66,12 +69,13 @@ pub enum Workload {
 impl Workload {
     /// The workloads that all measured servers support. `Put` and `Txn` run first. After a read
     /// workload, their results would show too much memory usage.
-    pub const ALL: [Workload; 13] = [
+    pub const ALL: [Workload; 14] = [
         Workload::Put,
         Workload::Txn,
         Workload::Get,
         Workload::SerializableGet,
         Workload::Range,
+        Workload::RangeLarge,
         Workload::Lock,
         Workload::LockContended,
         Workload::WatchFanOut,
@@ -91,7 +95,9 @@ impl Workload {
             | Workload::WatchEach
             | Workload::WatchHistory => Call::Put,
             Workload::Txn => Call::Txn,
-            Workload::Get | Workload::SerializableGet | Workload::Range => Call::Range,
+            Workload::Get | Workload::SerializableGet | Workload::Range | Workload::RangeLarge => {
+                Call::Range
+            }
             Workload::Lock | Workload::LockContended => Call::Lock,
             Workload::LeaseGrant => Call::LeaseGrant,
             Workload::LeaseKeepAlive => Call::LeaseKeepAlive,
@@ -166,6 +172,11 @@ impl Workload {
                     ..RangeRequest::default()
                 })
             }
+            Workload::RangeLarge => Framed::new(&RangeRequest {
+                key: large_key(0),
+                range_end: large_key(RANGE_KEYS),
+                ..RangeRequest::default()
+            }),
             Workload::Lock => {
                 Framed::new(&LockRequest { name: format!("lock/{client}").into(), lease })
             }
@@ -181,6 +192,7 @@ impl Workload {
         match self {
             Workload::Get | Workload::SerializableGet => answer.len() > VALUE_BYTES,
             Workload::Range => answer.len() as u64 > keys.min(RANGE_KEYS) * VALUE_BYTES as u64,
+            Workload::RangeLarge => answer.len() > RANGE_KEYS as usize * objects::SMALL_BYTES,
             // Only the content of the answer shows whether the lease exists.
             Workload::LeaseKeepAlive => {
                 answer.decode::<LeaseKeepAliveResponse>().is_ok_and(|renewed| renewed.ttl > 0)
@@ -202,6 +214,7 @@ impl fmt::Display for Workload {
             Workload::SerializableGet => "serializable get",
             Workload::Txn => "txn",
             Workload::Range => "range of 1000",
+            Workload::RangeLarge => "range, 3 KB each",
             Workload::Lock => "lock + unlock",
             Workload::LockContended => "the same lock",
             Workload::LeaseGrant => "lease grant",
@@ -218,6 +231,19 @@ impl fmt::Display for Workload {
 /// The key with this index. The key has 24 bytes, and keys sort in the order of their indices.
 pub fn key(index: u64) -> Bytes {
     Bytes::from(format!("bench/{index:018}"))
+}
+
+fn large_key(index: u64) -> Bytes {
+    Bytes::from(format!("large/{index:018}"))
+}
+
+/// The transactions that write the keys of [`Workload::RangeLarge`].
+pub(crate) fn large_values() -> Vec<Framed> {
+    let mut random = random_of(0);
+    let put = |index| objects::put(large_key(index), objects::SMALL_BYTES, &mut random);
+    let puts: Vec<_> = (0..RANGE_KEYS).map(put).collect();
+    let txn = |puts: &[RequestOp]| TxnRequest { success: puts.to_vec(), ..TxnRequest::default() };
+    puts.chunks(100).map(|puts| Framed::new(&txn(puts))).collect()
 }
 
 /// A put with a new random value.

@@ -18,6 +18,31 @@ fn output_of(program: &str, arguments: &[&str]) -> String {
     text
 }
 
+/// The cells of the table rows that begin with `start`.
+fn rows<'a>(text: &'a str, start: &str) -> Vec<Vec<&'a str>> {
+    let rows = text.lines().filter(|line| line.starts_with(start));
+    rows.map(|row| row.trim_matches(['|', ' ']).split(" | ").collect()).collect()
+}
+
+#[test]
+fn tenants_with_tls_and_users_keep_their_objects_and_leases_when_all_nodes_restart() {
+    let command = "--only fleet --kind real --tenants 2 --objects 200 --rate 20 --seconds 1 \
+                   --compact-seconds 0.4 --passwords --compress --restart --memory-mib 256 \
+                   --node-flag=--bcrypt-cost=4";
+    let text = run(&command.split(' ').collect::<Vec<_>>());
+    assert!(text.contains(" and 0 errors; 0 lost leases; "), "{text}");
+    let row = &rows(&text, "| 2 real |")[0];
+    assert!(row[4..7].iter().all(|time| time.parse::<f64>().unwrap() > 0.0), "{text}");
+    assert_eq!(row[12..], ["0", "0"], "{text}");
+}
+
+#[test]
+fn the_failover_is_measured_for_both_failures_with_one_and_with_many_stores() {
+    let text = run(&["--only", "failover", "--stores", "5", "--rounds", "1", "--seconds", "0"]);
+    assert_eq!(rows(&text, "| conclave | 1 |").len(), 2, "{text}");
+    assert_eq!(rows(&text, "| conclave | 5 |").len(), 2, "{text}");
+}
+
 #[test]
 fn a_small_store_grows_and_comes_back() {
     let directory = tempfile::tempdir().unwrap();

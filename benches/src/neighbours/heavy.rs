@@ -18,8 +18,9 @@ use futures::future::try_join_all;
 use tokio::time::{sleep, timeout};
 
 use super::neighbour::create_watch;
-use super::site::{Site, login};
+use super::site::Site;
 use crate::connection::{Call, CallError, Framed};
+use crate::users::login;
 use crate::workload::random_of;
 
 /// As both ends of a range, this key selects all keys.

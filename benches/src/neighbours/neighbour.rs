@@ -16,8 +16,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-use super::site::{NEIGHBOUR, NODES, Site, login};
+use super::site::{NEIGHBOUR, NODES, Site};
 use crate::connection::{Call, Connection, Framed};
+use crate::users::login;
 
 const LEASE_SECONDS: i64 = 5;
 /// The pause between two writes at one node.

@@ -7,10 +7,11 @@ use conclave_api::etcdserverpb::RangeRequest;
 use tokio::time::{interval, sleep};
 
 use super::heavy::{Case, Outcomes, Size, Tenant, compares, list, put};
-use super::site::{NEIGHBOUR, Site, login};
+use super::site::{NEIGHBOUR, Site};
 use super::{MEMORY_BYTES, conclaves};
 use crate::connection::{Call, Framed};
 use crate::subject::Subject;
+use crate::users::login;
 
 const STORES: [&str; 2] = ["few", "many"];
 /// The clients of this benchmark run until they are dropped.

@@ -7,20 +7,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use conclave_api::conclave::v1::CreateRequest;
-use conclave_api::etcdserverpb::{
-    AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, StatusResponse,
-};
+use conclave_api::etcdserverpb::StatusResponse;
 use futures::future::try_join_all;
 use tokio::time::sleep;
 
 use crate::connection::{Call, Connection, Framed};
 use crate::process::status_number;
 use crate::subject::{Running, Subject};
+use crate::users;
 
 /// The store of the neighbour.
 pub(super) const NEIGHBOUR: &str = "neighbour";
 pub(super) const NODES: usize = 3;
-const PASSWORD: &str = "secret";
 /// The first leader of a store hands over to the preferred leader after five election timeouts.
 const SETTLING: Duration = Duration::from_secs(8);
 /// Maximum time until the status shows a refusal.
@@ -32,11 +30,6 @@ pub struct Site {
     running: Arc<Running>,
     subject: Subject,
     pub(super) memory_bytes: u64,
-}
-
-/// The request with which a client logs in to any store.
-pub(super) fn login() -> Framed {
-    Framed::new(&AuthenticateRequest { name: "root".into(), password: PASSWORD.into() })
 }
 
 impl Site {
@@ -68,18 +61,7 @@ impl Site {
         cluster.call(Call::StoreCreate, &Framed::new(&create)).await?;
         let mut store = cluster.in_store(name)?;
         // The certificate of all clients has the common name `server`.
-        for user in ["root", "server"] {
-            let add = AuthUserAddRequest {
-                name: user.into(),
-                password: PASSWORD.into(),
-                ..Default::default()
-            };
-            store.call(Call::UserAdd, &Framed::new(&add)).await?;
-            let grant = AuthUserGrantRoleRequest { user: user.into(), role: "root".into() };
-            store.call(Call::UserGrantRole, &Framed::new(&grant)).await?;
-        }
-        store.call(Call::AuthEnable, &Framed::new(&())).await?;
-        Ok(())
+        users::require(&mut store, &["root", "server"]).await
     }
 
     pub(super) async fn connect(&self, store: &str, node: usize) -> Result<Connection> {

@@ -1,11 +1,8 @@
 //! Measures how fast stores are created, how many resources idle stores use, and how long the first
 //! request to an idle store takes.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
@@ -22,8 +19,6 @@ use crate::workload::{Workload, put, random_of};
 const SPREAD_MAX: usize = 100;
 /// Maximum number of stores whose first request is measured.
 const WOKEN_MAX: usize = 200;
-/// Maximum number of etcd clusters that the measurement starts.
-const ETCD_CLUSTERS_MAX: usize = 10;
 
 /// The memory and the disk space of all nodes together, in bytes.
 struct Footprint {
@@ -36,21 +31,9 @@ impl Footprint {
         let data = running.cluster.servers().iter().map(|node| running.dir().join(node.name()));
         Ok(Footprint {
             memory: process::resident_bytes(&running.pids())?.iter().sum(),
-            disk: data.map(|data| disk_bytes(&data)).sum(),
+            disk: data.map(|data| process::disk_bytes(&data)).sum(),
         })
     }
-}
-
-/// The disk space of all files below a directory. Ignores files that are deleted during this call.
-fn disk_bytes(directory: &Path) -> u64 {
-    const BLOCK_BYTES: u64 = 512;
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let used = entries.map(|entry| match entry.metadata() {
-        Ok(about) if about.is_dir() => about.blocks() * BLOCK_BYTES + disk_bytes(&entry.path()),
-        Ok(about) => about.blocks() * BLOCK_BYTES,
-        Err(_) => 0,
-    });
-    used.sum()
 }
 
 pub(super) async fn run(
@@ -145,24 +128,6 @@ pub(super) async fn used(subject: &Subject, sizes: &Sizes) -> Result<()> {
     report(&format!("after {} idle seconds", idle.as_secs()))?;
     first_puts(&running, &stores, "an idle store with data").await?;
     running.stop().await
-}
-
-/// Measures the memory of idle etcd clusters.
-pub(super) async fn etcd(subject: &Subject, sizes: &Sizes) -> Result<()> {
-    let count = sizes.stores.min(ETCD_CLUSTERS_MAX);
-    let clusters: Vec<Running> = (0..count).map(|_| subject.start()).collect::<Result<_>>()?;
-    tokio::time::sleep((sizes.idle / 2).min(Duration::from_secs(10))).await;
-    let mut memory = 0;
-    for cluster in &clusters {
-        memory += process::resident_bytes(&cluster.pids())?.iter().sum::<u64>();
-    }
-    let members: usize = clusters.iter().map(|cluster| cluster.pids().len()).sum();
-    let result = format!("{:.0} MB per member", memory as f64 / members as f64 / 1e6);
-    row(&format!("memory of {count} idle etcd clusters of three members"), result, "");
-    for cluster in clusters {
-        cluster.stop().await?;
-    }
-    Ok(())
 }
 
 /// Writes to these stores under full load.

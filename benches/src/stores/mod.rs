@@ -30,8 +30,6 @@ pub enum Figure {
     /// Needs `--stores`. Measures the memory, the disk space and the first request of idle stores
     /// after heavy writes.
     Used,
-    /// Needs `--stores`. Measures the memory of idle etcd clusters, for comparison.
-    IdleEtcd,
     /// Needs `--stores`. Measures how stores move to a node that joins a cluster of five nodes.
     Join,
 }
@@ -60,9 +58,7 @@ pub struct Sizes {
 /// A server or a request fails.
 pub async fn run(subjects: &[Subject], figures: &[Figure], sizes: &Sizes) -> Result<()> {
     let wants = |figure| figures.is_empty() || figures.contains(&figure);
-    let conclave =
-        subjects.iter().find(|subject| !subject.name.starts_with("etcd") && !subject.tls);
-    let etcd = subjects.iter().find(|subject| subject.name == "etcd");
+    let conclave = subjects.iter().find(|subject| !subject.is_etcd() && !subject.tls);
     heading();
     if let Some(conclave) = conclave {
         if [Figure::Create, Figure::Idle, Figure::FirstRequest].into_iter().any(wants) {
@@ -74,11 +70,6 @@ pub async fn run(subjects: &[Subject], figures: &[Figure], sizes: &Sizes) -> Res
         if wants(Figure::Join) {
             joining::run(conclave, sizes).await.context("a node joins")?;
         }
-    }
-    if let Some(etcd) = etcd
-        && wants(Figure::IdleEtcd)
-    {
-        idle::etcd(etcd, sizes).await.context("idle etcd clusters")?;
     }
     Ok(())
 }

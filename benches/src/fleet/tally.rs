@@ -1,0 +1,75 @@
+//! Counts what all tenants observe.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+
+/// A distribution of durations.
+pub(super) struct Times(Histogram<u64>);
+
+impl Default for Times {
+    fn default() -> Self {
+        const HOUR_US: u64 = 3_600_000_000;
+        Self(Histogram::new_with_max(HOUR_US, 3).expect("the bounds are valid"))
+    }
+}
+
+impl Times {
+    pub(super) fn add(&mut self, time: Duration) {
+        self.0.saturating_record(time.as_micros() as u64);
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.0.len()
+    }
+
+    /// The median, the 99th percentile and the maximum, in milliseconds.
+    pub(super) fn summary_ms(&self) -> [f64; 3] {
+        [0.5, 0.99, 1.0].map(|quantile| self.0.value_at_quantile(quantile) as f64 / 1e3)
+    }
+}
+
+/// The observations during one phase of a run.
+#[derive(Default)]
+pub(super) struct Counts {
+    /// From the planned start of each update to its end. Failed updates count too.
+    pub(super) updates: Times,
+    /// From the start of each write to its event.
+    pub(super) events: Times,
+    pub(super) lists: Times,
+    /// From each tenant's first attempt to connect to the first renewal of its lease.
+    pub(super) first_renewals: Times,
+    pub(super) acknowledged: u64,
+    pub(super) compactions: u64,
+    pub(super) errors: u64,
+    pub(super) first_error: Option<String>,
+    /// The numbers of the tenants whose lease has expired.
+    pub(super) lost_leases: BTreeSet<usize>,
+}
+
+/// The counts that all tenants share.
+#[derive(Clone, Default)]
+pub(super) struct Tally(Arc<Mutex<Counts>>);
+
+impl Tally {
+    pub(super) fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ends a phase.
+    pub(super) fn take(&self) -> Counts {
+        std::mem::take(&mut self.counts())
+    }
+
+    /// Counts a failure, or returns the value.
+    pub(super) fn check<T>(&self, what: &str, result: anyhow::Result<T>) -> Option<T> {
+        let count = |error: &anyhow::Error| {
+            let mut counts = self.counts();
+            counts.errors += 1;
+            counts.first_error.get_or_insert_with(|| format!("{what}: {error:#}"));
+        };
+        result.inspect_err(count).ok()
+    }
+}

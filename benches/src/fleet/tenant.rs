@@ -1,0 +1,242 @@
+//! Fills a tenant's store, and connects the tenant as a Kubernetes API server connects: it lists
+//! every prefix, watches it from the revision of the list, and keeps a lease.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use conclave_api::etcdserverpb::{
+    AuthenticateResponse, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    PutRequest, RangeRequest, RangeResponse, TxnRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse, watch_request::RequestUnion,
+};
+use futures::future::try_join_all;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::Options;
+use super::objects::{self, Kind, PREFIXES};
+use super::tally::Tally;
+use crate::connection::{Call, Connection, Conversation, Framed};
+use crate::subject::{Dialer, NODES};
+use crate::users;
+use crate::workload::random_of;
+
+const LEASE: i64 = 1;
+const LEASE_SECONDS: u64 = 15;
+/// etcd's clients renew a lease after a third of its time.
+const RENEWAL_PAUSE: Duration = Duration::from_secs(LEASE_SECONDS / 3);
+/// The pause before a tenant repeats a failed step.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// After this time, a tenant gives up a step of connecting, and the run fails.
+const CONNECT_LIMIT: Duration = Duration::from_secs(180);
+/// The page size of Kubernetes.
+const PAGE_KEYS: i64 = 500;
+/// Number of puts in each transaction that fills a store.
+const FILL_OPS: u64 = 50;
+
+pub(super) struct Tenant {
+    pub(super) number: usize,
+    pub(super) options: Options,
+    pub(super) dialer: Dialer,
+    /// `None` if the tenant has a cluster of its own.
+    pub(super) store: Option<String>,
+    pub(super) tally: Tally,
+    /// The highest revision that the tenant has seen.
+    pub(super) revision: AtomicI64,
+    /// The revision of the last compaction.
+    pub(super) compacted: AtomicI64,
+}
+
+/// A connected tenant. Dropping this value ends the watches and the renewals.
+pub(super) struct Session {
+    pub(super) tenant: Arc<Tenant>,
+    pub(super) connections: Vec<Connection>,
+    _tasks: JoinSet<()>,
+}
+
+impl Tenant {
+    pub(super) async fn fill(&self) -> Result<()> {
+        let (kind, objects) = (self.options.kind, self.options.objects());
+        let (mut connection, mut random) = (self.dial(0).await?, random_of(self.number as u64));
+        for first in (0..objects).step_by(FILL_OPS as usize) {
+            let batch = first..objects.min(first + FILL_OPS);
+            let success = batch.map(|object| kind.put(object, &mut random)).collect();
+            let txn = Framed::new(&TxnRequest { success, ..TxnRequest::default() });
+            let write = || async { anyhow::Ok(connection.clone().call(Call::Txn, &txn).await?) };
+            self.insist("filling", write).await?;
+        }
+        if self.options.passwords {
+            users::require(&mut connection, &["root"]).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns when all watches run. Only the `first` session grants the lease.
+    pub(super) async fn connect(self: Arc<Self>, first: bool) -> Result<Session> {
+        let began = Instant::now();
+        let (count, streams) = match self.options.kind {
+            Kind::Small => (NODES, 1),
+            Kind::Real => (PREFIXES as usize, PREFIXES as usize),
+        };
+        let mut connections = try_join_all((0..count).map(|index| self.dial(index))).await?;
+        if self.options.passwords {
+            let login = || async {
+                connections[0].clone().call(Call::Authenticate, &users::login()).await?.decode()
+            };
+            let answer: AuthenticateResponse = self.insist("login", login).await?;
+            connections.iter_mut().try_for_each(|it| it.set_token(&answer.token))?;
+        }
+        if first {
+            let grant = LeaseGrantRequest { ttl: LEASE_SECONDS as i64, id: LEASE };
+            connections[0].call(Call::LeaseGrant, &Framed::new(&grant)).await?;
+            let put = PutRequest { key: "/leased".into(), lease: LEASE, ..PutRequest::default() };
+            connections[0].call(Call::Put, &Framed::new(&put)).await?;
+        }
+        let mut tasks = JoinSet::new();
+        tasks.spawn(Arc::clone(&self).keep_lease(connections[0].clone(), began));
+        let tenant = &*self;
+        let lists = (0..PREFIXES).zip(connections.iter().cycle()).map(|(prefix, connection)| {
+            tenant.insist("list", move || tenant.list(connection.clone(), prefix))
+        });
+        let lists = try_join_all(lists).await?;
+        let (listed, objects) = (lists.iter().map(|it| it.1).sum::<u64>(), self.options.objects());
+        ensure!(listed == objects, "tenant {} lists {listed} of {objects} objects", self.number);
+        let starts: Vec<_> = (0..PREFIXES).zip(lists.iter().map(|list| list.0 + 1)).collect();
+        let watches =
+            starts.chunks(starts.len() / streams).zip(&connections).map(|(starts, connection)| {
+                tenant.insist("watch", move || watch(connection.clone(), starts))
+            });
+        for stream in try_join_all(watches).await? {
+            let tally = self.tally.clone();
+            tasks.spawn(async move {
+                tally.check("watch", follow(stream, &tally).await);
+            });
+        }
+        Ok(Session { tenant: self, connections, _tasks: tasks })
+    }
+
+    /// Reads a prefix in pages. Returns the revision and the number of objects.
+    pub(super) async fn list(&self, mut connection: Connection, prefix: u64) -> Result<(i64, u64)> {
+        let [key, range_end] = objects::bounds(prefix);
+        let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() };
+        let (began, mut count) = (Instant::now(), 0);
+        loop {
+            let page: RangeResponse = connection.ask(Call::Range, &request).await?;
+            if request.revision == 0 {
+                request.revision = page.header.context("no header")?.revision;
+            }
+            count += page.kvs.len() as u64;
+            match page.kvs.last() {
+                Some(last) if page.more => request.key = [&last.key[..], b"\0"].concat().into(),
+                _ => break,
+            }
+        }
+        self.revision.fetch_max(request.revision, Relaxed);
+        self.tally.counts().lists.add(began.elapsed());
+        Ok((request.revision, count))
+    }
+
+    /// Tenants begin at different members.
+    async fn dial(&self, index: usize) -> Result<Connection> {
+        let dial = || self.dialer.connect_to(self.number + index);
+        // A restarting node refuses connections, so these failures do not count.
+        let connection = repeat("connecting", dial, &Tally::default()).await?;
+        self.store.as_ref().map_or(Ok(connection.clone()), |store| connection.in_store(store))
+    }
+
+    async fn insist<T, F>(&self, what: &str, step: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        repeat(what, step, &self.tally).await
+    }
+
+    async fn keep_lease(self: Arc<Self>, mut connection: Connection, began: Instant) {
+        let mut began = Some(began);
+        loop {
+            self.tally.check("renewal", self.renew_often(&mut connection, &mut began).await);
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn renew_often(&self, at: &mut Connection, began: &mut Option<Instant>) -> Result<()> {
+        let mut stream = at.converse(Call::LeaseKeepAlive).await?;
+        loop {
+            self.renew(&mut stream).await?;
+            if let Some(began) = began.take() {
+                self.tally.counts().first_renewals.add(began.elapsed());
+            }
+            sleep(RENEWAL_PAUSE).await;
+        }
+    }
+
+    async fn renew(&self, stream: &mut Conversation) -> Result<()> {
+        let answer = stream.ask(&Framed::new(&LeaseKeepAliveRequest { id: LEASE })).await?;
+        if answer.decode::<LeaseKeepAliveResponse>()?.ttl <= 0 {
+            self.tally.counts().lost_leases.insert(self.number);
+        }
+        Ok(())
+    }
+}
+
+impl Session {
+    /// Renews the lease now, so that the tally shows whether the lease is lost.
+    pub(super) async fn check_lease(&self) -> Result<()> {
+        let renew = || async {
+            let mut stream = self.connections[0].clone().converse(Call::LeaseKeepAlive).await?;
+            self.tenant.renew(&mut stream).await
+        };
+        self.tenant.insist("renewal", renew).await
+    }
+}
+
+/// Repeats a step until it succeeds, and counts its failures.
+async fn repeat<T, F>(what: &str, step: impl Fn() -> F, tally: &Tally) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut last = "no answer".to_owned();
+    let attempts = async {
+        loop {
+            let result = step().await.inspect_err(|error| last = format!("{error:#}"));
+            match tally.check(what, result) {
+                Some(value) => return value,
+                None => sleep(RETRY_PAUSE).await,
+            }
+        }
+    };
+    let result = timeout(CONNECT_LIMIT, attempts).await;
+    result.with_context(|| format!("{what}: {last}"))
+}
+
+/// Opens one stream, with a watch for each pair of a prefix and a revision.
+async fn watch(mut connection: Connection, starts: &[(u64, i64)]) -> Result<Conversation> {
+    let mut stream = connection.converse(Call::Watch).await?;
+    for &(prefix, start_revision) in starts {
+        let [key, range_end] = objects::bounds(prefix);
+        let create = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            prev_kv: true,
+            ..WatchCreateRequest::default()
+        };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let answer: WatchResponse = stream.ask(&Framed::new(&request)).await?.decode()?;
+        ensure!(answer.created && !answer.canceled, "not created: {}", answer.cancel_reason);
+    }
+    Ok(stream)
+}
+
+async fn follow(mut stream: Conversation, tally: &Tally) -> Result<()> {
+    loop {
+        let answer: WatchResponse = stream.receive().await?.decode()?;
+        ensure!(!answer.canceled, "cancelled: {}", answer.cancel_reason);
+        for event in answer.events {
+            let age = event.kv.and_then(|kv| objects::age(&kv.value));
+            tally.counts().events.add(age.context("an event has a value that nobody wrote")?);
+        }
+    }
+}
