@@ -8,6 +8,8 @@
 
 #[path = "cluster/coordination.rs"]
 mod coordination;
+#[path = "cluster/failover.rs"]
+mod failover;
 #[path = "cluster/forwards.rs"]
 mod forwards;
 #[path = "cluster/leases.rs"]

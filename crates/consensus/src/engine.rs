@@ -523,6 +523,19 @@ pub trait Consensus: Send + fmt::Debug {
     /// replica takes over the leadership. Does nothing by default.
     fn yield_leadership(&mut self, _yields: bool) {}
 
+    /// Tells the core whether the disk of this node is much slower than the disks of its peers.
+    /// While it is, the [priority](crate::Settings::priority) of this replica is 0. A sleeping
+    /// leader wakes to hand over. Does nothing by default.
+    fn set_slow_disk(&mut self, _now: Time, _is_slow: bool) {}
+
+    /// Gives the hint that the process on a node has ended, for example because the node refuses
+    /// connections. If the leader is on this node, a voter campaigns without waiting for an
+    /// election timeout. Does nothing by default.
+    ///
+    /// The hint may be false. An election still needs a quorum that does not hear the leader, a
+    /// message of the leader cancels the hint, and every lease promise is kept.
+    fn suspect(&mut self, _now: Time, _node: NodeId) {}
+
     /// Removes the log's entries below a slot to free disk space. Does nothing by default.
     ///
     /// The log always keeps the last entry of the newest durable checkpoint, and all later entries.

@@ -127,6 +127,14 @@ impl ProposalId {
 pub struct Time(pub u64);
 
 impl Time {
+    /// The first multiple of `interval` after this time. Periodic work that uses such times shares
+    /// its wake-ups.
+    #[must_use]
+    pub fn next_multiple(self, interval: std::time::Duration) -> Self {
+        let past = self.0.checked_rem(Self(0).after(interval).0).unwrap_or(0);
+        Self(self.0 - past).after(interval)
+    }
+
     /// This time plus `span`. Saturates at the maximum.
     #[must_use]
     pub fn after(self, span: std::time::Duration) -> Self {

@@ -164,6 +164,14 @@ pub enum SettingsError {
 }
 
 impl Settings {
+    /// The time of a leader's next periodic heartbeat. With [`quiesce`](Self::quiesce), the host
+    /// has many groups. Their heartbeats are then due together, and share one write to each peer.
+    #[must_use]
+    pub fn next_beat(&self, now: crate::Time) -> crate::Time {
+        let interval = self.timing.heartbeat;
+        if self.quiesce { now.next_multiple(interval) } else { now.after(interval) }
+    }
+
     /// Checks every limit.
     ///
     /// # Errors

@@ -72,12 +72,15 @@ pub async fn hand_over<R>(group: &Group<R>, own: NodeId) {
     }
     let Some(status) = group.status().await else { return };
     // Transfer the leadership to the voter with the most complete log, because this voter needs the
-    // least time to catch up.
+    // least time to catch up. Avoid a member whose disk is slow or almost full.
+    let yields = |replica| {
+        status.config.nodes.get(&replica).is_some_and(|node| group.handle.is_yielding(*node))
+    };
     let heir = status
         .progress
         .iter()
         .filter(|progress| progress.active && status.config.voters.contains(&progress.replica))
-        .max_by_key(|progress| progress.matched)
+        .max_by_key(|progress| (!yields(progress.replica), progress.matched))
         .and_then(|progress| status.config.nodes.get(&progress.replica));
     let Some(heir) = heir.filter(|heir| **heir != own) else { return };
     tracing::info!(heir = format_args!("{:x}", heir.0), "transferring leadership");

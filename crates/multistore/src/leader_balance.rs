@@ -2,7 +2,8 @@
 //!
 //! The catalog names a preferred leader for each store. If another replica becomes the leader, for
 //! example after a restart of a node, it transfers the leadership to the preferred replica. Each
-//! node does this for a few stores at a time.
+//! node does this for a few stores at a time. A node whose disk is slow or almost full gets no
+//! leadership, because its engines would pass it on again.
 //!
 //! All nodes use the same catalog, so the leadership never moves back and forth between healthy
 //! replicas.
@@ -88,7 +89,9 @@ impl NodeStores {
             }
             let store = catalog.reader.store(group.id())?;
             let first = store.replicas.first().filter(|first| first.place() != self.place)?;
-            Some((Arc::clone(hosted), ReplicaId(first.id), NodeId(first.node)))
+            let node = NodeId(first.node);
+            (!self.handle.is_yielding(node))
+                .then(|| (Arc::clone(hosted), ReplicaId(first.id), node))
         };
         self.hosted.read().values().filter_map(find).collect()
     }

@@ -52,6 +52,8 @@ impl NodeStores {
     /// The other members that may serve a store, in the order in which this node asks them.
     pub(super) fn other_servers(&self, store: &Store) -> Vec<u64> {
         let mut members = store.served_elsewhere(self.place.node);
+        // A member answers only after its own disk has the entry, even if it does not lead.
+        members.sort_by_cached_key(|member| self.handle.is_yielding(NodeId(*member)));
         // If all replicas move at once, the new ones serve before the catalog shows this.
         if store.replicas.iter().all(|replica| store.arriving.contains(&replica.id)) {
             let arriving = store.replicas.iter().map(|replica| replica.node);

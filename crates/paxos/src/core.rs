@@ -9,8 +9,8 @@ use conclave_consensus::{
     Membership, MembershipError, Message, NodeId, Peers, Progress, ProposalId, Random, ReplicaId,
     Settings, SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
     parts::{
-        Delivery, Fetch, IdleProgress, Lease, MemoryLimits, Outbox, OwnProposals, ReadQuestions,
-        ReadRounds, Sleep, Transfers,
+        Delivery, Fetch, IdleProgress, Lease, MemoryLimits, Outbox, OwnProposals, Priority,
+        ReadQuestions, ReadRounds, Sleep, Suspicion, Transfers,
     },
 };
 
@@ -115,9 +115,8 @@ pub(crate) struct Leader {
 pub struct Paxos {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. During this
-    /// time, the priority in `settings` is 0, and this field saves the configured priority.
-    yielded_priority: Option<u8>,
+    /// The source of the priority in `settings`.
+    pub(crate) priority: Priority,
     pub(crate) memory_limits: MemoryLimits,
     pub(crate) random: Random,
     pub(crate) now: Time,
@@ -151,6 +150,8 @@ pub struct Paxos {
     /// ballot.
     pub(crate) firm_until: Time,
     pub(crate) election_due: Time,
+    /// The hint that the leader is gone. A message of the leader or a new ballot ends it.
+    pub(crate) suspicion: Option<Suspicion>,
     pub(crate) seek: Seek,
     pub(crate) sleep: Sleep,
 
@@ -240,7 +241,7 @@ impl Paxos {
         let mut paxos = Self {
             id: boot.replica,
             settings,
-            yielded_priority: None,
+            priority: Priority::of(&settings),
             memory_limits: MemoryLimits::of(&settings),
             random,
             now: boot.now,
@@ -258,6 +259,7 @@ impl Paxos {
             candidate_until: Time(0),
             firm_until: Time(0),
             election_due: boot.now,
+            suspicion: None,
             seek: Seek::default(),
             sleep: Sleep::default(),
             received: applied,
@@ -563,9 +565,22 @@ impl Consensus for Paxos {
     }
 
     fn yield_leadership(&mut self, yields: bool) {
-        let priority = self.yielded_priority.unwrap_or(self.settings.priority);
-        self.yielded_priority = yields.then_some(priority);
-        self.settings.priority = if yields { 0 } else { priority };
+        self.priority.is_disk_full = yields;
+        self.settings.priority = self.priority.current();
+    }
+
+    fn set_slow_disk(&mut self, now: Time, is_slow: bool) {
+        self.now = self.now.max(now);
+        self.priority.is_disk_slow = is_slow;
+        self.settings.priority = self.priority.current();
+        if is_slow && self.is_leader() {
+            self.wake();
+        }
+    }
+
+    fn suspect(&mut self, now: Time, node: NodeId) {
+        self.now = self.now.max(now);
+        self.suspect_leader_on(node);
     }
 
     fn memory_bytes(&self) -> usize {
@@ -578,7 +593,7 @@ impl Consensus for Paxos {
 
     fn cut_log(&mut self, below: Slot) {
         let mut below = below.min(self.state.slot);
-        if self.yielded_priority.is_none() {
+        if !self.priority.is_disk_full {
             below = self.needed_slots().fold(below, Slot::min);
         }
         self.cut_below(below);

@@ -23,9 +23,9 @@
 //!    disturbing the group. (Raft needs pre-votes for this purpose. Here, the heartbeats of the
 //!    search are enough.)
 //! 2. For one election timeout after a message from its leader, a replica promises no ballot to
-//!    other replicas. The exception is an election that the leader itself asked for. A rebooted
-//!    replica also waits for one election timeout, because it may have answered a leader just
-//!    before the crash.
+//!    other replicas. The exceptions are an election that the leader itself asked for, and a hint
+//!    that the leader is gone ([`crate::failover`]). A rebooted replica also waits for one election
+//!    timeout, because it may have answered a leader just before the crash.
 //! 3. Within each election timeout, a leader needs answers from enough replicas to choose entries
 //!    and to confirm reads. Without these answers, it steps down and tells the other replicas. The
 //!    leader also steps down if its disk hangs for an election timeout, unless it is the only
@@ -183,6 +183,7 @@ impl Paxos {
 
     /// Follows the leader of the promised ballot. Called when a message from this leader arrives.
     pub(crate) fn follow(&mut self, leader: ReplicaId) {
+        self.suspicion = None;
         self.wake();
         if self.leader != Some(leader) || !matches!(self.role, Role::Follower) {
             self.become_follower(Some(leader));
@@ -198,6 +199,7 @@ impl Paxos {
     pub(crate) fn enter_ballot(&mut self, ballot: Ballot) {
         if ballot > self.ballot() {
             self.become_follower(None);
+            self.suspicion = None;
             self.meta.promise = crate::synod::Promise::new(ballot);
             self.note_ballot(ballot);
             self.write_meta();
@@ -287,9 +289,12 @@ impl Paxos {
         let since = *self.seek.connected_since.get_or_insert(now);
         let rank = (self.settings.priority, self.chosen, self.id);
         let better = self.seek.neighbours.values().filter_map(|neighbour| neighbour.seeks);
-        let waits = better.into_iter().any(|(said, other)| {
-            other > rank && now.since(said) < heartbeat * (PATIENCE_BEATS + 1)
-        });
+        // After a hint, the replicas have already waited for their turns.
+        let is_ordered = self.suspicion.is_some_and(|suspicion| suspicion.holds(now));
+        let waits = !is_ordered
+            && better.into_iter().any(|(said, other)| {
+                other > rank && now.since(said) < heartbeat * (PATIENCE_BEATS + 1)
+            });
         // This replica may still be fetching a snapshot. If it became the leader now, the whole
         // group would wait for the fetch. So it lets other replicas become candidates first.
         let patience = match (self.fetch.is_idle(), waits) {

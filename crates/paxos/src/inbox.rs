@@ -108,6 +108,12 @@ impl Paxos {
                 }
             }
             Body::ReadReply(ReadReply { life, number, at, refused }) => {
+                if !refused
+                    && ballot == self.ballot()
+                    && self.suspicion.is_some_and(|of| of.leader() == from)
+                {
+                    self.follow(from);
+                }
                 let at = (!refused).then_some(Slot(at));
                 self.reads().on_reply(from, Question { life, number }, at);
             }

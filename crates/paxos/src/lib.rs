@@ -229,6 +229,7 @@ mod core;
 mod delivery;
 mod describe;
 mod election;
+mod failover;
 mod inbox;
 mod lease;
 mod log;

@@ -333,7 +333,7 @@ impl Paxos {
         // Only this function postpones the leader's `beat_due`. If the extra heartbeats for reads
         // also moved `beat_due`, a constant stream of reads would postpone the periodic work below
         // forever.
-        leader.beat_due = self.now.after(self.settings.timing.heartbeat);
+        leader.beat_due = self.settings.next_beat(self.now);
         for (_, peer) in leader.peers.iter_mut() {
             peer.note_beat();
         }

@@ -176,6 +176,12 @@ impl Inbound for DeferredInbound {
             inbound.receive(from, packets);
         }
     }
+
+    fn suspect(&self, node: NodeId) {
+        if let Some(inbound) = self.0.get() {
+            inbound.suspect(node);
+        }
+    }
 }
 
 impl Doorkeeper for DeferredDoorkeeper {

@@ -9,8 +9,8 @@ use conclave_consensus::{
     Membership, MembershipError, Message, NodeId, Peers, Progress, ProposalId, Random, ReplicaId,
     Settings, SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
     parts::{
-        Delivery, Fetch, IdleProgress, Lease, MemoryLimits, Outbox, OwnProposals, ReadQuestions,
-        ReadRounds, Sleep, Transfers,
+        Delivery, Fetch, IdleProgress, Lease, MemoryLimits, Outbox, OwnProposals, Priority,
+        ReadQuestions, ReadRounds, Sleep, Suspicion, Transfers,
     },
 };
 
@@ -107,9 +107,8 @@ pub(crate) struct Leader {
 pub struct Raft {
     pub(crate) id: ReplicaId,
     pub(crate) settings: Settings,
-    /// `Some` while this replica [yields](Consensus::yield_leadership) the leadership. During this
-    /// time, the priority in `settings` is 0, and this field saves the configured priority.
-    yielded_priority: Option<u8>,
+    /// The source of the priority in `settings`.
+    pub(crate) priority: Priority,
     memory_limits: MemoryLimits,
     pub(crate) random: Random,
     pub(crate) now: Time,
@@ -129,6 +128,8 @@ pub struct Raft {
     /// The end of the lease promise that `meta` records. The leader's heartbeats renew the promise.
     pub(crate) promised_until: Time,
     pub(crate) election_due: Time,
+    /// The hint that the leader is gone. A message of the leader or a new term ends it.
+    pub(crate) suspicion: Option<Suspicion>,
     /// Whether a candidate with a shorter log has asked for this replica's vote. A message from a
     /// leader resets this flag. While the flag is set, this replica is allowed to start an election
     /// even as a learner, because it might be the only replica that can win.
@@ -211,7 +212,7 @@ impl Raft {
         let mut raft = Self {
             id: boot.replica,
             settings,
-            yielded_priority: None,
+            priority: Priority::of(&settings),
             memory_limits: MemoryLimits::of(&settings),
             random,
             now: boot.now,
@@ -225,6 +226,7 @@ impl Raft {
             quiet_until,
             promised_until: quiet_until,
             election_due: boot.now,
+            suspicion: None,
             called: false,
             sleep: Sleep::default(),
             committed: applied,
@@ -455,9 +457,22 @@ impl Consensus for Raft {
     }
 
     fn yield_leadership(&mut self, yields: bool) {
-        let priority = self.yielded_priority.unwrap_or(self.settings.priority);
-        self.yielded_priority = yields.then_some(priority);
-        self.settings.priority = if yields { 0 } else { priority };
+        self.priority.is_disk_full = yields;
+        self.settings.priority = self.priority.current();
+    }
+
+    fn set_slow_disk(&mut self, now: Time, is_slow: bool) {
+        self.now = self.now.max(now);
+        self.priority.is_disk_slow = is_slow;
+        self.settings.priority = self.priority.current();
+        if is_slow && self.is_leader() {
+            self.wake();
+        }
+    }
+
+    fn suspect(&mut self, now: Time, node: NodeId) {
+        self.now = self.now.max(now);
+        self.suspect_leader_on(node);
     }
 
     fn memory_bytes(&self) -> usize {
@@ -472,7 +487,7 @@ impl Consensus for Raft {
         // An `Append` contains the ballot of the entry just before its first entry. So keep one
         // entry more than the followers need.
         let mut below = below.min(self.state.slot);
-        if self.yielded_priority.is_none() {
+        if !self.priority.is_disk_full {
             below = self.needed_slots().map(Slot::before).fold(below, Slot::min);
         }
         self.cut_below(below);

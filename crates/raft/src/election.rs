@@ -6,7 +6,7 @@
 //! continue to lead after it has lost its quorum. Any follower that still heard from this leader
 //! would ignore all candidates.
 
-use std::collections::BTreeSet;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
@@ -60,8 +60,12 @@ impl Raft {
     /// section 5.4.1). This means that the candidate's last entry has a higher term, or has the
     /// same term and at least the same slot.
     fn is_up_to_date(&self, candidacy: Candidacy) -> bool {
+        self.compare_log(candidacy).is_le()
+    }
+
+    fn compare_log(&self, candidacy: Candidacy) -> Ordering {
         let theirs = (Ballot::term(candidacy.last_term), Slot(candidacy.last_slot));
-        theirs >= (self.log.last_ballot(), self.log.last())
+        (self.log.last_ballot(), self.log.last()).cmp(&theirs)
     }
 
     fn candidacy(&self, transfer: bool) -> Candidacy {
@@ -91,6 +95,7 @@ impl Raft {
             self.wake();
             self.meta.term = term;
             self.meta.vote = None;
+            self.suspicion = None;
             self.outbox.write_meta(self.meta.encode());
             self.acknowledge = None;
         }
@@ -111,6 +116,7 @@ impl Raft {
     /// Handles a message from the leader of the current term: follows this leader and restarts the
     /// election timeout.
     pub(crate) fn follow(&mut self, leader: ReplicaId) {
+        self.suspicion = None;
         self.wake();
         if self.leader != Some(leader) || !matches!(self.role, Role::Follower) {
             self.become_follower(self.meta.term, Some(leader));
@@ -130,11 +136,15 @@ impl Raft {
         self.members.may_campaign(self.id) || (self.called && self.members.contains(self.id))
     }
 
+    /// Whether this replica could lead now. It cannot while it installs a snapshot, or while its
+    /// disk hangs.
+    pub(crate) fn can_campaign(&self) -> bool {
+        self.may_campaign() && !self.fetch.is_installing() && !self.disk_stalls()
+    }
+
     /// Handles the end of the election timeout: asks the other voters for pre-votes.
     pub(crate) fn election_timeout(&mut self) {
-        if !self.may_campaign() || self.fetch.is_installing() || self.disk_stalls() {
-            // A replica cannot lead if `may_campaign` is false, while it installs a snapshot, or
-            // while its disk hangs.
+        if !self.can_campaign() {
             self.rearm_election();
             return;
         }
@@ -203,7 +213,8 @@ impl Raft {
         }
     }
 
-    /// Answers a request for a pre-vote. This changes no term, vote or election timeout.
+    /// Answers a request for a pre-vote. This changes no term or vote. It changes the election
+    /// timeout only while this replica suspects its leader.
     pub(crate) fn on_pre_vote(&mut self, from: ReplicaId, term: u64, candidacy: Candidacy) {
         if term >= self.meta.term && self.hears_leader() {
             self.check_leader();
@@ -215,7 +226,9 @@ impl Raft {
         // lets a late request from an earlier term pass, even with a live leader. So call
         // `hears_leader` again here.
         self.called |= !is_up_to_date && !self.hears_leader();
-        let granted = term >= self.meta.term && is_up_to_date;
+        let goes_before =
+            term == self.meta.term && self.goes_before(from, self.compare_log(candidacy));
+        let granted = term >= self.meta.term && is_up_to_date && !goes_before;
         #[cfg(feature = "mutants")]
         if granted && Mutant::PreVoteRefreshesContact.is_on() {
             self.rearm_election();

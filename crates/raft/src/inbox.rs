@@ -144,6 +144,9 @@ impl Raft {
                 Ok(())
             }
             Body::ReadReply(ReadReply { life, number, at, refused }) => {
+                if !refused && self.suspicion.is_some_and(|of| of.leader() == from) {
+                    self.follow(from);
+                }
                 let at = (!refused).then_some(Slot(at));
                 self.reads().on_reply(from, Question { life, number }, at);
                 Ok(())

@@ -66,7 +66,9 @@
 //!    on. *Else* leadership moves again and again, or it stays with a leader that cannot get
 //!    entries chosen. `golden::leader_without_answers_steps_down`,
 //!    `partitions::a_bridge_between_two_pairs_keeps_one_leader`,
-//!    `wounds::a_rebooted_replica_waits_before_it_votes`.
+//!    `wounds::a_rebooted_replica_waits_before_it_votes`. A
+//!    [hint](conclave_consensus::Consensus::suspect) that the leader is gone ends the wait, and
+//!    [orders the candidates](conclave_consensus::parts::Suspicion).
 //! 4. **A leader with a hanging disk steps down** if a write takes longer than an election timeout.
 //!    *Else* the group waits for as long as the disk hangs.
 //!    `golden::leader_with_a_hanging_disk_steps_down`.
@@ -270,6 +272,7 @@ mod core;
 mod delivery;
 mod describe;
 mod election;
+mod failover;
 mod inbox;
 mod lease;
 mod log;

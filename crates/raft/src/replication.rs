@@ -348,7 +348,7 @@ impl Raft {
         }
         // Reads cause additional heartbeats, which do not change `beat_due`. Otherwise, a constant
         // stream of reads would forever postpone the periodic work of this function.
-        leader.beat_due = self.now.after(self.settings.timing.heartbeat);
+        leader.beat_due = self.settings.next_beat(self.now);
         for (_, peer) in leader.peers.iter_mut() {
             peer.overdue = peer.awaits_acknowledgement();
         }

@@ -97,4 +97,10 @@ pub trait Inbound: Send + Sync + fmt::Debug {
     /// Handles packets that arrived together from one node, in order. All packets of a call belong
     /// to the same lane.
     fn receive(&self, from: NodeId, packets: Vec<Packet>);
+
+    /// Handles the hint that the process of a node has ended: the connection to the node has
+    /// closed, and a new one was refused. The hint can be false, for example because of a firewall.
+    /// It is repeated a few times, because the node's last packets can arrive after the first hint.
+    /// Does nothing by default.
+    fn suspect(&self, _node: NodeId) {}
 }

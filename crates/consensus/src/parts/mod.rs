@@ -12,6 +12,8 @@
 //! | [`ReadQuestions`] | a follower's reads until its leader has answered |
 //! | [`Lease`] | the sending times of a leader's heartbeats, from which its lease counts |
 //! | [`Transfers`] | a leader's transfer of leadership |
+//! | [`Priority`] | the reasons why a replica lets others lead |
+//! | [`Suspicion`] | the order of the candidates after a hint that the leader is gone |
 //! | [`Inflight`] | the entries that a follower has not acknowledged |
 //! | [`Backlog`] | how many entries of a leader's log are not committed or not applied yet |
 //! | [`OwnProposals`] | the slots of this replica's open proposals |
@@ -35,10 +37,12 @@ mod lease;
 mod memory;
 mod outbox;
 mod own_proposals;
+mod priority;
 mod read_questions;
 mod read_rounds;
 mod reads;
 mod sleep;
+mod suspicion;
 mod transfers;
 
 pub use backlog::Backlog;
@@ -52,8 +56,10 @@ pub use lease::Lease;
 pub use memory::MemoryLimits;
 pub use outbox::Outbox;
 pub use own_proposals::OwnProposals;
+pub use priority::Priority;
 pub use read_questions::{Question, ReadQuestions};
 pub use read_rounds::ReadRounds;
 pub use reads::{ReadMessage, Reads};
 pub use sleep::{IdleProgress, Sleep, Sleeper};
+pub use suspicion::Suspicion;
 pub use transfers::Transfers;

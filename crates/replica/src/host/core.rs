@@ -120,6 +120,14 @@ impl Core {
         self.call(|core| core.yield_leadership(yields));
     }
 
+    pub(super) fn set_slow_disk(&mut self, now: Time, is_slow: bool) {
+        self.call(|core| core.set_slow_disk(now, is_slow));
+    }
+
+    pub(super) fn suspect(&mut self, now: Time, node: NodeId) {
+        self.call(|core| core.suspect(now, node));
+    }
+
     /// Counts the core's entries in `share`, and tells the core how much it may hold.
     pub(super) fn keep_within(&mut self, share: &mut Share) {
         self.call(|core| {

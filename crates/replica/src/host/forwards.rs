@@ -203,6 +203,9 @@ impl Host {
             let packet = Note::leads(group, leads).packet();
             self.effects.push(HostEffect::Send { to: from, packet });
         }
+        if let Some(report) = note.disk {
+            self.disk_reported(from, report);
+        }
         if note.absent {
             self.absent(from, group);
         }

@@ -43,6 +43,9 @@ impl Host {
         if self.room != Room::Enough {
             core.yield_leadership(true);
         }
+        if self.has_slow_disk() {
+            core.set_slow_disk(self.now, true);
+        }
         let Some(status) = core.status() else {
             self.effects.push(HostEffect::Halt { group, why: PANICKED });
             return;

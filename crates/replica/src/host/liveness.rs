@@ -139,13 +139,20 @@ impl Nodes {
         }
     }
 
-    pub(super) fn wrote(&mut self, now: Time, group: GroupId, mark: Mark) {
-        self.synced = now;
-        match self.writing.get_mut(group) {
-            Some((_, last)) if *last == mark => drop(self.writing.remove(group)),
-            Some((since, _)) => *since = now,
-            None => {}
+    /// Records a completed sync. Returns its duration, but only for the first of its groups.
+    pub(super) fn wrote(&mut self, now: Time, group: GroupId, mark: Mark) -> Option<Duration> {
+        let previous = std::mem::replace(&mut self.synced, now);
+        let (since, last) = self.writing.get_mut(group)?;
+        let began = std::mem::replace(since, now).max(previous);
+        if *last == mark {
+            self.writing.remove(group);
         }
+        (began < now).then(|| now.since(began))
+    }
+
+    pub(super) fn living(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let lives = |node: &Node| node.heard.is_some_and(|heard| heard.lives);
+        self.nodes.iter().filter(move |(_, node)| lives(node)).map(|(id, _)| *id)
     }
 
     /// Tells a core which nodes are alive, if the last report to this core could be outdated.
@@ -197,6 +204,21 @@ impl Nodes {
 }
 
 impl Host {
+    /// Passes on the hint that the process on `node` has ended, to each group that `node` leads.
+    /// The hint may be false; see [`Consensus::suspect`](conclave_consensus::Consensus::suspect).
+    pub fn suspect(&mut self, now: Time, node: NodeId) {
+        self.now = self.now.max(now);
+        let is_led = |g: &Group| g.leader.and_then(|leader| g.addresses.of(leader)) == Some(node);
+        let led = self.groups.iter().filter(|(_, g)| is_led(g));
+        let led: Vec<GroupId> = led.map(|(group, _)| group).collect();
+        for group in led {
+            self.call_core(group, |core, now| {
+                core.suspect(now, node);
+                Ok(())
+            });
+        }
+    }
+
     pub(super) fn alive(&mut self, from: NodeId, epoch: Epoch) {
         let now = self.now;
         if self.nodes.every.is_none() {
@@ -264,7 +286,8 @@ impl Host {
             self.refresh_groups_of(node);
         }
         if self.nodes.due <= now {
-            self.nodes.due = now.after(every);
+            self.nodes.due = now.next_multiple(every);
+            self.compare_disks();
             if !self.nodes.disk_stalls(now) {
                 let epoch = self.config.epoch;
                 let to = self.nodes.nodes.keys();

@@ -17,10 +17,12 @@
 //! - It exchanges heartbeats with the other nodes. One heartbeat serves all groups together (see
 //!   `liveness`). At a tick, the host visits only the groups whose deadline has passed (see
 //!   `deadlines`).
+//! - It lets other nodes lead while its disk is much slower than theirs (see `disks`).
 
 mod addresses;
 mod core;
 mod deadlines;
+mod disks;
 mod early;
 mod fetch;
 mod forwards;
@@ -47,6 +49,7 @@ use self::{
     addresses::Addresses,
     core::Core,
     deadlines::Deadlines,
+    disks::Disks,
     early::EarlyMessages,
     fetch::{Fetch, Piece},
     gathering::{Arrived, Busy, Gathering},
@@ -220,6 +223,7 @@ pub struct Host {
     groups: Groups<Group>,
     deadlines: Deadlines,
     nodes: Nodes,
+    disks: Disks,
     touched: Touched,
     busy: Busy,
     early: EarlyMessages,
@@ -250,6 +254,7 @@ impl Host {
             groups: Groups::default(),
             deadlines: Deadlines::default(),
             nodes,
+            disks: Disks::default(),
             touched: Touched::default(),
             busy: Busy::default(),
             early: EarlyMessages::default(),
@@ -319,7 +324,9 @@ impl Host {
             HostInput::Transfer { group, id, to } => self.transfer(group, id, to),
             HostInput::Reconfigure { group, id, changes } => self.reconfigure(group, id, changes),
             HostInput::Logged { group, mark } => {
-                self.nodes.wrote(self.now, group, mark);
+                if let Some(took) = self.nodes.wrote(self.now, group, mark) {
+                    self.disks.synced(took);
+                }
                 self.feed(group, Input::Persisted(mark));
             }
             HostInput::LogRead { group, id, result } => {

@@ -1,4 +1,4 @@
-//! Messages between hosts about forwarded commands.
+//! Messages between hosts about forwarded commands and disks.
 //!
 //! A [`Note`] travels as a `Packet::Response` that answers no request. Earlier releases do not
 //! support notes, and ignore such a packet.
@@ -128,6 +128,17 @@ pub(super) struct Declined {
     pub(super) last: Option<u64>,
 }
 
+/// Describes the sender's disk; see [`disks`](super::disks).
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct DiskReport {
+    /// The usual duration of a sync. `None` if the sender is idle.
+    #[prost(uint64, optional, tag = "1")]
+    pub(super) sync_us: Option<u64>,
+    /// Whether the sender lets other nodes lead.
+    #[prost(bool, tag = "2")]
+    pub(super) yields: bool,
+}
+
 /// A message between two hosts. Exactly one of the optional fields is set.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(super) struct Note {
@@ -146,9 +157,16 @@ pub(super) struct Note {
     /// Asks the leader to send [`Leads`] again.
     #[prost(bool, tag = "6")]
     pub(super) missed_leads: bool,
+    #[prost(message, optional, tag = "7")]
+    pub(super) disk: Option<DiskReport>,
 }
 
 impl Note {
+    pub(super) fn of_disk(report: DiskReport) -> Self {
+        // The note concerns no group. A program can use the group id 0.
+        Self { group: u64::MAX, disk: Some(report), ..Self::default() }
+    }
+
     pub(super) fn leads(group: GroupId, leads: Leads) -> Self {
         Self { group: group.0, leads: Some(leads), ..Self::default() }
     }

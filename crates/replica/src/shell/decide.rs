@@ -44,6 +44,7 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
     let mut proposals = Proposals::default();
     let mut effects = Vec::new();
     let mut out = Outgoing::default();
+    let mut yielding = Vec::new();
     let mut alarm = Alarm::new();
     host.drain(&mut effects);
     loop {
@@ -88,6 +89,7 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                     host.step(now, input);
                 }
                 ShellInput::Room(room) => host.set_room(room),
+                ShellInput::Suspect(node) => host.suspect(now, node),
                 ShellInput::AddLearner { group, id, learner } => {
                     host.add_learner(now, group, id, learner);
                 }
@@ -135,6 +137,27 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
         host.drain(&mut effects);
         shared.applies_awaited.store(host.awaits_applied(), Ordering::Relaxed);
         *shared.counters.lock() = host.counters();
+        publish_disks(shared, &host, &mut yielding);
+    }
+}
+
+/// Publishes what the host knows about disks. `yielding` is the last published list.
+fn publish_disks(shared: &Shared, host: &Host, yielding: &mut Vec<NodeId>) {
+    if yielding.as_slice() != host.yielding_nodes() {
+        *yielding = host.yielding_nodes().to_vec();
+        shared.yielding.lock().clone_from(yielding);
+    }
+    let is_slow = host.has_slow_disk();
+    if shared.has_slow_disk.load(Ordering::Relaxed) != is_slow {
+        shared.has_slow_disk.store(is_slow, Ordering::Relaxed);
+        if is_slow {
+            tracing::warn!(
+                "the disk is much slower than the disks of the other members: this member lets \
+                 them lead; check the disk of the log"
+            );
+        } else {
+            tracing::info!("the disk keeps up again: this member can lead");
+        }
     }
 }
 

@@ -136,6 +136,18 @@ impl Handle {
         *self.shared.room.borrow()
     }
 
+    /// Whether this node lets others lead, because its disk is much slower than theirs.
+    #[must_use]
+    pub fn has_slow_disk(&self) -> bool {
+        self.shared.has_slow_disk.load(Ordering::Relaxed)
+    }
+
+    /// Whether another node should not lead, because its disk is slow or almost full.
+    #[must_use]
+    pub fn is_yielding(&self, node: NodeId) -> bool {
+        self.shared.yielding.lock().contains(&node)
+    }
+
     /// Changes the membership of a group. Either all changes are made or none. Only the leader
     /// accepts changes.
     ///

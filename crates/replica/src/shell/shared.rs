@@ -83,6 +83,10 @@ pub(super) struct Shared {
     /// The number of groups whose checkpoint waits for free space.
     pub(super) checkpoints_postponed: AtomicUsize,
     pub(super) room: watch::Sender<Room>,
+    /// The last result of [`Host::has_slow_disk`](crate::Host::has_slow_disk).
+    pub(super) has_slow_disk: AtomicBool,
+    /// The last result of [`Host::yielding_nodes`](crate::Host::yielding_nodes).
+    pub(super) yielding: Mutex<Vec<NodeId>>,
     pub(super) catchups: Mailbox<CatchupJob>,
     packets_max: usize,
     pub(super) waiters: Arc<Waiters>,
@@ -109,6 +113,8 @@ pub(super) enum ShellInput {
     Host(HostInput),
     /// The [`Room`] of this node has changed: its disks have more or less free space.
     Room(Room),
+    /// The process of another node has probably ended.
+    Suspect(NodeId),
     /// The group must remove its log entries below a slot, because they take too much disk space.
     CutLog {
         group: GroupId,
@@ -184,6 +190,8 @@ impl Shared {
             packets: AtomicUsize::new(0),
             checkpoints_postponed: AtomicUsize::new(0),
             room: watch::Sender::default(),
+            has_slow_disk: AtomicBool::new(false),
+            yielding: Mutex::default(),
             catchups: Mailbox::new(CATCHUPS_MAX),
             packets_max: config.packets_max,
             waiters: Waiters::new(config.host.node, config.host.epoch, config.proposals_max),
@@ -329,5 +337,9 @@ impl Inbound for Inlet {
         }
         shared.packets.fetch_add(1, Ordering::Relaxed);
         shared.send_to_host(HostInput::Packets { from, packets });
+    }
+
+    fn suspect(&self, node: NodeId) {
+        self.0.inbox.push(ShellInput::Suspect(node));
     }
 }

@@ -1,5 +1,5 @@
-//! Runs hosts with many groups in one thread. The network has a fixed delay. Logs and state
-//! machines take no time.
+//! Runs hosts with many groups in one thread. The network has a fixed delay. State machines
+//! take no time, and by default logs take none either.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -36,6 +36,10 @@ pub(crate) struct Node {
     pub(crate) host: Host,
     /// Whether the node is running. A stopped node neither receives nor sends packets.
     pub(crate) up: bool,
+    /// The duration of a sync. Writes that arrive during a sync share the next one.
+    pub(crate) sync: Duration,
+    /// The start and the end of the last planned sync.
+    syncing: (Time, Time),
 }
 
 #[derive(Debug)]
@@ -43,7 +47,7 @@ pub(crate) struct Cluster {
     pub(crate) now: Time,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) tally: Tally,
-    in_flight: BTreeMap<(Time, u64), (NodeId, NodeId, Vec<Packet>)>,
+    in_flight: BTreeMap<(Time, u64), (NodeId, HostInput)>,
     sent: u64,
     proposals: u64,
 }
@@ -71,10 +75,10 @@ impl Cluster {
                     now: Time(0),
                     seed: group * 64 + n,
                 };
-                let config = Settings { quiesce, ..Settings::default() };
+                let config = Settings { quiesce, priority: 1, ..Settings::default() };
                 host.add_group(GroupId(group), engine(boot, config), 0);
             }
-            (NodeId(n), Node { host, up: true })
+            (NodeId(n), Node { host, up: true, sync: Duration::ZERO, syncing: (Time(0), Time(0)) })
         };
         Self {
             now: Time(0),
@@ -101,9 +105,9 @@ impl Cluster {
             }
             self.now = self.now.max(at);
             if arrival == Some(at)
-                && let Some((_, (from, to, packets))) = self.in_flight.pop_first()
+                && let Some((_, (to, input))) = self.in_flight.pop_first()
             {
-                self.step(to, HostInput::Packets { from, packets });
+                self.step(to, input);
             } else {
                 let due = |node: &Node| {
                     node.up && node.host.next_deadline().is_some_and(|due| due <= self.now)
@@ -133,6 +137,21 @@ impl Cluster {
             for effect in effects.drain(..) {
                 match effect {
                     HostEffect::Send { to, packet } => packets.entry(to).or_default().push(packet),
+                    HostEffect::Log { group, mark: Some(mark), then, .. }
+                        if !node.sync.is_zero() =>
+                    {
+                        if node.syncing.0 < self.now {
+                            let start = node.syncing.1.max(self.now);
+                            node.syncing = (start, start.after(node.sync));
+                        }
+                        let sent = then.into_iter().map(|(to, packet)| {
+                            (to, HostInput::Packets { from: id, packets: vec![packet] })
+                        });
+                        for input in sent.chain([(id, HostInput::Logged { group, mark })]) {
+                            self.sent += 1;
+                            self.in_flight.insert((node.syncing.1, self.sent), input);
+                        }
+                    }
                     HostEffect::Log { group, mark: Some(mark), then, .. } => {
                         then.into_iter()
                             .for_each(|(to, packet)| packets.entry(to).or_default().push(packet));
@@ -158,7 +177,10 @@ impl Cluster {
             self.tally.alive += alive;
             self.tally.other += packets.len() as u64 - alive;
             self.sent += 1;
-            self.in_flight.insert((self.now.after(DELAY), self.sent), (id, to, packets));
+            self.in_flight.insert(
+                (self.now.after(DELAY), self.sent),
+                (to, HostInput::Packets { from: id, packets }),
+            );
         }
     }
 
@@ -177,6 +199,15 @@ impl Cluster {
         let serves =
             |node: &Node| node.up && node.host.status(group).is_some_and(|status| status.serving);
         self.nodes.iter().find(|(_, node)| serves(node)).map(|(id, _)| *id)
+    }
+
+    pub(crate) fn node(&mut self, id: u64) -> &mut Node {
+        self.nodes.get_mut(&NodeId(id)).expect("a known node")
+    }
+
+    /// The leader of each group.
+    pub(crate) fn leaders(&self) -> Vec<Option<NodeId>> {
+        self.nodes[&NodeId(1)].host.groups().map(|group| self.leader(group)).collect()
     }
 
     pub(crate) fn take_tally(&mut self) -> Tally {

@@ -42,10 +42,10 @@ pub(crate) enum Engine {
 impl Engine {
     pub(crate) const ALL: [Self; 2] = [Self::Raft, Self::Paxos];
 
-    fn boot(self, boot: Boot) -> Box<dyn Consensus> {
+    fn boot(self, boot: Boot, settings: Settings) -> Box<dyn Consensus> {
         match self {
-            Self::Raft => Box::new(Raft::new(boot, Settings::default()).expect("a valid boot")),
-            Self::Paxos => Box::new(Paxos::new(boot, Settings::default()).expect("a valid boot")),
+            Self::Raft => Box::new(Raft::new(boot, settings).expect("a valid boot")),
+            Self::Paxos => Box::new(Paxos::new(boot, settings).expect("a valid boot")),
         }
     }
 }
@@ -77,6 +77,10 @@ impl fmt::Debug for Net {
 
 impl Net {
     pub(crate) fn new(engine: Engine, seed: u64) -> Self {
+        Self::with(engine, seed, Settings::default())
+    }
+
+    pub(crate) fn with(engine: Engine, seed: u64, settings: Settings) -> Self {
         let members = Membership::of_voters((1..=3).map(|n| (ReplicaId(n), NodeId(n))));
         let host = |n: u64| {
             let mut host = Host::new(HostConfig::of(NodeId(n), Epoch(1)));
@@ -90,7 +94,7 @@ impl Net {
                 now: Time(0),
                 seed: seed * 64 + n,
             };
-            host.add_group(GROUP, engine.boot(boot), 0);
+            host.add_group(GROUP, engine.boot(boot, settings), 0);
             (NodeId(n), host)
         };
         Self {
@@ -122,6 +126,16 @@ impl Net {
 
     pub(crate) fn kill(&mut self, node: NodeId) {
         self.hosts.remove(&node);
+    }
+
+    /// Gives the node `at` the hint that `node` has ended.
+    pub(crate) fn hint(&mut self, at: NodeId, node: NodeId) {
+        self.hosts.get_mut(&at).expect("a running node").suspect(self.now, node);
+        self.step(at, HostInput::Tick);
+    }
+
+    pub(crate) fn term(&self, node: NodeId) -> u64 {
+        self.hosts[&node].status(GROUP).expect("a running group").ballot.round
     }
 
     pub(crate) fn pause(&mut self, node: NodeId, paused: bool) {

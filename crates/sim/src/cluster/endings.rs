@@ -1,10 +1,24 @@
 //! Stops nodes: the power of a node is cut, its process is killed, or the process halts because a
 //! disk failed.
 
+use conclave_consensus::NodeId;
 use conclave_storage::{LogError, MemoryEngine, StateError};
 
 use super::{Context, Event, Node, Scenario};
 use crate::{check::Violation, clock::MS};
+
+impl<S: Scenario> Context<S> {
+    /// Soon gives a machine the hint that the process of `member` has ended.
+    pub(super) fn hint(&mut self, machine: u64, member: NodeId) {
+        let at = self.now + self.latency(15 * MS);
+        self.schedule(at, machine, 0, move |node, context| {
+            let Some(life) = &mut node.life else { return Ok(()) };
+            context.trace.note(context.now, node.id, "suspects", member.0, 0);
+            life.host.suspect(node.clock.read(context.now), member);
+            node.drain(context)
+        });
+    }
+}
 
 impl<S: Scenario> Node<S> {
     /// Handles an error of the log. If the power failed during the operation, the node crashes. If
@@ -93,12 +107,15 @@ impl<S: Scenario> Node<S> {
     }
 
     /// Ends the process. All writes of the process survive in the operating system's cache, even
-    /// unsynced ones.
+    /// unsynced ones. The machine refuses connections, which gives the other nodes a hint.
     pub(crate) fn halt(&mut self, context: &mut Context<S>) {
         context.counters.halts += 1;
         self.end_life(context);
         self.disk.exit();
         context.trace.note(context.now, self.id, "halt", 0, 0);
+        for other in (1..=context.options.nodes).filter(|other| *other != self.id) {
+            context.hint(other, self.member);
+        }
         self.restart_later(context);
     }
 

@@ -3,7 +3,7 @@
 use super::{Event, Node, Scenario, World};
 use crate::{
     check::Violation,
-    clock::{MS, SimTime},
+    clock::{MS, SECOND, SimTime},
     options::{FaultOptions, NetworkOptions},
 };
 
@@ -38,10 +38,14 @@ pub(crate) enum Fault {
     DiskLoss,
     /// The membership changes.
     Change,
+    /// Some nodes get the hint that a node has ended, although it may run.
+    Hint,
+    /// The syncs of a log are slow for a while.
+    SlowDisk,
 }
 
 impl Fault {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 16] = [
         Self::Crash,
         Self::DiskCrash,
         Self::Blackout,
@@ -56,6 +60,8 @@ impl Fault {
         Self::Lie,
         Self::DiskLoss,
         Self::Change,
+        Self::Hint,
+        Self::SlowDisk,
     ];
 
     fn name(self) -> &'static str {
@@ -74,6 +80,8 @@ impl Fault {
             Self::Lie => "lie",
             Self::DiskLoss => "disk loss",
             Self::Change => "change of membership",
+            Self::Hint => "false hint",
+            Self::SlowDisk => "slow disk",
         }
     }
 }
@@ -96,6 +104,8 @@ impl<S: Scenario> World<S> {
             Fault::Lie => faults.lie_every,
             Fault::DiskLoss => faults.disk_loss_every,
             Fault::Change => faults.change_every,
+            Fault::Hint => faults.partition_every,
+            Fault::SlowDisk => 4 * faults.pause_every,
         }
     }
 
@@ -145,6 +155,18 @@ impl<S: Scenario> World<S> {
                 self.context.schedule(now, one, 0, Node::tick);
             }
             Fault::Kill => self.nodes[one as usize - 1].kill(&mut self.context),
+            Fault::Hint => {
+                let member = self.node(one).member;
+                for other in (1..=nodes).filter(|other| *other != one) {
+                    if self.faults.chance(800_000) {
+                        self.context.counters.false_hints += 1;
+                        self.context.hint(other, member);
+                    }
+                }
+            }
+            Fault::SlowDisk => {
+                self.node(one).slow_until = now + self.faults.between(SECOND, 12 * SECOND)
+            }
             _ => return S::inject(self, fault, one),
         }
         Ok(())
@@ -173,7 +195,7 @@ impl<S: Scenario> World<S> {
             node.disk.cancel_faults();
             node.engine.crash_in(u64::MAX);
             node.make_room();
-            node.paused_until = 0;
+            (node.paused_until, node.slow_until) = (0, 0);
             node.resume(context)?;
             if !node.is_up() && node.is_sound() {
                 node.boot(context)?;

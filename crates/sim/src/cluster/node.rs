@@ -47,6 +47,8 @@ pub(crate) struct Node<S: Scenario> {
     pub(crate) full: bool,
     /// Whether the syncs of the node's log hang.
     pub(crate) hangs: bool,
+    /// Until this time, the syncs of the node's log are slow.
+    pub(crate) slow_until: SimTime,
     /// Whether the data on the node's disks is lost or damaged. Such a node does not start until
     /// it is replaced.
     pub(crate) broken: bool,
@@ -129,6 +131,7 @@ impl<S: Scenario> Node<S> {
             rng: rng.fork(),
             full: false,
             hangs: false,
+            slow_until: 0,
             broken: false,
             former_lives: 0,
         }

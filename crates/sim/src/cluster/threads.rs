@@ -17,6 +17,8 @@ use crate::{
 
 /// Mean pause before the next attempt to write to a full disk.
 pub(crate) const FULL_PAUSE: SimTime = 100 * MS;
+/// Mean time that a slow disk adds to a sync.
+const SLOW_SYNC: SimTime = 60 * MS;
 
 impl<S: Scenario> Node<S> {
     /// Appends the queued operations to the log, but stops early if the disk is full. Starts a sync
@@ -48,6 +50,9 @@ impl<S: Scenario> Node<S> {
             let node = &context.options.node;
             let mean = if context.rng.chance(node.stall_ppm) {
                 context.options.node.stall
+            } else if context.now < self.slow_until {
+                context.counters.yielding_syncs += u64::from(life.host.has_slow_disk());
+                node.sync + SLOW_SYNC
             } else {
                 node.sync
             };

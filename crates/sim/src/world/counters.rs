@@ -100,6 +100,10 @@ counters! {
     /// Number of writes that had no fencing token and took effect too late: the writer had lost the
     /// lock, and a later owner had already written.
     stale_effects,
+    /// Number of hints about the end of a process that were given without a reason.
+    false_hints,
+    /// Number of slow syncs on nodes that let others lead because of their slow disks.
+    yielding_syncs,
 }
 
 impl Counters {

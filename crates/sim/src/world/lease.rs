@@ -8,7 +8,7 @@ use std::sync::{
 };
 
 use conclave_consensus::{
-    Consensus, Effect, Input, LossRule, ReadMode, ReplicaId, Slot, Status, StepError, Time,
+    Consensus, Effect, Input, LossRule, NodeId, ReadMode, ReplicaId, Slot, Status, StepError, Time,
 };
 
 /// A core that answers reads under its leader lease while it leads. Without a lease, the leader
@@ -77,6 +77,14 @@ impl Consensus for LeaseReads {
 
     fn yield_leadership(&mut self, yields: bool) {
         self.core.yield_leadership(yields);
+    }
+
+    fn set_slow_disk(&mut self, now: Time, is_slow: bool) {
+        self.core.set_slow_disk(now, is_slow);
+    }
+
+    fn suspect(&mut self, now: Time, node: NodeId) {
+        self.core.suspect(now, node);
     }
 
     fn cut_log(&mut self, below: Slot) {

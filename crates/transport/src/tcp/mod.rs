@@ -18,7 +18,7 @@ use std::{
     fmt, io,
     net::SocketAddr,
     sync::{
-        Arc,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -97,7 +97,8 @@ pub struct TcpOptions {
     /// Default 50 ms.
     pub backoff_min: Duration,
     /// Maximum pause after a failure. Default 1 s. If a connection lasted at least this long before
-    /// it broke, the node dials again without a pause.
+    /// it broke, the node dials again without a pause, and the next three pauses are shorter than
+    /// `backoff_min`.
     pub backoff_max: Duration,
     /// The lowest and the highest protocol version to use.
     pub versions: (u32, u32),
@@ -212,6 +213,8 @@ struct Shared {
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     removed: watch::Sender<Removed>,
     readers: LaneReaders,
+    /// The receiver of hints. The reference is weak, because the receiver can own the transport.
+    inbound: OnceLock<Weak<dyn Inbound>>,
     notices: Notices,
     /// The permits for accepted connections. Each accepted connection holds one permit.
     places: Arc<Semaphore>,
@@ -350,6 +353,7 @@ impl TcpTransport {
                 peers: RwLock::default(),
                 removed: watch::Sender::default(),
                 readers: LaneReaders::default(),
+                inbound: OnceLock::new(),
                 notices: Notices::default(),
                 places,
                 unidentified: Arc::default(),
@@ -384,6 +388,7 @@ impl TcpTransport {
     /// Starts to accept connections and to deliver their packets. Only the first call has an
     /// effect.
     pub fn start(&self, inbound: Arc<dyn Inbound>) {
+        self.shared.inbound.get_or_init(|| Arc::downgrade(&inbound));
         for listener in std::mem::take(&mut *self.listeners.lock()) {
             let Some(alive) = self.alive.lock().clone() else { return };
             let (shared, stop) = (Arc::clone(&self.shared), self.stop.subscribe());

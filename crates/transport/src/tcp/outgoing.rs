@@ -4,8 +4,9 @@
 use std::{
     collections::hash_map::RandomState,
     hash::{BuildHasher, Hasher},
+    io,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant, SystemTime},
@@ -33,6 +34,9 @@ use crate::{
 
 /// Approximate maximum size of a write, in bytes.
 const BATCH_BYTES: usize = 256 << 10;
+/// For this time after the loss of a connection, a refusal is a [hint](crate::Inbound::suspect).
+/// Without the limit, a firewall would cause false hints for as long as it refuses.
+const HINTS_FOR: Duration = Duration::from_secs(2);
 
 /// A node to which this node sends packets.
 #[derive(Debug)]
@@ -250,7 +254,15 @@ pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lan
     // The index of the address at which the peer was last found. The next dial starts with this
     // address.
     let mut first = 0;
+    let mut lost_at: Option<Instant> = None;
     loop {
+        let hints = lane == Lane::Consensus && lost_at.is_some_and(|at| at.elapsed() < HINTS_FOR);
+        let refused = || {
+            if hints && let Some(inbound) = shared.inbound.get().and_then(Weak::upgrade) {
+                inbound.suspect(peer.node);
+            }
+        };
+        let (node, purpose): (_, Purpose) = (peer.node, lane.into());
         let Some(targets) = addresses.borrow_and_update().clone() else { break };
         let dialed = tokio::select! {
             biased;
@@ -258,7 +270,7 @@ pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lan
                 backoff.reset();
                 continue;
             }
-            dialed = dial_in_turn(options, peer.node, lane.into(), &targets, first) => dialed,
+            dialed = dial_in_turn(options, node, purpose, &targets, first, refused) => dialed,
         };
         let (target, why) = match dialed {
             Ok((at, stream, agreed)) => {
@@ -276,8 +288,9 @@ pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lan
                     backoff.reset();
                     continue;
                 };
+                lost_at = Some(Instant::now());
                 if since.elapsed() >= options.backoff_max {
-                    backoff.reset();
+                    backoff.hurry();
                     link.failed(peer.node, lane, target, why);
                     continue;
                 }
@@ -303,23 +316,35 @@ pub(super) async fn open_tunnel(
     peer: &Peer,
 ) -> Result<Box<dyn Stream>, String> {
     let addresses = peer.addresses.borrow().clone().ok_or("the peer was removed")?;
-    let dialed = dial_in_turn(options, peer.node, Purpose::TUNNEL, &addresses, 0).await;
+    let dialed = dial_in_turn(options, peer.node, Purpose::TUNNEL, &addresses, 0, || ()).await;
     dialed.map(|(_, stream, _)| stream)
 }
 
 /// Dials the addresses in turn, starting at index `first`, until one of them reaches the peer.
-/// Returns the index of that address.
+/// Returns the index of that address. Calls `refused` at once if the first address refuses.
 async fn dial_in_turn(
     options: &TcpOptions,
     node: NodeId,
     purpose: Purpose,
     addresses: &[String],
     first: usize,
+    refused: impl Fn(),
 ) -> Result<(usize, Box<dyn Stream>, Agreed), String> {
     let mut failures = Vec::new();
     for nth in 0..addresses.len() {
         let at = (first + nth) % addresses.len();
-        match dial(options, node, purpose, &addresses[at]).await {
+        let address = &addresses[at];
+        let dialed = match timeout(options.dial_timeout, options.connector.dial(address)).await {
+            Ok(Ok(stream)) => introduce(options, node, purpose, address, stream).await,
+            Ok(Err(error)) => {
+                if nth == 0 && error.kind() == io::ErrorKind::ConnectionRefused {
+                    refused();
+                }
+                Err(format!("cannot connect to {address}: {error}"))
+            }
+            Err(_) => Err(format!("cannot connect to {address} within {:?}", options.dial_timeout)),
+        };
+        match dialed {
             Ok((stream, agreed)) => return Ok((at, stream, agreed)),
             Err(why) => failures.push(why),
         }
@@ -327,19 +352,13 @@ async fn dial_in_turn(
     Err(failures.join("; "))
 }
 
-async fn dial(
+async fn introduce(
     options: &TcpOptions,
     node: NodeId,
     purpose: Purpose,
     address: &str,
+    mut stream: Box<dyn Stream>,
 ) -> Result<(Box<dyn Stream>, Agreed), String> {
-    let mut stream = match timeout(options.dial_timeout, options.connector.dial(address)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Err(format!("cannot connect to {address}: {error}")),
-        Err(_) => {
-            return Err(format!("cannot connect to {address} within {:?}", options.dial_timeout));
-        }
-    };
     let identity = options.identity();
     let introduced =
         handshake::introduce(&mut *stream, &identity, node, purpose, &options.doorkeeper);
@@ -442,6 +461,11 @@ impl Backoff {
         self.next = self.min;
     }
 
+    /// Starts with short pauses. A dying process can accept one more connection before it refuses.
+    fn hurry(&mut self) {
+        self.next = self.min / 8;
+    }
+
     fn next(&mut self) -> Duration {
         // The random change of the pause has one purpose: nodes should not all redial at the same
         // moment after a failure. A simple xorshift generator is good enough for that.
@@ -449,7 +473,7 @@ impl Backoff {
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
         let part = (self.random % 512) as f64 / 1024.0;
-        let pause = self.next.mul_f64(0.75 + part).clamp(self.min, self.max);
+        let pause = self.next.mul_f64(0.75 + part).clamp(self.min.min(self.next), self.max);
         self.next = (self.next * 2).min(self.max);
         pause
     }

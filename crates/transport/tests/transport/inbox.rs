@@ -20,6 +20,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) struct Inbox {
     received: Mutex<Vec<(NodeId, Packet)>>,
     arrived: Condvar,
+    pub(crate) suspected: Mutex<Vec<NodeId>>,
 }
 
 impl Inbound for Inbox {
@@ -29,6 +30,10 @@ impl Inbound for Inbox {
         );
         self.received.lock().extend(packets.into_iter().map(|packet| (from, packet)));
         self.arrived.notify_all();
+    }
+
+    fn suspect(&self, node: NodeId) {
+        self.suspected.lock().push(node);
     }
 }
 

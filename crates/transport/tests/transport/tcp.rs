@@ -105,6 +105,18 @@ impl Mesh for TcpMesh {
 }
 
 #[test]
+fn only_a_refusal_after_a_lost_connection_is_a_hint() {
+    let [one, two] = pair();
+    wait_for("a connection", || one.consensus().connects > 0);
+    two.stop();
+    wait_for("a repeated hint", || one.inbox.suspected.lock().starts_with(&[TWO, TWO]));
+    let late = Node::start(&one.runtime, options(NodeId(3)));
+    late.knows(TWO, &two);
+    wait_for("refusals", || late.consensus().failures > 2);
+    assert!(late.inbox.suspected.lock().is_empty());
+}
+
+#[test]
 fn the_transport_over_tcp_conforms() {
     conformance::run(|| Box::new(TcpMesh(pair())));
 }

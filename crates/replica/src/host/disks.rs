@@ -1,0 +1,157 @@
+//! Finds out whether this node's disk is much slower than the disks of its peers. Such a node lets
+//! other nodes lead.
+//!
+//! A *window* lasts for [`HostConfig::alive_for`](super::HostConfig::alive_for). Its *score* is the
+//! mean duration of its syncs, without their time in the queue. A window without a sync has no
+//! score. After each score, a node reports the median of its last three scores to its peers.
+//!
+//! # Invariants
+//!
+//! 1. A disk becomes slow if each of its last [`SCORES`] scores is above [`SLOW_MIN`], and
+//!    [`SLOW_FACTOR`] times as high as most reports. So a single stall moves no leader.
+//! 2. If all disks slow down together, the reports rise two windows before a node could call itself
+//!    slow. So nothing moves.
+//! 3. A disk stops being slow after it has stayed below half of one of these limits for
+//!    [`CALM_WINDOWS`]. This time doubles if the disk soon becomes slow again.
+//! 4. A report expires. Peers that are idle, silent or of an earlier release do not count.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use conclave_consensus::{GroupId, NodeId, Time};
+
+use super::{
+    Host,
+    notes::{DiskReport, Note},
+};
+use crate::{HostEffect, Room};
+
+const SCORES: usize = 4;
+const SLOW_MIN: Duration = Duration::from_millis(15);
+const SLOW_FACTOR: u32 = 4;
+const CALM_WINDOWS: u32 = 30;
+const CALM_WINDOWS_MAX: u32 = 16 * CALM_WINDOWS;
+/// The number of windows for which a report is valid.
+const REPORT_WINDOWS: u32 = 3;
+
+/// What this node knows about its own disk and the disks of its peers.
+#[derive(Debug, Default)]
+pub(super) struct Disks {
+    window_ends: Time,
+    /// The total duration and the number of the syncs in this window.
+    syncs: (Duration, u32),
+    /// The last scores, newest first.
+    scores: VecDeque<Duration>,
+    /// The last report of each peer, and the time at which it expires.
+    reports: BTreeMap<NodeId, (DiskReport, Time)>,
+    is_slow: bool,
+    /// Whether the last comparison was above half of both limits.
+    lags: bool,
+    /// The number of windows since the disk has last lagged while it was slow.
+    calm: u32,
+    calm_needed: u32,
+    yielding: Vec<NodeId>,
+}
+
+impl Disks {
+    pub(super) fn synced(&mut self, took: Duration) {
+        self.syncs = (self.syncs.0.saturating_add(took), self.syncs.1.saturating_add(1));
+    }
+
+    fn median(&self) -> Duration {
+        let mut last: Vec<_> = self.scores.iter().copied().take(3).collect();
+        last.sort_unstable();
+        last.get(last.len() / 2).copied().unwrap_or_default()
+    }
+
+    /// The score above which this disk is slow. `None` if no peer has reported a score.
+    fn limit(&self) -> Option<Duration> {
+        let mut peers: Vec<_> = self.reports.values().filter_map(|(of, _)| of.sync_us).collect();
+        peers.sort_unstable();
+        let most = Duration::from_micros(*peers.get(peers.len() / 2)?);
+        Some(SLOW_MIN.max(most.saturating_mul(SLOW_FACTOR)))
+    }
+
+    /// Ends a window. Returns the value to report, if the window has a score.
+    fn end_window(&mut self, now: Time) -> Option<Duration> {
+        let (total, count) = std::mem::take(&mut self.syncs);
+        if count > 0 {
+            self.scores.push_front(total / count);
+            self.scores.truncate(SCORES);
+        }
+        self.reports.retain(|_, (_, until)| now < *until);
+        if let Some(limit) = self.limit() {
+            self.lags = self.median() > limit / 2;
+            if !self.is_slow && self.scores.iter().filter(|of| **of > limit).count() == SCORES {
+                let doubled =
+                    if self.calm < 2 * CALM_WINDOWS_MAX { 2 * self.calm_needed } else { 0 };
+                self.calm_needed = doubled.clamp(CALM_WINDOWS, CALM_WINDOWS_MAX);
+                self.is_slow = true;
+            }
+        }
+        self.calm = if self.is_slow && self.lags { 0 } else { self.calm.saturating_add(1) };
+        self.is_slow &= self.calm < self.calm_needed;
+        (count > 0).then(|| self.median())
+    }
+}
+
+impl Host {
+    /// Whether this node lets others lead, because its disk is much slower than theirs. Hosts
+    /// compare their disks only if they send [heartbeats](super::HostConfig::alive_every).
+    /// Leadership moves only to replicas whose
+    /// [priority](conclave_consensus::Settings::priority) is above 0.
+    #[must_use]
+    pub fn has_slow_disk(&self) -> bool {
+        self.disks.is_slow
+    }
+
+    /// The other nodes that should not lead, because their disks are slow or almost full.
+    #[must_use]
+    pub fn yielding_nodes(&self) -> &[NodeId] {
+        &self.disks.yielding
+    }
+
+    pub(super) fn disk_reported(&mut self, from: NodeId, report: DiskReport) {
+        if self.nodes.living().any(|node| node == from) {
+            let until = self.now.after(self.config.alive_for * REPORT_WINDOWS);
+            self.disks.reports.insert(from, (report, until));
+            self.list_yielding();
+        }
+    }
+
+    fn list_yielding(&mut self) {
+        let yielding = self.disks.reports.iter().filter(|(_, (report, _))| report.yields);
+        self.disks.yielding = yielding.map(|(node, _)| *node).collect();
+    }
+
+    /// Ends the window if it is over. Call this at each heartbeat of the node.
+    pub(super) fn compare_disks(&mut self) {
+        if self.now < self.disks.window_ends {
+            return;
+        }
+        self.disks.window_ends = self.now.next_multiple(self.config.alive_for);
+        let was_slow = self.disks.is_slow;
+        let score = self.disks.end_window(self.now);
+        self.list_yielding();
+        let is_slow = self.disks.is_slow;
+        let yields = is_slow || self.room != Room::Enough;
+        if yields || score.is_some() {
+            let sync_us = score.map(|score| u64::try_from(score.as_micros()).unwrap_or(u64::MAX));
+            let packet = Note::of_disk(DiskReport { sync_us, yields }).packet();
+            let notes =
+                self.nodes.living().map(|to| HostEffect::Send { to, packet: packet.clone() });
+            self.effects.extend(notes);
+        }
+        if is_slow != was_slow {
+            let groups: Vec<GroupId> = self.groups().collect();
+            for group in groups {
+                self.call_core(group, |core, now| {
+                    core.set_slow_disk(now, is_slow);
+                    Ok(())
+                });
+            }
+        }
+    }
+}
