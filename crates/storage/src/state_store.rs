@@ -128,7 +128,8 @@ pub trait StateStore: Send + Sync + fmt::Debug {
     /// The number of the current generation. Initially zero.
     fn generation(&self) -> u64;
 
-    /// Used bytes on disk or in memory, for metrics and quotas.
+    /// Used bytes on disk or in memory, for metrics and quotas. Compressed data counts with its
+    /// uncompressed size.
     fn size_bytes(&self) -> u64;
 
     /// Frees the space of all replaced and removed pairs in the background. Reads and ingestions

@@ -17,9 +17,10 @@ use conclave_consensus::{
     Boot, Epoch, GroupId, Membership, NodeId, ReplicaId, Settings, SnapshotMeta,
 };
 use conclave_datadir::{
-    DataDir,
+    DataDir, RequiredLevel,
     identity::{Bootstrap, Identity},
 };
+use conclave_kv::feature::Feature;
 use conclave_membership::has_no_data;
 use conclave_replica::{GroupSetup, begin_epoch, boot_group, boot_time};
 use conclave_storage::{
@@ -33,9 +34,14 @@ use crate::boot::{EngineError, boot_engine};
 /// cluster.
 pub const DATA: GroupId = conclave_catalog::DEFAULT;
 
-/// Size of the cache for blocks of the state on disk, in bytes. The cache can hold the indices and
-/// filters for half a gigabyte of data.
-const BLOCK_CACHE_BYTES: u64 = 8 << 20;
+/// The caches for blocks of the state get `1 / BLOCK_CACHE_SHARE` of the node's memory limit.
+const BLOCK_CACHE_SHARE: u64 = 64;
+/// Minimum size of all block caches. This holds the indices and filters for half a gigabyte.
+const BLOCK_CACHES_BYTES_MIN: u64 = 8 << 20;
+/// Maximum size of all block caches. The operating system caches the files too.
+const BLOCK_CACHES_BYTES_MAX: u64 = 256 << 20;
+/// Maximum size of one block cache. Each store uses only one.
+const BLOCK_CACHE_BYTES_MAX: u64 = 16 << 20;
 
 /// Why the log or the state of a group cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -102,6 +108,16 @@ impl NodeStorage {
         data_dir: &DataDir,
         observer: Option<Arc<dyn WalObserver>>,
     ) -> Result<Self, OpenError> {
+        Self::open_within(bootstrap, data_dir, observer, 0)
+    }
+
+    /// Like [`open`](Self::open), but with caches that suit the node's memory limit.
+    pub fn open_within(
+        bootstrap: &Bootstrap,
+        data_dir: &DataDir,
+        observer: Option<Arc<dyn WalObserver>>,
+        memory_limit_bytes: usize,
+    ) -> Result<Self, OpenError> {
         let Identity { cluster_id, member_id } = bootstrap.identity;
         // The log always keeps the id of the member's first cluster, even after the member has left
         // that cluster.
@@ -120,10 +136,18 @@ impl NodeStorage {
             return Err(OpenError::LogMissing(path.to_owned()));
         }
         let epoch = begin_epoch(wal.as_ref(), cluster_id, NodeId(member_id))?;
+        let cache_bytes = (memory_limit_bytes as u64 / BLOCK_CACHE_SHARE)
+            .clamp(BLOCK_CACHES_BYTES_MIN, BLOCK_CACHES_BYTES_MAX);
+        let caches = cache_bytes.div_ceil(BLOCK_CACHE_BYTES_MAX);
         let engine =
-            LsmEngine::open(path.join(STATE), &LsmOptions { cache_bytes: BLOCK_CACHE_BYTES })?;
+            LsmEngine::open_with_caches(path.join(STATE), &LsmOptions { cache_bytes }, caches)?;
         let (node, directories) = (NodeId(member_id), [data_dir.log_dir(), path.join(STATE)]);
         Ok(Self { wal, epoch, engine, node, directories, opened: AtomicU64::new(0) })
+    }
+
+    /// Compresses the states as soon as the versions without compression refuse the data directory.
+    pub fn compress_when_allowed(&self, level: Arc<RequiredLevel>) {
+        self.engine.compress_when(move || level.get() >= Feature::Tenants.level());
     }
 
     /// Opens the state of a group.

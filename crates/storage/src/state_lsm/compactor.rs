@@ -26,6 +26,9 @@ use crate::{StateError, scheduling};
 const THREADS: usize = 3;
 /// A step is large if it writes more than this number of bytes.
 const LARGE_BYTES: u64 = 64 << 20;
+/// After the merge of a tree with this size, the compactor returns free memory to the operating
+/// system. Smaller merges free too little to justify the cost.
+const RELEASE_BYTES: u64 = 32 << 20;
 /// Pause before the first retry of a merge that lacked disk space. The pause doubles with each
 /// retry, because even a failed merge can take much time and disk space.
 const FULL_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
@@ -124,6 +127,13 @@ impl Compactor {
         self.pool.step_ended.wait_while(&mut schedule, |now| now.running.contains(&group));
     }
 
+    /// Waits until no merge runs or waits for a thread.
+    #[cfg(test)]
+    pub(super) fn await_idle(&self) {
+        let is_busy = |now: &mut Schedule| !now.running.is_empty() || !now.queue.is_empty();
+        self.pool.step_ended.wait_while(&mut self.pool.schedule.lock(), is_busy);
+    }
+
     /// Returns a flag that becomes true when running merges must be cancelled.
     pub(super) fn closing(&self) -> Arc<AtomicBool> {
         self.pool.closing.clone()
@@ -157,7 +167,9 @@ impl Drop for Compactor {
 
 /// What a thread has done with a request.
 enum Outcome {
-    Merged,
+    Merged {
+        tree_bytes: u64,
+    },
     /// The step has not begun, because it must wait for its turn as a large step.
     Large,
     Full,
@@ -197,8 +209,9 @@ impl Pool {
             self.step_ended.notify_all();
             let request = Request { is_large: matches!(outcome, Outcome::Large), ..request };
             match outcome {
-                Outcome::Merged => {
-                    (schedule.full_pause, has_merged) = (None, true);
+                Outcome::Merged { tree_bytes } => {
+                    schedule.full_pause = None;
+                    has_merged |= tree_bytes >= RELEASE_BYTES;
                     schedule.push(request);
                 }
                 Outcome::Large => schedule.push(request),
@@ -216,7 +229,8 @@ impl Pool {
             if must_wait {
                 return Ok(Outcome::Large);
             }
-            Ok(if tree.compact()? { Outcome::Merged } else { Outcome::Ended })
+            let tree_bytes = tree.size_bytes();
+            Ok(if tree.compact()? { Outcome::Merged { tree_bytes } } else { Outcome::Ended })
         };
         let panicked = |_| Err(StateError::Damaged("a merge panicked".to_owned()));
         let is_closed =

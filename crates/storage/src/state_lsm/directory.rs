@@ -51,6 +51,13 @@ impl Directory {
         if !marked {
             write_marker(path).map_err(from_io)?;
         }
+        // The last process may have died before it synced the name of the marker, of a group, or of
+        // this directory.
+        sync_directory(path).map_err(from_io)?;
+        match sync_directory(&path.join("..")) {
+            Err(error) if !is_unsupported(&error) => return Err(from_io(error)),
+            _ => {}
+        }
         Ok(Self {
             path: path.to_owned(),
             _lock: lock,
@@ -110,6 +117,18 @@ impl Directory {
     /// Syncs the directory of a group, so that the names of its generations are durable.
     pub(super) fn sync_group(&self, group: GroupId) -> Result<(), StateError> {
         sync_directory(&self.group(group)).map_err(from_io)
+    }
+
+    /// Syncs the directory of one generation of a group, if it exists.
+    pub(super) fn sync_generation(
+        &self,
+        group: GroupId,
+        generation: u64,
+    ) -> Result<(), StateError> {
+        match sync_directory(&self.generation(group, generation)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(from_io(error)),
+            _ => Ok(()),
+        }
     }
 
     /// Deletes the directory of one generation of a group, if it exists.
@@ -179,8 +198,13 @@ fn write_marker(path: &Path) -> io::Result<()> {
     let mut file = File::create(&new)?;
     file.write_all(MARKER_TEXT.as_bytes())?;
     file.sync_all()?;
-    fs::rename(new, path.join(MARKER))?;
-    sync_directory(path)
+    fs::rename(new, path.join(MARKER))
+}
+
+/// Whether a directory can never be synced, like the read-only parent of a mount point.
+fn is_unsupported(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+    matches!(error.kind(), InvalidInput | PermissionDenied | ReadOnlyFilesystem)
 }
 
 fn sync_directory(path: &Path) -> io::Result<()> {

@@ -129,13 +129,14 @@ impl Output {
         self.unsynced_bytes = 0;
         // Ignore errors here. A table can be missing because another ingestion has failed and
         // deleted it. When a table is complete, the tree syncs it again and reports errors.
-        if let Err(error) = self.sync() {
+        if let Err(error) = self.sync(sync_bytes / 4 * 3) {
             tracing::debug!(%error, "cannot sync an unfinished table");
         }
     }
 
-    /// Syncs the tables that have grown since their last sync. Returns the number of these tables.
-    fn sync(&mut self) -> io::Result<usize> {
+    /// Syncs the tables that have grown by `grown_bytes_min` since their last sync. A compressed
+    /// table grows much less than the size of its pairs. Returns the number of synced tables.
+    fn sync(&mut self, grown_bytes_min: u64) -> io::Result<usize> {
         let mut grown = 0;
         for entry in fs::read_dir(&self.tables)? {
             let entry = entry?;
@@ -144,7 +145,9 @@ impl Output {
                 continue;
             };
             let size_bytes = entry.metadata()?.len();
-            if self.synced.insert(number, size_bytes) != Some(size_bytes) {
+            let synced = self.synced.entry(number).or_default();
+            if size_bytes >= *synced + grown_bytes_min {
+                *synced = size_bytes;
                 File::open(entry.path())?.sync_data()?;
                 grown += 1;
             }
@@ -221,14 +224,17 @@ mod tests {
         write(7, 1);
         write(8, 1);
         write(9, 1);
-        assert_eq!(output.sync().unwrap(), 2, "table 7 belongs to an earlier change");
-        assert_eq!(output.sync().unwrap(), 0);
+        assert_eq!(output.sync(1).unwrap(), 2, "table 7 belongs to an earlier change");
+        assert_eq!(output.sync(1).unwrap(), 0);
         write(9, 2);
-        assert_eq!(output.sync().unwrap(), 1);
-        write(9, 3);
+        assert_eq!(output.sync(1).unwrap(), 1);
+        write(9, SYNC_BYTES as usize / 2);
+        output.wrote(SYNC_BYTES as usize);
+        assert_eq!(output.synced[&9], 2, "the pairs were compressed");
+        write(9, SYNC_BYTES as usize);
         output.wrote(SYNC_BYTES as usize - 1);
         assert_eq!(output.synced[&9], 2);
         output.wrote(1);
-        assert_eq!((output.synced[&9], output.unsynced_bytes), (3, 0));
+        assert_eq!((output.synced[&9], output.unsynced_bytes), (SYNC_BYTES, 0));
     }
 }

@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use super::{
     OpenGroup, Shared,
     claim::Claim,
+    compression::{self, Sizes},
     effort::{Effort, Output, Watching},
     from_io, from_read, from_tree,
     keys::{RECORD_KEY, lower_bound, upper_bound, user_key},
@@ -60,7 +61,10 @@ const VIEW_PAUSE: Duration = Duration::from_millis(10);
 pub(super) struct Generation {
     tree: AnyTree,
     files: Arc<DescriptorTable>,
-    /// The size of the tables. The tree's own figure is locked while its manifest is synced.
+    /// Whether new tables are compressed. This cannot change while the tree is open.
+    pub(super) compresses: bool,
+    sizes: Mutex<Sizes>,
+    /// The uncompressed size of the tables. The tree is locked while its manifest is synced.
     size_bytes: AtomicU64,
     /// The indexes and filters that the tree keeps in memory.
     pinned: Mutex<Option<Reservation>>,
@@ -118,8 +122,10 @@ impl Generation {
         let closing = [shared.compactor.closing(), group.is_closed.clone()];
         let effort = Arc::new(Effort::new(path.join("tables"), closing));
         let (next, visible) = (SequenceNumberCounter::default(), SequenceNumberCounter::default());
+        let compresses = shared.may_compress();
         let tree = Config::new(path, next.clone(), visible.clone())
-            .use_cache(shared.cache.clone())
+            .use_cache(shared.cache(group.id))
+            .data_block_compression_policy(compression::policy(compresses))
             .with_compaction_filter_factory(Some(Arc::new(Watching(effort.clone()))))
             .use_descriptor_table(Some(shared.files.clone()))
             .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
@@ -141,6 +147,8 @@ impl Generation {
         let generation = Arc::new(Self {
             tree,
             files: shared.files.clone(),
+            compresses,
+            sizes: Mutex::default(),
             size_bytes: AtomicU64::new(0),
             pinned: Mutex::default(),
             visible,
@@ -163,7 +171,7 @@ impl Generation {
     /// Updates the figures for disk space and memory.
     pub(super) fn measure(&self) {
         let mut pinned = self.pinned.lock();
-        self.size_bytes.store(self.tree.disk_space(), Ordering::SeqCst);
+        self.size_bytes.store(self.sizes.lock().update(&self.tree), Ordering::SeqCst);
         let bytes = self.tree.pinned_filter_size() + self.tree.pinned_block_index_size();
         *pinned = Some(self.group().account().count(Memory::Keys, bytes));
     }
@@ -327,10 +335,12 @@ impl Generation {
             || self.is_reclaiming.load(Ordering::SeqCst)
     }
 
-    /// Estimates how many bytes the next merge step writes.
+    /// Estimates how many bytes the next merge step writes, before compression.
     pub(super) fn next_merge_bytes(&self) -> u64 {
         match self.merging.try_lock() {
-            Some(merging) if !self.is_reclaiming() => merging.next_bytes(&self.tree),
+            Some(merging) if !self.is_reclaiming() => {
+                merging.next_bytes(&self.tree, &self.sizes.lock())
+            }
             _ => self.size_bytes(),
         }
     }

@@ -21,7 +21,8 @@
 //! level 0.
 //!
 //! Each merge counts how often a newer pair replaces or removes an older pair. The engine uses this
-//! count to choose the strategy.
+//! count to choose the strategy. In a tree below [`LEVEL_BYTES_MIN`], each levelled merge rewrites
+//! all data. So such a tree stacks its runs until they are half as large as the old data.
 //!
 //! On request, a *reclamation* moves all data down to the last level, one level after the other. A
 //! reclamation frees the space of all replaced and removed pairs.
@@ -45,6 +46,8 @@ use lsm_tree::{
     AbstractTree, AnyTree, SeqNo, TableId,
     compaction::{CompactionStrategy, Leveled, MoveDown, PullDown},
 };
+
+use super::compression::Sizes;
 
 /// When a stack has this many runs, the engine merges them into one run. A stack consists of the
 /// runs of one level. With a higher number, reads must search more runs. With a lower number, data
@@ -96,7 +99,7 @@ enum Step {
 
 /// Chooses the next step, or `None` if no merge is necessary.
 fn next_step(levels: &Levels, is_levelled: bool) -> Option<Step> {
-    if is_levelled {
+    if is_levelled && !has_little_new_data(levels) {
         return Some(to_levels(levels).unwrap_or(Step::Level));
     }
     let is_empty_below = |level: usize| levels[level + 1..].iter().all(|level| level.runs == 0);
@@ -110,6 +113,12 @@ fn next_step(levels: &Levels, is_levelled: bool) -> Option<Step> {
         }
     }
     None
+}
+
+/// Whether a levelled merge would rewrite the whole tree for a small amount of new data.
+fn has_little_new_data(levels: &Levels) -> bool {
+    let new_bytes: u64 = levels[..BOTTOM].iter().map(|level| level.bytes).sum();
+    levels[BOTTOM].bytes < LEVEL_BYTES_MIN && new_bytes < levels[BOTTOM].bytes / 2
 }
 
 /// Whether a level has so many runs that they must be merged.
@@ -237,10 +246,14 @@ impl Merging {
         self.needed_bytes.max(1)
     }
 
-    /// Estimates how many bytes the next step writes, if no reclamation runs.
-    pub(super) fn next_bytes(&self, tree: &AnyTree) -> u64 {
-        let (levels, _) = look_at(tree);
-        next_step(&levels, self.is_levelled).map_or(0, |step| written_bytes(&levels, step))
+    /// Estimates how many bytes the next step writes before compression, if no reclamation runs.
+    pub(super) fn next_bytes(&self, tree: &AnyTree, sizes: &Sizes) -> u64 {
+        let (mut levels, _) = look_at(tree);
+        let step = next_step(&levels, self.is_levelled);
+        for (level, runs) in levels.iter_mut().zip(tree.current_version().iter_levels()) {
+            level.bytes = runs.iter().flat_map(|run| run.iter()).map(|table| sizes.of(table)).sum();
+        }
+        step.map_or(0, |step| written_bytes(&levels, step))
     }
 
     /// Chooses the next step. A *reclamation* moves all data to the last level. If level 0 is full,
@@ -295,7 +308,10 @@ impl Merging {
         tracing::debug!(?step, ?levels, ?replaced_much, "merged state");
         let has_merged = !matches!(step, Step::Move(..) | Step::Rewrite);
         if let Some(replaced_much) = replaced_much.filter(|_| has_merged) {
-            self.is_levelled = replaced_much;
+            // A merge that leaves out the old data cannot see how much of this data is replaced.
+            let is_partial = levels[BOTTOM].bytes < LEVEL_BYTES_MIN
+                && matches!(step, Step::Merge(_, to) if to < BOTTOM);
+            self.is_levelled = replaced_much || (self.is_levelled && is_partial);
         }
         Ok(replaced_much.is_some())
     }
@@ -399,8 +415,37 @@ mod tests {
         assert_eq!(next_step(&levels, true), Some(Step::Move(2, 6)));
         levels[6] = levels[2];
         assert_eq!(next_step(&levels, true), Some(Step::Merge(2, 6)));
-        levels[2] = Level::default();
+        levels.swap(0, 2);
         assert_eq!(next_step(&levels, true), Some(Step::Level));
+    }
+
+    /// Each checkpoint replaces a hundredth of the data, as in a Kubernetes control plane.
+    #[test]
+    fn small_checkpoints_seldom_rewrite_the_whole_tree() {
+        let root = tempfile::tempdir().unwrap();
+        let config = lsm_tree::Config::new(root.path(), Default::default(), Default::default());
+        let plain = super::super::compression::policy(false);
+        let tree = config.data_block_compression_policy(plain).open().unwrap();
+        let (mut merging, mut rewritten, mut pairs_max) = (Merging::default(), 0, 0);
+        merging.begin_reclaiming();
+        for round in 0..=128_u16 {
+            let mut ingestion = tree.ingestion().unwrap();
+            for key in (0..1000_u16).filter(|key| round == 0 || key % 100 == round % 100) {
+                ingestion.write(key.to_be_bytes(), [7; 200]).unwrap();
+            }
+            ingestion.finish().unwrap();
+            let first_table = tree.next_table_id();
+            let mut written = BTreeMap::new();
+            while merging.step(&tree, SeqNo::MAX, || u64::MAX).unwrap() {
+                let new = look_at(&tree).1.into_iter().filter(|(of, _)| of.1 >= first_table);
+                written.extend(new.map(|((_, table), pairs)| (table, pairs.count)));
+            }
+            merging.is_levelled |= round == 0;
+            rewritten += written.values().sum::<u64>();
+            pairs_max = pairs_max.max(tree.approximate_len());
+        }
+        // A levelled merge after each eighth checkpoint would rewrite 17,000 pairs.
+        assert!(rewritten <= 5_500 && pairs_max <= 1_600, "{rewritten} {pairs_max}");
     }
 
     #[test]

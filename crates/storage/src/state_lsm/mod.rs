@@ -34,6 +34,8 @@
 //!    succeeded meanwhile, the engine deletes them only when it opens the tree again.
 //! 5. A view reads the state at one *instant*, which is a sequence number of the tree. The view
 //!    pins this instant. Merges keep the tables that pinned instants need.
+//! 6. A killed process can leave names that are visible but not durable. So the engine syncs a
+//!    directory before it relies on the names that it finds there.
 //!
 //! # Limitations
 //!
@@ -45,6 +47,7 @@
 mod builder;
 mod claim;
 mod compactor;
+mod compression;
 mod damage;
 mod directory;
 mod effort;
@@ -61,7 +64,7 @@ use std::{
     fmt,
     path::Path,
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -106,7 +109,9 @@ pub struct LsmEngine {
 /// The data that the engine and its stores share.
 struct Shared {
     directory: Arc<Directory>,
-    cache: Arc<Cache>,
+    /// The caches for blocks. Each group always uses the same cache.
+    caches: Vec<Arc<Cache>>,
+    may_compress: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The open tables of all trees. A tree opens a table again if this cache has closed it.
     files: Arc<DescriptorTable>,
     compactor: Compactor,
@@ -150,18 +155,54 @@ impl LsmEngine {
     /// * [`StateError::Locked`] if this process or another one has already opened the directory.
     /// * Errors of the operating system.
     pub fn open(directory: impl AsRef<Path>, options: &LsmOptions) -> Result<Self, StateError> {
+        Self::open_with_caches(directory, options, 1)
+    }
+
+    /// Like [`open`](Self::open), but divides the cache into `caches` equal parts (at least one).
+    /// Each group uses one part. So a group cannot evict the blocks of all other groups, and few
+    /// groups need little memory.
+    ///
+    /// # Errors
+    /// The errors of [`open`](Self::open).
+    pub fn open_with_caches(
+        directory: impl AsRef<Path>,
+        options: &LsmOptions,
+        caches: u64,
+    ) -> Result<Self, StateError> {
+        let caches = caches.max(1);
+        let cache = |_| Arc::new(Cache::with_capacity_bytes(options.cache_bytes / caches));
         let shared = Shared {
             directory: Arc::new(Directory::open(directory.as_ref())?),
-            cache: Arc::new(Cache::with_capacity_bytes(options.cache_bytes)),
+            caches: (0..caches).map(cache).collect(),
+            may_compress: OnceLock::new(),
             files: Arc::new(DescriptorTable::new(descriptors::tables_max())),
             compactor: Compactor::start()?,
             open: Mutex::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
+
+    /// Compresses new files with LZ4 after `is_allowed` has returned true. By default, the engine
+    /// compresses nothing, because versions without this method cannot read compressed files. Only
+    /// the first call has an effect.
+    ///
+    /// An open store begins to compress at the first ingestion at which no read or merge uses it.
+    pub fn compress_when(&self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) {
+        let _ = self.shared.may_compress.set(Box::new(is_allowed));
+    }
 }
 
 impl Shared {
+    fn cache(&self, group: GroupId) -> Arc<Cache> {
+        // Placement can give a node only each second or third id, so the ids are hashed.
+        let hash = xxhash_rust::xxh3::xxh3_64(&group.0.to_le_bytes());
+        self.caches[(hash % self.caches.len() as u64) as usize].clone()
+    }
+
+    fn may_compress(&self) -> bool {
+        self.may_compress.get().is_some_and(|is_allowed| is_allowed())
+    }
+
     /// Returns an error if a group is still in use. If the group's store was dropped during a
     /// merge, first waits until the cancelled merge has ended.
     fn check_closed(
@@ -193,6 +234,9 @@ impl StateEngine for LsmEngine {
         let present = if generation == 0 && !handle.directory.has_generation(group, 0)? {
             Present::new()
         } else {
+            // The last process may have died just after it replaced the pointer to the manifest.
+            // Opening deletes the files of the previous manifest, so the pointer must be durable.
+            handle.directory.sync_generation(group, generation)?;
             let present = Generation::open(&self.shared, Claim::new(&handle, generation)?)?;
             handle.directory.sync_group(group)?;
             if generation > 0 && present.checkpoint().is_none() {

@@ -149,6 +149,10 @@ impl StateStore for LsmState {
         checkpoint: Checkpoint,
         run: &mut dyn Iterator<Item = (Bytes, Option<Bytes>)>,
     ) -> Result<(), StateError> {
+        if self.shared.may_compress() && !self.present()?.compresses {
+            // The tree gets its settings when it is opened.
+            self.unload();
+        }
         let present = self.present()?;
         descriptors::await_room();
         present.ingest(Some(checkpoint), run)?;

@@ -1,0 +1,114 @@
+//! Compresses tables, and finds the size that they would have without compression.
+//!
+//! Each table records its own compression, so a tree can have tables of both kinds. A store reports
+//! its uncompressed size. Otherwise a client that writes zeros could exceed its quota 200-fold, and
+//! the snapshots and answers of its store would be much larger than the node expects.
+
+use std::{collections::BTreeMap, fs::File};
+
+use lsm_tree::{
+    AbstractTree as _, AnyTree, CompressionType, SeqNo, Table, TableId,
+    config::CompressionPolicy,
+    table::{Block, DataBlock, block::Header},
+};
+
+/// The compression of new tables. The default of `lsm_tree` depends on its Cargo features.
+pub(super) fn policy(compresses: bool) -> CompressionPolicy {
+    CompressionPolicy::all(if compresses { CompressionType::Lz4 } else { CompressionType::None })
+}
+
+/// The uncompressed sizes of the compressed tables of a tree.
+#[derive(Debug, Default)]
+pub(super) struct Sizes(BTreeMap<TableId, u64>);
+
+impl Sizes {
+    /// Reads the sizes of new tables, and returns the uncompressed size of the tree. A table that
+    /// cannot be read counts with its size on disk until the next call.
+    pub(super) fn update(&mut self, tree: &AnyTree) -> u64 {
+        let version = tree.current_version();
+        let size = |table: &Table| self.0.get(&table.id()).copied().or_else(|| read_size(table));
+        self.0 = version
+            .iter_tables()
+            .filter(|table| table.metadata.data_block_compression != CompressionType::None)
+            .filter_map(|table| Some((table.id(), size(table)?)))
+            .collect();
+        version.iter_tables().map(|table| self.of(table)).sum()
+    }
+
+    pub(super) fn of(&self, table: &Table) -> u64 {
+        self.0.get(&table.id()).copied().unwrap_or(table.metadata.file_size)
+    }
+}
+
+/// Reads a property that `lsm_tree` writes into each table, but does not load.
+fn read_size(table: &Table) -> Option<u64> {
+    let file = File::open(&*table.path).ok()?;
+    let block = Block::from_file(&file, table.regions.metadata, CompressionType::None).ok()?;
+    let size = DataBlock::new(block).point_read(b"user_data_size", SeqNo::MAX)?;
+    let headers_bytes = table.metadata.data_block_count * Header::serialized_len() as u64;
+    Some(u64::from_le_bytes(*size.value.first_chunk()?) + headers_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs,
+        ops::Bound::Unbounded,
+        sync::{
+            Arc,
+            atomic::{AtomicBool, Ordering},
+        },
+    };
+
+    use bytes::Bytes;
+    use conclave_consensus::{GroupId, SnapshotMeta};
+
+    use crate::{Checkpoint, LsmEngine, LsmOptions, StateEngine as _, StateStore};
+
+    const VALUE: &[u8] = &[7; 3000];
+
+    /// Replaces all values, and merges the tree into one table.
+    fn rewrite(store: &dyn StateStore) {
+        let checkpoint = Checkpoint { meta: SnapshotMeta::default(), record: Bytes::new() };
+        let mut run = (0..100).map(|key| (vec![key].into(), Some(VALUE.into())));
+        store.ingest(checkpoint, &mut run).unwrap();
+        store.reclaim();
+        while store.is_reclaiming() {
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn compression_waits_for_permission_and_does_not_change_the_reported_size() {
+        let root = tempfile::tempdir().unwrap();
+        let disk_bytes = || -> u64 {
+            let tables = fs::read_dir(root.path().join("group-1/generation-0/tables")).unwrap();
+            tables.filter_map(|table| Some(table.ok()?.metadata().ok()?.len())).sum()
+        };
+        let open = || LsmEngine::open(root.path(), &LsmOptions::default()).unwrap();
+        let (engine, is_allowed) = (open(), Arc::new(AtomicBool::new(false)));
+        let permission = Arc::clone(&is_allowed);
+        engine.compress_when(move || permission.load(Ordering::SeqCst));
+        let store = engine.store(GroupId(1), 0).unwrap();
+        rewrite(&*store);
+        let size_bytes = store.size_bytes();
+        assert!(disk_bytes() >= size_bytes && size_bytes > 300_000);
+
+        let view = store.view();
+        is_allowed.store(true, Ordering::SeqCst);
+        store.ingest(store.checkpoint().unwrap(), &mut std::iter::empty()).unwrap();
+        assert_eq!(view.scan(Unbounded).filter(Result::is_ok).count(), 100);
+        drop(view);
+        engine.shared.compactor.await_idle();
+        rewrite(&*store);
+        assert!(disk_bytes() < size_bytes / 10, "{}", disk_bytes());
+        assert_eq!(store.size_bytes(), size_bytes);
+
+        drop((store, engine));
+        let store = open().store(GroupId(1), 0).unwrap();
+        assert_eq!(
+            (store.size_bytes(), store.get(&[99]).unwrap()),
+            (size_bytes, Some(VALUE.into()))
+        );
+    }
+}
