@@ -3,10 +3,10 @@
 pub(crate) mod apply;
 pub(crate) mod calls;
 pub(crate) mod credentials;
-mod restore;
+pub(crate) mod restore;
 pub(crate) mod settings;
 pub(crate) mod shown;
-mod upload;
+pub(crate) mod upload;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use super::{Command, Failure, Run, import};
 
 /// Maximum time to wait for the answer to a change. Creating the first store of a cluster takes
 /// longest, because it needs an answer from every member.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SNAPSHOT: &str = "snapshot";
 const BUMP: &str = "bump-revision";
@@ -129,7 +129,10 @@ pub(super) const PURGE: Command = Command {
     summary: "Remove the data of a deleted store now. NAME can be its id. First revoke the \
               certificates of the store's clients. For an incomplete store, give its id.",
     connects: true,
-    flags: &[Flag::switch("force", "Also remove a store that has lost its quorum forever.")],
+    flags: &[Flag::switch(
+        "force",
+        "Also remove a store that has lost its quorum forever, or whose end is not in the archive.",
+    )],
     run: Run::Plain(purge),
 };
 

@@ -79,6 +79,8 @@ pub fn init_with_rotation(
         ("h2", http),
         ("hyper", http),
         ("hyper_util", http),
+        // This library logs each repeated request. The archive logs a failure once.
+        ("object_store", if level > http { level } else { level.min(LevelFilter::WARN) }),
     ]);
     tracing_subscriber::registry().with(layer.with_filter(filter)).try_init()?;
     if rotation.is_some() && !rotates {

@@ -14,6 +14,7 @@ use conclave_datadir::backup_list::Listed;
 use futures::stream::{self, StreamExt as _};
 use serde::Serialize;
 
+pub(crate) use self::plan::tombstones;
 use self::plan::{Choices, Plan};
 use super::upload::Upload;
 use super::{BUMP, BUMP_FLAG, CHANGE_TIMEOUT, calls};
@@ -74,10 +75,19 @@ async fn create(
 }
 
 /// Restores the settings of the cluster and its tombstones. Never opens a closed store `default`.
-async fn restore_cluster(client: &Client, saved: pb::ClusterChange) -> Result<(), Failure> {
+pub(crate) async fn restore_cluster(
+    client: &Client,
+    saved: pb::ClusterChange,
+    domain: Option<String>,
+) -> Result<(), Failure> {
+    if let Some(domain) = domain {
+        let set = |way, request| async move { StoresClient::new(way).set_domain(request).await };
+        client.ask_once(pb::SetDomainRequest { domain }, set).await?;
+    }
     let Some(closed) = saved.default_closed else { return Ok(()) };
     let mut change = pb::ClusterChange::default();
     change.default_closed = closed.then_some(true);
+    change.next_id_min = saved.next_id_min;
     calls::set_cluster(client, change).await?;
     for tombstones in saved.restore.chunks(TOMBSTONES_MAX) {
         let mut change = pb::ClusterChange::default();
@@ -116,13 +126,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             endpoints.rotate_left(1);
         }
         let known = calls::list(&clients[0], "").await?;
-        restore_cluster(&clients[0], cluster).await?;
-        if let Some(domain) = domain.filter(|_| known.domain.is_empty()) {
-            let set = |channel, request| async move {
-                StoresClient::new(channel).set_domain(request).await
-            };
-            clients[0].ask_once(pb::SetDomainRequest { domain }, set).await?;
-        }
+        restore_cluster(&clients[0], cluster, domain.filter(|_| known.domain.is_empty())).await?;
         let exists = |name: &str| {
             let mut stores = known.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
             stores.any(|store| store.name == name && store.state == "active")

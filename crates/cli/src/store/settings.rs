@@ -8,18 +8,18 @@ use conclave_config::{PERIOD_EXPECTED, format_period, parse_period};
 
 use crate::arguments::{Arguments, Flag, UsageError};
 
-pub(super) const QUOTA: Flag = Flag::new(
+pub(crate) const QUOTA: Flag = Flag::new(
     "quota-bytes",
     "SIZE",
     "Maximum size of the store, such as 2GiB. 0 means the --quota-backend-bytes of the members.",
 );
-pub(super) const CLIENTS: Flag = Flag::new(
+pub(crate) const CLIENTS: Flag = Flag::new(
     "client-cert-name",
     "NAME,...",
     "Serve only clients whose certificate has one of these common names or DNS names. These \
      clients cannot use other stores.",
 );
-pub(super) const REPLICAS: Flag = Flag::new(
+pub(crate) const REPLICAS: Flag = Flag::new(
     "replicas",
     "NUMBER",
     "Number of replicas: 1, 3, 5 or 7. 0 means three, or fewer in a smaller cluster.",
@@ -45,7 +45,7 @@ pub(super) const COMPACTION: Flag = Flag::new(
     "The history to keep, such as 1h or 1000revisions. With off, only clients compact. With \
      default, the --auto-compaction-retention of the members applies.",
 );
-pub(super) const ARCHIVE: Flag = Flag::new(
+pub(crate) const ARCHIVE: Flag = Flag::new(
     "archive",
     "on|off",
     "With off, the members do not upload the store to their --archive-url.",
@@ -129,7 +129,7 @@ pub(crate) fn read(
 }
 
 /// The change that a command line describes. Its first operand is the name of the store.
-pub(super) fn of(arguments: &Arguments) -> Result<pb::SetTenantRequest, UsageError> {
+pub(crate) fn of(arguments: &Arguments) -> Result<pb::SetTenantRequest, UsageError> {
     let value = |flag: &str| arguments.text(flag).map(str::to_owned);
     read(&arguments.operands()[0], &value).map_err(|(flag, expected)| UsageError::InvalidValue {
         flag,

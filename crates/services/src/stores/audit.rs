@@ -113,6 +113,9 @@ impl Details {
             .with("archive-keep-seconds", settings.archive_keep_seconds)
             .with("add-authority", settings.add_authorities.iter().map(|new| hex(&new.key)))
             .with("revoke-authority", settings.revoke_keys.iter().map(|key| hex(key)))
+            .with("archived-store", settings.origin.iter().map(|origin| origin.store))
+            .with("archived-at-ms", settings.origin.iter().map(|origin| origin.reached_ms))
+            .with("replaces", settings.origin.iter().map(|of| of.replaces).filter(|id| *id != 0))
             .with("protect", settings.protect.then_some(true))
     }
 
