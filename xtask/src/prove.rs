@@ -22,6 +22,8 @@ const HANDOVERS: u64 = 1_000_000;
 /// Number of random stores in the full test of permissions. The test creates users in each store
 /// and runs forty transactions on it.
 const GUARDED_STORES: u64 = 25_000;
+/// Number of recorded runs of the state engine in a full proof.
+const POWER_CUT_ROUNDS: u32 = 10;
 
 /// Bounds for the explorer, which runs a few replicas and tries every order of events. Each line is
 /// a separate run. Without `--states-max`, the explorer visits every state within the bounds.
@@ -92,6 +94,13 @@ pub(crate) enum Proof {
     /// Cut the power at every disk operation of a small log, with every possible result for the
     /// pending writes.
     CrashPoints,
+    /// Cut the power of the state engine during checkpoints, merges, snapshot installs and the
+    /// removal of stores (needs strace).
+    PowerCuts {
+        /// Number of recorded runs of the engine.
+        #[arg(long, default_value_t = POWER_CUT_ROUNDS)]
+        rounds: u32,
+    },
     /// Explore every schedule (order of events) of two and three replicas within small bounds, and
     /// some schedules within larger bounds.
     Explore {
@@ -149,10 +158,10 @@ pub(crate) enum Proof {
     /// Compile each published crate with the oldest compiler that its manifest allows. Installs
     /// these compilers with rustup.
     RustVersions,
-    /// Run all proofs: the released API, old compilers, crash points, exploration, placement,
-    /// users, two-phase commit, transactions across stores, transfers (if PostgreSQL is installed),
-    /// an upgrade, real programs, mutants, stores and locks. Then run five hundred simulated hours
-    /// and ten rounds of all scenarios on each engine.
+    /// Run all proofs: the released API, old compilers, crash points, power cuts, exploration,
+    /// placement, users, two-phase commit, transactions across stores, transfers (if PostgreSQL is
+    /// installed), an upgrade, real programs, mutants, stores and locks. Then run five hundred
+    /// simulated hours and ten rounds of all scenarios on each engine.
     All,
 }
 
@@ -167,6 +176,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
             scenarios(*rounds, scenario.as_deref(), *engine)
         }
         Proof::CrashPoints => crash_points(),
+        Proof::PowerCuts { rounds } => power_cuts(*rounds),
         Proof::Explore { bounds } => explore(bounds),
         Proof::Placement { seeds } => placement(seeds),
         Proof::Transactions => transactions::prove(),
@@ -183,6 +193,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
             released::semver()?;
             rust_versions::run()?;
             crash_points()?;
+            power_cuts(POWER_CUT_ROUNDS)?;
             explore(&[])?;
             placement("100000..110000")?;
             users()?;
@@ -263,6 +274,15 @@ fn crash_points() -> Result<()> {
     let mut sweep =
         command::cargo(["test", "--locked", "-p", "conclave-sim", "--test", "crash_points"]);
     command::run(sweep.args(["--", "--ignored", "--nocapture"]))
+}
+
+fn power_cuts(rounds: u32) -> Result<()> {
+    let has_strace = std::process::Command::new("strace").arg("-V").output().is_ok();
+    ensure!(has_strace, "strace is missing: run this proof on Linux, and install strace");
+    let mut cuts =
+        command::cargo(["test", "--locked", "-p", "conclave-storage", "--test", "killed"]);
+    cuts.args(["--", "--ignored", "--nocapture", "a_power_cut_loses_no_completed_change"]);
+    command::run(cuts.env("CONCLAVE_POWER_CUT_ROUNDS", rounds.to_string()))
 }
 
 fn explore(bounds: &[String]) -> Result<()> {

@@ -1,10 +1,13 @@
 //! Kills a process while its state store ingests a checkpoint, and checks the store afterwards.
+//! [`power_cut`] also loses the changes that were not synced.
 //!
 //! This test is a separate program, because its child processes would disturb other tests. For a
 //! moment, a new child holds all open files of its parent, including lock files. So another test in
 //! the same program could find that its own directory is still locked.
 
 #![allow(clippy::unwrap_used)] // A test fails at the line with the error.
+
+mod power_cut;
 
 use std::{
     io::{BufRead, BufReader},
