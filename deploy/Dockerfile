@@ -1,4 +1,5 @@
-# An image that contains only the program. Build it in the root folder of the repository:
+# An image that contains only the program and the public certificate authorities. Build it in the
+# root folder of the repository:
 #
 #   docker build --file deploy/Dockerfile --tag conclave .
 
@@ -13,6 +14,8 @@ RUN mkdir /data
 
 FROM scratch
 COPY --from=build /src/target/release/conclave /conclave
+# For the connection to the bucket of --archive-url.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # A new volume gets the owner of this folder.
 COPY --from=build --chown=1001:1001 /data /var/lib/conclave
 USER 1001:1001

@@ -66,6 +66,10 @@ struct Report {
     checked_stores: Option<u32>,
     /// The number of stores about which no member with a replica reports.
     unknown_stores: u32,
+    /// The number of stores with an archive.
+    archived_stores: u32,
+    /// The largest lag of these archives.
+    archive_lag_seconds: u64,
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -85,8 +89,11 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         .map(|of| Problem::of_members(&of.severity, of.what, remedy(&of.remedy, arguments)));
     let mut problems: Vec<_> = several_clusters(&clusters).into_iter().chain(problems).collect();
     let (mut checked_stores, mut unknown_stores) = (None, 0);
+    let (mut archived_stores, mut archive_lag_seconds) = (0, 0);
     match fleet {
         Ok(Some(fleet)) => {
+            (archived_stores, archive_lag_seconds) =
+                (fleet.archived_count, fleet.archive_lag_seconds);
             (checked_stores, unknown_stores) = (Some(fleet.checked_count), fleet.unknown_count);
             // A named store describes its problem better than the members do.
             for (kind, words) in SHOWN_BY_MEMBERS {
@@ -121,6 +128,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         members: found.members,
         checked_stores,
         unknown_stores,
+        archived_stores,
+        archive_lag_seconds,
     };
     format.print(&report, || report.text())?;
     Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -241,6 +250,9 @@ impl Report {
             }
         };
         text.push_str(&format!("\n{}{stores}", table(&rows)));
+        if let (count @ 1.., lag) = (self.archived_stores, self.archive_lag_seconds) {
+            text.push_str(&format!("\nArchived stores: {count}. The largest lag is {lag} s.\n"));
+        }
         for Problem { what, remedy, .. } in &self.notes {
             let (what, remedy) = (shown(what.as_bytes()), shown(remedy.as_bytes()));
             text.push_str(&format!("\nNote: {what}\n  {remedy}\n"));

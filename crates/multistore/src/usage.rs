@@ -138,6 +138,7 @@ impl NodeStores {
             }
         }
         let mut metrics = self.maintenance.usage.lock().collect(all, Instant::now());
+        metrics.archive = self.archive_metrics(&facts);
         metrics.facts = facts;
         metrics.wrong_replicas = self.maintenance.hash_checks.wrong_replicas.value();
         metrics.backups =

@@ -116,6 +116,16 @@ backup:
   size: 8Gi
   annotations: {}
 
+# The members upload all changes, so that each store can be restored to a chosen moment.
+archive:
+  # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Empty means no archive.
+  url: ""
+  # A secret with the cloud's variables, such as AWS_ACCESS_KEY_ID. With a workload identity, set
+  # serviceAccount.name instead.
+  existingSecret: ""
+  interval: 1m
+  keep: 7d
+
 # Creates a new cluster from a snapshot. README.md has the steps.
 startFromSnapshot:
   enabled: false

@@ -192,3 +192,53 @@ tests:
             exp_annotations:
               summary: A disk is almost full.
               description: "a refuses new data. Free some space, or enlarge the disk."
+  # Only one of the two replicas of `u` reports a lag.
+  - interval: 1m
+    input_series:
+      - series: 'conclave_store_problem{instance="a",store="t",problem="archive-lags"}'
+        values: 1+0x10
+      - series: 'conclave_store_problem{instance="a",store="t",problem="archive-fails"}'
+        values: 1+0x10
+      - series: 'conclave_store_problem{instance="a",store="t",problem="archive-gap"}'
+        values: 1+0x10
+      - series: 'conclave_store_problem{instance="a",store="t",problem="archive-differs"}'
+        values: 1+0x10
+      - series: 'conclave_store_problem{instance="a",store="u",problem="archive-lags"}'
+        values: 1+0x10
+      - series: 'conclave_store_problem{instance="a",store="u",problem="archive-fails"}'
+        values: 1+0x10
+      - series: 'conclave_store_archive_lag_seconds{instance="a",store="t"}'
+        values: 1+0x10
+      - series: 'conclave_store_archive_lag_seconds{instance="a",store="u"}'
+        values: 1+0x10
+      - series: 'conclave_store_archive_lag_seconds{instance="b",store="u"}'
+        values: 1+0x10
+    alert_rule_test:
+      - alertname: ConclaveArchiveLags
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t}
+            exp_annotations:
+              summary: The archive of a store lags.
+              description: "The archive lacks recent changes of the store t. `conclave status` names the cause."
+      - alertname: ConclaveArchiveFails
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: A member cannot use the archive.
+              description: "Check the bucket, and the credentials of a."
+      - alertname: ConclaveArchiveGap
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t}
+            exp_annotations:
+              summary: The archive of a store has a new gap.
+              description: "Some moments of the store t cannot be restored. `conclave archive list` shows them."
+      - alertname: ConclaveArchiveDiffers
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The members do not share one archive.
+              description: "Give all members the same --archive-url. A directory must be on a shared file system."

@@ -57,6 +57,7 @@ fn cases() -> Vec<Json> {
         }),
         json!({
             "backup": { "enabled": true },
+            "archive": { "url": "s3://b/p", "existingSecret": "keys", "keep": "30d" },
             "autoCompactionRetention": 8,
             "persistence": { "storageClass": "-", "annotations": { "a": "b" } },
         }),
@@ -155,6 +156,9 @@ fn check_settings(members: &Json) -> Result<()> {
         });
         let config = configuration(own)?;
         ensure!(config.name == pod && config.initial_cluster.len() as u64 == count, "{config:?}");
+        let secret = word(members, "/spec/template/spec/containers/0/envFrom/0/secretRef/name");
+        let days = config.archive.map(|archive| archive.keep.as_secs() / 86_400);
+        ensure!(days == (secret == "keys").then_some(30), "the archive keeps {days:?} days");
     }
     Ok(())
 }

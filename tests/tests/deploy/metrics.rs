@@ -16,9 +16,13 @@ use super::helm::{file, folder};
 
 /// The prefixes in the names of a node's metrics.
 const PREFIXES: [&str; 5] = ["conclave_", "etcd_", "grpc_server_", "os_", "process_"];
-/// Metrics that have samples only while something is wrong.
-const RARE: [&str; 3] =
-    ["etcd_debugging_server_alarms", "conclave_store_problem", "conclave_store_damage_age_seconds"];
+/// Metrics that have samples only while something is wrong, or only with an archive.
+const RARE: [&str; 4] = [
+    "etcd_debugging_server_alarms",
+    "conclave_store_problem",
+    "conclave_store_damage_age_seconds",
+    "conclave_store_archive_lag_seconds",
+];
 /// The metrics that etcd's alert rules and dashboards use.
 const USED_WITH_ETCD: &str = include_str!("etcd_metrics.txt");
 /// Labels that Prometheus adds.

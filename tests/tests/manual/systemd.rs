@@ -56,7 +56,10 @@ impl Unit {
         }
         let mut text = machine.adapt(&self.words("Environment").join("\n"))?;
         for file in self.words("EnvironmentFile") {
-            text = format!("{text}\n{}", fs::read_to_string(machine.path(file))?);
+            let path = machine.path(file.trim_start_matches('-'));
+            if path.exists() || !file.starts_with('-') {
+                text = format!("{text}\n{}", fs::read_to_string(path)?);
+            }
         }
         let mut writable: Vec<_> = self.writable().iter().map(|path| machine.path(path)).collect();
         writable.retain(|directory| directory.exists());

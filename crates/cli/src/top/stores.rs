@@ -30,8 +30,8 @@ pub(crate) const STORES: Command = Command {
         Flag::new(
             "sort",
             "COLUMN",
-            "The order: health, name, size, quota, memory, requests, refused, work or waiting. \
-             Default: health, and then work.",
+            "The order: health, name, size, quota, memory, requests, refused, work, waiting or \
+             archive. Default: health, and then work.",
         ),
         Flag::new("search", "TEXT", "Show only stores with this text in their name or health."),
     ],
@@ -78,13 +78,14 @@ impl FromStr for Order {
             "refused" => |store| store.refusals_per_second,
             "work" => |store| store.work,
             "waiting" => |store| store.waiting,
+            "archive" => |store| store.archive_lag_seconds.map_or(-1.0, |lag| lag as f64),
             _ => return Err(EXPECTED),
         })))
     }
 }
 
 const EXPECTED: &str =
-    "expected health, name, size, quota, memory, requests, refused, work or waiting";
+    "expected health, name, size, quota, memory, requests, refused, work, waiting or archive";
 
 fn severity(store: &pb::FleetStore) -> f64 {
     let known = ["well", "unknown", "warning", "critical"];
@@ -150,6 +151,7 @@ fn view(fleet: &pb::FleetResponse, problems_max: usize) -> View {
         ..0.05 => "-".to_owned(),
         millis => format!("{} {resource}", rate(millis)),
     };
+    let (archive, no_lag) = if fleet.archived_count > 0 { ("ARCHIVE LAG", "-") } else { ("", "") };
     let row = |store: &pb::FleetStore| {
         [
             store.name.clone(),
@@ -162,6 +164,7 @@ fn view(fleet: &pb::FleetResponse, problems_max: usize) -> View {
             time(store.waiting, &store.waiting_resource),
             rate(store.refusals_per_second),
             shown(store.leader.as_bytes()),
+            store.archive_lag_seconds.map_or(no_lag.to_owned(), |lag| format!("{lag}s")),
         ]
     };
     let titles = [
@@ -175,6 +178,7 @@ fn view(fleet: &pb::FleetResponse, problems_max: usize) -> View {
         "WAIT MS/S",
         "REFUSED/S",
         "LEADER",
+        archive,
     ];
     view.table(titles, fleet.stores.iter().map(row).collect());
     if fleet.stores.is_empty() {
@@ -200,6 +204,7 @@ fn json(fleet: &pb::FleetResponse) -> Value {
             "refusals_per_second": of.refusals_per_second,
             "work": of.work, "work_resource": of.work_resource,
             "waiting": of.waiting, "waiting_resource": of.waiting_resource,
+            "archive_lag_seconds": of.archive_lag_seconds,
         })
     };
     json!({

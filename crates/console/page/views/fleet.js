@@ -4,7 +4,7 @@ import { write } from '../parts/address.js';
 import { button, el } from '../parts/dom.js';
 import { call, readOnce, repeat } from '../parts/request.js';
 import { table, update } from '../parts/table.js';
-import { count, micros, rate, size, some } from '../parts/units.js';
+import { count, micros, rate, size, some, span } from '../parts/units.js';
 import { fill, problemCard } from './now.js';
 
 const SECONDS = 3;
@@ -78,6 +78,12 @@ const COLUMNS = {
     about: 'how long the store waits for shared resources in each second',
     value: number('waiting'),
     cell: time('waiting'),
+  },
+  archive: {
+    title: 'Archive',
+    about: 'the time since the archive last had all changes',
+    value: (row) => Number(row.archive_lag_seconds ?? -1),
+    cell: ({ archive_lag_seconds: lag }) => (lag === undefined ? '–' : span(lag * 1000)),
   },
 };
 

@@ -1,5 +1,7 @@
 //! Decides what is wrong with a store, and what an operator can do.
 
+pub(super) mod archive;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_catalog::{CATALOG, DEFAULT};
@@ -56,6 +58,10 @@ pub(super) enum Kind {
     DamagedReplica,
     Refusals,
     BackupFails,
+    ArchiveDiffers,
+    ArchiveFails,
+    ArchiveLags,
+    ArchiveGap,
     FollowingStopped,
     AlmostFull,
     MissingReplicas,
@@ -74,6 +80,10 @@ impl Kind {
             Self::DamagedReplica => "damaged-replica",
             Self::Refusals => "refusals",
             Self::BackupFails => "backup-fails",
+            Self::ArchiveDiffers => "archive-differs",
+            Self::ArchiveFails => "archive-fails",
+            Self::ArchiveLags => "archive-lags",
+            Self::ArchiveGap => "archive-gap",
             Self::FollowingStopped => "following-stopped",
             Self::AlmostFull => "almost-full",
             Self::MissingReplicas => "missing-replicas",
@@ -147,6 +157,7 @@ pub(super) fn judge(views: &[View], names: &Names, now: u64) -> Vec<Finding> {
     case.data();
     views.iter().for_each(|view| case.machine(view));
     case.refusals();
+    case.archive();
     case.credentials(now);
     case.following(now);
     case.found.sort();

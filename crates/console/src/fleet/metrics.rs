@@ -1,5 +1,5 @@
 //! Writes the few metrics that cover every store. Problems and refusals have samples only where
-//! they occur, so a healthy store costs at most nine series.
+//! they occur, so a healthy store costs at most ten series.
 
 use std::slice;
 
@@ -94,6 +94,7 @@ impl Console {
                 out.sample(name, &[("store", &view.facts.name), ("problem", &kind.name())], 1);
             }
         }
+        expose_archive(out, stores);
         // A rebuild often ends between two scrapes.
         let name = "conclave_store_damage_age_seconds";
         out.family(name, "gauge", "The time since this member last found damage in its replica.");
@@ -110,4 +111,19 @@ impl Console {
             }
         }
     }
+}
+
+fn expose_archive(out: &mut Exposition, stores: &StoresMetrics) {
+    let name = "conclave_store_archive_lag_seconds";
+    out.family(name, "gauge", "The time since the archive last had all changes.");
+    for store in &stores.facts {
+        if let Some(lag) = store.archive.as_ref().and_then(|archive| archive.lag_seconds) {
+            out.sample(name, &[("store", &store.name)], lag);
+        }
+    }
+    let Some(of) = stores.archive else { return };
+    out.counter("conclave_archive_requests_total", "Requests to the bucket.", of.requests);
+    out.counter("conclave_archive_failures_total", "Failed requests to the bucket.", of.failures);
+    out.counter("conclave_archive_uploaded_bytes_total", "Uploaded bytes.", of.uploaded_bytes);
+    out.gauge("conclave_archive_kept_bytes", "Changes that wait for their upload.", of.kept_bytes);
 }

@@ -79,7 +79,9 @@ impl Console {
         let mut views = self.gather(id).await.views;
         // These errors contain paths of the nodes, which can belong to other stores.
         for View { facts, .. } in views.values_mut().flatten() {
-            for error in [&mut facts.damage, &mut facts.backup_error].into_iter().flatten() {
+            let of_archive =
+                facts.archive.iter_mut().flat_map(|of| [&mut of.error, &mut of.probe_error]);
+            for error in of_archive.chain([&mut facts.damage, &mut facts.backup_error]).flatten() {
                 "its log has the reason".clone_into(error);
             }
         }
@@ -184,6 +186,8 @@ fn overview(
         }
         if id != CATALOG.0 {
             fleet.unknown_count += u32::from(row.health == UNKNOWN);
+            fleet.archived_count += u32::from(row.archive_lag_seconds.is_some());
+            fleet.archive_lag_seconds = fleet.archive_lag_seconds.max(row.archive_lag_seconds());
             fleet.stores.extend(visible(id).then_some(row));
         }
     }
@@ -207,6 +211,7 @@ fn row(views: &[View], findings: &[Finding], names: &Names) -> pb::FleetStore {
     row.problems.dedup();
     row.is_following = replicas().any(|replica| replica.followed_at.is_some());
     row.leader = names.of(views.iter().find(|view| view.leads()).map(|view| view.member));
+    row.archive_lag_seconds = judge::archive::lag_seconds(views);
     row.keys = replicas().map(|replica| replica.keys).max().unwrap_or_default();
     if let Some(largest) = replicas().max_by_key(|replica| replica.size_bytes) {
         (row.size_bytes, row.quota_bytes) = (largest.size_bytes, largest.quota_bytes);

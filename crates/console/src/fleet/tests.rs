@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use conclave_fair::{Budget, Limit, Resource};
-use conclave_metrics::ReplicaFacts;
+use conclave_metrics::{ArchiveFacts, ReplicaFacts};
 use tokio::time::Instant;
 
 use super::*;
@@ -13,6 +13,12 @@ type Change = fn(&mut Vec<View>);
 
 fn replica(view: &mut View) -> &mut ReplicaFacts {
     view.facts.replica.get_or_insert_default()
+}
+
+fn archive(view: &mut View) -> &mut ArchiveFacts {
+    let archive = view.facts.archive.get_or_insert_default();
+    archive.interval_seconds = 60;
+    archive
 }
 
 /// A store with replicas on the first three of four members. The first member leads.
@@ -83,6 +89,16 @@ fn each_problem_has_its_kind_cause_and_remedy() {
         (|all| replica(&mut all[1]).is_corrupt = true, "critical corrupt", "CORRUPT"),
         (|all| replica(&mut all[1]).disk_stall_seconds = 5, "critical disk-hangs", "n2 hangs"),
         (|all| all[2].facts.backup_error = Some("x".into()), "warning backup-fails", "failed: x"),
+        (|all| archive(&mut all[0]).lag_seconds = Some(151), "warning archive-lags", "150s behind"),
+        // One replica has missed the news of an upload.
+        (
+            |all| (0..2).for_each(|at| archive(&mut all[at]).lag_seconds = Some([999, 150][at])),
+            "well ",
+            "archived_count: 1, archive_lag_seconds: 150",
+        ),
+        (|all| archive(&mut all[1]).error = Some("s20".into()), "warning archive-fails", "n2: s20"),
+        (|all| archive(&mut all[0]).gap_age_seconds = Some(9), "warning archive-gap", "list"),
+        (|all| archive(&mut all[0]).gap_age_seconds = Some(3_600), "well ", ""),
         (|all| all[3].usage.limits = vec!["watches".into()], "warning refusals", "--max-watches"),
         (|all| all[0].facts.awaits_snapshot = true, "warning incomplete", "purge 20"),
         (
@@ -105,6 +121,18 @@ fn each_problem_has_its_kind_cause_and_remedy() {
         assert_eq!(hidden.problems.len(), row.problems.len());
         assert!(!format!("{hidden:?}").contains("s20"), "{hidden:?}");
     }
+}
+
+#[test]
+fn a_member_with_another_archive_is_told_from_one_that_cannot_write() {
+    let (_, views) = store(DEFAULT.0, |all| {
+        archive(&mut all[0]).unseen_members = vec![2, 3];
+        archive(&mut all[1]);
+        archive(&mut all[2]).probe_error = Some("refused".into());
+    });
+    let [differs, fails] = &judge(&views, &names(), 0)[..] else { panic!() };
+    assert!(differs.cause.ends_with(": n1 sees nothing from n2; n4 has no --archive-url."));
+    assert_eq!(fails.cause, "Archiving fails on n3: refused.");
 }
 
 #[test]

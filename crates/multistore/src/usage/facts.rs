@@ -7,7 +7,7 @@ use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Node, Store};
 use conclave_config::Quota;
 use conclave_consensus::GroupId;
 use conclave_membership::group::Group;
-use conclave_metrics::{ReplicaFacts, StoreFacts};
+use conclave_metrics::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts};
 
 use crate::{NodeStores, replicas::HostedReplica};
 
@@ -17,25 +17,51 @@ const CATALOG_NAME: &str = "(catalog)";
 /// What the facts of all stores have in common.
 pub(super) struct Survey<'a> {
     stores: &'a NodeStores,
-    /// This node, and the connected nodes that answer.
     reachable: BTreeSet<u64>,
     nodes: Vec<Node>,
     disk_stall_seconds: u64,
 }
 
-impl<'a> Survey<'a> {
-    pub(super) fn new(stores: &'a NodeStores) -> Self {
-        let peers = stores.node.transport.stats().peers;
+impl NodeStores {
+    fn archive_facts(&self, group: GroupId) -> Option<ArchiveFacts> {
+        let progress = self.archive()?.archiver.progress(group)?;
+        let mut facts = ArchiveFacts::default();
+        facts.lag_seconds = Some(progress.lag.as_secs());
+        facts.interval_seconds = progress.interval.as_secs();
+        facts.gap_age_seconds = progress.gap_age.map(|age| age.as_secs());
+        facts.error = progress.error;
+        Some(facts)
+    }
+
+    pub(super) fn archive_metrics(&self, stores: &[StoreFacts]) -> Option<ArchiveMetrics> {
+        let archiver = &self.archive()?.archiver;
+        let (counts, mut metrics) = (archiver.counts(), ArchiveMetrics::default());
+        (metrics.requests, metrics.failures) = (counts.requests, counts.failures);
+        metrics.uploaded_bytes = counts.bytes;
+        let all = stores.iter().filter_map(|store| archiver.progress(GroupId(store.id)));
+        metrics.kept_bytes = all.map(|progress| progress.kept_bytes).sum();
+        Some(metrics)
+    }
+
+    /// This node, and the connected nodes that answer.
+    pub(crate) fn reachable(&self) -> BTreeSet<u64> {
+        let peers = self.node.transport.stats().peers;
         let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
         let mut reachable: BTreeSet<u64> = connected.map(|peer| peer.node.0).collect();
         // A frozen process keeps its connections.
-        for member in stores.node.members.silent() {
+        for member in self.node.members.silent() {
             reachable.remove(&member);
         }
-        reachable.insert(stores.place.node);
+        reachable.insert(self.place.node);
+        reachable
+    }
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn new(stores: &'a NodeStores) -> Self {
         Self {
             stores,
-            reachable,
+            reachable: stores.reachable(),
             nodes: stores.catalog.get().map(|catalog| catalog.reader.nodes()).unwrap_or_default(),
             disk_stall_seconds: stores.handle.log_stalled_for().as_secs(),
         }
@@ -47,6 +73,11 @@ impl<'a> Survey<'a> {
         let wanted = facts.voters;
         add_data(&mut facts, &store.group, self.stores.node.config.quota, wanted);
         facts.backup_error = store.backup_error();
+        if let Some(archive) = self.stores.archive() {
+            let of = facts.archive.get_or_insert_default();
+            (of.unseen_members, of.probe_error) = (archive.probe.unseen(), archive.probe.error());
+            of.error = archive.start_error.lock().clone().or(of.error.take());
+        }
         facts
     }
 
@@ -98,6 +129,7 @@ impl<'a> Survey<'a> {
             replica.leader = group.role().leader.map(|node| node.0);
             replica.disk_stall_seconds = self.disk_stall_seconds;
             facts.replica = Some(replica);
+            facts.archive = self.stores.archive_facts(id);
             let membership = group.membership.borrow();
             for node in membership.voters.iter().filter_map(|voter| membership.nodes.get(voter)) {
                 facts.voters += 1;

@@ -127,6 +127,40 @@ groups:
         annotations:
           summary: A member cannot save back-ups of a store.
           description: "{{ $labels.instance }} cannot save the store {{ $labels.store }}. Check that --backup-dir is writable and has space."
+      - alert: ConclaveArchiveLags
+        # A single replica can have missed the news of an upload.
+        expr: >-
+          count by (cluster, namespace, job, store) (conclave_store_problem{problem="archive-lags"})
+          >= count by (cluster, namespace, job, store) (conclave_store_archive_lag_seconds)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The archive of a store lags.
+          description: "The archive lacks recent changes of the store {{ $labels.store }}. `conclave status` names the cause."
+      - alert: ConclaveArchiveFails
+        expr: max without (store, problem) (conclave_store_problem{problem="archive-fails"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member cannot use the archive.
+          description: "Check the bucket, and the credentials of {{ $labels.instance }}."
+      - alert: ConclaveArchiveGap
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="archive-gap"})
+        labels:
+          severity: warning
+        annotations:
+          summary: The archive of a store has a new gap.
+          description: "Some moments of the store {{ $labels.store }} cannot be restored. `conclave archive list` shows them."
+      - alert: ConclaveArchiveDiffers
+        expr: max by (cluster, namespace, job) (conclave_store_problem{problem="archive-differs"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The members do not share one archive.
+          description: "Give all members the same --archive-url. A directory must be on a shared file system."
       - alert: ConclaveReplicaDamaged
         # A rebuild often ends between two scrapes, but the disk still needs a check.
         expr: max without (problem) (conclave_store_problem{problem="damaged-replica"}) or conclave_store_damage_age_seconds < 3600

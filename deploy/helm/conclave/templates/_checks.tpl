@@ -63,6 +63,14 @@ would have less protection than the operator expects. */ -}}
 {{- end -}}
 {{- end -}}
 
+{{- with .Values.archive -}}
+{{- if and .existingSecret (not .url) -}}
+{{- fail "archive.existingSecret needs archive.url" -}}
+{{- else if and (hasPrefix "file:" (default "" .url)) (not $.Values.extraVolumeMounts) -}}
+{{- fail "a directory in archive.url needs a volume that all members share: set extraVolumes and extraVolumeMounts" -}}
+{{- end -}}
+{{- end -}}
+
 {{- $backup := .Values.backup -}}
 {{- with .Values.startFromSnapshot -}}
 {{- if and (or .enabled .existingClaim .snapshotFilename) (not (and .enabled .existingClaim .snapshotFilename)) -}}

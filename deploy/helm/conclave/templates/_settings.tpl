@@ -113,6 +113,12 @@ the prefix CONCLAVE_ in extraEnvVars overrides them. */ -}}
   value: {{ int .keep | quote }}
 {{- end }}
 {{- end }}
+{{- if (.Values.archive).url }}
+{{- range $name, $value := pick .Values.archive "url" "interval" "keep" }}
+- name: CONCLAVE_ARCHIVE_{{ upper $name }}
+  value: {{ quote $value }}
+{{- end }}
+{{- end }}
 {{- range .Values.extraEnvVars }}
 - {{- omit . "value" | toYaml | nindent 2 }}
   {{- if hasKey . "value" }}

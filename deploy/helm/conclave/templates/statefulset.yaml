@@ -101,13 +101,14 @@ spec:
       containers:
         - name: conclave
           {{- include "conclave.container" . | nindent 10 }}
-          {{- if or .Values.extraEnvVarsCM .Values.extraEnvVarsSecret }}
+          {{- $secrets := compact (list (.Values.archive).existingSecret .Values.extraEnvVarsSecret) }}
+          {{- if or .Values.extraEnvVarsCM $secrets }}
           envFrom:
             {{- with .Values.extraEnvVarsCM }}
             - configMapRef:
                 name: {{ quote . }}
             {{- end }}
-            {{- with .Values.extraEnvVarsSecret }}
+            {{- range $secrets }}
             - secretRef:
                 name: {{ quote . }}
             {{- end }}

@@ -1,0 +1,87 @@
+//! Decides what is wrong with the archive of a store.
+
+use std::collections::BTreeMap;
+
+use conclave_catalog::DEFAULT;
+use conclave_config::format_period;
+
+use super::{Case, Kind, View};
+
+/// An archive lags if it is two intervals and this time behind.
+const UPLOAD_SECONDS: u64 = 30;
+/// A gap counts as a problem for this long.
+const GAP_SECONDS: u64 = 3_600;
+
+/// How far the archive of a store is behind. A replica can have missed the news of an upload, so
+/// the smallest value is right.
+pub(in crate::fleet) fn lag_seconds(views: &[View]) -> Option<u64> {
+    views.iter().filter_map(|view| view.facts.archive.as_ref()?.lag_seconds).min()
+}
+
+impl Case<'_> {
+    pub(super) fn archive(&mut self) {
+        let views = self.views;
+        let all = || views.iter().filter_map(|of| Some((of.member, of.facts.archive.as_ref()?)));
+        let Some(interval) = all().map(|(_, of)| of.interval_seconds).max() else { return };
+        let mut errors = BTreeMap::<&str, Vec<u64>>::new();
+        for (member, of) in all() {
+            if let Some(error) = of.probe_error.as_ref().or(of.error.as_ref()) {
+                errors.entry(error).or_default().push(member);
+            }
+        }
+        for (error, members) in errors {
+            self.add(
+                Kind::ArchiveFails,
+                format!("Archiving fails on {}: {error}.", self.names.of(members)),
+                "Check the bucket of --archive-url, its free space, and the members' credentials. \
+                 The members try again by themselves.",
+            );
+        }
+        let limit = interval.saturating_mul(2).saturating_add(UPLOAD_SECONDS);
+        if lag_seconds(views).is_some_and(|lag| lag > limit) {
+            self.add(
+                Kind::ArchiveLags,
+                format!("The archive is more than {} behind.", format_period(limit)),
+                "Check the bucket, and the network to it. `conclave store top --sort=archive` \
+                 shows the lag of each store.",
+            );
+        }
+        if all().any(|(_, of)| of.gap_age_seconds.is_some_and(|age| age < GAP_SECONDS)) {
+            self.add(
+                Kind::ArchiveGap,
+                "The archive got a gap in the last hour, so some moments cannot be restored.",
+                "The archive continues by itself. \"conclave archive list URL\" shows the gap.",
+            );
+        }
+        if self.store.id == DEFAULT.0 {
+            self.same_archive();
+        }
+    }
+
+    fn same_archive(&mut self) {
+        let (views, names) = (self.views, self.names);
+        // A member that cannot write has another problem.
+        let fails = |id: u64| {
+            let view = views.iter().find(|view| view.member == id);
+            view.and_then(|view| view.facts.archive.as_ref()?.probe_error.as_ref()).is_some()
+        };
+        let describe = |View { member, facts, .. }: &View| {
+            let member = names.of([*member]);
+            let Some(archive) = &facts.archive else {
+                return Some(format!("{member} has no --archive-url"));
+            };
+            let unseen = names.of(archive.unseen_members.iter().copied().filter(|id| !fails(*id)));
+            (!unseen.is_empty()).then(|| format!("{member} sees nothing from {unseen}"))
+        };
+        let mut found: Vec<_> = views.iter().filter_map(describe).collect();
+        found.sort();
+        if !found.is_empty() {
+            self.add(
+                Kind::ArchiveDiffers,
+                format!("The members do not share one archive: {}.", found.join("; ")),
+                "Give all members the same --archive-url. A directory must be on a file system \
+                 that they share.",
+            );
+        }
+    }
+}
