@@ -10,10 +10,11 @@ use std::{
 };
 
 use conclave_sim::{
+    check::Violation,
     clock::{MS, SECOND, SimTime},
     command_line,
     engine::Engine,
-    stores::{Counters, Outcome, Run, run, run_twice},
+    stores::{ArchiveCounters, Counters, Outcome, Run, run, run_archived, run_twice},
 };
 
 const USAGE: &str = "\
@@ -21,7 +22,7 @@ Runs a simulated cluster whose stores are created, moved and deleted under fault
                      no data is lost.
 
 Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [--threads N] \
-                     [--once] [--calm] [--bad-disks]
+                     [--once] [--calm] [--bad-disks] [--archive]
                        [--transactions N [--committed N]] [--mutant NAME] [--brief | --verbose]
        conclave-stores [--transactions N] --mutants
 
@@ -34,6 +35,7 @@ Usage: conclave-stores --seeds A..B [--engine NAME] [--seconds N] [--hours N] [-
   --once          run each seed once instead of twice
   --calm          no faults, and no store is deleted
   --bad-disks     the disks of the logs also become full, fail to sync, flip bits and lose writes
+  --archive       the nodes upload to a bucket with faults, and restores from it are checked
   --transactions N  N teams of about 15 clients run transactions over several stores; each team \
                      has its own keys
   --committed N   stop after N transactions over several stores, even if seeds are left
@@ -58,6 +60,7 @@ struct Arguments {
     committed: u64,
     threads: NonZeroUsize,
     once: bool,
+    archives: bool,
     brief: bool,
     lists_mutants: bool,
     run: Run,
@@ -71,6 +74,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Arguments, Strin
         committed: u64::MAX,
         threads: NonZeroUsize::MIN,
         once: false,
+        archives: false,
         brief: false,
         lists_mutants: false,
         run: Run::of(0),
@@ -94,6 +98,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Arguments, Strin
                     value()?.parse().map_err(|_| "--threads needs a number above 0")?;
             }
             "--once" => parsed.once = true,
+            "--archive" => parsed.archives = true,
             "--calm" => parsed.run.calm = true,
             "--bad-disks" => parsed.run.bad_disks = true,
             "--transactions" => {
@@ -156,6 +161,7 @@ struct Total {
     failed: u64,
     simulated: SimTime,
     counters: Counters,
+    archive: Option<ArchiveCounters>,
 }
 
 /// Runs the seeds on several threads. Returns true if all checks passed.
@@ -164,9 +170,25 @@ fn run_all(arguments: &Arguments) -> bool {
     let run_seed = |seed| {
         let engine = arguments.engine.unwrap_or(Run::of(seed).engine);
         let plan = Run { seed, engine, ..arguments.run };
-        (if arguments.once { run(&plan) } else { run_twice(&plan) }, plan)
+        if !arguments.archives {
+            return (if arguments.once { run(&plan) } else { run_twice(&plan) }, plan, None);
+        }
+        let (mut outcome, archive) = run_archived(&plan);
+        if !arguments.once
+            && run_archived(&Run { print: false, ..plan }) != (outcome.clone(), archive)
+        {
+            outcome.violation = Some(Violation {
+                invariant: "determinism",
+                what: "two runs of the seed differ".to_owned(),
+            });
+        }
+        (outcome, plan, Some(archive))
     };
-    command_line::run_seeds(&arguments.seeds, arguments.threads, run_seed, |(outcome, plan)| {
+    command_line::run_seeds(&arguments.seeds, arguments.threads, run_seed, |result| {
+        let (outcome, plan, archive) = result;
+        if let Some(counters) = archive {
+            total.archive.get_or_insert_default().add(&counters);
+        }
         total.take(&plan, &outcome, arguments.brief);
         (total.failed == 0 || !has_mutant(&plan))
             && total.simulated < arguments.limit
@@ -190,7 +212,7 @@ impl Total {
     fn new() -> Self {
         let (began, counters) = (Instant::now(), Counters::default());
         let report_at = began + REPORT_EVERY;
-        Self { began, report_at, seeds: 0, failed: 0, simulated: 0, counters }
+        Self { began, report_at, seeds: 0, failed: 0, simulated: 0, counters, archive: None }
     }
 
     fn print(&self, title: &str) {
@@ -203,6 +225,13 @@ impl Total {
         println!("       {}", line(counters));
         if counters.transactions > 0 {
             println!("       {}", transactions(counters));
+        }
+        if let Some(c) = self.archive {
+            println!(
+                "       {} failed requests to the bucket, {} gaps, {} restores ({} held back, {} \
+                 parts settled), {} refused for other stores, {} sums checked",
+                c.failures, c.gaps, c.restores, c.held_back, c.settled, c.conflicts, c.sums
+            );
         }
     }
 
@@ -228,8 +257,9 @@ impl Total {
             println!("seed {seed}: VIOLATION after {after} ms\n  {violation}");
             println!(
                 "  repeat with: cargo run --release -p conclave-sim --bin conclave-stores -- \
-                 --seeds {seed} --engine {engine} --seconds {}{}{}{}",
+                 --seeds {seed} --engine {engine} --seconds {}{}{}{}{}",
                 run.duration / SECOND,
+                if self.archive.is_some() { " --archive" } else { "" },
                 if run.calm { " --calm" } else { "" },
                 if run.bad_disks { " --bad-disks" } else { "" },
                 match run.teams {

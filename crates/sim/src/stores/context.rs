@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use conclave_catalog::Action;
 use conclave_consensus::{GroupId, ProposalId, Slot};
+use conclave_kv::feature::Feature;
 use conclave_replica::ProposeError;
 use conclave_transport::Lane;
 use tokio::sync::oneshot::Sender;
@@ -10,6 +11,7 @@ use tokio::sync::oneshot::Sender;
 use super::{
     Counters,
     across::{AcrossEvent, AcrossTask, ClientEvent},
+    archive::Archiving,
     members::Members,
 };
 use crate::{
@@ -167,6 +169,15 @@ pub(super) struct ManyStores {
     pub(super) replica_counts: &'static [u32],
     /// Whether some hosts gather commands into batches.
     pub(super) gathers: bool,
+    pub(super) archive: Option<Archiving>,
+}
+
+impl ManyStores {
+    /// The feature level at which a store begins.
+    pub(super) fn first_level(&self) -> u32 {
+        let feature = if self.has_transactions { Feature::Transactions } else { Feature::Stores };
+        feature.level()
+    }
 }
 
 impl Context {

@@ -67,6 +67,7 @@ impl Node {
                     if group == CATALOG && (!serving || since.is_none()) {
                         life.service.keeper.take().inspect(|keeper| keeper.abort());
                     }
+                    running.state.leader = leader;
                     let leads = leader == Some(own);
                     running.state.leads = leads.then(|| since.unwrap_or((ballot, now)));
                 }

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
+    archive::Uploader,
     context::{Context, ManyStores, Proposed, Task},
     node::Node,
 };
@@ -51,6 +52,7 @@ pub(super) struct Link {
     pub(super) view: Arc<Mutex<View>>,
     pub(super) mailbox: Arc<Mailbox<ManyStores>>,
     pub(super) pending: Arc<InTransactions>,
+    pub(super) uploader: Option<Arc<Uploader>>,
 }
 
 /// A task's access to a replica of a store.
@@ -104,7 +106,13 @@ impl Link {
             retention: if context.run.has_transactions { KEPT } else { RETENTION },
             purge_pause: RETENTION,
         };
-        Self { config, view: Arc::default(), mailbox: mailbox.clone(), pending: pending.clone() }
+        Self {
+            config,
+            view: Arc::default(),
+            mailbox: mailbox.clone(),
+            pending: pending.clone(),
+            uploader: context.run.archive.as_ref().map(|archive| Uploader::new(member, archive)),
+        }
     }
 
     /// Calls `get` on the node.
@@ -242,6 +250,13 @@ impl tasks::Node for Link {
         Box::pin(self.at(NodeId(replica.node), async move |link| {
             link.get(check).await.is_some() && link.barrier(group).await.is_ok()
         }))
+    }
+
+    fn archive_end(&self, group: GroupId) -> BoxFuture<'_, bool> {
+        match &self.uploader {
+            Some(uploader) => Box::pin(uploader.archiver.finish(self, group)),
+            None => Box::pin(ready(true)),
+        }
     }
 
     fn prepare_removal_at(&self, member: NodeId, group: GroupId) -> BoxFuture<'_, ()> {

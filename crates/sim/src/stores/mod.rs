@@ -28,6 +28,8 @@
 //!    checks need [`Run::teams`].
 //! 8. Each watch of a store gets every revision once and in order: see
 //!    [`WatchedRevisions`](crate::check::WatchedRevisions). This check also needs [`Run::teams`].
+//! 9. A store that is restored from the archive is a prefix of its history, and stores that are
+//!    restored together tear no transaction. This check needs [`run_archived`].
 //!
 //! # Caveats
 //!
@@ -42,6 +44,7 @@
 //! of the state engine, apart from the loss of its newest data in a crash.
 
 mod across;
+mod archive;
 mod context;
 mod damage;
 mod duties;
@@ -63,7 +66,8 @@ mod world;
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
 
-use self::world::World;
+pub use self::archive::ArchiveCounters;
+use self::{archive::Archiving, world::World};
 use crate::{
     check::Violation,
     clock::{SECOND, SimTime},
@@ -243,13 +247,31 @@ impl Counters {
 /// Runs a seed once. The run has a phase with faults, and then a phase without faults.
 #[must_use]
 pub fn run(run: &Run) -> Outcome {
-    let mut seen = Outcome::default();
+    run_with(run, None).0
+}
+
+/// Like [`run`], but the nodes also upload to a bucket with faults. The run ends with restores to
+/// random moments.
+#[must_use]
+pub fn run_archived(run: &Run) -> (Outcome, ArchiveCounters) {
+    run_with(run, Some(Archiving::new(run)))
+}
+
+fn run_with(run: &Run, archive: Option<Archiving>) -> (Outcome, ArchiveCounters) {
+    let (mut seen, mut restores) = (Outcome::default(), ArchiveCounters::default());
     #[cfg(feature = "mutants")]
     Mutant::choose_here(run.mutant);
-    seen.violation = crate::run::violation_of(|| live(run, &mut seen));
+    seen.violation = crate::run::violation_of(|| {
+        let mut world = World::new(run, archive)?;
+        let result = world.live(run.duration);
+        (seen.trace, seen.simulated) = (world.context.trace.hash(), world.context.now);
+        seen.counters = world.counters();
+        restores = world.context.run.archive.as_ref().map(|of| of.counters).unwrap_or_default();
+        result
+    });
     #[cfg(feature = "mutants")]
     Mutant::choose_here(None);
-    seen
+    (seen, restores)
 }
 
 /// Runs a seed twice. If the two results differ, the outcome contains a violation.
@@ -261,12 +283,4 @@ pub fn run_twice(plan: &Run) -> Outcome {
     }
     let violation = Some(Violation::new("determinism", "two runs of the seed differ"));
     Outcome { violation, ..first }
-}
-
-fn live(run: &Run, seen: &mut Outcome) -> Result<(), Violation> {
-    let mut world = World::new(run)?;
-    let result = world.live(run.duration);
-    (seen.trace, seen.simulated) = (world.context.trace.hash(), world.context.now);
-    seen.counters = world.counters();
-    result
 }

@@ -8,7 +8,7 @@ use std::{
 
 use conclave_across::InTransactions;
 use conclave_catalog::{CATALOG, CatalogObserver, Place, Steward};
-use conclave_consensus::{Ballot, GroupId, ProposalId, ReadId, Time};
+use conclave_consensus::{Ballot, GroupId, NodeId, ProposalId, ReadId, Time};
 use conclave_kv::StoreObserver;
 use conclave_replica::{HostConfig, ProposeError};
 use conclave_storage::{LogError, Wal};
@@ -69,6 +69,7 @@ pub(super) struct Hosted {
     pub(super) reader: Reader,
     /// Whether this replica leads and can serve requests.
     pub(super) serving: bool,
+    pub(super) leader: Option<NodeId>,
     /// The ballot in which this replica leads, and the time at which it became the leader.
     pub(super) leads: Option<(Ballot, Time)>,
     /// The version in the last *seal* that this replica has applied. A seal is a log entry that
@@ -188,6 +189,9 @@ impl Node {
         if context.run.has_transactions {
             context.schedule(context.now, self.id, self.lives, Self::keep_leases);
             context.schedule(context.now, self.id, self.lives, Self::start_recovery);
+        }
+        if context.run.archive.is_some() {
+            context.schedule(context.now, self.id, self.lives, Self::start_uploads);
         }
         let across = Across::default();
         self.new_life(context, log, config, |tasks| Service {

@@ -8,7 +8,7 @@ use conclave_catalog::{
     Action, CATALOG, CatalogObserver, FIRST, Here, Replica, Store, catalog_replica,
 };
 use conclave_consensus::{GroupId, Membership, NodeId, ReplicaId, Slot, Time};
-use conclave_kv::{LeaseObserver, Options as KvOptions, feature::Feature};
+use conclave_kv::{LeaseObserver, Options as KvOptions};
 use conclave_replica::{HostEffect, ProposeError};
 use conclave_storage::{
     LogError, LogStore as _, StateEngine as _, StateMachine, destruction, is_destroyed,
@@ -96,12 +96,15 @@ impl Node {
             boot.now = Time(boot.now.0.saturating_sub(earlier));
         }
         context.checks.group(group).machines.restored(id, meta.slot, meta.ballot)?;
+        context.set_wall_clocks();
+        let (link, logged) =
+            (&life.service.link, boot.entries.last().map_or(meta.slot, |of| of.slot));
         let core = engine.boot(boot, &context.options).map_err(StartError::Other)?;
         let lease_news = Arc::new(LeaseNews::default());
         let (machine, reader): (Box<dyn StateMachine>, Reader) = if group == CATALOG {
             let observer: Arc<dyn CatalogObserver> = life.service.changes.clone();
-            let (machine, reader) = conclave_catalog::Machine::open(store, Some(observer))?;
-            (Box::new(machine), Reader::Catalog(reader))
+            let (machine, reader) = conclave_catalog::Machine::open(store.clone(), Some(observer))?;
+            (link.tap(group, machine, &store, logged), Reader::Catalog(reader))
         } else {
             let (changes, pending) =
                 (Arc::clone(&life.service.changes), Arc::clone(&life.service.across.pending));
@@ -113,18 +116,18 @@ impl Node {
                 lease_observer: Some(Arc::clone(&lease_news) as Arc<dyn LeaseObserver>),
                 ..KvOptions::default()
             };
-            let feature =
-                if context.run.has_transactions { Feature::Transactions } else { Feature::Stores };
-            let level = feature.level();
-            let (mut machine, reader) = conclave_kv::Machine::open_at_level(store, options, level)?;
+            let level = context.run.first_level();
+            let (mut machine, reader) =
+                conclave_kv::Machine::open_at_level(store.clone(), options, level)?;
             if context.run.unloads_stores {
                 machine.unload();
             }
-            (Box::new(machine), Reader::Store(reader))
+            (link.tap(group, machine, &store, logged), Reader::Store(reader))
         };
         let state = Hosted {
             reader,
             serving: false,
+            leader: None,
             leads: None,
             seal: 0,
             is_released: false,

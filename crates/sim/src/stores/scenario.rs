@@ -90,6 +90,7 @@ impl Scenario for ManyStores {
         for entry in entries {
             context.checks.applied(id, group, entry, now, &context.trace)?;
         }
+        context.note_for_archive(group, entries);
         let Some(Life { groups, service: Service { waits, .. }, .. }) = &mut node.life else {
             return Ok(());
         };
@@ -139,6 +140,7 @@ impl Scenario for ManyStores {
 
     fn prepare_tasks(node: &mut Node, context: &mut Context) {
         node.update_view(context);
+        node.update_uploader(context);
         node.count_transactions(context);
     }
 

@@ -18,7 +18,7 @@ impl World {
     /// Returns a cluster that has stores, and in which no further faults or requests happen.
     fn quiet() -> Self {
         // With this seed, each store has three replicas.
-        let mut world = Self::new(&Run { calm: true, ..Run::of(4) }).unwrap();
+        let mut world = Self::new(&Run { calm: true, ..Run::of(4) }, None).unwrap();
         world.run_until(5 * SECOND).unwrap();
         world.heal().unwrap();
         world.await_operators().unwrap();

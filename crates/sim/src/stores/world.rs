@@ -6,6 +6,7 @@ use conclave_consensus::GroupId;
 use super::{
     Counters, Run,
     across::{AcrossEvent, ClientEvent, Clients, Outcome, Watches, is_temporary},
+    archive::Archiving,
     context::{Context, Event, ManyStores, NodeEvent, Wish},
     facts::Facts,
     members::Members,
@@ -74,7 +75,7 @@ fn draw_options(rng: &mut Rng, run: &Run) -> Options {
 
 impl World {
     /// A cluster whose nodes have just booted for the first time.
-    pub(super) fn new(run: &Run) -> Result<Self, Violation> {
+    pub(super) fn new(run: &Run, archive: Option<Archiving>) -> Result<Self, Violation> {
         let mut rng = Rng::new(run.seed);
         let mut options = draw_options(&mut rng, run);
         if run.calm {
@@ -101,6 +102,7 @@ impl World {
         let shared = ManyStores {
             counters: Counters::default(),
             members,
+            archive,
             values: 0,
             has_transactions: run.teams > 0,
             unloads_stores: run.seed & 16 != 0,
@@ -132,14 +134,15 @@ impl World {
     /// replicas and serves requests.
     pub(super) fn live(&mut self, duration: SimTime) -> Result<(), Violation> {
         self.begin_faults();
-        self.run_until(duration)?;
+        self.run_and_copy(duration)?;
         self.heal()?;
         self.await_operators()?;
         self.end_transactions()?;
         self.end_watches()?;
         self.help()?;
         self.await_order()?;
-        self.serve()
+        self.serve()?;
+        self.check_archive()
     }
 
     pub(super) fn happen(&mut self, event: Event) -> Result<(), Violation> {

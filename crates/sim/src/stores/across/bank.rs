@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_api::etcdserverpb::TxnResponse;
+use conclave_api::{etcdserverpb::TxnResponse, mvccpb::KeyValue};
 use conclave_consensus::GroupId;
 
 use super::{
@@ -15,6 +15,11 @@ use crate::{check::Violation, commit::anomalies, rng::Rng};
 /// Number of accounts. Each store has the same number of them.
 const ACCOUNTS: usize = 12;
 const OPENING: i64 = 50;
+
+/// The money that the accounts among these keys have gained. The sum over all stores is 0.
+pub(in crate::stores) fn surplus(keys: &[KeyValue]) -> i64 {
+    keys.iter().filter(|kv| kv.key.starts_with(b"bank/")).map(|kv| number(kv) - OPENING).sum()
+}
 
 /// A transfer whose outcome the client does not know yet.
 #[derive(Clone, Debug)]

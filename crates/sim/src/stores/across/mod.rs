@@ -42,6 +42,7 @@ use conclave_consensus::GroupId;
 use conclave_kv::RequestId;
 
 pub(super) use self::{
+    bank::surplus,
     calls::{AcrossTask, CallError},
     clients::{ClientEvent, Clients},
     leases::{Keeping, LeaseNews},
