@@ -35,6 +35,13 @@ pub enum Amendment {
     },
     /// Changes the settings of the cluster, and the tombstones.
     Cluster(ClusterChange),
+    /// Begins a new [history](crate::Reader::history) in the archive.
+    History {
+        /// The amendment has an effect only if this is the current id.
+        old: u64,
+        /// A random number.
+        new: u64,
+    },
 }
 
 /// Why the catalog refused an amendment. A refused amendment has no effect.
@@ -89,21 +96,28 @@ struct Record {
     settings: Option<SettingsChange>,
     #[prost(message, optional, tag = "34")]
     cluster: Option<ClusterChange>,
+    #[prost(fixed64, repeated, tag = "35")]
+    histories: Vec<u64>,
 }
 
 impl Amendment {
     /// Encodes the amendment for the log.
     #[must_use]
     pub fn encode(self) -> Bytes {
+        let mut histories = Vec::new();
         let (kind, group, commands, settings, cluster) = match self {
             Self::Create { create, settings } => (15, 0, vec![create], Some(settings), None),
             Self::Store { group, commands, settings } => {
                 (16, group, commands, Some(settings), None)
             }
             Self::Cluster(change) => (17, 0, Vec::new(), None, Some(change)),
+            Self::History { old, new } => {
+                histories = vec![old, new];
+                (18, 0, Vec::new(), None, None)
+            }
         };
         let commands = commands.into_iter().map(Command::encode).collect();
-        Record { kind, group, commands, settings, cluster }.encode_to_vec().into()
+        Record { kind, group, commands, settings, cluster, histories }.encode_to_vec().into()
     }
 
     fn decode(payload: &[u8]) -> Result<Self, Refusal> {
@@ -118,6 +132,10 @@ impl Amendment {
                 Ok(Self::Store { group: record.group, commands, settings })
             }
             (17, _, _, Some(change)) => Ok(Self::Cluster(change)),
+            (18, ..) => match record.histories[..] {
+                [old, new] => Ok(Self::History { old, new }),
+                _ => Err(Refusal::Invalid),
+            },
             _ => Err(Refusal::Invalid),
         }
     }
@@ -135,16 +153,23 @@ impl Catalog {
     /// Each arm makes all its checks before its first change.
     fn amend(&mut self, amendment: Amendment) -> Result<Changed, AmendError> {
         match amendment {
-            Amendment::Create { create, settings } => {
+            Amendment::Create { mut create, mut settings } => {
                 let Command::Create { name, .. } = &create else {
                     return Err(Refusal::Invalid.into());
                 };
                 self.check_new_name(name)?;
-                let settings = self.changed_settings(self.next_group, name, settings)?;
+                let origin = settings.origin.take();
+                let mut settings = self.changed_settings(self.next_group, name, settings)?;
+                if let Some(origin) = origin {
+                    self.inherit(origin, &mut create, &mut settings)?;
+                }
                 let store = self.apply(create)?.ok_or(Refusal::Invalid)?;
                 self.set_cluster(None);
                 self.set_settings(&store, settings);
                 Ok(Some(store))
+            }
+            Amendment::Store { settings, .. } if settings.origin.is_some() => {
+                Err(Refusal::Invalid.into())
             }
             Amendment::Store { group, commands, settings } => {
                 let mut store = self.store_in(group, State::Active)?;
@@ -166,8 +191,23 @@ impl Catalog {
                 self.set_settings(&store, settings);
                 Ok(self.replace(store)?)
             }
+            Amendment::History { old, new } => {
+                if self.history == old {
+                    self.set_cluster(None);
+                    self.history = new;
+                    self.version += 1;
+                }
+                Ok(None)
+            }
             Amendment::Cluster(change) => {
+                if change.next_id_min > u32::MAX.into() {
+                    return Err(Refusal::Invalid.into());
+                }
                 self.change_tombstones(&change.release, change.restore)?;
+                if change.next_id_min > self.next_group {
+                    self.next_group = change.next_id_min;
+                    self.version += 1;
+                }
                 self.set_cluster(change.default_closed);
                 Ok(None)
             }

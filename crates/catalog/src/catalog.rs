@@ -60,6 +60,8 @@ pub(crate) struct Catalog {
     pub(crate) tombstones: Tombstones,
     /// The version of the catalog after the last change of an authority or of its tombstone.
     pub(crate) authorities_version: u64,
+    /// The random id of the history in the archive, or 0.
+    pub(crate) history: u64,
     /// Whether the catalog needs a checkpoint so that nodes can remove their traces.
     ///
     /// A *trace* is a mark in a node's log that stops a destroyed replica from starting again. A
@@ -90,6 +92,7 @@ impl Default for Catalog {
             owners: BTreeMap::new(),
             tombstones: Tombstones::default(),
             authorities_version: 0,
+            history: 0,
             has_traces: false,
             changed: BTreeSet::new(),
             untold: Vec::new(),
@@ -168,9 +171,7 @@ impl Catalog {
             Command::Undelete { group, name } => {
                 let store = self.store_in(group, State::Deleted)?;
                 self.check_new_name(&name)?;
-                let state = State::Active.into();
-                let store = Store { state, name, purge_at: 0, awaits_snapshot: false, ..store };
-                return self.replace(store);
+                return self.activate(store, name);
             }
             Command::Purge { group, version } => {
                 let store = self.store_in(group, State::Deleted)?;

@@ -13,6 +13,7 @@ mod name;
 mod node;
 mod place;
 mod reader;
+mod replacing;
 mod reply;
 mod settings;
 pub mod steward;

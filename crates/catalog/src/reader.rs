@@ -68,10 +68,23 @@ pub enum Listing {
 }
 
 impl Reader {
+    /// The random id that separates the cluster's history from others in an archive. It is 0 before
+    /// the first [`Amendment::History`](crate::Amendment::History).
+    #[must_use]
+    pub fn history(&self) -> u64 {
+        self.shared.read().catalog.history
+    }
+
     /// The version of the catalog: the number of changes that it has had so far.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.shared.read().catalog.version
+    }
+
+    /// The group that the next new store gets.
+    #[must_use]
+    pub fn next_group(&self) -> GroupId {
+        GroupId(self.shared.read().catalog.next_group)
     }
 
     /// The store with this name. `None` if there is no such store, or if the store is deleted.

@@ -12,6 +12,8 @@
 //! node removes each of its incomplete entries that belongs to no running import. The catalog's
 //! leader or an operator can also remove the entry. The node then destroys the incomplete replica.
 
+mod replacing;
+
 use std::{collections::BTreeSet, fs::File, path::Path, sync::Arc};
 
 use conclave_backend::{NewStore, StoreError};
@@ -85,6 +87,10 @@ impl NodeStores {
         if replicas > 1 && self.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
         }
+        let old = match request.settings.origin.as_ref().map_or(0, |origin| origin.replaces) {
+            0 => None,
+            id => Some(self.to_replace(id, &name).await?),
+        };
         let create = Command::Create {
             name,
             engine: engine.unwrap_or(self.node.config.engine.into()),
@@ -94,7 +100,36 @@ impl NodeStores {
             replica_count,
             snapshot_until: conclave_tasks::purge_time(self),
         };
-        let store = self.begin_import_with(create, request.settings).await?;
+        let settings = request.settings;
+        let Some(old) = old else {
+            return self.fill(create, settings, snapshot, revision_bump, source).await;
+        };
+        self.node.features.require(Feature::Tenants).await?;
+        let replaced = async {
+            let last = self.end_store(&old, revision_bump > 0).await?.unwrap_or(0);
+            let mut snapshot = snapshot;
+            let reading = move || (replacing::bump_above(last, &mut snapshot), snapshot);
+            let (bump, snapshot) = spawn_blocking(reading).await.map_err(unusable)?;
+            let bump = bump.map_err(unusable)?.max(revision_bump);
+            self.fill(create, settings, snapshot, bump, source).await
+        };
+        let replaced = replaced.await;
+        if replaced.is_err() {
+            self.put_back(&old).await;
+        }
+        replaced
+    }
+
+    /// Runs the three steps of an import.
+    async fn fill(
+        &self,
+        create: Command,
+        settings: SettingsChange,
+        snapshot: SnapshotFile,
+        revision_bump: u64,
+        source: Option<Source>,
+    ) -> Result<Store, StoreError> {
+        let store = self.begin_import_with(create, settings).await?;
         let group = GroupId(store.group);
         let activated = async {
             self.import(&store, snapshot, revision_bump, source).await?;

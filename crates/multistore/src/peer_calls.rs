@@ -39,6 +39,9 @@ struct Answer {
     /// Whether the store still takes part in transactions across stores.
     #[prost(bool, tag = "2")]
     in_transactions: bool,
+    /// The revision of the store after the seal. Older members leave it out.
+    #[prost(int64, optional, tag = "3")]
+    revision: Option<i64>,
 }
 
 impl Call for SealRequest {
@@ -48,8 +51,24 @@ impl Call for SealRequest {
 
 impl NodeStores {
     async fn write_seal(&self, SealRequest { group, version, deleted }: SealRequest) -> Answer {
+        let replica = conclave_tasks::Node::replica(self, GroupId(group));
         let done = conclave_tasks::seal_here(self, GroupId(group), Seal { version, deleted }).await;
-        Answer { is_written: done.is_some(), in_transactions: done == Some(true) }
+        let revision = done.and(replica).map(|replica| replica.reader().top_revision());
+        Answer { is_written: done.is_some(), in_transactions: done == Some(true), revision }
+    }
+
+    /// Lets any member write a seal, and returns the revision that the store has afterwards.
+    pub(super) async fn revision_after(
+        &self,
+        member: NodeId,
+        GroupId(group): GroupId,
+        Seal { version, deleted }: Seal,
+    ) -> Option<i64> {
+        let request = SealRequest { group, version, deleted };
+        match member.0 == self.place.node {
+            true => self.write_seal(request).await.revision,
+            false => calls::ask(&self.handle, member, &request).await?.revision,
+        }
     }
 
     pub(super) async fn ask_for_seal(

@@ -8,6 +8,7 @@ use conclave_api::etcdserverpb::PutRequest;
 use conclave_api::prost::Message as _;
 use conclave_auth::Credentials;
 use conclave_kv::command::{self, Revision};
+use conclave_kv::feature::Feature;
 use conclave_kv::following::{self, Batch, FollowPiece};
 use conclave_kv::{KvError, Reply};
 use conclave_runtime::limits::refuse;
@@ -50,13 +51,23 @@ impl FollowingService {
 
     /// Refuses the store's own users. A tenant must not learn how the operator reaches the source,
     /// and must not open the store.
-    fn admit<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        if !matches!(Credentials::of(request), Credentials::Member) {
+    /// The users of `default` with the role `root` are the administrators themselves.
+    async fn admit<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let credentials = Credentials::of(request);
+        if self.is_default() {
+            if self.0.has_users().await? {
+                self.0.require_root(&credentials).await?;
+            }
+        } else if !matches!(credentials, Credentials::Member) {
             return Err(Status::permission_denied(
                 "etcdserver: permission denied: this call is for administrators of the cluster",
             ));
         }
         self.0.admit(request.metadata(), false)
+    }
+
+    fn is_default(&self) -> bool {
+        self.0.backend.store_id() == conclave_catalog::DEFAULT.0
     }
 
     fn answer(&self) -> Response<FollowPosition> {
@@ -80,7 +91,7 @@ impl Following for FollowingService {
         &self,
         request: Request<FollowPositionRequest>,
     ) -> Result<Response<FollowPosition>, Status> {
-        self.admit(&request)?;
+        self.admit(&request).await?;
         self.0.read_barrier().await?;
         Ok(self.answer())
     }
@@ -89,9 +100,13 @@ impl Following for FollowingService {
         &self,
         request: Request<FollowPiece>,
     ) -> Result<Response<FollowPosition>, Status> {
-        self.admit(&request)?;
-        // This check also keeps the command away from stores that have replicas of older versions.
-        if !self.0.backend.reader().is_following() {
+        self.admit(&request).await?;
+        // These checks also keep the command away from replicas of older versions.
+        let is_unused = self.0.backend.reader().revision() <= following::UNUSED_REVISION;
+        let fills = self.is_default() && is_unused && !request.get_ref().data.is_empty();
+        if fills {
+            self.0.backend.require(Feature::Tenants).await?;
+        } else if !self.0.backend.reader().is_following() {
             return Err(following::REFUSED.into());
         }
         if let Some(full) = self.0.disk_full(&command::put(Revision::Next, &PutRequest::default()))
@@ -108,7 +123,11 @@ impl Following for FollowingService {
             })
         };
         match Batch::decode(request.get_ref().data.clone()) {
-            Ok(batch) if batch.promotes && request.get_ref().index == 0 => {
+            _ if fills && request.get_ref().is_last => {
+                let (actor, store) = (Actor::of(&self.0, &request), conclave_catalog::DEFAULT_NAME);
+                actor.record("store restore", store.to_owned(), String::new(), applied).await?
+            }
+            Ok(batch) if !fills && batch.promotes && request.get_ref().index == 0 => {
                 let store = self.0.account.name();
                 let details = format!("revision={} force={}", batch.after, batch.gap_end > 0);
                 let actor = Actor::read(request.metadata().as_ref());

@@ -188,3 +188,50 @@ fn refusals_change_nothing_and_restarts_and_snapshots_lose_nothing() {
         assert_eq!(other.dump(), catalog.dump(), "seed {seed}");
     }
 }
+
+#[test]
+fn the_clients_of_a_name_move_only_when_a_replacement_becomes_active() {
+    let mut catalog = Catalog::with_nodes(1);
+    let old = catalog.tenant("a", adding(1)).unwrap();
+    catalog.store(listing(old, "x"));
+    let begin = |catalog: &mut Catalog, name: &str, replaces| {
+        let (mut create, mut settings) = (create(name, on([1])), SettingsChange::default());
+        if let Command::Create { snapshot_until, .. } = &mut create {
+            *snapshot_until = 1;
+        }
+        settings.origin.get_or_insert_default().replaces = replaces;
+        Some(catalog.amend(Amendment::Create { create, settings }).ok()??.group)
+    };
+    let undelete = |group, name: &str| Command::Undelete { group, name: name.to_owned() };
+    let reader = catalog.reader.clone();
+    let owners = |key| match reader.choice(&["x".to_owned()]) {
+        Choice::Store(of_name) => Some((of_name.group, reader.owner(&[key])?.group)),
+        _ => None,
+    };
+    assert_eq!(begin(&mut catalog, "a", old), None, "the store still serves");
+    catalog.delete(old);
+    assert_eq!(begin(&mut catalog, "b", old), None, "another tenant would get the clients");
+    let failed = begin(&mut catalog, "a", old).unwrap();
+    catalog.purge(failed);
+    catalog.store(undelete(old, "a"));
+    assert_eq!(owners(1), Some((old, old)));
+
+    catalog.delete(old);
+    let new = begin(&mut catalog, "a", old).unwrap();
+    catalog.store(undelete(new, "a"));
+    assert_eq!((owners(1), reader.tombstones()), (Some((new, new)), Vec::new()));
+
+    catalog.change(new, adding(2)).unwrap();
+    catalog.change(new, revoking(1)).unwrap();
+    catalog.delete(new);
+    catalog.store(undelete(old, "a"));
+    catalog.store(undelete(new, "aside"));
+    assert_eq!((owners(1), owners(2)), (None, Some((old, old))));
+    assert!(!reader.admits("aside", &[]));
+
+    catalog.delete(old);
+    let last = begin(&mut catalog, "a", old).unwrap();
+    catalog.purge(old);
+    catalog.store(undelete(last, "a"));
+    assert!(!reader.admits("a", &[]), "a purge during the import opens nothing");
+}

@@ -13,7 +13,7 @@ use conclave_api::{
 use conclave_consensus::Slot;
 use prost::Message;
 
-use super::{FollowPiece, OUT_OF_ORDER, REFUSED};
+use super::{FollowPiece, OUT_OF_ORDER, REFUSED, UNUSED_REVISION};
 use crate::{
     auth::{Auth, EtcdAuth},
     command::{AnyOperation, KvError, Reply},
@@ -99,6 +99,10 @@ pub struct Batch {
     /// Whether the store then stops following, and accepts the writes of clients.
     #[prost(bool, tag = "12")]
     pub promotes: bool,
+    /// Whether the batch has all data for an unused store that does not follow. Such a batch has no
+    /// source, and closes a whole gap.
+    #[prost(bool, tag = "13")]
+    pub fills: bool,
 }
 
 impl Batch {
@@ -121,6 +125,10 @@ impl Batch {
     fn check(&self, state: &State) -> Result<(), KvError> {
         let record = &state.stores.follower.record;
         if self.source.as_ref().map(|of| &of.id) != record.source.as_ref().map(|of| &of.id) {
+            return Err(REFUSED.into());
+        }
+        let is_whole = self.fills && self.gap_end > 0 && !self.is_partial;
+        if record.source.is_none() && !is_whole {
             return Err(REFUSED.into());
         }
         let fits = match self.gap_end {
@@ -210,7 +218,9 @@ impl Execution<'_> {
         slot: Slot,
         piece: FollowPiece,
     ) -> Result<Reply, KvError> {
-        state.stores.follower.following().ok_or(REFUSED)?;
+        if state.stores.follower.following().is_none() && state.top > UNUSED_REVISION {
+            return Err(REFUSED.into());
+        }
         let Some(batch) = state.stores.follower.collect(piece)? else { return Ok(Reply::Registry) };
         let mut batch = Batch::decode(batch).map_err(|_| KvError::Malformed)?;
         batch.check(state)?;

@@ -13,6 +13,8 @@
 //! 4. A batch can be larger than a log entry. Its pieces are replicated state, and have no effect
 //!    before the last one.
 //! 5. The promotion gives each lease its full time. After it, the store refuses all batches.
+//! 6. A store that has never had a key accepts one batch that [fills](Batch::fills) it, although it
+//!    does not follow. This restores the store `default` of a running cluster.
 
 mod batch;
 
@@ -37,6 +39,8 @@ use crate::{
 
 /// Maximum size of an encoded batch. The store refuses the pieces of a larger one.
 pub const BATCH_BYTES_MAX: usize = 256 << 20;
+/// The revision of a store that has never had a key.
+pub const UNUSED_REVISION: i64 = 1;
 /// The error for a client's write to a store that follows, and for a batch to any other store.
 pub const REFUSED: EtcdError = EtcdError::NotCapable;
 /// The error for a batch or a piece that does not continue what the store has.

@@ -162,3 +162,21 @@ fn nobody_sees_a_gap_and_half_a_copy_is_never_opened() {
     assert_eq!(store.range(range("a", "z")).unwrap().kvs, half.changes[1..]);
     assert_eq!(store.set("a", "new"), 31);
 }
+
+#[test]
+fn only_a_store_that_never_had_a_key_can_be_filled() {
+    let mut store = Replica::storing_once_from(0, 0);
+    store.command(command::raise_feature_level(Feature::Tenants.level())).unwrap();
+    let mut all = batch(1, &[("a", 7, 1)]);
+    (all.source, all.gap_end) = (None, 100);
+    assert_eq!(apply(&mut store, &all).unwrap_err().etcd(), Some(REFUSED));
+    all.fills = true;
+    apply(&mut store, &all).unwrap();
+    store.set("b", "");
+    store.checkpoint();
+    store.crash();
+    let reader = &store.reader;
+    assert_eq!((reader.revision(), reader.compact_revision(), reader.live_keys()), (101, 100, 2));
+    (all.after, all.gap_end, all.changes) = (101, 200, Vec::new());
+    assert_eq!(apply(&mut store, &all).unwrap_err().etcd(), Some(REFUSED));
+}

@@ -124,6 +124,9 @@ impl Tenants for StoresService {
         list.tenants.extend(stores.into_iter().map(|store| self.tenant(&members, store)));
         list.domain = self.stores.domain().as_deref().unwrap_or_default().to_owned();
         list.cluster = Some(self.cluster());
+        let random = self.stores.catalog_reader().map(Reader::history).filter(|id| *id != 0);
+        let cluster_id = self.context.backend.identity().cluster_id;
+        list.archive_history = random.map_or(0, |random| random ^ cluster_id);
         Ok(Response::new(list))
     }
 
