@@ -7,6 +7,8 @@
 
 #[path = "etcd_data/adopting.rs"]
 mod adopting;
+#[path = "etcd_data/archive.rs"]
+mod archive;
 #[path = "etcd_data/backups.rs"]
 mod backups;
 #[path = "etcd_data/bumped.rs"]

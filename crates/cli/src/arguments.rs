@@ -104,6 +104,8 @@ pub(super) struct Arguments {
     /// The flags that the command line sets. The other values come from variables.
     typed: Vec<&'static str>,
     operands: Vec<String>,
+    /// Whether `--store` is a flag of the command itself, and so does not affect the connection.
+    has_own_store: bool,
 }
 
 impl Arguments {
@@ -115,7 +117,8 @@ impl Arguments {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Option<Self>, UsageError> {
         let find = |name: &str| command.all_flags().find(|flag| flag.name == name);
-        let mut parsed = Self::default();
+        let has_own_store = command.flags.iter().any(|flag| flag.name == "store");
+        let mut parsed = Self { has_own_store, ..Self::default() };
         parsed.read_environment(command, environment);
         let mut arguments = arguments.iter().map(|argument| {
             argument.to_str().ok_or_else(|| UsageError::NotUnicode(argument.clone()))
@@ -195,9 +198,14 @@ impl Arguments {
         self.text(flag).filter(|_| self.typed.contains(&flag))
     }
 
+    /// The value of a flag for the connection, if it is given.
+    pub(super) fn of_connection(&self, flag: &str) -> Option<&str> {
+        self.text(flag).filter(|_| flag != "store" || !self.has_own_store)
+    }
+
     /// The value of `--store`, unless it is `default`.
     pub(super) fn named_store(&self) -> Option<&str> {
-        self.text("store").filter(|store| *store != conclave_catalog::DEFAULT_NAME)
+        self.of_connection("store").filter(|store| *store != conclave_catalog::DEFAULT_NAME)
     }
 
     /// Whether a switch is on.

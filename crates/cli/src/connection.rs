@@ -75,7 +75,7 @@ impl Connection {
         arguments: &Arguments,
         prefix: &'static str,
     ) -> Result<Self, UsageError> {
-        Self::read(endpoints, |flag| arguments.text(flag), prefix)
+        Self::read(endpoints, |flag| arguments.of_connection(flag), prefix)
     }
 
     /// Like [`to`](Self::to), but `value` returns the values of the flags.

@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod advice;
+mod archive;
 mod arguments;
 mod check;
 mod connection;
@@ -60,6 +61,13 @@ const COMMANDS: &[Command] = &[
     store::CLOSE_DEFAULT,
     store::OPEN_DEFAULT,
     store::RESTORE,
+    archive::LIST,
+    archive::VERIFY,
+    archive::EXPORT,
+    archive::COPY,
+    archive::REWIND,
+    archive::RESTORE,
+    archive::ERASE,
     node::LIST,
     node::DRAIN,
     node::UNDRAIN,
@@ -160,10 +168,10 @@ impl Command {
     /// set these flags.
     fn common_flags(&self) -> [(&'static str, &'static [Flag]); 4] {
         let connection = if self.connects { connection::FLAGS } else { &[] };
-        // The commands `store …`, `node …`, `txn …` and `top` always use the store `default`, whose
-        // users administer the cluster. So these commands have no flag `--store`.
-        let administers =
-            ["store ", "node ", "txn ", "top"].iter().any(|group| self.name.starts_with(group));
+        // These commands always connect to the store `default`, whose users administer the cluster.
+        let administers = ["store ", "node ", "txn ", "top", "archive "]
+            .iter()
+            .any(|group| self.name.starts_with(group));
         let uses_store = self.connects && !administers;
         let store = if uses_store { connection::STORE_FLAGS } else { &[] };
         let copies = [import::COMMAND.name, import::PROMOTE.name, store::CREATE.name];

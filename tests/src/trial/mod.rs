@@ -67,6 +67,8 @@ pub struct Setup {
     pub engine: Option<Engine>,
     /// Additional flags.
     pub flags: Vec<String>,
+    /// Additional environment variables.
+    pub variables: Vec<(&'static str, String)>,
     /// The program that the nodes run. `None` means [`program`].
     pub program: Option<PathBuf>,
     /// The number of nodes. `None` means four, or three in a plain cluster.
@@ -127,6 +129,9 @@ impl Trial {
             .program(&setup.program.clone().map_or_else(program, Ok)?)
             .proxies(proxies.as_ref().map_or(&[], Proxies::ports))
             .certificates(certificates.as_ref().map(Certificates::dir));
+        for (name, value) in &setup.variables {
+            launch = launch.env(name, value);
+        }
         if setup.volatile {
             launch = launch.env("CONCLAVE_TEST_DISK", "volatile");
         }

@@ -4,6 +4,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use conclave_tests::archive::Operator;
 
 use crate::machine::Process;
 use crate::site::Site;
@@ -28,7 +29,7 @@ const ADD_MEMBER: &str = "member add";
 const REMOVE_MEMBER: &str = "member remove";
 const REJOIN: &str = "CONCLAVE_REJOIN";
 const SAVE: &str = "snapshot status";
-const SAVE_STORE: &str = "--store=tenant-7";
+const SAVE_STORE: &str = "tenant-7.db";
 const SET_DATA_ASIDE: &str = "/var/lib/conclave/data-";
 const RESTORE: &str = "conclave snapshot restore backup.db";
 const SAVE_ETCD: &str = "etcdctl snapshot save";
@@ -37,6 +38,11 @@ const SAVE_REGULARLY: &str = "CONCLAVE_BACKUP_DIR";
 const COLLECT_BACKUPS: &str = "mkdir -p lost";
 const CHOOSE_BACKUP: &str = "newest=";
 const RESTORE_STORES: &str = "store restore";
+const READ_ARCHIVE: &str = "archive export";
+const COPY: &str = "archive copy";
+const REWIND: &str = "archive rewind";
+const ERASE: &str = "archive erase";
+const RESTORE_ARCHIVE: &str = "archive restore";
 const IMPORT: &str = "conclave import";
 const FOLLOW: &str = "store create moved";
 const PROMOTE: &str = "store promote moved";
@@ -50,7 +56,7 @@ const UPGRADE: &str = "/usr/local/bin/\nsudo systemctl restart";
 const WAIT_UNTIL_READY: &str = "/readyz";
 
 /// The blocks that each test must run.
-pub(crate) const LISTS: [&[&str]; 6] = [BY_HAND, SET_UP, TENANTS, UPKEEP, LOSS, ETCD];
+pub(crate) const LISTS: [&[&str]; 7] = [BY_HAND, SET_UP, TENANTS, UPKEEP, LOSS, ARCHIVE, ETCD];
 const BY_HAND: &[&str] = &[BUILD, START_BY_HAND, START_BY_HAND_WITH_TLS, USE_CERTIFICATE];
 const SET_UP: &[&str] = &[
     INSTALL,
@@ -68,6 +74,7 @@ const UPKEEP: &[&str] =
     &[COMPACT, ADD_MEMBER, SAVE_STORE, MOVE_LOG, UPGRADE, REJOIN, REMOVE_MEMBER, TOP];
 const LOSS: &[&str] =
     &[SAVE_REGULARLY, SET_DATA_ASIDE, COLLECT_BACKUPS, CHOOSE_BACKUP, RESTORE, RESTORE_STORES];
+const ARCHIVE: &[&str] = &[READ_ARCHIVE, COPY, REWIND, ERASE, RESTORE_ARCHIVE];
 const ETCD: &[&str] = &[
     SAVE_ETCD,
     ADD_STORE_FROM_SNAPSHOT,
@@ -235,6 +242,53 @@ fn a_lost_cluster_comes_back_with_its_users_and_its_lists_of_clients() -> Result
         let store = site.run(1, "conclave store show tenant-7 --json")?;
         ensure!(store.contains("1073741824") && !store.contains("former"), "{store}");
         FOUNDERS.into_iter().try_for_each(|on| check_data(site, on))?;
+        check_refusals(site, 2)
+    })
+}
+
+#[test]
+fn a_store_and_then_the_whole_cluster_come_back_from_the_archive() -> Result<()> {
+    const URL: &str = "file://$HOME/archive";
+    /// Waits until the archive has the catalog and the tenant as they are now.
+    fn uploaded(site: &mut Site) -> Result<()> {
+        let is_later = "$1 ~ \"catalog|tenant-7\" && $3 == \"active\" && $NF > now {n++} \
+                        END {exit n < 2}";
+        let now = Operator::now();
+        site.until(1, &format!("conclave archive list {URL} | awk -v now={now} '{is_later}'"))
+    }
+    Site::test(ARCHIVE, |site| {
+        set_up(site)?;
+        site.run(1, "mkdir -m 777 archive")?;
+        for on in FOUNDERS {
+            let lines = format!("CONCLAVE_ARCHIVE_URL={URL}\nCONCLAVE_ARCHIVE_INTERVAL=1s");
+            site.run(on, &format!("echo \"{lines}\" >> /etc/conclave/conclave.env"))?;
+            site.run(on, "systemctl restart conclave")?;
+            site.follow(on, WAIT_UNTIL_READY)?;
+        }
+        uploaded(site)?;
+        let time = Operator::now().to_string();
+        let follow = |site: &mut Site, words| {
+            let block = site.block(words)?.replace("10m ago", &time);
+            site.run(1, &format!("ARCHIVE={URL}\n{block}"))
+        };
+        site.run(1, &format!("{IN_7} {AS_TENANT} etcdctl del k"))?;
+        uploaded(site)?;
+        follow(site, READ_ARCHIVE)?;
+        site.expect(1, "etcdutl snapshot status earlier.db -w json", "\"revision\":2")?;
+        follow(site, COPY)?;
+        site.expect(1, "(. earlier-7/etcdctl.env && etcdctl get k)", "of-tenant")?;
+        follow(site, REWIND)?;
+        check_data(site, 2)?;
+        site.run(1, "conclave store delete earlier-7 && conclave store purge earlier-7")?;
+        uploaded(site)?;
+        follow(site, ERASE)?;
+
+        site.services.fill_with(Service::default);
+        for block in [SET_DATA_ASIDE, START, WAIT_UNTIL_READY] {
+            on_founders(site, block)?;
+        }
+        follow(site, RESTORE_ARCHIVE)?;
+        check_data(site, 3)?;
         check_refusals(site, 2)
     })
 }

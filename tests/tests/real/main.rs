@@ -13,6 +13,7 @@ mod pages;
 mod patroni;
 mod pods;
 mod programs;
+mod rewinding;
 mod sandbox;
 #[path = "../deploy/yaml.rs"]
 mod yaml;

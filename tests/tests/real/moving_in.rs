@@ -16,8 +16,11 @@ use crate::kube_apiserver::{MAPS, request};
 use crate::sandbox::Process;
 use crate::{PATIENCE, directory, output, programs};
 
+/// After any restart, the cache would refuse older revisions without asking the storage.
+const NO_CACHE: &str = "--watch-cache-sizes=configmaps#0";
+
 /// The command for kube-apiserver, without the flags for its storage.
-fn server(certificates: &Path, port: u16) -> Result<Command> {
+pub(crate) fn server(certificates: &Path, port: u16) -> Result<Command> {
     let mut command = Command::new(programs::from_conda("kube-apiserver", "kubernetes-server")?);
     command.current_dir(certificates).arg(format!("--secure-port={port}")).args([
         "--client-ca-file=ca.pem",
@@ -30,8 +33,6 @@ fn server(certificates: &Path, port: u16) -> Result<Command> {
         "--advertise-address=127.0.0.1",
         "--endpoint-reconciler-type=none",
         "--service-cluster-ip-range=192.0.2.0/24",
-        // After any restart, the cache would refuse older revisions without asking the storage.
-        "--watch-cache-sizes=configmaps#0",
     ]);
     Ok(command)
 }
@@ -60,7 +61,7 @@ async fn no_object_is_lost_and_a_watch_resumes_from_its_revision() -> Result<()>
     let get = |path: &str| output(&mut request(&certificates, port, path)?);
 
     let mut old = server(&certificates, port)?;
-    old.args(["--etcd-servers", &from, "--etcd-compaction-interval=10s"]);
+    old.args(["--etcd-servers", &from, "--etcd-compaction-interval=10s", NO_CACHE]);
     let mut old = Process::start(&mut old, file("old.log"))?;
     old.wait_until("it is ready", |_| get("readyz").and(get("api/v1/namespaces/default")))?;
     let of_writer = certificates.clone();
@@ -98,7 +99,7 @@ async fn no_object_is_lost_and_a_watch_resumes_from_its_revision() -> Result<()>
     let promoted = paused.elapsed();
     drop(etcd);
     let mut new = server(&certificates, port)?;
-    new.args(["--etcd-servers", &endpoints, "--etcd-cafile=t7/ca.crt"]);
+    new.args(["--etcd-servers", &endpoints, "--etcd-cafile=t7/ca.crt", NO_CACHE]);
     new.args(["--etcd-certfile=t7/tls.crt", "--etcd-keyfile=t7/tls.key"]);
     let _new = Process::start(&mut new, file("new.log"))?;
     written.extend(writer.take()?.1);

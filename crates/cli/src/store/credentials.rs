@@ -19,25 +19,25 @@ use crate::Failure;
 use crate::arguments::{Arguments, Flag, UsageError};
 use crate::connection::{Connection, block_on};
 
-pub(super) const DIR_FLAG: Flag = Flag::new(
+pub(crate) const DIR_FLAG: Flag = Flag::new(
     "credentials",
     "DIR",
     "Make a client certificate that chooses this store, and write it to this directory. Needs \
      --cacert.",
 );
-pub(super) const CA_FLAG: Flag = Flag::new(
+pub(crate) const CA_FLAG: Flag = Flag::new(
     "client-ca",
     "FILE",
     "The certificate of the tenant's own authority. All its clients then belong to this store.",
 );
-pub(super) const DAYS_FLAG: Flag =
+pub(crate) const DAYS_FLAG: Flag =
     Flag::new("days", "NUMBER", "For how long new credentials are valid. Default: 365.");
-pub(super) const NAME_FLAG: Flag = Flag::new(
+pub(crate) const NAME_FLAG: Flag = Flag::new(
     "common-name",
     "USER",
     "The user in a new certificate, in case the store requires users. Default: root.",
 );
-pub(super) const URLS_FLAG: Flag = Flag::new(
+pub(crate) const URLS_FLAG: Flag = Flag::new(
     "tenant-endpoints",
     "URLS",
     "The addresses in new credentials. Default: the client URLs that the members advertise.",
@@ -48,7 +48,7 @@ const DAYS_MAX: u32 = 36_500;
 
 /// The authorities that the flags of a command add to a store.
 #[derive(Debug, Default)]
-pub(super) struct Credentials {
+pub(crate) struct Credentials {
     authorities: Vec<pb::Authority>,
     instructions: String,
 }
@@ -56,7 +56,7 @@ pub(super) struct Credentials {
 impl Credentials {
     /// Prepares the credentials of a new store. The files are written first, so that an interrupted
     /// command leaves no store without its key. A repeated command uses the same files.
-    pub(super) fn prepare(arguments: &Arguments, store: &str) -> Result<Self, Failure> {
+    pub(crate) fn prepare(arguments: &Arguments, store: &str) -> Result<Self, Failure> {
         Self::of(arguments, store, true)
     }
 
@@ -104,12 +104,12 @@ impl Credentials {
         Ok(Self { authorities, instructions: order.folder.instructions() })
     }
 
-    pub(super) fn authorities(&self) -> Vec<pb::Authority> {
+    pub(crate) fn authorities(&self) -> Vec<pb::Authority> {
         self.authorities.clone()
     }
 
     /// Says how to use the new files. Empty if there are none.
-    pub(super) fn instructions(&self) -> String {
+    pub(crate) fn instructions(&self) -> String {
         self.instructions.clone()
     }
 }

@@ -24,11 +24,11 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 const PIECE_BYTES: usize = 256 << 10;
 
 /// The snapshot with the data of a new store.
-pub(super) struct Upload {
-    pub(super) file: Arc<File>,
-    pub(super) bump_revision: u64,
+pub(crate) struct Upload {
+    pub(crate) file: Arc<File>,
+    pub(crate) bump_revision: u64,
     /// The encoded source that the store follows. Empty if it follows none.
-    pub(super) source: Bytes,
+    pub(crate) source: Bytes,
 }
 
 impl Upload {
@@ -43,7 +43,7 @@ impl Upload {
     ///
     /// # Errors
     /// Fails if the cluster refuses to create the store.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         self,
         client: &Client,
         store: pb::CreateTenantRequest,

@@ -214,9 +214,11 @@ impl Plan {
         if keeps_tombstones {
             // The clients of a store stay out of `default`, even if their store is not restored.
             // A restored store takes its tombstones back.
-            self.cluster
-                .restore
-                .extend(list.deleted.iter().chain(&list.stores).flat_map(tombstones));
+            for Listed { name, client_names, settings, .. } in
+                list.deleted.iter().chain(&list.stores)
+            {
+                self.cluster.restore.extend(tombstones(name, client_names, settings));
+            }
         }
         let forgotten = list.deleted.iter().filter(|_| !keeps_tombstones);
         for store in forgotten.filter(|store| !store.client_names.is_empty()) {
@@ -263,12 +265,16 @@ impl Plan {
 }
 
 /// The tombstones that a purge of this store would leave.
-fn tombstones(store: &Listed) -> impl Iterator<Item = Tombstone> {
-    let names = store.client_names.iter().map(|name| (name.clone(), Authority::default()));
-    let authorities = store.settings.authorities.iter().map(|of| (String::new(), of.clone()));
-    names.chain(authorities).map(|(name, authority)| {
+pub(crate) fn tombstones(
+    store: &str,
+    names: &[String],
+    settings: &StoreSettings,
+) -> impl Iterator<Item = Tombstone> {
+    let names = names.iter().map(|name| (name.clone(), Authority::default()));
+    let authorities = settings.authorities.iter().map(|of| (String::new(), of.clone()));
+    names.chain(authorities).map(move |(name, authority)| {
         let mut tombstone = Tombstone::default();
-        (tombstone.store, tombstone.client_name) = (store.name.clone(), name);
+        (tombstone.store, tombstone.client_name) = (store.to_owned(), name);
         (tombstone.key, tombstone.certificate) = (authority.key, authority.certificate);
         tombstone
     })

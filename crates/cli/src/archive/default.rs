@@ -1,0 +1,84 @@
+//! Restores the store `default` of a running cluster.
+//!
+//! This store has the members, so no other store can replace it. But while it has never had a key,
+//! it accepts one batch with all keys, leases and users. The batch has all its effects or none.
+
+use std::io::BufWriter;
+use std::path::Path;
+
+use conclave_api::conclave::v1::FollowPositionRequest;
+use conclave_api::conclave::v1::following_client::FollowingClient;
+use conclave_api::etcdserverpb::RangeRequest;
+use conclave_archive::Restored;
+use conclave_catalog::{DEFAULT, DEFAULT_NAME};
+use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
+use conclave_kv::following::{BATCH_BYTES_MAX, Batch, UNUSED_REVISION, Users};
+use conclave_kv::snapshot_file::read_users;
+use prost::Message as _;
+
+use super::report::Outcome;
+use super::source::Source;
+use super::transfer::{Job, Transfer};
+use crate::Failure;
+use crate::output::bytes;
+
+/// The other way to restore this store.
+const OFFLINE: &str = "write it to a file with `conclave archive export`, and start new members \
+                       from this file with `conclave snapshot restore`";
+
+pub(super) fn restore(transfer: &Transfer<'_>, job: &mut Job, bump: u64) -> Result<(), Failure> {
+    let Transfer { history, target, moment, .. } = *transfer;
+    let (Some(cut), source) = (&job.cut, history.source) else { return Ok(()) };
+    let store = history.replay(DEFAULT_NAME, cut)?;
+    // The users of this store administer the cluster, so they are access rules.
+    let latest = moment.time().map(|_| history.latest(DEFAULT_NAME, DEFAULT)).transpose()?;
+    let latest = latest.as_ref().unwrap_or(&store);
+    job.outcome.revision = Some(store.revision());
+    let client = target.client();
+    let ask = |way, request| async move { FollowingClient::new(way).position(request).await };
+    let position = source.wait(client.ask(FollowPositionRequest::default(), ask))?;
+    if position.revision > UNUSED_REVISION {
+        // Only a restore raises the revision this far, and compacts it.
+        if position.compact_revision < store.revision().saturating_add_unsigned(bump) {
+            let why = "clients have written to it in this cluster, so it keeps its keys and users";
+            return Err(format!("{why}: restore into an empty cluster, or {OFFLINE}").into());
+        }
+        (job.cut, job.outcome) = (None, Outcome::new(DEFAULT_NAME, "unchanged"));
+        return Ok(());
+    }
+    let mut batch = Batch::default();
+    (batch.fills, batch.after) = (true, position.revision);
+    batch.gap_end = latest.revision().saturating_add_unsigned(bump.max(1));
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    batch.changes = store.reader().range(&all)?.kvs;
+    batch.changes.sort_by_key(|kv| kv.mod_revision);
+    batch.leases =
+        store.reader().leases().iter().map(|of| (of.granted.id, of.ttl_seconds)).collect();
+    let mut users = users(source, latest)?;
+    if position.auth_enabled && !users.enabled {
+        job.outcome.notes.push("it required no users, so the present users stay".to_owned());
+    } else {
+        users.revision = users.revision.max(position.auth_revision) + 1;
+        batch.users = Some(users);
+    }
+    if batch.encoded_len() > BATCH_BYTES_MAX {
+        return Err(format!("it has more than {}: {OFFLINE}", bytes(BATCH_BYTES_MAX as u64)).into());
+    }
+    if transfer.is_dry() {
+        return Ok(());
+    }
+    let apply = |way, request| async move { FollowingClient::new(way).apply(request).await };
+    for piece in batch.pieces(position.piece_bytes_max as usize) {
+        source.wait(client.ask_once(piece, apply))?;
+    }
+    (job.cut, job.outcome.result) = (None, "restored");
+    Ok(())
+}
+
+fn users(source: &Source, store: &Restored) -> Result<Users, Failure> {
+    let mut scratch = source.scratch()?;
+    source.write(store, &mut BufWriter::new(&mut scratch))?;
+    let mut snapshot =
+        SnapshotFile::of(scratch.file, Path::new(DEFAULT_NAME), HashCheck::Required)?;
+    Ok(read_users(&mut snapshot.database)?)
+}

@@ -1,0 +1,106 @@
+//! Gives a trial an archive, and runs the commands that read it.
+
+use std::{
+    path::PathBuf,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use conclave_archive::Time;
+use conclave_runtime::utc;
+use tempfile::TempDir;
+
+use crate::trial::{Setup, Trial, program};
+
+/// Maximum time until the members have uploaded a change.
+const UPLOAD_MAX: Duration = Duration::from_secs(90);
+
+/// An administrator with a working directory. By default, the archive is in this directory.
+#[derive(Debug)]
+pub struct Operator {
+    /// The URL of the archive.
+    pub url: String,
+    /// The variables with which the nodes and the commands reach the archive.
+    pub variables: Vec<(&'static str, String)>,
+    directory: TempDir,
+}
+
+impl Operator {
+    /// Creates the directory.
+    ///
+    /// # Errors
+    /// Errors of the file system.
+    pub fn new() -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        std::fs::create_dir(directory.path().join("archive"))?;
+        let url = format!("file://{}/archive", directory.path().display());
+        Ok(Self { url, variables: Vec::new(), directory })
+    }
+
+    /// The present time, as `--at` takes it.
+    #[must_use]
+    pub fn now() -> Time {
+        Time(utc::now_ms())
+    }
+
+    /// A path in the working directory.
+    #[must_use]
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Lets the nodes upload once a second.
+    #[must_use]
+    pub fn setup(&self, mut setup: Setup) -> Setup {
+        setup.flags.extend([format!("--archive-url={}", self.url), "--archive-interval=1s".into()]);
+        setup.variables.clone_from(&self.variables);
+        setup
+    }
+
+    /// Runs `conclave` as `root`, and returns its output. The word `URL` stands for the archive.
+    ///
+    /// # Errors
+    /// Fails with the command's output if the command fails.
+    pub fn run(&self, trial: &Trial, words: &str) -> Result<String> {
+        let mut command = Command::new(program()?.canonicalize()?);
+        command.args(words.split(' ').map(|word| if word == "URL" { &self.url } else { word }));
+        command.current_dir(&self.directory).envs(self.variables.clone());
+        command.env("ETCDCTL_ENDPOINTS", trial.endpoints().join(","));
+        for (variable, file) in [("CACERT", "ca.pem"), ("CERT", "root.pem"), ("KEY", "root.key")] {
+            command.env(format!("ETCDCTL_{variable}"), trial.certificates()?.path(file));
+        }
+        let output = tokio::task::block_in_place(|| command.output())?;
+        let (said, errors) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+        ensure!(output.status.success(), "conclave {words}: {errors}{said}");
+        if !words.starts_with("archive list") {
+            println!("conclave {words}\n{errors}{said}");
+        }
+        Ok(said)
+    }
+
+    /// Waits until the catalog and these stores can be restored as they are now, and returns a time
+    /// for `--at`. The names are separated by commas.
+    ///
+    /// # Errors
+    /// Fails if the members do not upload the stores in time.
+    pub async fn archived(&self, trial: &Trial, stores: &str) -> Result<Time> {
+        let (began, mut time) = (Instant::now(), Self::now());
+        loop {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            let list = self.run(trial, "archive list URL").unwrap_or_else(|it| it.to_string());
+            let span = |name: &str| {
+                let line = list.lines().rfind(|line| line.starts_with(&format!("{name} ")))?;
+                let (head, to) = line.split_once(" active ")?.1.split_once(" to ")?;
+                Some((head.rsplit(' ').next()?.to_owned(), to.to_owned()))
+            };
+            let spans: Option<Vec<_>> = stores.split(',').chain(["(catalog)"]).map(span).collect();
+            let text = time.to_string();
+            match spans {
+                Some(spans) if spans.iter().any(|(from, _)| *from > text) => time = Self::now(),
+                Some(spans) if spans.iter().all(|(_, to)| *to >= text) => return Ok(time),
+                _ => ensure!(began.elapsed() < UPLOAD_MAX, "the archive lacks {time}:\n{list}"),
+            }
+        }
+    }
+}
