@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     Archiver, Node, Uploads,
     schedule::{Attempts, Duty, PRUNE_PERIOD},
+    tail::Replica,
 };
 use crate::{Claim, HistoryId, Manifest, Time, retention};
 
@@ -41,6 +42,9 @@ pub struct Notice {
     /// Asks the leader of this group for its last upload.
     #[prost(uint64, optional, tag = "4")]
     ending: Option<u64>,
+    /// Whether a replica should upload the missing entries even if it may have started after them.
+    #[prost(bool, tag = "5")]
+    is_last_resort: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -136,7 +140,9 @@ impl Archiver {
             replica.tail.lock().trim(Slot(slot));
         }
         let has_uploaded = match (notice.missing, notice.ending) {
-            (Some(after), _) => self.help(GroupId(after.group), Slot(after.slot)).await,
+            (Some(after), _) => {
+                self.help(GroupId(after.group), Slot(after.slot), notice.is_last_resort).await
+            }
             (_, Some(group)) => self.finish_here(node, GroupId(group)).await,
             _ => false,
         };
@@ -144,12 +150,13 @@ impl Archiver {
     }
 
     /// Uploads the entries after `end`, if this node has them with their times.
-    async fn help(&self, group: GroupId, end: Slot) -> bool {
+    async fn help(&self, group: GroupId, end: Slot, is_last_resort: bool) -> bool {
         let Some(replica) = self.replica(group) else { return false };
         let wanted = {
             let (mut duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
             tail.trim(end);
-            if tail.start.0 != end || tail.end().0 == end || !duty.is_witness() {
+            let has_times = tail.has_times_after(end) && (is_last_resort || duty.is_witness());
+            if !has_times || tail.end().0 == end {
                 return false;
             }
             (duty.archived, duty.wanted) = (Some(end), Some(tail.end().0));
@@ -199,14 +206,13 @@ impl Archiver {
 
 impl Uploads<'_> {
     /// Asks the other members to upload the entries after `end`.
-    pub(super) async fn ask_for_help(&self, members: Vec<NodeId>, group: GroupId, end: Slot) {
-        let missing = Some(Position { group: group.0, slot: end.0, complete_at: 0 });
-        ask_for_upload(
-            self.node,
-            members,
-            &Notice { history: self.history.0, missing, ..Notice::default() },
-        )
-        .await;
+    pub(super) async fn ask_for_help(&self, members: Vec<NodeId>, replica: &Replica, end: Slot) {
+        let missing = Some(Position { group: replica.group.0, slot: end.0, complete_at: 0 });
+        let notice = Notice { history: self.history.0, missing, ..Notice::default() };
+        let has_times = replica.tail.lock().has_times_after(end);
+        if !ask_for_upload(self.node, members.clone(), &notice).await && !has_times {
+            ask_for_upload(self.node, members, &Notice { is_last_resort: true, ..notice }).await;
+        }
     }
 
     /// Begins the notice and the manifest, if they are due.

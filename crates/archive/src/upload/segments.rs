@@ -135,7 +135,7 @@ impl Uploads<'_> {
         if let Some(end) = timeline.end()
             && let Some(helpers) = helpers(end)
         {
-            self.ask_for_help(helpers, replica.group, end).await;
+            self.ask_for_help(helpers, replica, end).await;
             timeline = Timeline::list(self.bucket, self.stream(replica)).await?;
         }
         let mut duty = replica.duty.lock();

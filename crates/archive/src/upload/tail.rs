@@ -107,6 +107,11 @@ impl Tail {
         self.spans.iter().any(|span| has_commands(&span.entries))
     }
 
+    /// Whether the tail begins after this slot, and has no entries from an earlier run.
+    pub(super) fn has_times_after(&self, slot: Slot) -> bool {
+        self.start.0 == slot && self.spans.iter().all(|span| !span.mark.is_late)
+    }
+
     /// Makes the last mark final, and returns its position.
     pub(super) fn close(&mut self) -> (Slot, Time) {
         self.is_closed = true;

@@ -3,8 +3,7 @@
 use std::fs;
 
 use conclave_archive::{Archive, At, HistoryId, Tolerance};
-use conclave_catalog::{CATALOG, DEFAULT, FIRST};
-use conclave_config::engine::Engine;
+use conclave_catalog::{CATALOG, DEFAULT, Engine, FIRST};
 use conclave_storage::MemoryEngine;
 
 use super::*;
@@ -43,61 +42,59 @@ async fn last_revision(directory: &Path, history: HistoryId, group: GroupId) -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broken_bucket_stops_only_purges_and_then_gets_everything() {
-    for engine in Engine::ALL {
-        let root = tempfile::tempdir().unwrap();
-        // The bucket is a link, so that it can break and return in one step.
-        let [directory, link, next] =
-            ["objects", "bucket", "next"].map(|name| root.path().join(name));
-        let point_to = |target: &Path| {
-            std::os::unix::fs::symlink(target, &next).unwrap();
-            fs::rename(&next, &link).unwrap();
-        };
-        fs::create_dir(&directory).unwrap();
-        point_to(&directory);
-        let mut cluster = Cluster::start_with(3, |config| {
-            archive_to(&link, config);
-            (config.engine, config.snapshot_count) = (engine, 4);
-        })
-        .await;
-        let history = history(&cluster).await;
-        cluster.create(0, "a").await;
-        let has = async |group, revision| {
-            last_revision(&directory, history, group).await == Some(revision)
-        };
-        put(&cluster.open(0, "a").await, "k", "first").await;
-        until("the first write is archived", async || has(FIRST, 2).await).await;
+    let root = tempfile::tempdir().unwrap();
+    // The bucket is a link, so that it can break and return in one step.
+    let [directory, link, next] = ["objects", "bucket", "next"].map(|name| root.path().join(name));
+    let point_to = |target: &Path| {
+        std::os::unix::fs::symlink(target, &next).unwrap();
+        fs::rename(&next, &link).unwrap();
+    };
+    fs::create_dir(&directory).unwrap();
+    point_to(&directory);
+    let mut cluster = Cluster::start_with(3, |config| {
+        archive_to(&link, config);
+        config.snapshot_count = 4;
+    })
+    .await;
+    let history = history(&cluster).await;
+    // The other groups use Raft.
+    let mut request = NewStore::default();
+    (request.name, request.engine) = ("a".to_owned(), Some(Engine::Paxos));
+    cluster.stores(0).create(request).await.unwrap();
+    let has =
+        async |group, revision| last_revision(&directory, history, group).await == Some(revision);
+    put(&cluster.open(0, "a").await, "k", "first").await;
+    until("the first write is archived", async || has(FIRST, 2).await).await;
 
-        point_to(Path::new("/dev/null"));
-        let mut revision = 0;
-        for at in 0..9 {
-            revision = put(&cluster.open(at % 3, "a").await, "k", "unarchived").await;
-        }
-        let of_default = put(&cluster.open(0, "default").await, "k", "v").await;
-        join_all(cluster.nodes.iter_mut().map(|node| node.take().unwrap().shutdown())).await;
-        cluster.start_all().await;
-        get(&cluster.open(0, "a").await, "k").await;
-        cluster.wait_for_catalog(0).await;
-        cluster.stores(0).delete("a").await.unwrap();
-        assert_eq!(
-            cluster.stores(0).purge("a", false).await,
-            Err(StoreError::NotArchived("a".to_owned()))
-        );
+    point_to(Path::new("/dev/null"));
+    let mut revision = 0;
+    for at in 0..9 {
+        revision = put(&cluster.open(at % 3, "a").await, "k", "unarchived").await;
+    }
+    let of_default = put(&cluster.open(0, "default").await, "k", "v").await;
+    join_all(cluster.nodes.iter_mut().map(|node| node.take().unwrap().shutdown())).await;
+    cluster.start_all().await;
+    get(&cluster.open(0, "a").await, "k").await;
+    cluster.wait_for_catalog(0).await;
+    cluster.stores(0).delete("a").await.unwrap();
+    assert_eq!(
+        cluster.stores(0).purge("a", false).await,
+        Err(StoreError::NotArchived("a".to_owned()))
+    );
 
-        point_to(&directory);
-        until("the store is purged", async || cluster.stores(0).purge("a", false).await.is_ok())
-            .await;
-        assert!(has(FIRST, revision).await);
-        cluster.wait_until_destroyed(FIRST).await;
-        until("default is archived", async || has(DEFAULT, of_default).await).await;
-        cluster.shutdown().await;
-        let archive = open(&directory, history).await.unwrap();
-        let summary = archive.summary(FIRST).await.unwrap();
-        assert!(summary.is_final && summary.name == "a", "{summary:?}");
-        assert!(archive.plan(&[FIRST], At::Revision(4), &Tolerance::default()).await[0].1.is_ok());
-        for group in [DEFAULT, CATALOG, FIRST] {
-            let problems = archive.verify(group).await.unwrap().problems;
-            assert!(problems.is_empty(), "{problems:?}");
-        }
+    point_to(&directory);
+    until("the store is purged", async || cluster.stores(0).purge("a", false).await.is_ok()).await;
+    assert!(has(FIRST, revision).await);
+    cluster.wait_until_destroyed(FIRST).await;
+    until("default is archived", async || has(DEFAULT, of_default).await).await;
+    cluster.shutdown().await;
+    let archive = open(&directory, history).await.unwrap();
+    let summary = archive.summary(FIRST).await.unwrap();
+    assert!(summary.is_final && summary.name == "a", "{summary:?}");
+    assert!(archive.plan(&[FIRST], At::Revision(4), &Tolerance::default()).await[0].1.is_ok());
+    for group in [DEFAULT, CATALOG, FIRST] {
+        let problems = archive.verify(group).await.unwrap().problems;
+        assert!(problems.is_empty(), "{problems:?}");
     }
 }
 

@@ -181,6 +181,11 @@ impl Cluster {
         self.archiver(0).now()
     }
 
+    pub(super) fn kill(&mut self, id: u64) {
+        self.tasks[&id].abort();
+        self.facts().isolated.insert(id);
+    }
+
     /// Kills a member, and starts it from its checkpoint and its log.
     pub(super) fn restart(&mut self, id: u64) {
         let archiver = Archiver::new(self.budget.clone(), Arc::clone(&self.clock), self.limits);

@@ -35,9 +35,8 @@ async fn a_new_leader_continues_with_the_times_that_it_has_kept() {
     let mut cluster = Cluster::start(Limits::default()).await;
     let mut moments = cluster.write_for(15).await;
     cluster.checkpoint(true);
-    cluster.facts().isolated.insert(0);
+    cluster.kill(0);
     cluster.elect(1);
-    cluster.restart(0);
     moments.extend(cluster.write_for(3).await);
     cluster.check(&moments).await;
     assert_eq!((cluster.count("/bases/"), cluster.facts().history), (1, 0));
