@@ -9,7 +9,7 @@ use crate::{check::Violation, clock::MS};
 
 impl<S: Scenario> Context<S> {
     /// Soon gives a machine the hint that the process of `member` has ended.
-    pub(super) fn hint(&mut self, machine: u64, member: NodeId) {
+    pub(crate) fn hint(&mut self, machine: u64, member: NodeId) {
         let at = self.now + self.latency(15 * MS);
         self.schedule(at, machine, 0, move |node, context| {
             let Some(life) = &mut node.life else { return Ok(()) };

@@ -129,3 +129,37 @@ impl World {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        clock::SECOND,
+        engine::Engine,
+        options::{Options, SleepOptions},
+        rng::Rng,
+    };
+
+    #[test]
+    fn a_leader_is_replaced_after_a_slow_disk_and_quickly_after_a_kill() {
+        for engine in Engine::ALL {
+            let mut options = Options::steady(3);
+            let (alive_every, alive_for) = (options.timing.heartbeat, options.timing.election);
+            options.sleep = Some(SleepOptions { alive_every, alive_for });
+            let mut world = World::new(Rng::new(1), options, engine, false).unwrap();
+            world.begin();
+            world.run_until(world.elections(4)).unwrap();
+            let killed = world.leader().unwrap();
+            world.nodes[killed as usize - 1].kill(&mut world.context);
+            world.run_until(world.context.now + world.elections(1) / 2).unwrap();
+            let slow = world.leader().expect("the hint starts an election");
+            world.node(slow).slow_until = u64::MAX;
+            for _ in 0..16 {
+                world.probe(&[slow], SECOND);
+                world.run_until(world.context.now + world.elections(1) / 2).unwrap();
+            }
+            assert!(world.leader().is_some_and(|leader| leader != slow), "{engine:?}");
+            assert!(world.context.counters.yielding_syncs > 0, "{engine:?}");
+        }
+    }
+}

@@ -31,6 +31,11 @@ impl World {
                 self.healthy().into_iter().filter(|node| *node != leader).collect();
             if round % 2 == 0 {
                 self.cut_off(leader, &others);
+                // A firewall refuses the connections, so the leader seems to be dead.
+                let member = self.node(leader).member;
+                for node in others.iter().filter(|_| round > 0) {
+                    self.context.hint(*node, member);
+                }
             } else {
                 self.cut_off_and_restart_others(leader, &others)?;
             }
