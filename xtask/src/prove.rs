@@ -64,7 +64,7 @@ pub(crate) enum Proof {
         args: Vec<String>,
     },
     /// Create, move and delete stores under faults. The catalog, which lists the stores, runs on
-    /// each engine in turn.
+    /// each engine in turn. Two more hours check restores from the archive.
     Stores {
         /// Simulated hours to run on each engine.
         #[arg(long, default_value_t = STORES_HOURS)]
@@ -227,6 +227,9 @@ fn simulate(hours: u64, engine: Engine, first_seed: u64, args: &[String]) -> Res
 }
 
 fn stores(hours: u64) -> Result<()> {
+    for load in [&[][..], &["--transactions", "1"]] {
+        simulate_stores(&[&["--archive", "--hours", "1"], load].concat())?;
+    }
     let hours = hours.to_string();
     Engine::ALL
         .into_iter()
