@@ -120,6 +120,8 @@ pub struct Keeper {
     ended: Vec<Granted>,
     /// End of the pause after a failure or after a command that ended expired leases.
     rests_until: Time,
+    /// See [`Keeper::wait_for_owners`].
+    waits_until: Time,
 }
 
 impl Keeper {
@@ -135,6 +137,7 @@ impl Keeper {
             doing: Doing::Nothing,
             ended: Vec::new(),
             rests_until: Time(0),
+            waits_until: Time(0),
         }
     }
 
@@ -169,6 +172,9 @@ impl Keeper {
             // Clients may have renewed some leases while the leader waited for the barrier. So look
             // for expired leases again.
             let mut due = lessor.due(began, EXPIRED_LEASES_MAX);
+            if now < self.waits_until {
+                due = lessor.wait_for_owners(due, self.waits_until);
+            }
             due.truncate(reader.leases_within(&due, EXPIRED_KEYS_MAX, EXPIRED_BYTES_MAX));
             if !due.is_empty() {
                 lessor.expiring(&due, now.after(2 * self.patience));
@@ -188,6 +194,19 @@ impl Keeper {
         }
         self.doing = Doing::Confirming(now);
         Duty::Confirm
+    }
+
+    /// Until this time, the keeper ends no lease that it has taken over and that no client has
+    /// renewed since. All other leases end as usual.
+    pub fn wait_for_owners(&mut self, until: Time) {
+        self.waits_until = until;
+    }
+
+    /// The last time at which a lease got its first renewal more than half of its time to live
+    /// after this leader took it over. Clients usually renew after a third of that time.
+    #[must_use]
+    pub fn last_late_return(&self) -> Option<Time> {
+        self.lessor.as_ref()?.last_late_return
     }
 
     /// Call this function after [`Duty::Confirm`]. `confirmed` tells whether leadership was

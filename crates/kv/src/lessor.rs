@@ -90,6 +90,8 @@ struct Held {
     /// retries the proposal.
     at: Time,
     expiring: bool,
+    /// Whether this leader has taken the lease over, and no client has renewed it since.
+    awaits_owner: bool,
     /// Whether the leader has proposed to end the lease, and does not know the outcome.
     in_doubt: bool,
     /// Whether the log may record a remaining time that is shorter than the lease's full time.
@@ -109,6 +111,10 @@ pub struct Lessor {
     /// recorded remaining time to the full time.
     wanted: BTreeSet<i64>,
     checkpoint_every: Duration,
+    /// The time at which this leader took the leases over.
+    began: Time,
+    /// See [`Keeper::last_late_return`](crate::Keeper::last_late_return).
+    pub(crate) last_late_return: Option<Time>,
 }
 
 impl Default for Lessor {
@@ -137,8 +143,15 @@ impl Lessor {
         leases: &[LeaseInfo],
     ) -> Self {
         let (deadlines, checkpoints, wanted) = Default::default();
-        let mut lessor =
-            Self { leases: BTreeMap::new(), deadlines, checkpoints, wanted, checkpoint_every };
+        let mut lessor = Self {
+            leases: BTreeMap::new(),
+            deadlines,
+            checkpoints,
+            wanted,
+            checkpoint_every,
+            began: now,
+            last_late_return: None,
+        };
         for lease in leases {
             let left = if lease.remaining_seconds > 0 {
                 lease.remaining_seconds
@@ -153,6 +166,7 @@ impl Lessor {
             };
             lessor.insert(now, *lease, now.after(seconds(left)).after(extension));
         }
+        lessor.leases.values_mut().for_each(|held| held.awaits_owner = true);
         lessor
     }
 
@@ -165,6 +179,7 @@ impl Lessor {
             deadline,
             at: deadline,
             expiring: false,
+            awaits_owner: false,
             in_doubt: false,
             checkpointed: remaining_seconds > 0,
             checkpoint_at: is_long.then(|| now.after(self.checkpoint_every)),
@@ -215,6 +230,11 @@ impl Lessor {
             self.wanted.insert(id);
             return Renewal::Later;
         }
+        if std::mem::take(&mut held.awaits_owner)
+            && now.since(self.began) > seconds(held.ttl_seconds) / 2
+        {
+            self.last_late_return = Some(now);
+        }
         self.deadlines.remove(&(held.at, id));
         held.deadline = held.deadline.max(now.after(seconds(held.ttl_seconds)));
         held.at = held.deadline;
@@ -256,6 +276,19 @@ impl Lessor {
     pub fn due(&self, now: Time, leases_max: usize) -> Vec<Granted> {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now).take(leases_max);
         due.filter_map(|(_, id)| self.leases.get(id)).map(|held| held.granted).collect()
+    }
+
+    /// Moves the deadlines of those `due` leases that await their owners to `until`. Returns the
+    /// other leases.
+    pub(crate) fn wait_for_owners(&mut self, due: Vec<Granted>, until: Time) -> Vec<Granted> {
+        let (waiting, others): (Vec<_>, _) = due.into_iter().partition(|lease| {
+            self.leases.get(&lease.id).is_some_and(|held| held.awaits_owner && !held.expiring)
+        });
+        self.put_off(&waiting, |held| {
+            held.deadline = until;
+            until
+        });
+        others
     }
 
     /// Call this function before you propose to end these leases. From now on, these leases are not

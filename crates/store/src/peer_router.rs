@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_consensus::{GroupId, NodeId};
+use conclave_fair::Budget;
 use conclave_membership::{
     Members,
     calls::{self, Call},
@@ -118,6 +119,15 @@ impl PeerRouter {
             all.retain(|_, leases| leases.strong_count() > 0);
         }
         all.insert(group, Arc::downgrade(leases));
+    }
+
+    /// Returns the task that keeps the leases of all added stores alive while their owners return
+    /// after the node's start.
+    pub fn wait_for_lease_owners(&self, budget: Budget) -> impl Future<Output = ()> + use<> {
+        let all = Arc::clone(&self.leases);
+        lease::wait_for_owners(budget, move || {
+            all.read().values().filter_map(Weak::upgrade).collect()
+        })
     }
 }
 

@@ -21,6 +21,7 @@
 
 mod keeper;
 mod renewals;
+mod rush;
 mod wire;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -35,7 +36,7 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use self::wire::PeerRequest;
+pub(crate) use self::{rush::wait_for_owners, wire::PeerRequest};
 use conclave_config::Config;
 use conclave_membership::{calls, group::Group};
 use conclave_metrics::{Counter, LeaseMetrics, TtlHistogram};
