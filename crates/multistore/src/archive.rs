@@ -119,7 +119,10 @@ impl NodeStores {
             let mut pause = crate::PAUSE;
             while let Err(error) = self.begin_history().await {
                 if archive.start_error.lock().replace(error.to_string()).is_none() {
-                    tracing::warn!(%error, "the archive cannot begin yet: start and upgrade all members");
+                    tracing::warn!(
+                        %error,
+                        "the archive cannot begin yet: start and upgrade all members"
+                    );
                 }
                 sleep(pause).await;
                 pause = PAUSE_MAX.min(2 * pause);

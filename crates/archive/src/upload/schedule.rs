@@ -59,7 +59,11 @@ impl Attempts {
     pub(super) fn end(&mut self, of: &str, error: Option<&BucketError>, pause_max: Duration) {
         if let Some(error) = error {
             if self.error.is_none() {
-                tracing::warn!(of, %error, "cannot update the archive: check the bucket and its credentials");
+                tracing::warn!(
+                    of,
+                    %error,
+                    "cannot update the archive: check the bucket and its credentials"
+                );
                 self.pause = TICK / 4;
             }
             self.pause = (2 * self.pause).min(pause_max).min(PAUSE_MAX);

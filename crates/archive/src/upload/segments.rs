@@ -119,7 +119,10 @@ impl Uploads<'_> {
     async fn find_end(&self, replica: &Replica) -> Result<(), BucketError> {
         let mut timeline = Timeline::list(self.bucket, self.stream(replica)).await?;
         if self.has_forked(replica, &timeline).await? {
-            tracing::warn!(group = %replica.group, "the archive has changes that this cluster lacks: the cluster begins a new history");
+            tracing::warn!(
+                group = %replica.group,
+                "the archive has changes that this cluster lacks: the cluster begins a new history"
+            );
             let _ = timeout(PATIENCE, self.node.replace_history(self.history)).await;
             return Err(BucketError::new("the archive has changes that this cluster lacks"));
         }
