@@ -49,6 +49,8 @@ pub(crate) struct SegmentName {
     pub(crate) last: Slot,
     pub(crate) time: Time,
     pub(crate) is_final: bool,
+    /// The time of the last late mark.
+    pub(crate) late: Option<Time>,
 }
 
 /// An object of a stream.
@@ -79,8 +81,12 @@ impl Stream {
     pub(crate) fn name(self, name: Name) -> String {
         let prefix = self.prefix();
         match name {
-            Name::Segment(SegmentName { first, last, time, is_final }) => {
-                let end = if is_final { "-1" } else { "" };
+            Name::Segment(SegmentName { first, last, time, is_final, late }) => {
+                let end = match late {
+                    Some(late) => format!("-{}-{}", u8::from(is_final), late.0),
+                    None if is_final => "-1".to_owned(),
+                    None => String::new(),
+                };
                 format!("{prefix}segments/{:012}-{:012}-{}{end}", first.0, last.0, time.0)
             }
             Name::Part(slot, time, sum) => format!("{prefix}parts/{:012}-{}-{sum}", slot.0, time.0),
@@ -107,7 +113,8 @@ impl Stream {
             (_, [u64::MAX, ..] | [_, u64::MAX, ..]) => return None,
             ("segments", &[first, last, time, ref end @ ..]) if (1..=last).contains(&first) => {
                 let (first, last, time) = (Slot(first), Slot(last), Time(time));
-                Name::Segment(SegmentName { first, last, time, is_final: !end.is_empty() })
+                let (is_final, late) = (end.first() == Some(&1), end.get(1).copied().map(Time));
+                Name::Segment(SegmentName { first, last, time, is_final, late })
             }
             ("parts", &[slot, time, sum]) => Name::Part(Slot(slot), Time(time), sum),
             ("bases", &[slot, time, parts]) => {

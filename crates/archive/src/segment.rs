@@ -157,6 +157,7 @@ impl Segment {
             && marks.is_sorted_by(|a, b| a.slot < b.slot)
             && marks[0].slot >= first
             && end.slot == last;
-        is_valid.then_some(SegmentName { first, last, time: end.time, is_final: *is_final })
+        let late = marks.iter().rfind(|mark| mark.is_late).map(|mark| mark.time);
+        is_valid.then_some(SegmentName { first, last, time: end.time, is_final: *is_final, late })
     }
 }

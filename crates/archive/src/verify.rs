@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, Slot};
 
 use crate::{
     Archive, Error, Time, Timeline,
@@ -24,6 +24,9 @@ pub struct Summary {
     pub name: String,
     /// The times that can be restored, in order. A gap lies between two spans.
     pub spans: Vec<Span>,
+    /// The periods within the spans whose changes have no exact times. A restore to such a time can
+    /// end as early as the start of the period.
+    pub undated: Vec<Span>,
     /// The size of all objects.
     pub size_bytes: u64,
     /// The number of objects.
@@ -36,7 +39,7 @@ pub struct Summary {
     pub problems: Vec<Error>,
 }
 
-/// A period in which every moment can be restored.
+/// A period of time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Span {
@@ -74,7 +77,10 @@ impl Archive {
             }
         }
         for damage in &timeline.damage {
-            let names = |it: &Error| matches!(it, Error::Damaged { object, .. } if *object == damage.object);
+            let names = |it: &Error| match it {
+                Error::Damaged { object, .. } => *object == damage.object,
+                _ => false,
+            };
             if !problems.iter().any(names) {
                 problems.push(Error::damaged(&damage.object, &damage.why));
             }
@@ -88,6 +94,7 @@ impl Archive {
             group,
             name,
             spans: spans.collect(),
+            undated: undated(&timeline),
             size_bytes: timeline.size_bytes(),
             objects: timeline.objects.len(),
             is_final: timeline.segments.iter().any(|segment| segment.is_final)
@@ -159,6 +166,24 @@ impl Archive {
         let Summary { objects, problems, .. } = self.summary(group).await?;
         Ok(Verified { objects, entries, problems })
     }
+}
+
+fn undated(timeline: &Timeline) -> Vec<Span> {
+    let mut dated = timeline.clone();
+    dated.segments.retain(|segment| segment.late.is_none());
+    let mut periods: Vec<Span> = Vec::new();
+    for segment in &timeline.segments {
+        let Some(to) = segment.late else { continue };
+        let Some(chain) = timeline.chain_before(segment.last) else { continue };
+        let known = dated.reach(Slot(segment.first.0 - 1).max(chain.base.slot));
+        let from = timeline.complete_at(known);
+        match periods.last_mut() {
+            _ if known >= segment.last || from >= to || !chain.contains(segment.last) => {}
+            Some(last) if from <= last.to => last.to = last.to.max(to),
+            _ => periods.push(Span { from, to }),
+        }
+    }
+    periods
 }
 
 /// Returns the loaded base if it agrees with the replay that has arrived at its slot.

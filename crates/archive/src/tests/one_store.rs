@@ -70,6 +70,8 @@ fn overlapping_segments_replace_each_other_and_the_earlier_time_wins() {
     create(&store.bucket, late.encode(store.stream));
     assert_eq!(store.at(25).unwrap(), "a b@25");
     assert_eq!(store.at(50).unwrap(), "a b c@30");
+    let undated = now(open(&store.bucket).summary(GroupId(16))).unwrap().undated;
+    assert_eq!(undated, [Span { from: second(30), to: second(90) }]);
     store.bucket.set(&early, Some("junk".into()));
     assert_eq!(store.at(25).unwrap(), "a@10");
     assert_eq!(store.at(90).unwrap(), "a b c d@90");

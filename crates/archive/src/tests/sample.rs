@@ -46,6 +46,23 @@ fn the_stored_archive_is_restored() {
 }
 
 #[test]
+fn the_stored_archive_of_a_real_cluster_is_restored() {
+    let (bucket, history) = (Arc::<MemoryBucket>::default(), HistoryId(0x7ccc_2c9f_ce7b_c461));
+    read(Path::new(FOLDER), &bucket);
+    let archive = now(Archive::open(bucket, history, Arc::new(MemoryEngine::new()))).unwrap();
+    let (catalog, _) = now(archive.catalog(At::Latest)).unwrap();
+    assert_eq!((catalog.stores().len(), catalog.authorities().len()), (4, 1));
+    let cuts =
+        now(archive.plan(&[1, 16, 17, 18, 19].map(GroupId), At::Latest, &Default::default()));
+    let stores: Vec<_> =
+        cuts.into_iter().map(|(_, cut)| now(archive.restore(&cut.unwrap())).unwrap()).collect();
+    let all: Vec<_> = stores.iter().map(|store| keys(store.reader())).collect();
+    assert_eq!(all, ["", "abc-9-0 hot0", "abc-9-0 hot0", "abc-9-0 hot0", "k leased"]);
+    assert!(stores[0].reader().requires_authentication());
+    assert_eq!(stores[4].reader().roles_of(None, "alice").unwrap(), ["r"]);
+}
+
+#[test]
 #[ignore = "writes the sample of a new format"]
 fn write_a_sample() {
     let (bucket, t) = (Arc::default(), txn(17, 1));

@@ -176,7 +176,7 @@ const SETS: [&[u64]; 4] = [&[16, 17], &[16, 18], &[17, 18], &[16, 17, 18]];
 #[test]
 fn random_schedules_never_show_half_a_transaction() {
     let (mut whole, mut settled, mut held_back) = (0, 0, 0);
-    for seed in 0..SEEDS() {
+    for seed in 0..20 {
         let mut numbers = (0u64..).map(|count| xxh3_64_with_seed(&count.to_le_bytes(), seed));
         let mut random = |below: u64| numbers.next().unwrap() % below;
         let (bucket, mut stores) = stores();
@@ -201,8 +201,4 @@ fn random_schedules_never_show_half_a_transaction() {
         }
     }
     assert!(whole > 200 && settled > 20 && held_back > 20, "{whole} {settled} {held_back}");
-}
-#[allow(non_snake_case)]
-fn SEEDS() -> u64 {
-    std::env::var("SEEDS").map_or(20, |s| s.parse().unwrap())
 }
