@@ -7,10 +7,12 @@ use xtask::workspace;
 
 use crate::procedures;
 
-/// The blocks that these tests do not run. Docker needs a daemon and a registry.
+/// The blocks that these tests do not run. Docker needs a daemon and a registry, and the settings
+/// for S3 need an account.
 /// `cargo xtask prove real` runs the blocks for Kubernetes and Patroni.
 const NOT_RUN: &[&str] = &[
     "docker build",
+    "AWS_REGION",
     "store create kubernetes",
     "--etcd-cafile=kubernetes/ca.crt",
     "store create patroni",

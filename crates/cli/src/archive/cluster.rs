@@ -21,7 +21,6 @@ use super::{BUMP, FAR, FORCE, REPLICAS, default, selected};
 use crate::Failure;
 use crate::arguments::Arguments;
 use crate::output::notice;
-use crate::store::calls;
 use crate::store::restore::{restore_cluster, tombstones};
 use crate::store::settings::as_change;
 
@@ -37,6 +36,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         format!("{error}; without it, restore each store with `conclave archive copy`")
     })?;
     let (stores, mut others) = choose_stores(&history, catalog, &names)?;
+    if names.is_empty() {
+        others.extend(removed_since(&history, catalog, &moment, &others));
+    } else if !names.contains(&DEFAULT_NAME) {
+        notice("--store leaves out the store default, whose users protect the cluster");
+    }
     let mut jobs = Vec::new();
     if names.is_empty() || names.contains(&DEFAULT_NAME) {
         jobs.push(Job::new(DEFAULT_NAME, DEFAULT, pb::CreateTenantRequest::default()));
@@ -70,9 +74,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
                     other stores all the same, add --force";
         first[0].outcome.notes.push(note.to_owned());
     } else if !transfer.is_dry() {
-        source.wait(calls::list(target.client(), DEFAULT_NAME)).map_err(|error| {
+        // The first clients have learned that the cluster needs no login.
+        let target = Target::connect(arguments, &source, &names).map_err(|error| {
             format!("{error}: repeat this command as an administrator of the lost cluster")
         })?;
+        let transfer = Transfer { target: &target, ..transfer };
         for_each(named, |job| {
             transfer.prepare(job)?;
             transfer.send(job, "restored")
@@ -141,6 +147,32 @@ fn choose_stores(
         }
     }
     Ok((stores, others))
+}
+
+/// Reports the stores that served at the moment, and that no newer store continues.
+fn removed_since(
+    history: &History<'_>,
+    newest: &Reader,
+    moment: &Moment,
+    reported: &[Outcome],
+) -> Vec<Outcome> {
+    let mut continued = Vec::new();
+    for store in newest.stores().iter().filter(|store| store.state() == State::Active) {
+        continued.extend(lineage(store.group, newest.settings(GroupId(store.group)).as_deref()));
+    }
+    let mut stores = history.then(moment).map(Reader::stores).unwrap_or_default();
+    stores.retain(|store| {
+        store.state() == State::Active
+            && !continued.contains(&GroupId(store.group))
+            && reported.iter().all(|outcome| outcome.name != store.name)
+    });
+    let skipped = |store: Arc<Store>| {
+        Outcome::new(&store.name, "skipped").with_note(format!(
+            "it was deleted later: use `conclave archive copy` with --history={} --store={}",
+            history.id, store.group
+        ))
+    };
+    stores.into_iter().map(skipped).collect()
 }
 
 fn job(

@@ -51,6 +51,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             return Err(missing(word));
         }
     }
+    if stores.iter().any(|(history, ..)| history.id != stores[0].0.id) {
+        return Err("several clusters have such a store: erase it in each --history".into());
+    }
     stores.sort_by_key(|(_, group, _)| *group == CATALOG);
     let erase = |(history, group, name): (&History<'_>, GroupId, String)| {
         let outcome = match arguments.is_on(DRY_RUN.name) {

@@ -37,6 +37,7 @@ struct Times {
     size_bytes: u64,
     spans: Vec<Span>,
     gaps: Vec<Span>,
+    undated: Vec<Span>,
 }
 
 #[derive(Serialize)]
@@ -103,7 +104,11 @@ pub(super) fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let span = |from, to| Span { from: cell(Some(from)), to: cell(Some(to)) };
         let spans = summary.spans.iter().map(|of| span(of.from, of.to)).collect();
         let gaps = summary.spans.windows(2).map(|two| span(two[0].to, two[1].from)).collect();
-        Ok((Times { state, size_bytes: summary.size_bytes, spans, gaps }, summary.problems))
+        let undated = summary.undated.iter().map(|of| span(of.from, of.to)).collect();
+        Ok((
+            Times { state, size_bytes: summary.size_bytes, spans, gaps, undated },
+            summary.problems,
+        ))
     };
     let header = ["STORE", "ID", "STATE", "SIZE", "RESTORABLE"];
     examine(arguments, look, header, |Store { name, id, facts, .. }| {
@@ -114,6 +119,10 @@ pub(super) fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
             for text in [format!("gap: {}", shown(gap)), shown(span)] {
                 rows.push(["", "", "", "", &text].map(str::to_owned));
             }
+        }
+        for span in &facts.undated {
+            let text = format!("no exact times: {}", shown(span));
+            rows.push(["", "", "", "", &text].map(str::to_owned));
         }
         rows
     })

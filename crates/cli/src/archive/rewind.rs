@@ -7,7 +7,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use conclave_api::conclave::v1 as pb;
-use conclave_api::conclave::v1::{nodes_client::NodesClient, stores_client::StoresClient};
+use conclave_api::conclave::v1::{
+    following_client::FollowingClient, nodes_client::NodesClient, stores_client::StoresClient,
+};
 use conclave_catalog::DEFAULT_NAME;
 use conclave_client::Error;
 use conclave_consensus::GroupId;
@@ -43,7 +45,24 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
     let mut jobs = Vec::new();
     for name in names {
-        jobs.push(job(&transfer, name, transfer.earlier(name).filter(is_rewind))?);
+        let is_silent = target.active(name).is_some() && !answers(&transfer, name)?;
+        if is_silent && !arguments.is_on(FORCE) {
+            return Err(format!(
+                "the store {name} does not answer: start the members with its replicas, or add \
+                 --force if they are lost"
+            )
+            .into());
+        }
+        let earlier = transfer.earlier(name).filter(|origin| is_rewind(origin) && !is_silent);
+        jobs.push(job(&transfer, name, earlier)?);
+    }
+    // After an interruption, the unfinished stores are sealed. A store that still serves may have
+    // had new transactions with the rewound one.
+    if let Some(done) = jobs.iter().find(|job| job.earlier.is_some())
+        && jobs.iter().any(|job| job.earlier.is_none() && target.active(&job.name).is_some())
+    {
+        let name = &done.name;
+        return Err(format!("{name} was rewound without the others: add --again").into());
     }
     // A member would refuse the imports only after the stores are sealed.
     let list = |way, request| async move { NodesClient::new(way).list(request).await };
@@ -80,6 +99,14 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
     }
     transfer.report(jobs, Vec::new())
+}
+
+/// Whether a store has a quorum. Also true if the operator may not ask the store.
+fn answers(transfer: &Transfer<'_>, name: &str) -> Result<bool, Failure> {
+    let store = transfer.target.client().in_store(name)?.as_administrator();
+    let ask = |way, request| async move { FollowingClient::new(way).position(request).await };
+    let answer = transfer.history.source.wait(store.ask(pb::FollowPositionRequest::default(), ask));
+    Ok(answer.err().is_none_or(|error| error.reason().contains("permission denied")))
 }
 
 fn job(transfer: &Transfer<'_>, name: &str, earlier: Option<pb::Origin>) -> Result<Job, Failure> {

@@ -69,6 +69,7 @@ impl Source {
                 signals.recv().await;
                 notice("interrupted: to continue, run the same command again");
                 let _ = fs::remove_dir_all(path);
+                #[expect(clippy::disallowed_methods, reason = "a replay cannot be cancelled")]
                 std::process::exit(1);
             });
         }
