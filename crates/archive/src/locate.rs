@@ -114,15 +114,21 @@ impl Archive {
                 marks.push(more);
             }
         }
-        let mut reached = timeline.complete_at(slot);
-        for marks in &marks {
-            reached = reached.max(unchanged_until(marks, slot));
-        }
+        // The time of an object can be much later than its slot, so only earlier times count.
+        let ends = timeline.ends().filter(|(_, time)| *time <= asked || slot == chain.end);
+        let reached = ends
+            .chain(timeline.claims.iter().map(|claim| (claim.slot, claim.time)))
+            .filter_map(|(end, time)| (end <= slot).then_some(time))
+            .chain(marks.iter().map(|marks| unchanged_until(marks, slot)))
+            .max()
+            .unwrap_or_default();
         if slot == chain.end && reached < asked {
             self.check_hole(timeline, Some(chain)).await?;
-            if asked.since(reached) > fallback {
-                return Err(Error::Unreachable { asked, before: Some(reached), after });
-            }
+        }
+        if asked.since(reached) > fallback.max(Mark::SPAN) {
+            let later = marks.iter().flatten().map(|mark| mark.time).filter(|time| *time > asked);
+            let after = later.min().or(after);
+            return Err(Error::Unreachable { asked, before: Some(reached), after });
         }
         Ok(Cut::new(timeline, slot, reached.min(asked), revision))
     }

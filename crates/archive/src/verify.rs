@@ -90,6 +90,8 @@ impl Archive {
             name => name.unwrap_or_default(),
         };
         let spans = chains.iter().map(|it| Span { from: timeline.start(it), to: it.complete });
+        // A purge can fail after its last upload, and the store can then continue.
+        let end = timeline.ends().map(|(slot, _)| slot).max();
         Ok(Summary {
             group,
             name,
@@ -97,8 +99,8 @@ impl Archive {
             undated: undated(&timeline),
             size_bytes: timeline.size_bytes(),
             objects: timeline.objects.len(),
-            is_final: timeline.segments.iter().any(|segment| segment.is_final)
-                || timeline.claims.iter().any(|claim| claim.is_final),
+            is_final: timeline.segments.iter().any(|it| it.is_final && Some(it.last) >= end)
+                || timeline.claims.iter().any(|it| it.is_final && Some(it.slot) >= end),
             is_erased,
             problems,
         })

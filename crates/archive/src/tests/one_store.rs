@@ -79,6 +79,17 @@ fn overlapping_segments_replace_each_other_and_the_earlier_time_wins() {
 }
 
 #[test]
+fn changes_without_times_count_against_the_tolerance() {
+    let mut store = Store::new(&Arc::default(), 16);
+    store.put(10, "a").complete(20).base(900);
+    store.put(900, "b").log[1].1.is_late = true;
+    store.upload();
+    assert_eq!(store.at(320).unwrap(), "a@20");
+    let Err(Error::Unreachable { before, after, .. }) = store.at(321) else { panic!() };
+    assert_eq!((before, after), (Some(second(20)), Some(second(900))));
+}
+
+#[test]
 fn each_missing_cut_or_changed_object_is_named_and_never_gives_wrong_data() {
     let store = letters();
     let names: Vec<_> =
