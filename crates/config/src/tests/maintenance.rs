@@ -126,14 +126,14 @@ fn settings_that_would_keep_nothing_or_too_much_are_refused() {
 fn a_url_turns_the_archive_on() {
     let archive = |arguments: &[&str]| serve(arguments, &[]).0.archive;
     assert_eq!(archive(&[]), None);
-    assert_eq!(archive(&["--archive-url=s3://b/p"]), Some(crate::Archive::new("s3://b/p")));
+    assert_eq!(archive(&["--archive-url=s3://b/p"]), Some(Archive::new("s3://b/p")));
     let own = ["--archive-url=file:///a", "--archive-interval=1s", "--archive-keep=1d12h"];
     let own = archive(&own).unwrap();
     assert_eq!((own.interval.as_secs(), own.keep.as_secs()), (1, 129_600));
     for text in ["90s", "5m", "36h", "7d"] {
-        assert_eq!(crate::format_period(crate::parse_period(text).unwrap().as_secs()), text);
+        assert_eq!(format_period(parse_period(text).unwrap().as_secs()), text);
     }
     for text in ["", "7", "0", "0d", "999ms", "-1d", "1d-1h", "d", "36501d", "4294967295d"] {
-        assert_eq!(crate::parse_period(text), None, "{text}");
+        assert_eq!(parse_period(text), None, "{text}");
     }
 }

@@ -194,6 +194,7 @@ export async function open({ main, address, store, signal }) {
     );
     update(summary, headline(fleet));
     update(problems, cards.slice(0, problemsMax).map(card));
+    stores.element.classList.toggle('no-archive', !fleet.archived_count);
     stores.show(rows.slice(0, rowsMax));
     allRows.hidden = rows.length <= rowsMax;
     update(allRows, `Show all ${some(rows.length, 'store')}`);

@@ -157,6 +157,6 @@ impl World {
         }
         let Context { run, checks, .. } = &mut self.context;
         let Some(archive) = &mut run.archive else { return Ok(()) };
-        block_on(archive.check(&checks.catalog, run.has_transactions))
+        block_on(archive.check(&checks.catalog, self.users.clients.is_some()))
     }
 }
