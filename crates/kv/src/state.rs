@@ -166,9 +166,9 @@ pub(crate) struct State {
     /// again.
     pub(crate) incarnation: u64,
     /// Counts the readers that share payloads with the [`Head`]. A payload is a key with its value.
-    /// A reader holds a clone of this `Arc` when it shares a value, reads a history page, calculates
-    /// a checksum or makes a backup. [`retire`](Self::retire) checks the reference count to see
-    /// whether any payloads are shared.
+    /// A reader holds a clone of this `Arc` when it shares a value, reads a history page,
+    /// calculates a checksum or makes a backup. [`retire`](Self::retire) checks the reference count
+    /// to see whether any payloads are shared.
     pub(crate) pages: Arc<()>,
     /// Reusable buffer to join key and value.
     joint: Vec<u8>,

@@ -102,7 +102,8 @@ proptest! {
         let (mut store, mut target) = (Store::of(&changes), 0);
         for (revisions, size, is_large, restarts) in steps {
             target = (target + revisions).min(changes.len() as i64);
-            store.compact(target, u64::from(is_large) << 20, (1 << size) - 1, restarts.unwrap_or(0));
+            let (keys, cost_max) = (u64::from(is_large) << 20, (1 << size) - 1);
+            store.compact(target, keys, cost_max, restarts.unwrap_or(0));
             let kept = (1..).zip(&changes).filter(|&(at, (key, bytes))| {
                 let later = || changes[at as usize..target as usize].iter();
                 at > target || bytes.is_some() && later().all(|(other, _)| other != key)

@@ -112,6 +112,10 @@ impl Shared {
                 let task = due.remove();
                 MutexGuard::unlocked(&mut state, || task.upgrade().map(|task| task.remind()));
             } else if let Some((id, (task, since))) = state.queue.pop() {
+                if state.alarm_at.is_none() && !state.reminders.is_empty() {
+                    // The reminders of other stores must not wait for this turn.
+                    self.changed.notify_one();
+                }
                 let weight = task.account().weight();
                 let (again, worked) = MutexGuard::unlocked(&mut state, || {
                     let (has_more, worked) = (task.turn(), now.elapsed());
