@@ -54,7 +54,7 @@ pub struct Options {
     #[arg(long)]
     compress: bool,
     /// After each run, kill and restart all nodes. All tenants then connect and list at once. Fail
-    /// if Conclave loses a lease or exceeds its memory limit.
+    /// if Conclave loses a lease, exceeds its memory limit, or has errors afterwards.
     #[arg(long)]
     restart: bool,
     /// Add the results to this file. The tables and the plot then include its earlier results.

@@ -181,6 +181,7 @@ impl Restart {
         let (Counts { lost_leases, .. }, peak) = (&self.working, self.peak_bytes);
         ensure!(lost_leases.is_empty(), "these tenants have lost their leases: {lost_leases:?}");
         ensure!(peak <= limit_bytes, "a node had {peak} bytes, and its limit is {limit_bytes}");
+        ensure!(self.working.errors == 0, "calls or watches failed after all tenants were back");
         Ok(())
     }
 }
@@ -211,9 +212,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restart_fails_with_a_lost_lease_or_too_much_memory() {
+    fn a_restart_fails_with_a_lost_lease_an_error_or_too_much_memory() {
         let mut restart = Restart { peak_bytes: 100, ..Restart::default() };
         assert!(restart.check(100).is_ok() && restart.check(99).is_err());
+        restart.working.errors = 1;
+        assert!(restart.check(100).is_err());
         restart.working.lost_leases.insert(7);
         assert!(restart.check(100).unwrap_err().to_string().ends_with("{7}"));
     }

@@ -89,10 +89,7 @@ impl Tenant {
             connections.iter_mut().try_for_each(|it| it.set_token(&answer.token))?;
         }
         if first {
-            let grant = LeaseGrantRequest { ttl: LEASE_SECONDS as i64, id: LEASE };
-            connections[0].call(Call::LeaseGrant, &Framed::new(&grant)).await?;
-            let put = PutRequest { key: "/leased".into(), lease: LEASE, ..PutRequest::default() };
-            connections[0].call(Call::Put, &Framed::new(&put)).await?;
+            self.insist("grant", || grant(connections[0].clone())).await?;
         }
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&self).keep_lease(connections[0].clone(), began));
@@ -209,6 +206,17 @@ where
     };
     let result = timeout(CONNECT_LIMIT, attempts).await;
     result.with_context(|| format!("{what}: {last}"))
+}
+
+/// Grants the lease, and attaches a key to it.
+async fn grant(mut connection: Connection) -> Result<()> {
+    let grant = LeaseGrantRequest { ttl: LEASE_SECONDS as i64, id: LEASE };
+    // An earlier attempt may have granted the lease. The put shows whether the lease exists.
+    let granted = connection.call(Call::LeaseGrant, &Framed::new(&grant)).await;
+    let put = PutRequest { key: "/leased".into(), lease: LEASE, ..PutRequest::default() };
+    let attached = connection.call(Call::Put, &Framed::new(&put)).await;
+    attached.map_err(|error| granted.err().unwrap_or(error))?;
+    Ok(())
 }
 
 /// Opens one stream, with a watch for each pair of a prefix and a revision.

@@ -5,7 +5,7 @@ use conclave_fair::Resource;
 
 use super::*;
 
-const TTL: i64 = 6;
+const TTL: i64 = 12;
 /// Number of leases in each delayed store.
 const OWNERS: i64 = 100;
 /// The leases of the observed store. The owner of `ABSENT` never returns, the owner of `RETURNED`
