@@ -34,7 +34,9 @@ impl Raft {
     /// requests cross, only the longer log continues, or else the first replica in the order.
     pub(crate) fn goes_before(&mut self, rival: ReplicaId, log: Ordering) -> bool {
         let Some(suspicion) = self.suspicion.filter(|of| of.holds(self.now)) else { return false };
-        let is_first = suspicion.precedes(self.id, rival) && !self.priority.yields();
+        // After this replica has asked, the rival may give way. They must not both give way.
+        let yields = self.priority.yields() && matches!(self.role, Role::Follower);
+        let is_first = suspicion.precedes(self.id, rival) && !yields;
         if self.can_campaign() && (log.is_gt() || (log.is_eq() && is_first)) {
             // The rival may have ignored an earlier request, because it had no hint yet.
             self.election_due = self.now;

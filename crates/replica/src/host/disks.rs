@@ -14,13 +14,15 @@
 //! 3. A disk stops being slow after it has stayed below half of one of these limits for
 //!    [`CALM_WINDOWS`]. This time doubles if the disk soon becomes slow again.
 //! 4. A report expires. Peers that are idle, silent or of an earlier release do not count.
+//! 5. A node does not blame its disk for the time that a healthy disk needs for the same bytes.
+//!    Otherwise one busy group could drive all other leaders from its nodes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
 };
 
-use conclave_consensus::{GroupId, NodeId, Time};
+use conclave_consensus::{GroupId, LogOp, NodeId, Time};
 
 use super::{
     Host,
@@ -31,10 +33,19 @@ use crate::{HostEffect, Room};
 const SCORES: usize = 4;
 const SLOW_MIN: Duration = Duration::from_millis(15);
 const SLOW_FACTOR: u32 = 4;
+/// A healthy disk writes at least 50 MB a second.
+const BYTE_NANOS: u64 = 20;
 const CALM_WINDOWS: u32 = 30;
 const CALM_WINDOWS_MAX: u32 = 16 * CALM_WINDOWS;
 /// The number of windows for which a report is valid.
 const REPORT_WINDOWS: u32 = 3;
+
+#[derive(Debug)]
+struct Score {
+    mean: Duration,
+    /// The part of `mean` that the written bytes do not explain.
+    excess: Duration,
+}
 
 /// What this node knows about its own disk and the disks of its peers.
 #[derive(Debug, Default)]
@@ -42,8 +53,10 @@ pub(super) struct Disks {
     window_ends: Time,
     /// The total duration and the number of the syncs in this window.
     syncs: (Duration, u32),
+    /// The size of the entries in this window.
+    bytes: u64,
     /// The last scores, newest first.
-    scores: VecDeque<Duration>,
+    scores: VecDeque<Score>,
     /// The last report of each peer, and the time at which it expires.
     reports: BTreeMap<NodeId, (DiskReport, Time)>,
     is_slow: bool,
@@ -60,8 +73,16 @@ impl Disks {
         self.syncs = (self.syncs.0.saturating_add(took), self.syncs.1.saturating_add(1));
     }
 
-    fn median(&self) -> Duration {
-        let mut last: Vec<_> = self.scores.iter().copied().take(3).collect();
+    pub(super) fn writes(&mut self, ops: &[LogOp]) {
+        for op in ops {
+            if let LogOp::Put(entries) | LogOp::Accept { entries, .. } = op {
+                self.bytes += entries.size_bytes() as u64;
+            }
+        }
+    }
+
+    fn median(&self, part: fn(&Score) -> Duration) -> Duration {
+        let mut last: Vec<_> = self.scores.iter().map(part).take(3).collect();
         last.sort_unstable();
         last.get(last.len() / 2).copied().unwrap_or_default()
     }
@@ -78,13 +99,16 @@ impl Disks {
     fn end_window(&mut self, now: Time) -> Option<Duration> {
         let (total, count) = std::mem::take(&mut self.syncs);
         if count > 0 {
-            self.scores.push_front(total / count);
+            let needed = Duration::from_nanos(std::mem::take(&mut self.bytes) * BYTE_NANOS);
+            let excess = total.saturating_sub(needed) / count;
+            self.scores.push_front(Score { mean: total / count, excess });
             self.scores.truncate(SCORES);
         }
         self.reports.retain(|_, (_, until)| now < *until);
         if let Some(limit) = self.limit() {
-            self.lags = self.median() > limit / 2;
-            if !self.is_slow && self.scores.iter().filter(|of| **of > limit).count() == SCORES {
+            self.lags = self.median(|of| of.excess) > limit / 2;
+            if !self.is_slow && self.scores.iter().filter(|of| of.excess > limit).count() == SCORES
+            {
                 let doubled =
                     if self.calm < 2 * CALM_WINDOWS_MAX { 2 * self.calm_needed } else { 0 };
                 self.calm_needed = doubled.clamp(CALM_WINDOWS, CALM_WINDOWS_MAX);
@@ -93,7 +117,7 @@ impl Disks {
         }
         self.calm = if self.is_slow && self.lags { 0 } else { self.calm.saturating_add(1) };
         self.is_slow &= self.calm < self.calm_needed;
-        (count > 0).then(|| self.median())
+        (count > 0).then(|| self.median(|of| of.mean))
     }
 }
 

@@ -567,6 +567,7 @@ impl Host {
                         })
                         .collect();
                     self.nodes.writes(self.now, group, mark);
+                    self.disks.writes(&ops);
                     self.effects.push(HostEffect::Log { group, ops, mark: Some(mark), then });
                 }
                 Effect::Commit(entries) => {

@@ -48,6 +48,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) tally: Tally,
     in_flight: BTreeMap<(Time, u64), (NodeId, HostInput)>,
+    pub(crate) payload: Bytes,
     sent: u64,
     proposals: u64,
 }
@@ -85,6 +86,7 @@ impl Cluster {
             nodes: (1..=nodes).map(one).collect(),
             tally: Tally::default(),
             in_flight: BTreeMap::new(),
+            payload: Bytes::from_static(b"a command of some length"),
             sent: 0,
             proposals: 0,
         }
@@ -189,7 +191,7 @@ impl Cluster {
         self.proposals += 1;
         let proposal = Proposal {
             id: ProposalId::new(id, Epoch(1), self.proposals),
-            payload: Bytes::from_static(b"a command of some length"),
+            payload: self.payload.clone(),
         };
         self.step(id, HostInput::Propose { group, batch: vec![proposal] });
     }
