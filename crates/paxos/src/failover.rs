@@ -27,6 +27,8 @@ impl Paxos {
         self.wake();
         // A voter that was free in an earlier search may hear the leader now.
         self.forget_neighbours();
+        // The leader may have been a candidate a moment ago. Nobody needs to wait for it now.
+        self.firm_until = self.now;
         (self.suspicion, self.election_due) = (Some(suspicion), turn);
     }
 }
