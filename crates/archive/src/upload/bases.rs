@@ -36,7 +36,7 @@ impl Uploads<'_> {
             // A checkpoint is just ending. The next attempt knows its time.
             return Ok(0);
         }
-        let is_over = || replica.duty.lock().listing.is_none();
+        let is_over = || replica.duty.lock().listing.is_none() || replica.tail.lock().has_ended;
         let part_bytes = self.archiver.limits.object_bytes;
         let (mut writer, mut bytes) = (BaseWriter::new(self.stream(replica), slot, time), 0);
         while let Some(mut pieces) = source.take() {
@@ -53,7 +53,17 @@ impl Uploads<'_> {
             let part;
             (writer, part) = compute(self.node, replica.group, next).await?;
             if let Some((object, pieces)) = part.map_err(BucketError::new)? {
-                bytes += self.create_patiently(object).await?;
+                // The snapshot keeps the state open, so it must not outlive the replica for long.
+                let abandoned = async {
+                    while !is_over() {
+                        sleep(PAUSE).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    created = self.create_patiently(object) => bytes += created?,
+                    () = abandoned => return Ok(bytes),
+                }
                 source = Some(pieces);
             }
         }
@@ -63,7 +73,11 @@ impl Uploads<'_> {
             duty.wanted = duty.wanted.max(Some(slot));
             duty.archived >= Some(slot) || duty.listing.as_ref().is_none_or(|of| of.needs_base)
         };
-        if !self.archiver.wait_until(SEGMENTS_LIMIT, is_next).await || is_over() {
+        if !self.archiver.wait_until(SEGMENTS_LIMIT, is_next).await {
+            rest(SEGMENTS_LIMIT);
+            return Ok(bytes);
+        }
+        if is_over() {
             return Ok(bytes);
         }
         let archived = replica.duty.lock().archived;

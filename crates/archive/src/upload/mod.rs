@@ -226,8 +226,7 @@ impl Archiver {
     /// Whether a tail is so large that it must not wait for its time.
     fn is_pressing(&self, bytes: usize) -> bool {
         let Limits { object_bytes, total_bytes, .. } = self.limits;
-        bytes >= object_bytes
-            || (bytes >= object_bytes / 64 && self.exceeds_share(bytes, total_bytes / 2))
+        bytes >= object_bytes || self.exceeds_share(bytes, total_bytes / 2)
     }
 }
 

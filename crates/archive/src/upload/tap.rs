@@ -110,6 +110,10 @@ impl<M: Archived> Tap<M> {
     fn copy(&mut self, entries: &[Entry]) {
         let (Some((archiver, replica)), Some(last)) = (&self.to, entries.last()) else { return };
         let (about, check) = self.machine.take_effects();
+        // A payload can be a part of a much larger buffer.
+        let own =
+            |entry: &Entry| Entry { payload: Bytes::copy_from_slice(&entry.payload), ..*entry };
+        let copies = entries.iter().map(own).collect();
         let mut tail = replica.tail.lock();
         // Read the clock under the lock. Then no entry is older than a claim that excludes it.
         let time = archiver.now();
@@ -119,14 +123,8 @@ impl<M: Archived> Tap<M> {
         }
         let is_late =
             has_commands(&entries[..entries.partition_point(|of| of.slot <= self.replayed)]);
-        // A payload can be a part of a much larger buffer.
-        let own =
-            |entry: &Entry| Entry { payload: Bytes::copy_from_slice(&entry.payload), ..*entry };
         let was_pressing = archiver.is_pressing(tail.bytes());
-        tail.push(
-            entries.iter().map(own).collect(),
-            Mark { slot: last.slot, time, is_late, check: Some(check) },
-        );
+        tail.push(copies, Mark { slot: last.slot, time, is_late, check: Some(check) });
         if !was_pressing && archiver.is_pressing(tail.bytes()) {
             archiver.wake.notify_one();
         }

@@ -212,3 +212,16 @@ async fn a_store_without_an_archive_keeps_and_uploads_nothing() {
     let moments = cluster.write_for(3).await;
     cluster.check(&moments[1..]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_hanging_base_ends_with_its_replica() {
+    let mut cluster = Cluster::start(Limits { base_after_bytes: 0, ..Limits::default() }).await;
+    cluster.facts().hangs = Some("/parts/");
+    cluster.write_for(5).await;
+    cluster.checkpoint(true);
+    sleep(2 * INTERVAL).await;
+    assert!(cluster.budget.used_bytes() > 0, "a part is on its way");
+    cluster.taps.remove(&0);
+    sleep(INTERVAL).await;
+    assert_eq!(cluster.budget.used_bytes(), 0);
+}
