@@ -94,10 +94,12 @@ fn settings<'a, Key: FromStr>(
         let refuse = |why: &str| Err(OpenError::Settings(format!("{name} {why}")));
         if let Some((_, switch)) = ENDPOINTS.iter().find(|(known, _)| known == name) {
             let is_plain = value.split([':', '/', '[', ']']).all(|of| of.is_empty() || is_word(of));
+            let is_on = |text: &str| !matches!(text.trim(), "" | "false" | "0" | "off" | "no");
+            let allows_http = variables.iter().any(|(name, text)| name == switch && is_on(text));
             let is_url = is_plain && reqwest::Url::parse(value).is_ok();
             match value.split_once("://").filter(|_| is_url) {
                 Some(("https", _)) => {}
-                Some(("http", _)) if variables.iter().any(|(name, _)| name == switch) => {}
+                Some(("http", _)) if allows_http => {}
                 Some(("http", _)) => return refuse(&format!("needs https://, or {switch}=true")),
                 _ => return refuse("must have the form https://HOST:PORT"),
             }
