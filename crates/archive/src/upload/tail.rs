@@ -23,6 +23,9 @@ const SPAN_BYTES: usize = 256 << 10;
 /// Maximum size of the payload of [`Tail::last`]. The last entries of a deleted store are small.
 const LAST_BYTES_MAX: usize = 1024;
 
+/// Makes the snapshot of a state's last checkpoint.
+type SnapshotOf = fn(Arc<dyn StateView>) -> Option<Box<dyn SnapshotSource>>;
+
 /// A replica whose entries are archived. Code that needs both locks takes `duty` first.
 #[derive(Debug)]
 pub(super) struct Replica {
@@ -30,7 +33,7 @@ pub(super) struct Replica {
     pub(super) account: Account,
     /// The reference is weak, so that a slow bucket cannot delay the removal of the replica.
     pub(super) state: Weak<dyn StateStore>,
-    pub(super) snapshot_of: fn(Arc<dyn StateView>) -> Option<Box<dyn SnapshotSource>>,
+    pub(super) snapshot_of: SnapshotOf,
     /// The feature level at the start of the replica.
     pub(super) first_level: u32,
     pub(super) duty: Mutex<Duty>,
