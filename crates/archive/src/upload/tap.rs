@@ -113,14 +113,16 @@ impl<M: Archived> Tap<M> {
         // A payload can be a part of a much larger buffer.
         let own =
             |entry: &Entry| Entry { payload: Bytes::copy_from_slice(&entry.payload), ..*entry };
-        let copies = entries.iter().map(own).collect();
+        // The uploads need the lock too, so the copying runs without it.
+        let is_on = !replica.tail.lock().is_off;
+        let copies = is_on.then(|| entries.iter().map(own).collect::<Vec<_>>());
         let mut tail = replica.tail.lock();
         // Read the clock under the lock. Then no entry is older than a claim that excludes it.
         let time = archiver.now();
         tail.about = about;
-        if tail.is_off {
+        let Some(copies) = copies.filter(|_| !tail.is_off) else {
             return tail.restart((last.slot, time));
-        }
+        };
         let is_late =
             has_commands(&entries[..entries.partition_point(|of| of.slot <= self.replayed)]);
         let was_pressing = archiver.is_pressing(tail.bytes());
