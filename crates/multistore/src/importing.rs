@@ -87,9 +87,13 @@ impl NodeStores {
         if replicas > 1 && self.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
         }
-        let old = match request.settings.origin.as_ref().map_or(0, |origin| origin.replaces) {
-            0 => None,
-            id => Some(self.to_replace(id, &name).await?),
+        let replaces = request.settings.origin.as_ref().map_or(0, |origin| origin.replaces);
+        let (snapshot, old) = match replaces {
+            0 => (snapshot, None),
+            id => {
+                let (own, snapshot) = replacing::read_revision(snapshot).await?;
+                (snapshot, Some((self.to_replace(id, &name).await?, own)))
+            }
         };
         let create = Command::Create {
             name,
@@ -101,16 +105,13 @@ impl NodeStores {
             snapshot_until: conclave_tasks::purge_time(self),
         };
         let settings = request.settings;
-        let Some(old) = old else {
+        let Some((old, own)) = old else {
             return self.fill(create, settings, snapshot, revision_bump, source).await;
         };
         self.node.features.require(Feature::Tenants).await?;
         let replaced = async {
             let last = self.end_store(&old, revision_bump > 0).await?.unwrap_or(0);
-            let mut snapshot = snapshot;
-            let reading = move || (replacing::bump_above(last, &mut snapshot), snapshot);
-            let (bump, snapshot) = spawn_blocking(reading).await.map_err(unusable)?;
-            let bump = bump.map_err(unusable)?.max(revision_bump);
+            let bump = replacing::bump_above(last, own).max(revision_bump);
             self.fill(create, settings, snapshot, bump, source).await
         };
         let replaced = replaced.await;

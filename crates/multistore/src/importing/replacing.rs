@@ -15,7 +15,10 @@ use conclave_kv::{
 };
 use conclave_tasks::purge_time;
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
 use super::unusable;
 use crate::{NodeStores, PAUSE};
@@ -27,11 +30,21 @@ const MARGIN: i64 = 1_000_000;
 /// Maximum time to wait for one member.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
-/// The number to add to the revision of a snapshot, so that it continues a sealed store.
-pub(super) fn bump_above(last: i64, snapshot: &mut SnapshotFile) -> Result<u64, ImportError> {
-    let compacted = read_compaction(&mut snapshot.database)?.unwrap_or(0);
-    let own = summarize(&mut snapshot.database)?.revision.max(compacted);
-    Ok(last.saturating_sub(own).max(0).saturating_add(MARGIN).unsigned_abs())
+/// Finds the revision of a snapshot. This reads the whole snapshot, so it comes before the seal.
+pub(super) async fn read_revision(
+    mut snapshot: SnapshotFile,
+) -> Result<(i64, SnapshotFile), StoreError> {
+    let read = move || -> Result<(i64, SnapshotFile), ImportError> {
+        let compacted = read_compaction(&mut snapshot.database)?.unwrap_or(0);
+        let own = summarize(&mut snapshot.database)?.revision.max(compacted);
+        Ok((own, snapshot))
+    };
+    spawn_blocking(read).await.map_err(unusable)?.map_err(unusable)
+}
+
+/// The number to add to the revision `own` of a snapshot, so that it continues a sealed store.
+pub(super) fn bump_above(last: i64, own: i64) -> u64 {
+    last.saturating_sub(own).max(0).saturating_add(MARGIN).unsigned_abs()
 }
 
 fn silent(store: &Store) -> StoreError {
