@@ -64,6 +64,26 @@ impl Cut {
 }
 
 impl Archive {
+    /// The revision at the end of a store's archive, before prepared transactions are settled.
+    /// `None` if only a replay can tell it.
+    ///
+    /// # Errors
+    /// Fails if the end of the archive cannot be read.
+    pub async fn last_revision(&self, group: GroupId) -> Result<Option<i64>, Error> {
+        self.avoiding_damage(group, |timeline| async move {
+            let end = self.locate(&timeline, At::Latest, Duration::MAX).await?.slot;
+            let base = timeline.bases.iter().copied().find(|base| base.slot == end);
+            if let Some(base) = base {
+                return Ok(Some(self.head(timeline.stream, base).await?.revision));
+            }
+            let last = timeline.segments.iter().copied().find(|name| name.last == end);
+            let Some(last) = last else { return Ok(None) };
+            let marks = self.segment(timeline.stream, last).await?.marks;
+            Ok(marks.last().and_then(|mark| mark.check).map(|check| check.revision))
+        })
+        .await
+    }
+
     /// Finds the cut of one store, regardless of other stores.
     pub(crate) async fn locate(
         &self,

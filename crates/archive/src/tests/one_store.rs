@@ -205,6 +205,20 @@ fn an_export_has_exactly_the_revision_even_if_one_entry_creates_several() {
     assert!(matches!(store.restore(At::Revision(14)), Err(Error::NoRevision { nearest: 13, .. })));
 }
 
+#[test]
+fn the_last_base_or_mark_tells_the_last_revision() {
+    let mut store = Store::new(&Arc::default(), 16);
+    let last = |store: &Store| now(open(&store.bucket).last_revision(GroupId(16))).unwrap();
+    assert_eq!(last(&store), Some(1));
+    store.put(10, "a").put(20, "b").upload();
+    assert_eq!(last(&store), Some(3));
+    store.put(30, "c").base(30);
+    assert_eq!(last(&store), Some(4));
+    store.put(40, "d").log[3].1.check = None;
+    store.upload();
+    assert_eq!(last(&store), None);
+}
+
 fn prune(store: &Store, oldest: u64, time: u64) -> usize {
     now(retention::prune(&*store.bucket, store.stream, second(oldest), second(time))).unwrap()
 }

@@ -277,7 +277,7 @@ impl History<'_> {
 
     /// The newest archived revision of a store, if it can be read.
     pub(super) fn last_revision(&self, name: &str, group: GroupId) -> Option<i64> {
-        let cut = self.cut(group, &Moment::latest()).ok()?;
-        cut.revision.or_else(|| Some(self.replay(name, &cut).ok()?.revision()))
+        let recorded = self.source.wait(self.archive.last_revision(group)).ok()?;
+        recorded.or_else(|| Some(self.latest(name, group).ok()?.revision()))
     }
 }
