@@ -7,9 +7,11 @@ use std::{
 };
 
 use conclave_consensus::{GroupId, Slot};
+use futures::{StreamExt as _, stream};
 
 use crate::{
     Archive, At, Cut, Error, Time, Timeline,
+    archive::REQUESTS_MAX,
     join::{Conflict, Party, Record, join},
     replay::Replay,
 };
@@ -41,13 +43,17 @@ impl Archive {
         at: At,
         tolerance: &Tolerance,
     ) -> Vec<(GroupId, Result<Cut, Error>)> {
-        let mut cuts = BTreeMap::new();
-        for &group in groups {
-            let located = self.avoiding_damage(group, |timeline| async move {
-                self.locate(&timeline, at, tolerance.fallback).await
+        // A search for a revision reads many segments ahead, so such searches take turns.
+        let stores_max = if matches!(at, At::Revision(_)) { 1 } else { REQUESTS_MAX };
+        let (all, fallback) = (groups.to_vec(), tolerance.fallback);
+        let locate = move |group: GroupId| async move {
+            let located = self.avoiding_damage(group, move |timeline| async move {
+                self.locate(&timeline, at, fallback).await
             });
-            cuts.insert(group, located.await);
-        }
+            (group, located.await)
+        };
+        let located = stream::iter(all).map(locate).buffered(stores_max).boxed();
+        let mut cuts: BTreeMap<GroupId, Result<Cut, Error>> = located.collect().await;
         if !matches!(at, At::Revision(_)) {
             self.reconcile(&mut cuts, at, tolerance).await;
         }

@@ -1,8 +1,10 @@
 //! Times, revisions, damage and retention of one store.
 
-use std::io::Cursor;
+use std::{io::Cursor, time::Duration};
 
+use async_trait::async_trait;
 use conclave_kv::snapshot_file::{Scratch, import};
+use tokio::time::{Instant, sleep};
 
 use super::*;
 
@@ -299,4 +301,46 @@ fn erasing_leaves_nothing_of_one_store_and_all_of_the_others() {
     assert_eq!((erase(), now(store.bucket.list(&store.stream.prefix())).unwrap().len()), (0, 1));
     assert!(matches!(store.at(1000), Err(Error::Erased)) && store.problems().is_empty());
     assert_eq!(other.at(10).unwrap(), "z@10");
+}
+
+/// A bucket that needs a second for each listing.
+#[derive(Debug)]
+struct Slow(Arc<MemoryBucket>);
+
+#[async_trait]
+impl Bucket for Slow {
+    async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
+        self.0.create(name, bytes).await
+    }
+
+    async fn read(&self, name: &str) -> Result<Option<Bytes>, BucketError> {
+        self.0.read(name).await
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
+        sleep(Duration::from_secs(1)).await;
+        self.0.list(prefix).await
+    }
+
+    async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError> {
+        self.0.folders(prefix).await
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), BucketError> {
+        self.0.delete(name).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_plan_lists_several_stores_at_the_same_time() {
+    let bucket = Arc::new(MemoryBucket::default());
+    let groups: Vec<_> = (16..24).map(GroupId).collect();
+    for group in &groups {
+        Store::new(&bucket, group.0).put(10, "a").upload();
+    }
+    let archive = Archive::open(Arc::new(Slow(bucket)), HISTORY, Arc::new(MemoryEngine::new()));
+    let (archive, began) = (archive.await.unwrap(), Instant::now());
+    let cuts = archive.plan(&groups, At::Latest, &Tolerance::default()).await;
+    assert!(cuts.iter().all(|(_, cut)| cut.is_ok()), "{cuts:?}");
+    assert!(began.elapsed() < Duration::from_secs(2));
 }
