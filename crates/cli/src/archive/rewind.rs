@@ -92,8 +92,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             ));
         } else if old.is_some_and(|old| old.state == "deleted") {
             let why = job.outcome.error.take().unwrap_or_else(|| "another store failed".to_owned());
+            // In a later attempt, `10m ago` can mean a time after the mistake.
+            let at = moment.time().map(|time| format!(" with --at={time}")).unwrap_or_default();
             job.fail(format!(
-                "{why}; the store does not serve now: repeat this command, or give up with \
+                "{why}; the store does not serve now: repeat this command{at}, or give up with \
                  `conclave store undelete {id}`"
             ));
         }
