@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use conclave_consensus::{GroupId, NodeId, Settings};
-use conclave_replica::HostInput;
+use conclave_replica::{HostInput, Room};
 
 use crate::{
     cluster::{Cluster, ENGINES},
@@ -16,6 +16,10 @@ const MS: Duration = Duration::from_millis(1);
 fn elect(net: &mut Net) -> [NodeId; 3] {
     let (leader, _) = net.elect();
     net.run(ELECTION + 10 * MS);
+    order_after(leader)
+}
+
+fn order_after(leader: NodeId) -> [NodeId; 3] {
     [0, 1, 2].map(|nth| NodeId((leader.0 - 1 + nth) % 3 + 1))
 }
 
@@ -51,6 +55,43 @@ fn one_quick_election_follows_in_whichever_order_the_hints_arrive() {
                 assert_eq!(net.term(nodes[1]), term + 1, "{case}");
             }
         }
+    }
+}
+
+#[test]
+fn one_of_two_crossing_voters_goes_on_although_the_first_one_yields() {
+    for engine in Engine::ALL {
+        let mut net = Net::new(engine, 1);
+        let [leader, first, second] = elect(&mut net);
+        let term = net.term(leader);
+        net.set_room(first, Room::Reserve);
+        net.kill(leader);
+        net.run(MS);
+        // The voter that yields waits for two turns of 25 ms, and the other voter for one turn.
+        net.hint(first, leader);
+        net.run(25 * MS);
+        net.hint(second, leader);
+        net.run(55 * MS);
+        assert_eq!(net.roles().map(|(new, _)| net.term(new)), Some(term + 1), "{engine:?}");
+    }
+}
+
+#[test]
+fn a_leader_that_dies_just_after_its_election_is_replaced_at_once() {
+    for engine in Engine::ALL {
+        let mut net = Net::new(engine, 1);
+        let elected = (0..10_000).find_map(|_| {
+            net.run(MS);
+            net.roles()
+        });
+        let [leader, first, second] = order_after(elected.expect("a node leads").0);
+        // The voters have heard a heartbeat. Multi-Paxos protects a candidate for three heartbeats.
+        net.run(110 * MS);
+        net.kill(leader);
+        net.hint(first, leader);
+        net.hint(second, leader);
+        net.run(5 * MS);
+        assert_eq!(net.roles(), Some((first, vec![second])), "{engine:?}");
     }
 }
 

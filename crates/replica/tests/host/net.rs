@@ -14,7 +14,7 @@ use conclave_consensus::{
 };
 use conclave_paxos::Paxos;
 use conclave_raft::Raft;
-use conclave_replica::{Host, HostConfig, HostEffect, HostInput, ProposeError};
+use conclave_replica::{Host, HostConfig, HostEffect, HostInput, ProposeError, Room};
 use conclave_transport::Packet;
 
 pub(crate) const GROUP: GroupId = GroupId(1);
@@ -132,6 +132,10 @@ impl Net {
     pub(crate) fn hint(&mut self, at: NodeId, node: NodeId) {
         self.hosts.get_mut(&at).expect("a running node").suspect(self.now, node);
         self.step(at, HostInput::Tick);
+    }
+
+    pub(crate) fn set_room(&mut self, node: NodeId, room: Room) {
+        self.hosts.get_mut(&node).expect("a running node").set_room(room);
     }
 
     pub(crate) fn term(&self, node: NodeId) -> u64 {
