@@ -3,7 +3,7 @@
 //! Two voters can become candidates together, because the hints arrive at different times. Their
 //! ballots differ, so one of them wins (invariant 6 of [`crate::election`]).
 
-use conclave_consensus::{NodeId, ReplicaId, parts::Suspicion};
+use conclave_consensus::{NodeId, parts::Suspicion};
 
 use crate::core::Paxos;
 
@@ -11,11 +11,8 @@ impl Paxos {
     /// If the leader is on `node`, stops ignoring candidates, and plans this voter's search.
     pub(crate) fn suspect_leader_on(&mut self, node: NodeId) {
         let membership = self.members.current();
-        let is_there = |leader: &ReplicaId| membership.nodes.get(leader) == Some(&node);
-        let Some(leader) = self.leader.filter(is_there) else { return };
-        if self.is_leader() || self.suspicion.is_some() || !membership.is_voter(self.id) {
-            return;
-        }
+        let leader = Suspicion::leader_on(node, self.id, self.leader, membership);
+        let (Some(leader), None) = (leader, self.suspicion) else { return };
         // `promised_until` omits a short promise that began during a longer one. So a replica that
         // has recorded a promise stays quiet for the full time.
         if self.meta.lease.is_zero() {

@@ -10,11 +10,8 @@ impl Raft {
     /// If the leader is on `node`, stops ignoring candidates, and plans this voter's campaign.
     pub(crate) fn suspect_leader_on(&mut self, node: NodeId) {
         let membership = self.members.current();
-        let is_there = |leader: &ReplicaId| membership.nodes.get(leader) == Some(&node);
-        let Some(leader) = self.leader.filter(is_there) else { return };
-        if self.is_leader() || self.suspicion.is_some() || !membership.is_voter(self.id) {
-            return;
-        }
+        let leader = Suspicion::leader_on(node, self.id, self.leader, membership);
+        let (Some(leader), None) = (leader, self.suspicion) else { return };
         // `promised_until` omits a short promise that began during a longer one. So a replica that
         // has recorded a promise stays quiet for the full time.
         if self.meta.promise.is_zero() {
