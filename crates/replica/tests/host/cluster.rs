@@ -139,10 +139,12 @@ impl Cluster {
             for effect in effects.drain(..) {
                 match effect {
                     HostEffect::Send { to, packet } => packets.entry(to).or_default().push(packet),
-                    HostEffect::Log { group, mark: Some(mark), then, .. }
+                    HostEffect::Log { group, ops, mark: Some(mark), then }
                         if !node.sync.is_zero() =>
                     {
-                        if node.syncing.0 < self.now {
+                        // Like the real log, this one syncs only new data. A batch that has only
+                        // messages waits for the earlier writes.
+                        if node.syncing.0 < self.now && !ops.is_empty() {
                             let start = node.syncing.1.max(self.now);
                             node.syncing = (start, start.after(node.sync));
                         }
@@ -151,7 +153,7 @@ impl Cluster {
                         });
                         for input in sent.chain([(id, HostInput::Logged { group, mark })]) {
                             self.sent += 1;
-                            self.in_flight.insert((node.syncing.1, self.sent), input);
+                            self.in_flight.insert((node.syncing.1.max(self.now), self.sent), input);
                         }
                     }
                     HostEffect::Log { group, mark: Some(mark), then, .. } => {

@@ -60,7 +60,7 @@ fn no_leader_moves_unless_one_disk_stays_much_slower_than_most() {
             assert!(work(&mut cluster, [1, 1, 1], 5).is_empty(), "{name}: after {sync_ms:?}");
         }
         cluster.payload = vec![0; 1_000_000].into();
-        assert!(work(&mut cluster, [22, 1, 1], 8).is_empty(), "{name}: large writes take time");
+        assert!(work(&mut cluster, [30, 1, 1], 8).is_empty(), "{name}: large writes take time");
         assert_eq!(cluster.leaders(), before, "{name}");
     }
 }
