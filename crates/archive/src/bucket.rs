@@ -6,6 +6,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::Time;
+
 /// Stores objects that never change. A `/` in a name separates folders.
 #[async_trait]
 pub trait Bucket: Send + Sync + fmt::Debug {
@@ -35,13 +37,15 @@ pub struct Listed {
     pub name: String,
     /// The size.
     pub size_bytes: u64,
+    /// When the object was created, by the clock of the bucket. `None` if the bucket has no clock.
+    pub created: Option<Time>,
 }
 
 impl Listed {
     /// Describes an object.
     #[must_use]
     pub fn new(name: impl Into<String>, size_bytes: u64) -> Self {
-        Self { name: name.into(), size_bytes }
+        Self { name: name.into(), size_bytes, created: None }
     }
 }
 

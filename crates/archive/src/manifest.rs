@@ -84,6 +84,8 @@ pub(crate) fn claims(object: &Object) -> Result<Vec<Claim>, Error> {
 pub(crate) struct Found {
     pub(crate) name: String,
     pub(crate) time: Time,
+    /// The time by the clock of the bucket.
+    pub(crate) created: Option<Time>,
     pub(crate) is_used: bool,
 }
 
@@ -94,15 +96,15 @@ pub(crate) async fn list(bucket: &dyn Bucket, of: HistoryId) -> Result<Vec<Found
     for listed in bucket.list(&prefix).await? {
         if let Some(&[time, node]) = listed.name.strip_prefix(&prefix).and_then(numbers).as_deref()
         {
-            all.push((Time(time), node, listed.name));
+            all.push((Time(time), node, listed.name, listed.created));
         }
     }
     all.sort_unstable();
     let mut counts = BTreeMap::<u64, usize>::new();
-    let found = all.into_iter().rev().map(|(time, node, name)| {
+    let found = all.into_iter().rev().map(|(time, node, name, created)| {
         let count = counts.entry(node).or_default();
         *count += 1;
-        Found { name, time, is_used: *count <= USED_MAX }
+        Found { name, time, created, is_used: *count <= USED_MAX }
     });
     Ok(found.collect())
 }

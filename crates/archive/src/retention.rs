@@ -3,6 +3,9 @@
 //! Retention keeps the newest complete base before the oldest promised moment, and everything after
 //! this base. So it never deletes a store's only base. It first records this base as the *floor*.
 //! Readers ignore everything below the floor, so an interrupted run does not look like damage.
+//!
+//! A member's clock can be wrong. So an object expires only if the bucket's clock agrees. The
+//! creation time of the newest manifest is the last known reading of that clock.
 
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use conclave_consensus::Slot;
 use futures::{StreamExt as _, stream};
 
 use crate::{
-    Bucket, BucketError, HistoryId, Object, Stream, Time, Timeline, Tolerance,
+    Bucket, BucketError, HistoryId, Listed, Object, Stream, Time, Timeline, Tolerance,
     archive::REQUESTS_MAX, manifest, names::Name,
 };
 
@@ -33,13 +36,18 @@ pub async fn prune(
     let mut listing = bucket.list(&folder("bases")).await?;
     listing.extend(bucket.list(&folder("parts")).await?);
     // The list of segments has many pages, and a segment becomes obsolete only with its base.
-    if plan(&Timeline::of(stream, listing.clone()), oldest, now).1.is_empty() {
+    let bases = Timeline::of(stream, listing.clone());
+    if plan(&bases, oldest, now, &[]).1.is_empty() {
+        return Ok(0);
+    }
+    let young = young_objects(bucket, stream, &listing, now.since(oldest)).await?;
+    if plan(&bases, oldest, now, &young).1.is_empty() {
         return Ok(0);
     }
     listing.extend(bucket.list(&folder("segments")).await?);
     listing.extend(bucket.list(&folder("floors")).await?);
     let timeline = Timeline::of(stream, listing);
-    let (floor, obsolete) = plan(&timeline, oldest, now);
+    let (floor, obsolete) = plan(&timeline, oldest, now, &young);
     if floor > timeline.floor {
         let Object { name, bytes } = Object::seal(stream.name(Name::Floor(floor)), &[]);
         // A full bucket refuses the floor, and needs the deletions most.
@@ -52,14 +60,35 @@ pub async fn prune(
     Ok(delete(bucket, texts(others)).await? + delete(bucket, texts(heads)).await?)
 }
 
-/// Returns the new floor and the obsolete objects.
-fn plan(timeline: &Timeline, oldest: Time, now: Time) -> (Slot, Vec<Name>) {
-    let base_before = |time| {
-        let mut bases = timeline.bases.iter();
+/// The last known time by the clock of the bucket.
+fn bucket_time(manifests: &[manifest::Found]) -> Time {
+    manifests.iter().filter_map(|found| found.created).max().unwrap_or_default()
+}
+
+/// The listed objects that are younger than `age` by the clock of the bucket.
+async fn young_objects(
+    bucket: &dyn Bucket,
+    stream: Stream,
+    listing: &[Listed],
+    age: Duration,
+) -> Result<Vec<Name>, BucketError> {
+    if listing.iter().all(|listed| listed.created.is_none()) {
+        return Ok(Vec::new());
+    }
+    let manifests = manifest::list(bucket, stream.history).await?;
+    let oldest = Some(bucket_time(&manifests) - age);
+    let young = listing.iter().filter(|listed| listed.created > oldest);
+    Ok(young.filter_map(|listed| stream.parse(&listed.name)).collect())
+}
+
+/// Returns the new floor and the obsolete objects. No base in `young` becomes the floor.
+fn plan(timeline: &Timeline, oldest: Time, now: Time, young: &[Name]) -> (Slot, Vec<Name>) {
+    let base_before = |time: Time, except: &[Name]| {
+        let mut bases = timeline.bases.iter().filter(|base| !except.contains(&Name::Base(**base)));
         bases.rfind(|base| base.time <= time && timeline.has_parts(**base)).map(|base| base.slot)
     };
-    let floor = base_before(oldest).unwrap_or(timeline.floor);
-    let replaced = base_before(now - ABANDONED_AFTER);
+    let floor = base_before(oldest, young).unwrap_or(timeline.floor);
+    let replaced = base_before(now - ABANDONED_AFTER, &[]);
     let has_head = |of| timeline.bases.binary_search_by_key(&of, |it| (it.slot, it.time)).is_ok();
     let is_obsolete = |name: &Name| match *name {
         Name::Segment(segment) => segment.last <= floor,
@@ -83,10 +112,17 @@ pub async fn prune_manifests(
     bucket: &dyn Bucket,
     history: HistoryId,
     oldest: Time,
+    now: Time,
 ) -> Result<usize, BucketError> {
-    let older = manifest::list(bucket, history).await?.into_iter().skip(1);
-    let names = older.filter(|it| !it.is_used || it.time < oldest).map(|it| it.name).collect();
-    delete(bucket, names).await
+    let manifests = manifest::list(bucket, history).await?;
+    delete(bucket, obsolete_manifests(manifests, oldest, now)).await
+}
+
+fn obsolete_manifests(manifests: Vec<manifest::Found>, oldest: Time, now: Time) -> Vec<String> {
+    let by_bucket = Some(bucket_time(&manifests) - now.since(oldest));
+    let is_obsolete =
+        |it: &manifest::Found| !it.is_used || (it.time < oldest && it.created <= by_bucket);
+    manifests.into_iter().skip(1).filter(is_obsolete).map(|it| it.name).collect()
 }
 
 pub(crate) async fn delete(bucket: &dyn Bucket, names: Vec<String>) -> Result<usize, BucketError> {

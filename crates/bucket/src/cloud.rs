@@ -4,7 +4,7 @@ use std::{error::Error, fmt, iter::successors, str::FromStr, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use conclave_archive::{Bucket, BucketError, Listed};
+use conclave_archive::{Bucket, BucketError, Listed, Time};
 use futures::TryStreamExt as _;
 use object_store::{
     ClientOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, aws::AmazonS3Builder,
@@ -163,7 +163,12 @@ impl Bucket for Cloud {
 
     async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
         let found = self.0.list(Some(&Path::parse(prefix).map_err(failed)?));
-        let found = found.map_ok(|object| Listed::new(String::from(object.location), object.size));
+        let found = found.map_ok(|object| {
+            let millis = u64::try_from(object.last_modified.timestamp_millis());
+            let mut listed = Listed::new(String::from(object.location), object.size);
+            listed.created = millis.ok().map(Time);
+            listed
+        });
         found.try_collect().await.map_err(failed)
     }
 

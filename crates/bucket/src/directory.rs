@@ -4,11 +4,12 @@ use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Component, Path, PathBuf};
-use std::{sync::Arc, thread, time::Duration};
+use std::time::{Duration, UNIX_EPOCH};
+use std::{sync::Arc, thread};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use conclave_archive::{Bucket, BucketError, Listed};
+use conclave_archive::{Bucket, BucketError, Listed, Time};
 use tempfile::NamedTempFile;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
@@ -109,7 +110,10 @@ fn list(root: &Path, prefix: String) -> io::Result<Vec<Listed>> {
             if file.is_dir() {
                 folders.push(format!("{folder}{name}/"));
             } else {
-                found.push(Listed::new(format!("{folder}{name}"), file.len()));
+                let mut listed = Listed::new(format!("{folder}{name}"), file.len());
+                let since = file.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+                listed.created = Some(Time(0) + since);
+                found.push(listed);
             }
         }
     }

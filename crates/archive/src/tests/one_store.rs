@@ -1,6 +1,6 @@
 //! Times, revisions, damage and retention of one store.
 
-use std::{io::Cursor, time::Duration};
+use std::{collections::BTreeMap, io::Cursor, time::Duration};
 
 use async_trait::async_trait;
 use conclave_kv::snapshot_file::{Scratch, import};
@@ -284,7 +284,9 @@ fn older_manifests_replace_a_damaged_one_and_the_newest_one_never_expires() {
     for time in 10..30 {
         store.complete(time);
     }
-    let prune = |oldest| now(retention::prune_manifests(&*store.bucket, HISTORY, second(oldest)));
+    let prune = |oldest| {
+        now(retention::prune_manifests(&*store.bucket, HISTORY, second(oldest), second(oldest)))
+    };
     assert_eq!((prune(0), store.spans()), (Ok(12), vec![(1, 29)]));
     store.bucket.set(&store.bucket.names()[7], Some(Bytes::new()));
     assert_eq!((open(&store.bucket).problems().len(), store.spans()), (1, vec![(1, 28)]));
@@ -343,4 +345,69 @@ async fn a_plan_lists_several_stores_at_the_same_time() {
     let cuts = archive.plan(&groups, At::Latest, &Tolerance::default()).await;
     assert!(cuts.iter().all(|(_, cut)| cut.is_ok()), "{cuts:?}");
     assert!(began.elapsed() < Duration::from_secs(2));
+}
+
+/// A bucket with a clock. It has the creation time of each object.
+#[derive(Debug)]
+struct Dated(Arc<MemoryBucket>, BTreeMap<String, Time>);
+
+impl Dated {
+    /// Gives the new objects a creation time.
+    fn date(&mut self, time: u64) {
+        for name in self.0.names() {
+            self.1.entry(name).or_insert(second(time));
+        }
+    }
+}
+
+#[async_trait]
+impl Bucket for Dated {
+    async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
+        self.0.create(name, bytes).await
+    }
+
+    async fn read(&self, name: &str) -> Result<Option<Bytes>, BucketError> {
+        self.0.read(name).await
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
+        let mut listing = self.0.list(prefix).await?;
+        for listed in &mut listing {
+            listed.created = self.1.get(&listed.name).copied();
+        }
+        Ok(listing)
+    }
+
+    async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError> {
+        self.0.folders(prefix).await
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), BucketError> {
+        self.0.delete(name).await
+    }
+}
+
+#[test]
+fn one_wrong_clock_deletes_no_promised_moment() {
+    const KEEP: u64 = 5_000;
+    // The leader's clock is far ahead now, or it was far behind when the leader dated the base.
+    for (base_time, clock) in [(9_000, 900_000), (30, 10_000)] {
+        let mut store = Store::new(&Arc::default(), 16);
+        let (mut bucket, stream) = (Dated(store.bucket.clone(), BTreeMap::new()), store.stream);
+        let prune = |bucket: &Dated, time: u64| {
+            let (oldest, time) = (second(time - KEEP), second(time));
+            let objects = now(retention::prune(bucket, stream, oldest, time)).unwrap();
+            (objects, now(retention::prune_manifests(bucket, HISTORY, oldest, time)).unwrap())
+        };
+        bucket.date(1);
+        store.put(20, "a").complete(9_000).base(base_time);
+        bucket.date(9_000);
+        store.complete(10_000);
+        bucket.date(10_000);
+        assert_eq!(prune(&bucket, clock), (0, 0));
+        store.complete(20_000);
+        bucket.date(20_000);
+        // The first base, the segment and two manifests have now expired by both clocks.
+        assert_eq!(prune(&bucket, 20_000), (2, 2));
+    }
 }

@@ -294,8 +294,8 @@ impl Uploads<'_> {
     }
 
     async fn prune_manifests(&self, keep: Duration) {
-        let pruned =
-            retention::prune_manifests(self.bucket, self.history, self.archiver.now() - keep).await;
+        let now = self.archiver.now();
+        let pruned = retention::prune_manifests(self.bucket, self.history, now - keep, now).await;
         let pruning = &mut self.archiver.reports.lock().pruning;
         pruning.rests_until = Some(Instant::now() + keep.min(PRUNE_PERIOD));
         pruning.end("(manifests)", pruned.err().as_ref(), PATIENCE);
