@@ -138,6 +138,11 @@ async fn stores_are_copied_rewound_and_erased() -> Result<()> {
     // A new tenant gets the name, but never the data of the former one.
     fails(run("archive erase URL --store=old"), "nothing is erased")?;
     let before = operator.archived(&trial, "old").await?;
+    let refusal = run("archive erase URL --store=old").err().context("no refusal")?.to_string();
+    let history = refusal.split(' ').find(|word| word.starts_with("--history="));
+    let forced = format!("archive erase URL {} --force", history.context("no history")?);
+    fails(run(&format!("{forced} --store=old")), "still uploaded")?;
+    fails(run(&format!("{forced} --all")), "still uploaded")?;
     ["store delete old", "store purge old"].into_iter().try_for_each(|it| run(it).map(drop))?;
     run("store create old")?;
     operator.archived(&trial, "old").await?;

@@ -1,9 +1,12 @@
 //! `conclave archive erase`: removes the data of a former tenant from an archive.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
+use conclave_archive::Time;
 use conclave_catalog::CATALOG;
 use conclave_consensus::GroupId;
+use conclave_runtime::utc;
 
 use super::report::{self, Outcome};
 use super::source::{History, Source, missing};
@@ -11,6 +14,16 @@ use super::{DRY_RUN, FORCE, HISTORY, required, selected};
 use crate::Failure;
 use crate::arguments::{Arguments, UsageError};
 use crate::output::Format;
+
+/// A cluster counts as running for this time after its newest manifest.
+const SILENCE_MIN: Duration = Duration::from_secs(3600);
+
+/// The time of the newest manifest, if the cluster may still upload the store.
+fn recent_upload(history: &History<'_>, group: GroupId) -> Option<Time> {
+    let settings = history.newest().ok().and_then(|catalog| catalog.settings(group));
+    let is_off = settings.is_some_and(|settings| settings.archive_off);
+    history.archive.time().filter(|time| !is_off && Time(utc::now_ms()).since(*time) < SILENCE_MIN)
+}
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Format::of(arguments)?;
@@ -34,12 +47,21 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
                 let summary = source.wait(history.archive.summary(group));
                 summary.is_ok_and(|summary| summary.is_erased)
             };
-            if !is_forced && !history.is_purged(group) && !has_ended() {
+            let needs_force = !history.is_purged(group) && !has_ended();
+            if needs_force && !is_forced {
                 return Err(format!(
                     "nothing is erased, because the archive does not show that the store {name} \
                      (id {}) is purged: purge it and wait for the next upload, or name only the \
                      ids of former stores; if its cluster is gone, add --history={} --force",
                     group.0, history.id
+                )
+                .into());
+            }
+            if needs_force && let Some(time) = recent_upload(history, group) {
+                return Err(format!(
+                    "nothing is erased, because the cluster of the store {name} still uploaded at \
+                     {time}: purge the store, or stop the cluster and repeat this after {}",
+                    time + SILENCE_MIN
                 )
                 .into());
             }
