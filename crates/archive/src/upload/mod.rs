@@ -46,7 +46,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::tail::Replica;
+use self::tail::{Replica, Tail};
 pub use self::{
     node::{Node, Policy},
     notices::{Answer, Notice},
@@ -60,7 +60,7 @@ use crate::{Bucket, HistoryId, Time};
 pub struct Limits {
     /// Maximum size of the tail of one replica. Default 64 MiB.
     pub tail_bytes: usize,
-    /// Above this size of all tails, no tail can grow beyond an equal share. An eighth of the
+    /// Above this size of all tails, the tails beyond an equal share shrink. An eighth of the
     /// memory budget applies if it is less. Default 512 MiB.
     pub total_bytes: usize,
     /// A tail of this size is uploaded before its time. It is also the approximate size of a full
@@ -221,6 +221,14 @@ impl Archiver {
     fn exceeds_share(&self, bytes: usize, total_bytes: usize) -> bool {
         self.total_bytes.load(Relaxed) > total_bytes
             && bytes > total_bytes / self.replica_count.load(Relaxed).max(1)
+    }
+
+    /// Drops the oldest entries of a tail until it is within the limits.
+    fn enforce_limits(&self, tail: &mut Tail) {
+        let Limits { tail_bytes, total_bytes, .. } = self.limits;
+        while tail.bytes() > tail_bytes || self.exceeds_share(tail.bytes(), total_bytes) {
+            tail.drop_oldest();
+        }
     }
 
     /// Whether a tail is so large that it must not wait for its time.

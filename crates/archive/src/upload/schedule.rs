@@ -251,6 +251,8 @@ impl Uploads<'_> {
             tail.restart(end);
             (duty.began, duty.complete_at) = (now, Time(0));
         }
+        // An idle store must give up memory too, when other stores grow to their shares.
+        self.archiver.enforce_limits(&mut tail);
         duty.leads = leader == Some(self.node.id()) && !tail.is_off && !tail.has_ended;
         duty.policy = policy;
         let (leads, is_busy) = (duty.leads, duty.lanes.iter().any(|lane| lane.is_busy));

@@ -130,12 +130,7 @@ impl<M: Archived> Tap<M> {
         if !was_pressing && archiver.is_pressing(tail.bytes()) {
             archiver.wake.notify_one();
         }
-        let limits = &archiver.limits;
-        while tail.bytes() > limits.tail_bytes
-            || archiver.exceeds_share(tail.bytes(), limits.total_bytes)
-        {
-            tail.drop_oldest();
-        }
+        archiver.enforce_limits(&mut tail);
     }
 }
 

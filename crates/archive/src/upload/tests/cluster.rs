@@ -200,6 +200,15 @@ impl Cluster {
         self.apply();
     }
 
+    /// Starts a replica of another store on the first member.
+    pub(super) fn add_store(&mut self, group: GroupId) -> Tap<Machine> {
+        let state = MemoryEngine::default().store(group, 0).unwrap();
+        let (machine, _) = Machine::open(Arc::clone(&state), Options::default()).unwrap();
+        let tap = self.archiver(0).tap(group, machine, &state);
+        self.states.push(state);
+        tap
+    }
+
     pub(super) fn apply(&mut self) {
         let facts = self.world.facts.lock();
         for (_, tap) in self.taps.iter_mut().filter(|(id, _)| !facts.isolated.contains(id)) {

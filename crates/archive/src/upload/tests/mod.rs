@@ -4,6 +4,8 @@ mod cluster;
 
 use std::time::Duration;
 
+use conclave_consensus::GroupId;
+use conclave_storage::StateMachine as _;
 use tokio::time::sleep;
 
 use self::cluster::{Cluster, GROUP, INTERVAL, KEEP};
@@ -127,6 +129,21 @@ async fn a_long_outage_costs_limited_memory_and_leaves_a_reported_gap() {
         assert_eq!((progress.gaps, progress.error), (1, None));
         assert_eq!(cluster.archive().await.summary(GROUP).await.unwrap().spans.len(), 2);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_store_gives_up_memory_when_another_one_needs_its_share() {
+    let mut cluster = Cluster::start(Limits { total_bytes: 20_000, ..Limits::default() }).await;
+    cluster.facts().refuses = true;
+    let mut other = cluster.add_store(GroupId(17));
+    cluster.write_for(30).await;
+    let archiver = cluster.archiver(0);
+    let kept = |group| archiver.progress(group).unwrap().kept_bytes;
+    assert!(kept(GROUP) > 18_000);
+    other.apply(&cluster.facts().log[..12], &|_| false, &mut Vec::new());
+    sleep(Duration::from_secs(2)).await;
+    let sizes = [GROUP, GroupId(17)].map(kept);
+    assert!(sizes[1] > 6_000 && sizes[0] + sizes[1] <= 20_000, "{sizes:?}");
 }
 
 #[tokio::test(start_paused = true)]
