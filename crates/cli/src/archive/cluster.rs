@@ -37,7 +37,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     })?;
     let (stores, mut others) = choose_stores(&history, catalog, &names)?;
     if names.is_empty() {
-        others.extend(removed_since(&history, catalog, &moment, &others));
+        others.extend(removed_since(&history, catalog, &moment, &others)?);
     } else if !names.contains(&DEFAULT_NAME) {
         notice("--store leaves out the store default, whose users protect the cluster");
     }
@@ -155,12 +155,12 @@ fn removed_since(
     newest: &Reader,
     moment: &Moment,
     reported: &[Outcome],
-) -> Vec<Outcome> {
+) -> Result<Vec<Outcome>, Failure> {
     let mut continued = Vec::new();
     for store in newest.stores().iter().filter(|store| store.state() == State::Active) {
         continued.extend(lineage(store.group, newest.settings(GroupId(store.group)).as_deref()));
     }
-    let mut stores = history.then(moment).map(Reader::stores).unwrap_or_default();
+    let mut stores = history.then(moment)?.map(Reader::stores).unwrap_or_default();
     stores.retain(|store| {
         store.state() == State::Active
             && !continued.contains(&GroupId(store.group))
@@ -172,7 +172,7 @@ fn removed_since(
             history.id, store.group
         ))
     };
-    stores.into_iter().map(skipped).collect()
+    Ok(stores.into_iter().map(skipped).collect())
 }
 
 fn job(
@@ -193,7 +193,7 @@ fn job(
         client_cert_names: store.client_names.clone(),
         replica_count: arguments.value(REPLICAS.name)?.unwrap_or(store.replica_count),
     });
-    let mut job = Job::new(&store.name, history.choose(&store.name, &stores, moment), request);
+    let mut job = Job::new(&store.name, history.choose(&store.name, &stores, moment)?, request);
     job.origin().ancestors = stores.iter().map(|group| group.0).collect();
     job.earlier = transfer.earlier(&store.name).filter(|origin| origin.store == job.from.0);
     job.bump = bump_past(&stores, job.from, bump);

@@ -38,7 +38,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let mut jobs = Vec::new();
     for (original, name) in originals.iter().zip(&names) {
         let from = history.find(original, &moment)?.ok_or_else(|| missing(original))?;
-        let mut job = Job::new(name, from, request(&history, from, &moment, chosen.clone()));
+        let mut job = Job::new(name, from, request(&history, from, &moment, chosen.clone())?);
         job.bump = bump;
         job.earlier = transfer.earlier(name).filter(|origin| origin.store == from.0);
         if job.earlier.is_none() && target.active(name).is_some() {
@@ -79,18 +79,18 @@ fn request(
     from: GroupId,
     moment: &Moment,
     mut chosen: pb::SetTenantRequest,
-) -> pb::CreateTenantRequest {
-    let mut catalogs = history.then(moment).into_iter().chain(history.newest().ok());
+) -> Result<pb::CreateTenantRequest, Failure> {
+    let mut catalogs = history.then(moment)?.into_iter().chain(history.newest().ok());
     let original = catalogs.find_map(|catalog| catalog.store(from)).unwrap_or_default();
     chosen.store.get_or_insert_default().quota_bytes.get_or_insert(original.quota_bytes);
     let engine = if original.group == 0 { "" } else { Engine::from(original.engine()).name() };
-    settings::for_new(chosen, engine)
+    Ok(settings::for_new(chosen, engine))
 }
 
 /// Whether the original is known to serve all clients. Otherwise, the copy must not serve them.
 fn is_open(transfer: &Transfer<'_>, from: GroupId) -> bool {
     let Transfer { history, target, moment, .. } = *transfer;
-    let Ok(newest) = history.newest() else { return false };
+    let (Ok(newest), Ok(then)) = (history.newest(), history.then(moment)) else { return false };
     // The running cluster knows restrictions that it has not uploaded yet.
     let live = (target.history() == history.id).then_some(&target.listed);
     if from == DEFAULT {
@@ -104,7 +104,7 @@ fn is_open(transfer: &Transfer<'_>, from: GroupId) -> bool {
                 && (had_authority || !store.client_cert_names.is_empty())
         })
     });
-    let in_archive = [newest].into_iter().chain(history.then(moment)).find_map(|catalog| {
+    let in_archive = [newest].into_iter().chain(then).find_map(|catalog| {
         let had_authority = catalog.settings(from).is_some_and(|of| of.had_authority);
         Some(catalog.store(from)?.client_names.is_empty() && !had_authority)
     });

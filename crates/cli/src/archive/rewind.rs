@@ -132,7 +132,7 @@ fn job(transfer: &Transfer<'_>, name: &str, earlier: Option<pb::Origin>) -> Resu
         None if stores.is_empty() => {
             return Err(format!("the store {name} does not come from this --history").into());
         }
-        None => history.choose(name, &stores, moment),
+        None => history.choose(name, &stores, moment)?,
     };
     let mut job = Job::new(name, from, pb::CreateTenantRequest::default());
     job.origin().replaces = id;

@@ -148,6 +148,11 @@ pub(super) fn missing(name: &str) -> Failure {
     format!("the archive has no store {name:?}: see `conclave archive list`").into()
 }
 
+/// Whether the next attempt can succeed. Such a failure must not change which store a name means.
+fn is_passing(error: &Error) -> bool {
+    matches!(error, Error::Bucket(_) | Error::Scratch(_))
+}
+
 /// What one cluster has archived.
 pub(super) struct History<'a> {
     pub(super) source: &'a Source,
@@ -155,7 +160,7 @@ pub(super) struct History<'a> {
     pub(super) archive: Archive,
     newest: OnceLock<Result<Reader, Error>>,
     /// The catalog at the moment of the command.
-    then: OnceLock<Option<Reader>>,
+    then: OnceLock<Result<Reader, Error>>,
 }
 
 impl History<'_> {
@@ -176,10 +181,16 @@ impl History<'_> {
     }
 
     /// The catalog at the moment of the command, if the archive still has it.
-    pub(super) fn then(&self, moment: &Moment) -> Option<&Reader> {
-        match moment.at {
-            At::Time(_) => self.then.get_or_init(|| self.catalog(moment.at).ok()).as_ref(),
-            _ => self.newest().ok(),
+    pub(super) fn then(&self, moment: &Moment) -> Result<Option<&Reader>, Failure> {
+        let catalog = match moment.at {
+            At::Time(_) => self.then.get_or_init(|| self.catalog(moment.at)),
+            _ => self.newest.get_or_init(|| self.catalog(At::Latest)),
+        };
+        match catalog {
+            Err(error) if is_passing(error) => {
+                Err(format!("cannot read the archived catalog: {error}").into())
+            }
+            catalog => Ok(catalog.as_ref().ok()),
         }
     }
 
@@ -225,7 +236,7 @@ impl History<'_> {
 
     /// The store that had a name at a moment, or the store with this id.
     pub(super) fn find(&self, name: &str, moment: &Moment) -> Result<Option<GroupId>, Failure> {
-        let listed = self.then(moment).and_then(|catalog| {
+        let listed = self.then(moment)?.and_then(|catalog| {
             let id = catalog.named(name)?.group;
             Some(lineage(id, catalog.settings(GroupId(id)).as_deref()))
         });
@@ -233,30 +244,42 @@ impl History<'_> {
             Some(stores) => stores,
             None => self.select(&[name])?.into_iter().rev().map(|(group, _)| group).collect(),
         };
-        Ok((!stores.is_empty()).then(|| self.choose(name, &stores, moment)))
+        (!stores.is_empty()).then(|| self.choose(name, &stores, moment)).transpose()
     }
 
     /// Chooses the one of `stores`, which are ordered from new to old, that served at a moment.
-    pub(super) fn choose(&self, name: &str, stores: &[GroupId], moment: &Moment) -> GroupId {
+    pub(super) fn choose(
+        &self,
+        name: &str,
+        stores: &[GroupId],
+        moment: &Moment,
+    ) -> Result<GroupId, Failure> {
+        if let [single] = stores {
+            return Ok(*single);
+        }
+        if !matches!(moment.at, At::Revision(_))
+            && let Some(store) = self.then(moment)?.and_then(|catalog| catalog.named(name))
+            && stores.contains(&GroupId(store.group))
+        {
+            return Ok(GroupId(store.group));
+        }
         let archived = self.archive.groups();
-        let mut known = stores.iter().copied().filter(|group| archived.contains(group));
-        let named = || {
-            let group = GroupId(self.then(moment)?.named(name)?.group);
-            stores.contains(&group).then_some(group)
-        };
-        let found = match moment.at {
-            _ if stores.len() == 1 => None,
-            At::Revision(_) => known
-                .find(|group| !matches!(self.cut(*group, moment), Err(Error::NoRevision { .. }))),
-            At::Time(time) => named().or_else(|| {
-                known.find(|group| {
-                    let summary = self.source.wait(self.archive.summary(*group));
-                    !summary.is_ok_and(|of| of.spans.first().is_some_and(|span| span.from > time))
-                })
-            }),
-            _ => named(),
-        };
-        found.unwrap_or(stores[0])
+        for &group in stores.iter().filter(|group| archived.contains(group)) {
+            let lacks_moment = match moment.at {
+                At::Revision(_) => self.cut(group, moment).map(|_| false),
+                At::Time(time) => {
+                    let summary = self.source.wait(self.archive.summary(group));
+                    summary.map(|of| of.spans.first().is_some_and(|span| span.from > time))
+                }
+                _ => break,
+            };
+            match lacks_moment {
+                Ok(true) | Err(Error::NoRevision { .. }) => {}
+                Err(error) if is_passing(&error) => return Err(error.into()),
+                _ => return Ok(group),
+            }
+        }
+        Ok(stores[0])
     }
 
     /// Plans the restore of a single store.
@@ -279,5 +302,39 @@ impl History<'_> {
     pub(super) fn last_revision(&self, name: &str, group: GroupId) -> Option<i64> {
         let recorded = self.source.wait(self.archive.last_revision(group)).ok()?;
         recorded.or_else(|| Some(self.latest(name, group).ok()?.revision()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_archive::Time;
+
+    use super::*;
+
+    #[test]
+    fn a_failure_of_the_bucket_does_not_change_the_meaning_of_a_name() {
+        let (directory, id) = (tempfile::tempdir().unwrap(), HistoryId(7));
+        let stores = directory.path().join(format!("{id}/stores"));
+        fs::create_dir_all(&stores).unwrap();
+        let url = format!("file://{}", directory.path().display());
+        let engine = LsmEngine::open(directory.path().join("state"), &LsmOptions::default());
+        let source = Source {
+            ids: vec![id],
+            bucket: conclave_bucket::open(&url).unwrap(),
+            engine: Arc::new(engine.unwrap()),
+            directory,
+            runtime: Builder::new_current_thread().enable_all().build().unwrap(),
+        };
+        let find = |at| {
+            let history = source.history(id).unwrap();
+            history.find("shop", &Moment { at, ..Moment::latest() })
+        };
+        assert_eq!(find(At::Time(Time(1))).unwrap(), None);
+        // The listing of the catalog fails, because its folder is a file.
+        fs::write(stores.join(CATALOG.0.to_string()), "").unwrap();
+        for at in [At::Time(Time(1)), At::Latest] {
+            let error = find(at).unwrap_err().to_string();
+            assert!(error.contains("cannot read the archived catalog"), "{error}");
+        }
     }
 }
