@@ -67,6 +67,34 @@ async fn passes(store: &Client, least: u64) -> Result<()> {
     Ok(())
 }
 
+/// Waits until the lag that the cluster reports shows that the archive has a number above the
+/// present one. Returns the highest such number. A slow upload only makes this take longer.
+async fn promised(operator: &Operator, trial: &Trial, store: &Client) -> Result<u64> {
+    let (began, first) = (Instant::now(), number(store).await?);
+    let mut seen = Vec::new();
+    loop {
+        sleep(Duration::from_millis(200)).await;
+        let (present, asked) = (number(store).await?, Operator::now());
+        seen.push((present, asked));
+        // The command also prints its report if it fails because of a warning.
+        let status = operator.run(trial, "status --json").unwrap_or_else(|it| it.to_string());
+        let field = |name: &str| -> Option<u64> {
+            let (_, rest) = status.split_once(&format!("\"{name}\":"))?;
+            rest.split([',', '}']).next()?.trim().parse().ok()
+        };
+        let is_complete = field("unknown_stores") == Some(0) && field("archived_stores") > Some(0);
+        if is_complete && let Some(lag) = field("archive_lag_seconds") {
+            // The lag is rounded down.
+            let until = asked - Duration::from_secs(lag + 1);
+            let archived = seen.iter().rfind(|it| it.1 <= until).map_or(0, |it| it.0);
+            if archived > first {
+                return Ok(archived);
+            }
+        }
+        ensure!(began.elapsed() < PATIENCE, "the archive makes no progress: {status}");
+    }
+}
+
 fn fails<T>(result: Result<T>, text: &str) -> Result<()> {
     let error = result.err().with_context(|| format!("no failure with {text:?}"))?;
     ensure!(error.to_string().contains(text), "{error}");
@@ -216,16 +244,16 @@ async fn a_cluster_without_its_disks_comes_back_from_s3() -> Result<()> {
     operator.run(&trial, "store revoke shop --except=new/authority.crt")?;
     // The archive of this store ends earlier than that of the other one.
     operator.run(&trial, "store set bank --archive-interval=3s")?;
-    let last = during_transfers(&stores, async {
+    let killed = during_transfers(&stores, async {
         passes(&stores[0], 5).await?;
         operator.archived(&trial, "shop,tenant,bank,default").await?;
-        sleep(Duration::from_millis(1500)).await;
+        let least = promised(&operator, &trial, &stores[0]).await?;
         let last = stores[0].read(Get::new("n")).await?.revision;
         trial.cluster.servers_mut().iter_mut().try_for_each(|server| server.kill())?;
         println!("all nodes were killed at {}", Operator::now());
-        anyhow::Ok(last)
+        anyhow::Ok((last, least))
     });
-    let last = last.await?;
+    let (last, least) = killed.await?;
     trial.nodes().try_for_each(|node| fs::remove_dir_all(trial.data_dir(node)))?;
     trial.restart_ended()?;
 
@@ -239,7 +267,7 @@ async fn a_cluster_without_its_disks_comes_back_from_s3() -> Result<()> {
     let [tenant, bank] = [STORE, "bank"].map(|name| root.in_store(name));
     let (tenant, bank) = (tenant?, bank?);
     let numbers = [number(&tenant).await?, number(&bank).await?];
-    ensure!(numbers[0] == numbers[1] && numbers[0] >= 5, "{numbers:?}");
+    ensure!(numbers[0] == numbers[1] && numbers[0] >= least, "{numbers:?}, promised {least}");
     ensure!(tenant.read(Get::new("n")).await?.revision > last);
     ensure!(number(&client("new")?).await? == 1);
     let revoked = client(SHOP)?.with_timeout(Duration::from_secs(2));
