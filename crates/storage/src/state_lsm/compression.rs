@@ -12,6 +12,8 @@ use lsm_tree::{
     table::{Block, DataBlock, block::Header},
 };
 
+use crate::descriptors;
+
 /// The compression of new tables. The default of `lsm_tree` depends on its Cargo features.
 pub(super) fn policy(compresses: bool) -> CompressionPolicy {
     CompressionPolicy::all(if compresses { CompressionType::Lz4 } else { CompressionType::None })
@@ -22,17 +24,20 @@ pub(super) fn policy(compresses: bool) -> CompressionPolicy {
 pub(super) struct Sizes(BTreeMap<TableId, u64>);
 
 impl Sizes {
-    /// Reads the sizes of new tables, and returns the uncompressed size of the tree. A table that
-    /// cannot be read counts with its size on disk until the next call.
-    pub(super) fn update(&mut self, tree: &AnyTree) -> u64 {
+    /// Reads the sizes of new tables, and returns the uncompressed size of the tree. If a table
+    /// cannot be read, the result is at least `last_bytes`, the result of the last call. The size
+    /// on disk can be far too small, and would end the alarm of a full store.
+    pub(super) fn update(&mut self, tree: &AnyTree, last_bytes: u64) -> u64 {
         let version = tree.current_version();
         let size = |table: &Table| self.0.get(&table.id()).copied().or_else(|| read_size(table));
         self.0 = version
             .iter_tables()
-            .filter(|table| table.metadata.data_block_compression != CompressionType::None)
+            .filter(|table| is_compressed(table))
             .filter_map(|table| Some((table.id(), size(table)?)))
             .collect();
-        version.iter_tables().map(|table| self.of(table)).sum()
+        let bytes: u64 = version.iter_tables().map(|table| self.of(table)).sum();
+        let is_known = |table: &Table| !is_compressed(table) || self.0.contains_key(&table.id());
+        if version.iter_tables().all(is_known) { bytes } else { bytes.max(last_bytes) }
     }
 
     pub(super) fn of(&self, table: &Table) -> u64 {
@@ -40,9 +45,13 @@ impl Sizes {
     }
 }
 
+fn is_compressed(table: &Table) -> bool {
+    table.metadata.data_block_compression != CompressionType::None
+}
+
 /// Reads a property that `lsm_tree` writes into each table, but does not load.
 fn read_size(table: &Table) -> Option<u64> {
-    let file = File::open(&*table.path).ok()?;
+    let file = descriptors::open(|| File::open(&*table.path)).ok()?;
     let block = Block::from_file(&file, table.regions.metadata, CompressionType::None).ok()?;
     let size = DataBlock::new(block).point_read(b"user_data_size", SeqNo::MAX)?;
     let headers_bytes = table.metadata.data_block_count * Header::serialized_len() as u64;
@@ -63,6 +72,7 @@ mod tests {
     use bytes::Bytes;
     use conclave_consensus::{GroupId, SnapshotMeta};
 
+    use super::{Sizes, policy};
     use crate::{Checkpoint, LsmEngine, LsmOptions, StateEngine as _, StateStore};
 
     const VALUE: &[u8] = &[7; 3000];
@@ -76,6 +86,25 @@ mod tests {
         while store.is_reclaiming() {
             std::thread::yield_now();
         }
+    }
+
+    #[test]
+    fn an_unreadable_table_does_not_lower_the_size() {
+        let root = tempfile::tempdir().unwrap();
+        let config = lsm_tree::Config::new(root.path(), Default::default(), Default::default());
+        let tree = config.data_block_compression_policy(policy(true)).open().unwrap();
+        let mut ingestion = tree.ingestion().unwrap();
+        for key in 0..100_u16 {
+            ingestion.write(key.to_be_bytes(), VALUE).unwrap();
+        }
+        ingestion.finish().unwrap();
+
+        let (tables, hidden) = (root.path().join("tables"), root.path().join("hidden"));
+        let mut sizes = Sizes::default();
+        fs::rename(&tables, &hidden).unwrap();
+        assert_eq!(sizes.update(&tree, 400_000), 400_000);
+        fs::rename(&hidden, &tables).unwrap();
+        assert!((300_000..400_000).contains(&sizes.update(&tree, 400_000)));
     }
 
     #[test]

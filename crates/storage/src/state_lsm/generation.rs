@@ -171,7 +171,8 @@ impl Generation {
     /// Updates the figures for disk space and memory.
     pub(super) fn measure(&self) {
         let mut pinned = self.pinned.lock();
-        self.size_bytes.store(self.sizes.lock().update(&self.tree), Ordering::SeqCst);
+        let size_bytes = self.sizes.lock().update(&self.tree, self.size_bytes());
+        self.size_bytes.store(size_bytes, Ordering::SeqCst);
         let bytes = self.tree.pinned_filter_size() + self.tree.pinned_block_index_size();
         *pinned = Some(self.group().account().count(Memory::Keys, bytes));
     }
