@@ -100,6 +100,15 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// `StorageFull`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
+    /// Like [`write_at`](Self::write_at), but the caller does not need the bytes between the end of
+    /// this write and the offset `unused_to`. The file may replace them with zeros.
+    ///
+    /// # Errors
+    /// See [`write_at`](Self::write_at).
+    fn append_at(&self, offset: u64, bytes: &[u8], _unused_to: u64) -> io::Result<()> {
+        self.write_at(offset, bytes)
+    }
+
     /// Sets the file's length to `size_bytes`.
     ///
     /// # Errors

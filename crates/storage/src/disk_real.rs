@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io,
+    io::{self, IoSlice},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -11,14 +11,14 @@ use std::{
 
 use rustix::{
     fs::{FallocateFlags, fallocate},
-    io::Errno,
+    io::{Errno, pwritev},
 };
 
 use crate::{Disk, DiskFile, DiskSpace, descriptors};
 
-/// Number of zero bytes in one write to a new file: one page. Linux caches a longer write as one
-/// unit (a *large folio*), and each small append of the log then makes the whole unit dirty.
-const ZEROS_BYTES: usize = 4 << 10;
+/// The zeros of one write to a new file: one page. Linux caches a longer write as one unit (a
+/// *large folio*), and each small append of the log then makes the whole unit dirty.
+static ZEROS: [u8; 4 << 10] = [0; 4 << 10];
 /// The thread that writes zeros yields its CPU core after this many bytes.
 const ZEROS_TURN_BYTES: u64 = 64 << 10;
 /// Maximum number of zero bytes that are written between two syncs. Without these intermediate
@@ -220,8 +220,8 @@ impl Disk for RealDisk {
 }
 
 fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
-    (from..to).step_by(ZEROS_BYTES).try_for_each(|offset| {
-        file.write_all_at(&[0; ZEROS_BYTES][..ZEROS_BYTES.min((to - offset) as usize)], offset)
+    (from..to).step_by(ZEROS.len()).try_for_each(|offset| {
+        file.write_all_at(&ZEROS[..ZEROS.len().min((to - offset) as usize)], offset)
     })
 }
 
@@ -254,6 +254,19 @@ impl DiskFile for RealFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, offset)
+    }
+
+    /// Fills the last page with zeros. If a write covers only a part of a page that is not cached,
+    /// the kernel first reads this page from the disk.
+    fn append_at(&self, offset: u64, bytes: &[u8], unused_to: u64) -> io::Result<()> {
+        let end = offset + bytes.len() as u64;
+        let zeros = end.next_multiple_of(ZEROS.len() as u64).min(unused_to).saturating_sub(end);
+        let parts = [IoSlice::new(bytes), IoSlice::new(&ZEROS[..zeros as usize])];
+        let written = match pwritev(&self.file, &parts, offset) {
+            Err(Errno::INTR) => 0,
+            written => written?.min(bytes.len()),
+        };
+        self.write_at(offset + written as u64, &bytes[written..])
     }
 
     fn truncate(&self, size_bytes: u64) -> io::Result<()> {
@@ -297,6 +310,27 @@ mod tests {
         let disk = RealDisk::open(directory.path()).unwrap();
         disk.create_in_time("a", 300_000, &|| true).unwrap();
         assert!(fs::read(directory.path().join("a")).unwrap() == [0; 300_000]);
+    }
+
+    #[test]
+    fn an_append_fills_its_last_page_but_only_with_unused_bytes() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RealDisk::open(directory.path()).unwrap().create("a", 10_000).unwrap();
+        // The offset and the end of the bytes, the end of the unused bytes, and that of the zeros.
+        for [offset, end, unused_to, zeros_to] in [
+            [100, 5_000, 10_000, 8_192],
+            [100, 4_096, 10_000, 4_096],
+            [8_000, 9_000, 10_000, 10_000],
+            [0, 10, 20, 20],
+            [0, 10, 0, 10],
+        ] {
+            let mut expected = vec![1; 10_000];
+            file.write_at(0, &expected).unwrap();
+            expected[offset..end].fill(2);
+            expected[end..zeros_to].fill(0);
+            file.append_at(offset as u64, &expected[offset..end], unused_to as u64).unwrap();
+            assert!(fs::read(directory.path().join("a")).unwrap() == expected, "{offset}..{end}");
+        }
     }
 
     #[test]

@@ -245,7 +245,7 @@ impl State {
         if buffer.is_empty() {
             return Ok(true);
         }
-        match self.active().file.write_at(self.offset, buffer) {
+        match self.active().file.append_at(self.offset, buffer, self.active().size_bytes) {
             Ok(()) => {}
             Err(error) if is_full(&error) => {
                 self.unwritten = std::mem::take(buffer);
