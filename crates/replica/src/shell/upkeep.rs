@@ -66,6 +66,7 @@ pub(super) fn run(shared: &Shared, unload_after: Option<Duration>) {
         }
         if release.take_due(now) {
             scheduling::release_memory();
+            release.rest(now, clock::now().since(now));
         }
     }
 }
@@ -129,16 +130,22 @@ fn relief<'a>(
 const RELEASE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum time for which further checkpoints postpone the release of memory.
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// After a release, the next one waits for this multiple of its duration.
+const RELEASE_REST_FACTOR: u32 = 1_000;
+/// Maximum wait after a slow release.
+const RELEASE_REST_MAX: Duration = Duration::from_secs(60);
 
 /// Decides when the thread returns unused memory to the operating system.
 ///
-/// A release searches the whole heap, however little memory was freed. Many groups write many small
-/// checkpoints, so the thread waits for a pause between the checkpoints.
+/// A release searches the whole heap, however little memory was freed. Meanwhile, other threads
+/// cannot allocate. Many groups write many small checkpoints, so the thread waits for a pause
+/// between the checkpoints. The releases of a large heap are also further apart.
 #[derive(Debug, Default)]
 struct Release {
     /// The time at which all freed memory can be released, and the latest time of the next release.
     /// `None` if there is nothing to release.
     planned: Option<(Time, Time)>,
+    rests_until: Time,
 }
 
 impl Release {
@@ -149,12 +156,18 @@ impl Release {
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.planned.map(|(at, latest)| at.min(latest))
+        self.planned.map(|(at, latest)| at.min(latest).max(self.rests_until))
+    }
+
+    /// Records the duration of a release that began at `began`.
+    fn rest(&mut self, began: Time, took: Duration) {
+        self.rests_until = began.after((took * RELEASE_REST_FACTOR).min(RELEASE_REST_MAX));
     }
 
     /// Whether the thread must release the memory now.
     fn take_due(&mut self, now: Time) -> bool {
-        let due = self.planned.take_if(|(at, latest)| *at <= now || *latest <= now);
+        let is_due = self.deadline().is_some_and(|at| at <= now);
+        let due = self.planned.take_if(|_| is_due);
         // This release comes too early for the last checkpoint, so another one must follow.
         if let Some((at, _)) = due.filter(|(at, _)| *at > now) {
             self.planned = Some((at, now.after(RELEASE_WAIT_MAX)));
@@ -168,8 +181,8 @@ mod tests {
     use super::*;
 
     /// Returns the times of the releases in the first 25 s, in units of 100 ms. A checkpoint ends
-    /// at each of the given times.
-    fn releases(checkpoints: impl IntoIterator<Item = u32>) -> Vec<u32> {
+    /// at each of the given times. Each release takes `took_ms`.
+    fn releases(checkpoints: impl IntoIterator<Item = u32>, took_ms: u64) -> Vec<u32> {
         let checkpoints: Vec<u32> = checkpoints.into_iter().collect();
         let mut release = Release::default();
         let is_due = |step: &u32| {
@@ -177,7 +190,11 @@ mod tests {
             if checkpoints.contains(step) {
                 release.plan(now);
             }
-            release.take_due(now)
+            let is_due = release.take_due(now);
+            if is_due {
+                release.rest(now, Duration::from_millis(took_ms));
+            }
+            is_due
         };
         (0..250).filter(is_due).collect()
     }
@@ -208,11 +225,16 @@ mod tests {
 
     #[test]
     fn memory_is_released_in_a_pause_between_checkpoints() {
-        assert_eq!(releases([0, 20, 25, 30]), [10, 40]);
+        assert_eq!(releases([0, 20, 25, 30], 1), [10, 40]);
     }
 
     #[test]
     fn checkpoints_without_a_pause_postpone_the_release_only_for_a_limited_time() {
-        assert_eq!(releases((0..=200).step_by(5)), [100, 200, 210]);
+        assert_eq!(releases((0..=200).step_by(5), 1), [100, 200, 210]);
+    }
+
+    #[test]
+    fn slow_releases_are_rare_but_the_last_checkpoint_gets_one() {
+        assert_eq!(releases((0..=100).step_by(20), 8), [10, 90, 170]);
     }
 }
