@@ -168,10 +168,10 @@ mod mutants {
             | Mutant::PutLeavesLeaseFree
             | Mutant::QuotaCheckedAtFinish => 8002,
             Mutant::ReadPassesLocks => 8004,
-            Mutant::SealEndsParts => 8006,
-            Mutant::ExpiryPassesLocks => 8008,
-            Mutant::WaitsForSilentMember => 8013,
-            Mutant::PurgeDoesNotWait => 8014,
+            Mutant::SealEndsParts => 8007,
+            Mutant::ExpiryPassesLocks => 8010,
+            Mutant::WaitsForSilentMember => 8017,
+            Mutant::PurgeDoesNotWait => 8027,
             _ => 8000,
         }
     }
