@@ -6,9 +6,6 @@ use super::Config;
 
 /// Maximum number of bytes that a replicated command adds to the client's request.
 const ENVELOPE_BYTES: usize = 512 << 10;
-/// The size of the applied entries that each group keeps in memory, for the next leader. A node has
-/// hundreds of groups, and a leader can read older entries from the log.
-const KEPT_ENTRIES_BYTES: usize = 64 << 10;
 
 impl Config {
     /// The settings of every consensus group. They are the same for Raft and Multi-Paxos.
@@ -17,7 +14,6 @@ impl Config {
         Settings {
             timing: Timing { heartbeat: self.heartbeat_interval, election: self.election_timeout },
             entry_bytes_max: self.max_request_bytes as usize + ENVELOPE_BYTES,
-            cache_kept_bytes: KEPT_ENTRIES_BYTES,
             compaction_margin_entries: self.snapshot_catchup_entries,
             compaction_lag_entries_max: defaults
                 .compaction_lag_entries_max
