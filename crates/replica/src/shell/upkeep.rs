@@ -65,8 +65,9 @@ pub(super) fn run(shared: &Shared, unload_after: Option<Duration>) {
             sweep(shared, sweeps, unload_after);
         }
         if release.take_due(now) {
+            let began = clock::now();
             scheduling::release_memory();
-            release.rest(now, clock::now().since(now));
+            release.rest(began, clock::now().since(began));
         }
     }
 }
