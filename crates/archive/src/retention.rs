@@ -3,11 +3,15 @@
 //! Retention keeps the newest complete base before the oldest promised moment, and everything after
 //! this base. So it never deletes a store's only base. It first records this base as the *floor*.
 //! Readers ignore everything below the floor, so an interrupted run does not look like damage.
+//! Only a full bucket loses objects without a floor.
 //!
 //! A member's clock can be wrong. So an object expires only if the bucket's clock agrees. The
 //! creation time of the newest manifest is the last known reading of that clock.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    time::Duration,
+};
 
 use conclave_consensus::Slot;
 use futures::{StreamExt as _, stream};
@@ -19,8 +23,11 @@ use crate::{
 
 /// Parts without a head count as abandoned when another base has replaced them for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// A bucket counts as full after it has listed its objects and refused the floor this often in a row.
+pub(crate) const FULL_AFTER: u32 = 40;
 
 /// Deletes the objects of a stream that no moment from `oldest` on needs. Returns their number.
+/// `refusals` counts the failed uploads of the floor: keep it for the next call.
 ///
 /// # Errors
 /// Errors of the bucket. The next call continues the work.
@@ -29,6 +36,7 @@ pub async fn prune(
     stream: Stream,
     oldest: Time,
     now: Time,
+    refusals: &AtomicU32,
 ) -> Result<usize, BucketError> {
     // A cut over several stores can fall back behind the requested moment.
     let oldest = oldest - Tolerance::default().fallback.min(now.since(oldest));
@@ -50,8 +58,12 @@ pub async fn prune(
     let (floor, obsolete) = plan(&timeline, oldest, now, &young);
     if floor > timeline.floor {
         let Object { name, bytes } = Object::seal(stream.name(Name::Floor(floor)), &[]);
-        // A full bucket refuses the floor, and needs the deletions most.
-        let _ = bucket.create(&name, bytes).await;
+        match bucket.create(&name, bytes).await {
+            Ok(()) => refusals.store(0, Relaxed),
+            Err(error) if refusals.fetch_add(1, Relaxed) < FULL_AFTER => return Err(error),
+            // A full bucket needs the deletions most.
+            Err(_) => {}
+        }
     }
     // The heads go last, so that the next run notices an interruption.
     let (heads, others): (Vec<_>, _) =

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use conclave_consensus::{GroupId, Slot};
+use conclave_storage::StateError;
 
 use crate::{
     Archive, Error, Time, Timeline,
@@ -195,8 +196,14 @@ fn compare(
     loaded: Replay,
     replayed: Option<&Replay>,
 ) -> Result<Replay, Error> {
-    let state = |of: &Replay| (of.revision(), of.reader().map(|it| (it.hash().ok(), it.leases())));
-    if replayed.is_some_and(|replayed| state(replayed) != state(&loaded)) {
+    let state = |of: &Replay| {
+        let hash = of.reader().map(|it| it.hash()).transpose();
+        let hash = hash.map_err(|why| Error::Scratch(StateError::Damaged(why.to_string())))?;
+        Ok::<_, Error>((of.revision(), hash, of.reader().map(|it| it.leases())))
+    };
+    if let Some(replayed) = replayed
+        && state(replayed)? != state(&loaded)?
+    {
         let name = timeline.stream.name(Name::Base(base));
         return Err(Error::damaged(&name, "differs from the replay of the objects before it"));
     }

@@ -191,6 +191,26 @@ async fn stores_are_copied_rewound_and_erased() -> Result<()> {
     fails(answer.map_err(Into::into), "for administrators")
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_without_a_quorum_is_rewound_by_force() -> Result<()> {
+    let operator = Operator::new()?;
+    let mut trial = Trial::start(&operator.setup(Setup::default())).await?;
+    operator.run(&trial, "store create shop --credentials=shop --replicas=1")?;
+    trial.certificates()?.adopt(SHOP, &operator.path(SHOP))?;
+    let shop = trial.client_of(trial.endpoints(), SHOP)?.with_timeout(PATIENCE);
+    let last = shop.write(Put::new("n", "1")).await?.revision;
+    operator.archived(&trial, SHOP).await?;
+    let node = trial.replicas(SHOP).await?[0];
+    trial.cluster.servers_mut()[node].kill()?;
+
+    let rewind = "archive rewind URL --store=shop --at=latest";
+    fails(operator.run(&trial, rewind), "does not answer")?;
+    operator.run(&trial, &format!("{rewind} --force"))?;
+    ensure!(number(&shop).await? == 1);
+    ensure!(shop.read(Get::new("n")).await?.revision.0 >= last.0 + 1_000_000_000);
+    Ok(())
+}
+
 /// Starts SeaweedFS on the loopback interface, and lets the operator use it.
 async fn start_s3(weed: &Path, operator: &mut Operator) -> Result<Process> {
     let (mut command, ports) = (Command::new(weed), Ports::free(4));

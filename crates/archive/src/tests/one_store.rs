@@ -222,7 +222,8 @@ fn the_last_base_or_mark_tells_the_last_revision() {
 }
 
 fn prune(store: &Store, oldest: u64, time: u64) -> usize {
-    now(retention::prune(&*store.bucket, store.stream, second(oldest), second(time))).unwrap()
+    now(retention::prune(&*store.bucket, store.stream, second(oldest), second(time), &0.into()))
+        .unwrap()
 }
 
 #[test]
@@ -305,32 +306,73 @@ fn erasing_leaves_nothing_of_one_store_and_all_of_the_others() {
     assert_eq!(other.at(10).unwrap(), "z@10");
 }
 
-/// A bucket that needs a second for each listing.
-#[derive(Debug)]
-struct Slow(Arc<MemoryBucket>);
+/// A bucket with a clock, and with the faults that a test turns on.
+#[derive(Debug, Default)]
+struct Remote {
+    objects: Arc<MemoryBucket>,
+    created: BTreeMap<String, Time>,
+    /// Each listing takes a second.
+    is_slow: bool,
+    refuses_uploads: bool,
+}
+
+impl Remote {
+    fn of(objects: &Arc<MemoryBucket>) -> Self {
+        Self { objects: Arc::clone(objects), ..Self::default() }
+    }
+
+    /// Gives the new objects a creation time.
+    fn date(&mut self, time: u64) {
+        for name in self.objects.names() {
+            self.created.entry(name).or_insert(second(time));
+        }
+    }
+}
 
 #[async_trait]
-impl Bucket for Slow {
+impl Bucket for Remote {
     async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
-        self.0.create(name, bytes).await
+        if self.refuses_uploads {
+            return Err(BucketError::new("refused"));
+        }
+        self.objects.create(name, bytes).await
     }
 
     async fn read(&self, name: &str) -> Result<Option<Bytes>, BucketError> {
-        self.0.read(name).await
+        self.objects.read(name).await
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
-        sleep(Duration::from_secs(1)).await;
-        self.0.list(prefix).await
+        if self.is_slow {
+            sleep(Duration::from_secs(1)).await;
+        }
+        let mut listing = self.objects.list(prefix).await?;
+        for listed in &mut listing {
+            listed.created = self.created.get(&listed.name).copied();
+        }
+        Ok(listing)
     }
 
     async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError> {
-        self.0.folders(prefix).await
+        self.objects.folders(prefix).await
     }
 
     async fn delete(&self, name: &str) -> Result<(), BucketError> {
-        self.0.delete(name).await
+        self.objects.delete(name).await
     }
+}
+
+#[test]
+fn only_a_full_bucket_loses_objects_without_a_floor() {
+    let store = letters();
+    let bucket = Remote { refuses_uploads: true, ..Remote::of(&store.bucket) };
+    let (names, refusals) = (store.bucket.names(), 0.into());
+    let prune =
+        || now(retention::prune(&bucket, store.stream, second(9000), second(20_000), &refusals));
+    assert!((0..retention::FULL_AFTER).all(|_| prune().is_err()));
+    assert_eq!(store.bucket.names(), names);
+    assert!(prune().unwrap() > 0);
+    assert_eq!((store.spans(), store.problems().len()), (vec![(8000, 11_000)], 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -340,51 +382,12 @@ async fn a_plan_lists_several_stores_at_the_same_time() {
     for group in &groups {
         Store::new(&bucket, group.0).put(10, "a").upload();
     }
-    let archive = Archive::open(Arc::new(Slow(bucket)), HISTORY, Arc::new(MemoryEngine::new()));
+    let slow = Arc::new(Remote { is_slow: true, ..Remote::of(&bucket) });
+    let archive = Archive::open(slow, HISTORY, Arc::new(MemoryEngine::new()));
     let (archive, began) = (archive.await.unwrap(), Instant::now());
     let cuts = archive.plan(&groups, At::Latest, &Tolerance::default()).await;
     assert!(cuts.iter().all(|(_, cut)| cut.is_ok()), "{cuts:?}");
     assert!(began.elapsed() < Duration::from_secs(2));
-}
-
-/// A bucket with a clock. It has the creation time of each object.
-#[derive(Debug)]
-struct Dated(Arc<MemoryBucket>, BTreeMap<String, Time>);
-
-impl Dated {
-    /// Gives the new objects a creation time.
-    fn date(&mut self, time: u64) {
-        for name in self.0.names() {
-            self.1.entry(name).or_insert(second(time));
-        }
-    }
-}
-
-#[async_trait]
-impl Bucket for Dated {
-    async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
-        self.0.create(name, bytes).await
-    }
-
-    async fn read(&self, name: &str) -> Result<Option<Bytes>, BucketError> {
-        self.0.read(name).await
-    }
-
-    async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
-        let mut listing = self.0.list(prefix).await?;
-        for listed in &mut listing {
-            listed.created = self.1.get(&listed.name).copied();
-        }
-        Ok(listing)
-    }
-
-    async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError> {
-        self.0.folders(prefix).await
-    }
-
-    async fn delete(&self, name: &str) -> Result<(), BucketError> {
-        self.0.delete(name).await
-    }
 }
 
 #[test]
@@ -393,10 +396,10 @@ fn one_wrong_clock_deletes_no_promised_moment() {
     // The leader's clock is far ahead now, or it was far behind when the leader dated the base.
     for (base_time, clock) in [(9_000, 900_000), (30, 10_000)] {
         let mut store = Store::new(&Arc::default(), 16);
-        let (mut bucket, stream) = (Dated(store.bucket.clone(), BTreeMap::new()), store.stream);
-        let prune = |bucket: &Dated, time: u64| {
+        let (mut bucket, stream) = (Remote::of(&store.bucket), store.stream);
+        let prune = |bucket: &Remote, time: u64| {
             let (oldest, time) = (second(time - KEEP), second(time));
-            let objects = now(retention::prune(bucket, stream, oldest, time)).unwrap();
+            let objects = now(retention::prune(bucket, stream, oldest, time, &0.into())).unwrap();
             (objects, now(retention::prune_manifests(bucket, HISTORY, oldest, time)).unwrap())
         };
         bucket.date(1);

@@ -74,7 +74,7 @@ fn write_a_sample() {
     a.finish(40, t).put(50, "b").complete(90);
     b.put(5, "x").open_epoch(6).base(7);
     b.decide(30, t, "t", &[16]).forget(41, t, 2).complete(90);
-    now(retention::prune(&*bucket, b.stream, second(90), second(90))).unwrap();
+    now(retention::prune(&*bucket, b.stream, second(90), second(90), &0.into())).unwrap();
 
     let (stream, about) = (Stream::new(HISTORY, CATALOG), About::of_catalog());
     let state = MemoryEngine::new().store(CATALOG, 0).unwrap();

@@ -36,7 +36,7 @@ impl Uploads<'_> {
             // A checkpoint is just ending. The next attempt knows its time.
             return Ok(0);
         }
-        let is_over = || replica.duty.lock().listing.is_none() || replica.tail.lock().has_ended;
+        let is_over = || replica.duty.lock().listing.is_none();
         let part_bytes = self.archiver.limits.object_bytes;
         let (mut writer, mut bytes) = (BaseWriter::new(self.stream(replica), slot, time), 0);
         while let Some(mut pieces) = source.take() {

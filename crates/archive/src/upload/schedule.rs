@@ -305,7 +305,8 @@ impl Uploads<'_> {
 
     async fn prune(&self, replica: &Replica, policy: &Policy) -> Result<u64, BucketError> {
         let now = self.archiver.now();
-        retention::prune(self.bucket, self.stream(replica), now - policy.keep, now).await?;
+        let (stream, refusals) = (self.stream(replica), &replica.refused_floors);
+        retention::prune(self.bucket, stream, now - policy.keep, now, refusals).await?;
         let rest = (policy.keep / 4).clamp(TICK, PRUNE_PERIOD);
         replica.duty.lock().lanes[Lane::Pruning as usize].rests_until = Some(Instant::now() + rest);
         Ok(0)

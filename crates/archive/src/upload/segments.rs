@@ -69,6 +69,9 @@ impl Uploads<'_> {
             duty.archived = duty.archived.max(Some(last.slot));
             replica.tail.lock().trim(last.slot);
         }
+        // Without the listing, another member may have led in between. A later leadership of this
+        // member must not confirm the claim.
+        let claim = claim.filter(|_| duty.listing.is_some());
         if let Some(listing) = &mut duty.listing {
             listing.bytes_after_base += bytes;
         }
@@ -118,7 +121,12 @@ impl Uploads<'_> {
     /// Reads from the bucket where the group's archive ends.
     async fn find_end(&self, replica: &Replica) -> Result<(), BucketError> {
         let mut timeline = Timeline::list(self.bucket, self.stream(replica)).await?;
-        if self.has_forked(replica, &timeline).await? {
+        let has_forked = self.has_forked(replica, &timeline).await;
+        if has_forked != Ok(false) && replica.tail.lock().has_ended {
+            // The group has gone on without this replica, so the comparison says nothing.
+            return Ok(());
+        }
+        if has_forked? {
             tracing::warn!(
                 group = %replica.group,
                 "the archive has changes that this cluster lacks: the cluster begins a new history"

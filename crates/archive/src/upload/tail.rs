@@ -4,7 +4,7 @@ use std::{
     collections::VecDeque,
     sync::{
         Arc, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
 };
 
@@ -36,8 +36,18 @@ pub(super) struct Replica {
     pub(super) snapshot_of: SnapshotOf,
     /// The feature level at the start of the replica.
     pub(super) first_level: u32,
+    pub(super) refused_floors: AtomicU32,
     pub(super) duty: Mutex<Duty>,
     pub(super) tail: Mutex<Tail>,
+}
+
+impl Replica {
+    /// Records that the replica has stopped. Its jobs can run on while a new replica of the group
+    /// serves on this node. They must not take the role of the new replica for their own.
+    pub(super) fn end(&self) {
+        let (mut duty, mut tail) = (self.duty.lock(), self.tail.lock());
+        (duty.leads, duty.listing, tail.has_ended) = (false, None, true);
+    }
 }
 
 /// The entries between two marks.

@@ -83,10 +83,14 @@ impl Archiver {
             state: Arc::downgrade(state),
             snapshot_of: M::snapshot_of,
             first_level: about.feature_level,
+            refused_floors: 0.into(),
             duty: Duty::new(start.1).into(),
             tail: Tail::new(start, about, &account, Arc::clone(&self.total_bytes)).into(),
             account,
         });
+        if let Some(former) = self.replica(group) {
+            former.end();
+        }
         let mut replicas = self.replicas.lock();
         replicas.insert(group, Arc::clone(&replica));
         self.replica_count.store(replicas.len(), Relaxed);
@@ -137,7 +141,7 @@ impl<M: Archived> Tap<M> {
 impl<M> Drop for Tap<M> {
     fn drop(&mut self) {
         if let Some((archiver, replica)) = &self.to {
-            replica.tail.lock().has_ended = true;
+            replica.end();
             archiver.wake.notify_one();
         }
     }

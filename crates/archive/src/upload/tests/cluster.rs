@@ -48,6 +48,8 @@ pub(super) struct Facts {
     pub(super) refuses: bool,
     /// The creation of an object never ends if its name contains this text.
     pub(super) hangs: Option<&'static str>,
+    /// The listings of this member wait.
+    pub(super) stalled: Option<u64>,
     archivers: BTreeMap<u64, Arc<Archiver>>,
 }
 
@@ -133,6 +135,9 @@ impl Bucket for Member {
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
+        while self.facts.lock().stalled == Some(self.id) {
+            sleep(Duration::from_secs(1)).await;
+        }
         self.bucket.list(prefix).await
     }
 
@@ -189,14 +194,20 @@ impl Cluster {
     /// Kills a member, and starts it from its checkpoint and its log.
     pub(super) fn restart(&mut self, id: u64) {
         let archiver = Archiver::new(self.budget.clone(), Arc::clone(&self.clock), self.limits);
-        let state = &self.states[id as usize];
-        let (machine, _) = Machine::open(Arc::clone(state), Options::default()).unwrap();
-        let logged = Slot(self.facts().log.len() as u64);
-        self.taps.insert(id, archiver.tap(GROUP, machine, state).replaying(logged));
         self.facts().archivers.insert(id, Arc::clone(&archiver));
         let member = Member { id, ..self.world.clone() };
         let task = tokio::spawn(async move { archiver.run(&member, &member).await });
         self.tasks.insert(id, task).inspect(JoinHandle::abort);
+        self.replace_replica(id);
+    }
+
+    /// Stops the replica of a running member, and starts a new one.
+    pub(super) fn replace_replica(&mut self, id: u64) {
+        self.taps.remove(&id);
+        let state = &self.states[id as usize];
+        let (machine, _) = Machine::open(Arc::clone(state), Options::default()).unwrap();
+        let logged = Slot(self.facts().log.len() as u64);
+        self.taps.insert(id, self.archiver(id).tap(GROUP, machine, state).replaying(logged));
         self.apply();
     }
 

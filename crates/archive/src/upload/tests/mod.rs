@@ -58,6 +58,28 @@ async fn a_deposed_leader_does_not_hide_a_lost_tail() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_later_leadership_does_not_confirm_the_claim_of_a_deposed_leader() {
+    let mut cluster = Cluster::start(Limits::default()).await;
+    cluster.write_for(1).await;
+    cluster.facts().isolated.insert(0);
+    (cluster.facts().hangs, cluster.facts().stalled) = (Some("/segments/"), Some(1));
+    cluster.elect(1);
+    let lost = cluster.now();
+    cluster.put();
+    // The deposed leader begins its upload. It then follows, and is elected again.
+    sleep(INTERVAL).await;
+    cluster.facts().isolated.clear();
+    sleep(Duration::from_secs(2)).await;
+    cluster.kill(1);
+    cluster.elect(0);
+    sleep(Duration::from_secs(2)).await;
+    (cluster.facts().hangs, cluster.facts().stalled) = (None, Some(0));
+    sleep(INTERVAL).await;
+    let (reached, revision) = cluster.restore(At::Latest).await.unwrap();
+    assert!(revision == 3 && reached < lost, "revision {revision} at {reached}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_restarted_leader_lets_another_member_upload_what_it_has_missed() {
     let mut cluster = Cluster::start(Limits::default()).await;
     for has_checkpoint in [false, true] {
@@ -90,6 +112,24 @@ async fn a_removed_replica_uploads_its_tail() {
     cluster.taps.remove(&0);
     cluster.check(&moments[..4]).await;
     assert_eq!(cluster.archiver(0).progress(GROUP), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_slow_job_of_a_replaced_replica_does_not_speak_for_the_group() {
+    for leader in [0, 1] {
+        let mut cluster = Cluster::start(Limits::default()).await;
+        cluster.elect(1);
+        let mut moments = cluster.write_for(12).await;
+        cluster.facts().stalled = Some(0);
+        cluster.elect(0);
+        sleep(INTERVAL).await;
+        cluster.replace_replica(0);
+        cluster.elect(leader);
+        moments.extend(cluster.write_for(12).await);
+        cluster.facts().stalled = None;
+        cluster.check(&moments).await;
+        assert_eq!(cluster.facts().history, 0);
+    }
 }
 
 #[tokio::test(start_paused = true)]
