@@ -312,6 +312,11 @@ impl Node {
             }
             ServingEvent::Renew { session, lease, sent } => {
                 if life.service.serves {
+                    // As in the node, the deadline moves before the barrier.
+                    let keeper = serving.keeper.as_mut();
+                    if let Some(lessor) = keeper.and_then(|(_, it)| it.answering(now, now)) {
+                        lessor.renew(now, lease);
+                    }
                     return self
                         .confirm(context, Question::Renewal { session, lease, sent, asked: now });
                 }
