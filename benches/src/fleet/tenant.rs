@@ -12,6 +12,8 @@ use conclave_api::etcdserverpb::{
     WatchResponse, watch_request::RequestUnion,
 };
 use futures::future::try_join_all;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::sync::watch::{Receiver, Sender};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -80,19 +82,30 @@ impl Tenant {
             Kind::Small => (NODES, 1),
             Kind::Real => (PREFIXES as usize, PREFIXES as usize),
         };
-        let mut connections = try_join_all((0..count).map(|index| self.dial(index))).await?;
+        // As etcd's clients do, the tenant renews its lease as soon as one member is reachable.
+        let mut dials: FuturesUnordered<_> = (0..count).map(|index| self.dial(index)).collect();
+        let mut connections = vec![dials.next().await.context("no connection")??];
+        let mut token = None;
         if self.options.passwords {
             let login = || async {
                 connections[0].clone().call(Call::Authenticate, &users::login()).await?.decode()
             };
             let answer: AuthenticateResponse = self.insist("login", login).await?;
-            connections.iter_mut().try_for_each(|it| it.set_token(&answer.token))?;
+            token = Some(answer.token);
         }
+        let sign = |it: &mut Connection| token.iter().try_for_each(|token| it.set_token(token));
+        sign(&mut connections[0])?;
         if first {
             self.insist("grant", || grant(connections[0].clone())).await?;
         }
-        let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&self).keep_lease(connections[0].clone(), began));
+        let (mut tasks, known) = (JoinSet::new(), Sender::new(connections.clone()));
+        tasks.spawn(Arc::clone(&self).keep_lease(known.subscribe(), began));
+        while let Some(mut connection) = dials.next().await.transpose()? {
+            sign(&mut connection)?;
+            connections.push(connection);
+            known.send_replace(connections.clone());
+        }
+        drop(dials);
         let tenant = &*self;
         let lists = (0..PREFIXES).zip(connections.iter().cycle()).map(|(prefix, connection)| {
             tenant.insist("list", move || tenant.list(connection.clone(), prefix))
@@ -150,9 +163,12 @@ impl Tenant {
         repeat(what, step, &self.tally).await
     }
 
-    async fn keep_lease(self: Arc<Self>, mut connection: Connection, began: Instant) {
+    /// After a failure, the renewals go to the next member.
+    async fn keep_lease(self: Arc<Self>, connections: Receiver<Vec<Connection>>, began: Instant) {
         let mut began = Some(began);
-        loop {
+        for turn in 0_usize.. {
+            let all = connections.borrow().clone();
+            let mut connection = all[turn % all.len()].clone();
             self.tally.check("renewal", self.renew_often(&mut connection, &mut began).await);
             sleep(RETRY_PAUSE).await;
         }
