@@ -85,4 +85,6 @@ decoders! {
     tokens "tokens",
     etcd_database "etcd-database",
     etcd_log "etcd-log",
+    archive "archive",
+    stores_file "stores-file",
 }

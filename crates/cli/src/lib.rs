@@ -148,6 +148,9 @@ fn find(words: &[&str]) -> Option<Result<&'static Command, UsageError>> {
     (!known.is_empty()).then_some(Err(UsageError::Incomplete(known)))
 }
 
+#[doc(hidden)]
+pub use store::apply::names_in_file;
+
 /// The list of commands at the end of the help text of `conclave --help`.
 #[must_use]
 pub fn list() -> String {

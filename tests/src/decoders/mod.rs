@@ -10,6 +10,7 @@
 //! `decoders` runs each target on its seeds and on mutations of these seeds. A *seed* is a valid
 //! input.
 
+mod archive;
 mod disk;
 mod etcd;
 mod gateway;
@@ -122,6 +123,18 @@ pub const TARGETS: &[Target] = &[
         mutations: 10_000,
     },
     Target { name: "etcd-log", run: etcd::log, seeds: etcd::log_seeds, mutations: 10_000 },
+    Target {
+        name: "archive",
+        run: archive::objects,
+        seeds: archive::object_seeds,
+        mutations: 2_000,
+    },
+    Target {
+        name: "stores-file",
+        run: operator::stores_file,
+        seeds: operator::stores_file_seeds,
+        mutations: 5_000,
+    },
 ];
 
 /// The fuzz target with this name.

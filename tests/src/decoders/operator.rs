@@ -1,5 +1,5 @@
 //! Tests the decoders of data that operators can edit: the identity file, flags and environment
-//! variables, and the configuration file.
+//! variables, the configuration file, the file of stores, and certificates.
 
 use std::{ffi::OsString, fs, os::unix::ffi::OsStringExt, path::Path};
 
@@ -9,7 +9,7 @@ use conclave_node::{
     datadir::{self, DataDir},
     identity,
 };
-use conclave_tls::{Authority, Certificate, Subject};
+use conclave_tls::{Authority, Certificate, Subject, check_authority};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
 /// Opens a directory as a node does at startup. Returns whether this succeeds.
@@ -114,7 +114,27 @@ pub(super) fn config_file_seeds() -> Vec<Vec<u8>> {
     .to_vec()
 }
 
-/// Reads the names in a certificate, as if a client had presented it.
+/// Uses the bytes as the file of `conclave store apply`.
+pub(super) fn stores_file(data: &[u8]) {
+    match conclave_cli::names_in_file(data, Path::new("no-such-directory")) {
+        Ok(names) => assert!(names.iter().all(|name| conclave_catalog::check_name(name).is_ok())),
+        Err(error) => assert!(!error.is_empty()),
+    }
+}
+
+pub(super) fn stores_file_seeds() -> Vec<Vec<u8>> {
+    let authority = Authority::new("authority").expect("there is randomness").certificate();
+    let seeds = [
+        "close-default: true\nstores:\n- name: a\n  quota-bytes: 2GiB\n  compaction: 1h\n",
+        "x-a: &a {weight: 50, archive-keep: 30d}\nstores:\n- <<: *a\n  name: b\n  engine: paxos\n",
+        &format!(r#"{{"stores": [{{"name": "c", "client-ca": {authority:?}}}]}}"#),
+    ];
+    let seeds = seeds.map(|text| text.as_bytes().to_vec()).to_vec();
+    assert!(seeds.iter().all(|seed| conclave_cli::names_in_file(seed, Path::new("")).is_ok()));
+    seeds
+}
+
+/// Reads a certificate, as if a client had presented it, or a tenant had named it as an authority.
 pub(super) fn certificate(data: &[u8]) {
     let Ok(certificate) = Certificate::parse(data) else { return };
     assert_ne!(certificate.common_name().as_deref(), Some(""), "an empty name is none");
@@ -122,6 +142,8 @@ pub(super) fn certificate(data: &[u8]) {
         assert!(hosts.len() + addresses.len() <= data.len());
     }
     assert_ne!(certificate.why_not_now().as_deref(), Some(""), "a reason has words");
+    let _ = (certificate.expires(), certificate.key_id(), certificate.is_issued_by(&certificate));
+    let _ = check_authority(data, &[]);
 }
 
 pub(super) fn certificate_seeds() -> Vec<Vec<u8>> {
@@ -136,5 +158,5 @@ pub(super) fn certificate_seeds() -> Vec<Vec<u8>> {
         let parsed = CertificateDer::from_pem_slice(made.certificate.as_bytes());
         parsed.expect("just made").to_vec()
     };
-    subjects.iter().map(encoded).collect()
+    subjects.iter().map(encoded).chain([authority.der()]).collect()
 }

@@ -52,6 +52,14 @@ fn read(path: &str) -> Result<file::File, Failure> {
     Ok(file::read(&bytes, Path::new(path).parent().unwrap_or(Path::new("")))?)
 }
 
+/// Reads a file of stores, and returns their names. The fuzz target calls this function.
+///
+/// # Errors
+/// The first mistake in the file.
+pub fn names_in_file(bytes: &[u8], dir: &Path) -> Result<Vec<String>, String> {
+    Ok(file::read(bytes, dir)?.stores.into_iter().map(|store| store.name).collect())
+}
+
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, is_dry) = (Format::of(arguments)?, arguments.is_on("dry-run"));
     let path = arguments.text("file").ok_or(UsageError::Contradiction("name the file with -f"))?;
