@@ -70,6 +70,12 @@ pub trait Stores: Send + Sync + fmt::Debug {
         Vec::new()
     }
 
+    /// Whether this node has a replica of a store, but has not started it yet. The method must be
+    /// cheap. By default, it returns false.
+    fn is_starting(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Opens a stream to another member. The server uses this stream to forward the calls of
     /// clients. The default implementation returns an error.
     fn tunnel(&self, _member: u64) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {

@@ -368,6 +368,15 @@ impl Stores for NodeStores {
         entry.map(|store| self.other_servers(&store)).unwrap_or_default()
     }
 
+    fn is_starting(&self, name: &str) -> bool {
+        let entry = self.catalog.get().and_then(|catalog| catalog.reader.named(name));
+        entry.is_some_and(|store| {
+            let group = GroupId(store.group);
+            let has_started = self.hosted.read().contains_key(&group);
+            self.has_replica(&store) && !has_started && !self.maintenance.repairs.has(group)
+        })
+    }
+
     fn find(&self, name: &str) -> BoxFuture<'_, Result<u64, StoreError>> {
         let known = self.catalog.get().and_then(|catalog| catalog.reader.named(name));
         if let Some(store) = known {

@@ -42,6 +42,7 @@ mod servers;
 mod slow;
 mod socket;
 mod sockets;
+mod starting;
 mod store_access;
 mod store_authorities;
 mod stores;

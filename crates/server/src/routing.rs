@@ -85,6 +85,13 @@ impl OtherStores {
         let identity = &access.identity;
         let access = (!Administrator::exempts(&request)).then_some(access);
         let mut target = self.target(store, access).await?;
+        let is_starting = || self.stores.is_starting(store) && !self.is_stopping();
+        let (is_renewal, mut permit) = (METHODS[method].path.ends_with("/LeaseKeepAlive"), None);
+        if matches!(target, Target::Elsewhere { .. }) && !is_renewal && is_starting() {
+            let wait = timeout(self.config.request_timeout(), self.starting.wait(is_starting));
+            permit = Box::pin(wait).await.map_err(|_| Status::unavailable(retries::STARTING))?;
+            target = Box::pin(self.target(store, access)).await?;
+        }
         if !METHODS[method].takes_one_message() {
             return self.attempt(target, store, method, request, identity).await;
         }
@@ -97,6 +104,7 @@ impl OtherStores {
             head.headers.extend(new_request_id().map(|id| (REQUEST_ID, id)));
         }
         loop {
+            permit.take_if(|_| can_wait || matches!(target, Target::Here(_)));
             let began = Instant::now();
             let body = CallBody::Gateway(Body::new(Full::new(message.clone())));
             let request = Request::from_parts(head.clone(), body);

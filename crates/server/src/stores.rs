@@ -42,6 +42,7 @@ use super::leaderless::ResponseFuture;
 use super::retries::{NO_CATALOG, WAIT_MAX};
 use super::server_cache::ServerCache;
 use super::servers::{CallBody, NodeServers, Servers};
+use super::starting::Starting;
 use super::store_access::StoreAccess;
 use super::store_authorities::StoreAuthorities;
 
@@ -66,6 +67,7 @@ pub(super) struct OtherStores {
     pub(super) default: Arc<ServiceContext>,
     node: NodeServers,
     pub(super) forwarding: Forwarding,
+    pub(super) starting: Starting,
     /// Whether the node is stopping.
     stopping: watch::Receiver<bool>,
     started: ServerCache,
@@ -98,6 +100,7 @@ impl OtherStores {
             default,
             node,
             forwarding,
+            starting: Starting::new(),
             stopping,
             started,
             authorities,
