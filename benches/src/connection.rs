@@ -350,8 +350,13 @@ impl Conversation {
     /// # Errors
     /// See [`CallError`]. The call also fails if the server ends the stream.
     pub async fn ask(&mut self, request: &Framed) -> Result<Answer, CallError> {
-        self.requests.send_data(request.0.clone(), false).map_err(broken)?;
+        self.send(request)?;
         self.receive().await
+    }
+
+    /// Sends a request, and does not wait for its answer.
+    pub(crate) fn send(&mut self, request: &Framed) -> Result<(), CallError> {
+        self.requests.send_data(request.0.clone(), false).map_err(broken)
     }
 
     /// Waits for the next answer.

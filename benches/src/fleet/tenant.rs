@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::Options;
 use super::objects::{self, Kind, PREFIXES};
 use super::tally::Tally;
-use crate::connection::{Call, Connection, Conversation, Framed};
+use crate::connection::{Answer, Call, Connection, Conversation, Framed};
 use crate::subject::{Dialer, NODES};
 use crate::users;
 use crate::workload::random_of;
@@ -29,6 +29,8 @@ const LEASE: i64 = 1;
 const LEASE_SECONDS: u64 = 15;
 /// etcd's clients renew a lease after a third of its time.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(LEASE_SECONDS / 3);
+/// Until an answer arrives, etcd's client for Go sends the renewal again after each such pause.
+const RESEND_PAUSE: Duration = Duration::from_millis(500);
 /// The pause before a tenant repeats a failed step.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// After this time, a tenant gives up a step of connecting, and the run fails.
@@ -176,17 +178,22 @@ impl Tenant {
 
     async fn renew_often(&self, at: &mut Connection, began: &mut Option<Instant>) -> Result<()> {
         let mut stream = at.converse(Call::LeaseKeepAlive).await?;
+        let mut pause = Duration::ZERO;
         loop {
-            self.renew(&mut stream).await?;
+            let Ok(answer) = timeout(pause, stream.receive()).await else {
+                stream.send(&renewal())?;
+                pause = RESEND_PAUSE;
+                continue;
+            };
+            self.note_renewal(&answer?)?;
             if let Some(began) = began.take() {
                 self.tally.counts().first_renewals.add(began.elapsed());
             }
-            sleep(RENEWAL_PAUSE).await;
+            pause = RENEWAL_PAUSE;
         }
     }
 
-    async fn renew(&self, stream: &mut Conversation) -> Result<()> {
-        let answer = stream.ask(&Framed::new(&LeaseKeepAliveRequest { id: LEASE })).await?;
+    fn note_renewal(&self, answer: &Answer) -> Result<()> {
         if answer.decode::<LeaseKeepAliveResponse>()?.ttl <= 0 {
             self.tally.counts().lost_leases.insert(self.number);
         }
@@ -199,10 +206,14 @@ impl Session {
     pub(super) async fn check_lease(&self) -> Result<()> {
         let renew = || async {
             let mut stream = self.connections[0].clone().converse(Call::LeaseKeepAlive).await?;
-            self.tenant.renew(&mut stream).await
+            self.tenant.note_renewal(&stream.ask(&renewal()).await?)
         };
         self.tenant.insist("renewal", renew).await
     }
+}
+
+fn renewal() -> Framed {
+    Framed::new(&LeaseKeepAliveRequest { id: LEASE })
 }
 
 /// Repeats a step until it succeeds, and counts its failures.
