@@ -114,7 +114,8 @@ pub(crate) fn dirtied_bytes(pids: &[u32]) -> Option<u64> {
 }
 
 /// The disk space of all files below a directory. Ignores files that are deleted during this call.
-pub(crate) fn disk_bytes(directory: &Path) -> u64 {
+#[must_use]
+pub fn disk_bytes(directory: &Path) -> u64 {
     const BLOCK_BYTES: u64 = 512;
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let used = entries.map(|entry| match entry.metadata() {

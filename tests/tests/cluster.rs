@@ -24,6 +24,8 @@ mod neighbours;
 mod recovery;
 #[path = "cluster/rejoining.rs"]
 mod rejoining;
+#[path = "cluster/soak/mod.rs"]
+mod soak;
 #[path = "cluster/stores.rs"]
 mod stores;
 #[path = "cluster/transfers.rs"]

@@ -24,6 +24,8 @@ const HANDOVERS: u64 = 1_000_000;
 const GUARDED_STORES: u64 = 25_000;
 /// Number of recorded runs of the state engine in a full proof.
 const POWER_CUT_ROUNDS: u32 = 10;
+/// The duration of a full run of all scenarios together.
+const SOAK_MINUTES: u64 = 60;
 
 /// Bounds for the explorer, which runs a few replicas and tries every order of events. Each line is
 /// a separate run. Without `--states-max`, the explorer visits every state within the bounds.
@@ -139,9 +141,19 @@ pub(crate) enum Proof {
     /// Check the permissions for a million random nested transactions. A very simple authorizer
     /// must give the same results.
     Users,
-    /// Upgrade a cluster of the first released version under load, and downgrade it again, on each
-    /// engine. The first run builds that version.
+    /// Upgrade a cluster of each released version under load, and downgrade it again, on each
+    /// engine. The first run builds these versions.
     Upgrade,
+    /// Run five nodes with the archive, 50 tenants and transfers through all kinds of faults. Check
+    /// that their resources stop growing, and restore the archive at the end.
+    Soak {
+        /// Minutes to run. A run of less than 30 minutes does not check the resources.
+        #[arg(long, default_value_t = SOAK_MINUTES)]
+        minutes: u64,
+        /// The seed that chooses the nodes for the faults, and the requests.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
     /// Run etcd's Go client, kube-apiserver and Patroni through kills, restarts, drains and a new
     /// member, and run the pods of the Helm chart. Installs missing programs in the target folder.
     Real {
@@ -160,8 +172,8 @@ pub(crate) enum Proof {
     RustVersions,
     /// Run all proofs: the released API, old compilers, crash points, power cuts, exploration,
     /// placement, users, two-phase commit, transactions across stores, transfers (if PostgreSQL is
-    /// installed), an upgrade, real programs, mutants, stores and locks. Then run five hundred
-    /// simulated hours and ten rounds of all scenarios on each engine.
+    /// installed), an upgrade, the soak, real programs, mutants, stores and locks. Then run five
+    /// hundred simulated hours and ten rounds of all scenarios on each engine.
     All,
 }
 
@@ -184,6 +196,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Transfers { minutes, seed } => transfers(*minutes, *seed),
         Proof::Users => users(),
         Proof::Upgrade => upgrade::run(),
+        Proof::Soak { minutes, seed } => soak(*minutes, *seed),
         Proof::Real { test, engine } => real::run(test.as_deref(), *engine),
         Proof::ReleasedPrograms => released::programs::run(),
         Proof::Semver => released::semver(),
@@ -203,6 +216,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
                 transfers(30, 1)?;
             }
             upgrade::run()?;
+            soak(SOAK_MINUTES, 1)?;
             real::run(None, Engine::Raft)?;
             mutants::run(&mutants::Args::default())?;
             stores(STORES_HOURS)?;
@@ -271,6 +285,13 @@ fn scenarios(rounds: u32, scenario: Option<&str>, engine: Option<Engine>) -> Res
         println!("prove cluster: round {round} of {rounds} passed");
     }
     Ok(())
+}
+
+fn soak(minutes: u64, seed: u64) -> Result<()> {
+    let mut test = command::cargo(["test", "--locked", "--workspace", "--test", "cluster"]);
+    test.args(["--", "--ignored", "--nocapture", "soak::"]).env("CONCLAVE_BIN", cluster::node()?);
+    test.env("CONCLAVE_SOAK_MINUTES", minutes.to_string());
+    command::run(test.env("CONCLAVE_SOAK_SEED", seed.to_string()))
 }
 
 fn crash_points() -> Result<()> {

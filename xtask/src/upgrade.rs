@@ -1,4 +1,4 @@
-//! `cargo xtask prove upgrade`: tests mixed clusters on real processes. Some members run the first
+//! `cargo xtask prove upgrade`: tests mixed clusters on real processes. Some members run a
 //! released version, and the others run this version.
 
 use std::path::PathBuf;
@@ -8,8 +8,14 @@ use xtask::{command, engine::Engine};
 
 use crate::{cluster, released};
 
+/// For each released version, the variable that names its program.
+const VARIABLES: [&str; released::COMMITS.len()] =
+    ["CONCLAVE_RELEASED_BIN", "CONCLAVE_SECOND_RELEASED_BIN"];
+
 pub(crate) fn run() -> Result<()> {
-    let released = released()?;
+    let programs = VARIABLES.into_iter().zip(released::COMMITS);
+    let programs = programs.map(|(variable, commit)| Ok((variable, released(variable, commit)?)));
+    let programs = programs.collect::<Result<Vec<_>>>()?;
     let node = cluster::node()?;
     let upgrades: &[&str] = &["test", "--workspace", "--test", "cluster", "upgrading"];
     // The tests in `refusals` run only on Raft, because both engines use the same check of
@@ -19,20 +25,20 @@ pub(crate) fn run() -> Result<()> {
     for (test, engine) in tests {
         let mut test = command::cargo(test);
         test.args(["--", "--ignored", "--test-threads=1", "--nocapture"]);
-        test.env("CONCLAVE_BIN", &node).env("CONCLAVE_RELEASED_BIN", &released);
+        test.env("CONCLAVE_BIN", &node).envs(programs.clone());
         test.env("CONCLAVE_TEST_ENGINE", engine.name());
         command::run_within(&mut test, cluster::LIMIT)?;
     }
     Ok(())
 }
 
-/// The program of the released version. The variable `CONCLAVE_RELEASED_BIN` can name this program.
-/// Without this variable, the first run builds the program in the target folder.
-fn released() -> Result<PathBuf> {
-    if let Some(program) = std::env::var_os("CONCLAVE_RELEASED_BIN") {
+/// The program of a released version. Without the variable, the first run builds the program in the
+/// target folder.
+fn released(variable: &str, commit: &str) -> Result<PathBuf> {
+    if let Some(program) = std::env::var_os(variable) {
         return Ok(program.into());
     }
-    let source = released::source(released::COMMITS[0])?;
+    let source = released::source(commit)?;
     let built = source.join("target");
     let mut build = command::cargo(["build", "--locked", "--bin", "conclave", "--manifest-path"]);
     build.arg(source.join("Cargo.toml")).arg("--target-dir").arg(&built);

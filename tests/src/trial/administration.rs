@@ -116,7 +116,7 @@ impl Trial {
             if nodes.is_empty() {
                 return Ok(());
             }
-            ensure!(began.elapsed() < MOVES_MAX, "replicas still move: {nodes:?}");
+            ensure!(began.elapsed() < MOVES_MAX + self.grace, "replicas still move: {nodes:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

@@ -105,6 +105,8 @@ pub struct Trial {
     pub proxies: Option<Proxies>,
     /// The consensus engine.
     pub engine: Engine,
+    /// Additional time for nodes to become ready and for replicas to move, if there are many stores.
+    pub grace: Duration,
     certificates: Option<Certificates>,
     flags: Vec<String>,
     /// The connections for the status of a store at a node. They save many TLS handshakes.
@@ -156,9 +158,10 @@ impl Trial {
             flags.push("--corrupt-check-time=1s".to_owned());
         }
         let mut cluster = launch.flags(&flags).spawn()?;
-        wait_ready(&mut cluster, certificates.as_ref()).await?;
+        wait_ready(&mut cluster, certificates.as_ref(), READY).await?;
         let channels = Mutex::default();
-        let trial = Self { cluster, proxies, engine, certificates, flags, channels };
+        let trial =
+            Self { cluster, proxies, engine, grace: Duration::ZERO, certificates, flags, channels };
         // Check that the program was built with the test features that the setup needs: the
         // test-only disk, or the deliberate bugs. A build without these features ignores the
         // settings, so the test would prove nothing.
@@ -237,7 +240,7 @@ impl Trial {
         let launch = Launch::at(&[ports]).dir(&self.cluster.dir().join(format!("joined-{name}")));
         let launch = launch.certificates(self.certificates.as_ref().map(Certificates::dir));
         let mut node = launch.flags(&self.flags).joining(name, members).spawn()?;
-        wait_ready(&mut node, self.certificates.as_ref()).await?;
+        wait_ready(&mut node, self.certificates.as_ref(), READY).await?;
         Ok(Solo(node))
     }
 
@@ -386,7 +389,7 @@ impl Trial {
                 server.restart()?;
             }
         }
-        let ready = wait_ready(&mut self.cluster, self.certificates.as_ref());
+        let ready = wait_ready(&mut self.cluster, self.certificates.as_ref(), READY + self.grace);
         tokio::task::block_in_place(|| Handle::current().block_on(ready))
     }
 
@@ -468,9 +471,13 @@ impl Trial {
 }
 
 /// Waits until `/readyz` succeeds at every node.
-async fn wait_ready(cluster: &mut Cluster, certificates: Option<&Certificates>) -> Result<()> {
+async fn wait_ready(
+    cluster: &mut Cluster,
+    certificates: Option<&Certificates>,
+    limit: Duration,
+) -> Result<()> {
     let Some(certificates) = certificates else {
-        return tokio::task::block_in_place(|| cluster.wait_ready(READY));
+        return tokio::task::block_in_place(|| cluster.wait_ready(limit));
     };
     let began = Instant::now();
     for node in 0..cluster.servers().len() {
@@ -481,7 +488,7 @@ async fn wait_ready(cluster: &mut Cluster, certificates: Option<&Certificates>) 
                 tokio::time::timeout(ANSWER, check_ready(certificates, server.ports().client));
             let Err(why) = ready.await.unwrap_or_else(|late| Err(late.into())) else { break };
             ensure!(
-                began.elapsed() < READY,
+                began.elapsed() < limit,
                 "node {node} is not ready: {why}\n{}",
                 server.last_log_lines()
             );

@@ -27,7 +27,7 @@ use super::{lists::Lists, pause, until};
 
 /// The stores with their engines. The store with the highest id records the outcome of a
 /// transaction; here this is the second store.
-const STORES: [(&str, &str); 2] = [("eu", "raft"), ("us", "paxos")];
+pub(super) const STORES: [(&str, &str); 2] = [("eu", "raft"), ("us", "paxos")];
 /// Number of accounts in each store.
 const ACCOUNTS: u64 = 10;
 /// The initial balance of each account.
@@ -42,7 +42,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const RECEIPTS: &str = "receipt/";
 
 /// Clients that move money until `stop` is true.
-struct Bank {
+pub(super) struct Bank {
     /// The handles of the two stores.
     stores: [Client; 2],
     acknowledged: Arc<AtomicUsize>,
@@ -147,7 +147,7 @@ fn connect(trial: &Trial, number: u64) -> Result<[Client; 2]> {
 }
 
 impl Bank {
-    async fn open(trial: &Trial) -> Result<Self> {
+    pub(super) async fn open(trial: &Trial) -> Result<Self> {
         for (name, engine) in STORES {
             trial.conclave(&["store", "create", name, "--engine", engine])?;
             trial.require_users(name).await?;
@@ -170,14 +170,14 @@ impl Bank {
     }
 
     /// Waits until clients have moved money [`STEP`] more times.
-    async fn progress(&self, what: &str) -> Result<()> {
+    pub(super) async fn progress(&self, what: &str) -> Result<()> {
         let enough = self.acknowledged.load(Relaxed) + STEP;
         until(what, || self.acknowledged.load(Relaxed) >= enough).await
     }
 
     /// Stops the clients, and checks the data of both stores. Returns the number of acknowledged
     /// transfers, and the number of audits.
-    async fn close(self) -> Result<(usize, usize)> {
+    pub(super) async fn close(self) -> Result<(usize, usize)> {
         self.stop.store(true, Relaxed);
         let tellers = timeout(2 * PATIENCE, try_join_all(self.tellers)).await;
         let receipts: Vec<Vec<String>> =
@@ -199,7 +199,7 @@ impl Bank {
 }
 
 /// Waits until `conclave txn list` shows no prepared part of a transaction.
-async fn nothing_is_prepared(trial: &Trial) -> Result<()> {
+pub(super) async fn nothing_is_prepared(trial: &Trial) -> Result<()> {
     let limit = Instant::now() + PATIENCE;
     loop {
         let list: serde_json::Value =

@@ -1,7 +1,8 @@
-//! Tests a cluster with members of the first released version and of this version.
+//! Tests a cluster with members of a released version and of this version.
 //!
-//! `cargo xtask prove upgrade` builds the released version and runs these tests. The variable
-//! `CONCLAVE_RELEASED_BIN` names the program of the released version.
+//! `cargo xtask prove upgrade` builds the released versions and runs these tests. The variable
+//! `CONCLAVE_RELEASED_BIN` names the program of `c0fe8cc`, and `CONCLAVE_SECOND_RELEASED_BIN` that
+//! of `522afc4c`.
 
 use std::{
     fs,
@@ -15,6 +16,8 @@ use conclave_api::etcdserverpb::{
     auth_client::AuthClient, downgrade_request::DowngradeAction,
     maintenance_client::MaintenanceClient,
 };
+use conclave_client::Get;
+use conclave_sim::check::agree;
 use conclave_tests::{
     load::{Load, connect},
     solo::Written,
@@ -23,7 +26,12 @@ use conclave_tests::{
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
-use super::{pause, rejoining::ends_with, small_steps, start_load};
+use super::{
+    check_watchers, pause,
+    rejoining::ends_with,
+    small_steps, start_load, start_watchers,
+    transfers::{self, Bank, nothing_is_prepared},
+};
 
 /// A cluster whose nodes start their program through a symbolic link. To change the version of a
 /// node, a test changes the link and restarts the node.
@@ -35,14 +43,19 @@ struct Mixed {
 }
 
 impl Mixed {
-    /// Starts three nodes of the released version. That version has no users and no stores.
+    /// Starts three nodes of the first released version. That version has no users and no stores.
     async fn start() -> Result<Self> {
-        let released = std::env::var_os("CONCLAVE_RELEASED_BIN");
-        let released = PathBuf::from(released.context("CONCLAVE_RELEASED_BIN is not set")?);
+        Self::of("CONCLAVE_RELEASED_BIN", Setup::plain()).await
+    }
+
+    /// Starts nodes of the program that a variable names.
+    async fn of(variable: &str, setup: Setup) -> Result<Self> {
+        let released = std::env::var_os(variable);
+        let released = PathBuf::from(released.with_context(|| format!("{variable} is not set"))?);
         let links = tempfile::tempdir()?;
         let link = links.path().join("conclave");
         symlink(&released, &link)?;
-        let setup = Setup { flags: small_steps(), program: Some(link.clone()), ..Setup::plain() };
+        let setup = Setup { flags: small_steps(), program: Some(link.clone()), ..setup };
         Ok(Self { trial: Trial::start(&setup).await?, released, link, _links: links })
     }
 
@@ -74,7 +87,7 @@ impl Mixed {
 
     /// Checks the format of all data directories.
     fn check_format(&self, format: u32) -> Result<()> {
-        for node in 0..3 {
+        for node in self.trial.nodes() {
             let identity = fs::read_to_string(self.trial.data_dir(node).join("IDENTITY"))?;
             ensure!(
                 identity.contains(&format!("\"format\": {format},")),
@@ -158,4 +171,53 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
     let alarms = maintenance.alarm(AlarmRequest::default()).await?.into_inner().alarms;
     ensure!(roles == ["reader"] && alarms.len() == 1, "{roles:?}, {alarms:?}");
     Ok(())
+}
+
+/// The cluster has TLS, users, stores on both engines, and transactions across these stores.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of the released version"]
+async fn the_second_release_can_return_until_a_new_feature_is_used() -> Result<()> {
+    let mut mixed = Mixed::of("CONCLAVE_SECOND_RELEASED_BIN", Setup::default()).await?;
+    let (new, released, nodes) = (program()?, mixed.released.clone(), mixed.trial.nodes());
+    let (load, bank) = (start_load(&mixed.trial, 12)?, Bank::open(&mixed.trial).await?);
+    let watchers = mixed.trial.stores().iter().map(|store| start_watchers(&mixed.trial, store));
+    let watchers = watchers.collect::<Result<_>>()?;
+    bank.progress("the first transfers").await?;
+    let credentials = format!("--credentials={}", mixed.link.with_file_name("shop").display());
+    let features: [&[&str]; 3] = [
+        &["store", "set", "eu", "--weight=2"],
+        &["store", "set", "eu", "--archive-keep=1d"],
+        &["store", "create", "shop", &credentials],
+    ];
+    for program in [&new, &released, &new] {
+        for node in nodes.clone() {
+            mixed.replace(node, program, &load).await?;
+            bank.progress("transfers after a restart").await?;
+            for words in features.iter().filter(|_| node + 1 < nodes.end) {
+                let refusal = mixed.trial.conclave(words).err().context("no refusal")?.to_string();
+                let texts = ["run an older version", "first upgrade all members"];
+                ensure!(texts.iter().any(|text| refusal.contains(text)), "node {node}: {refusal}");
+            }
+            mixed.check_format(7)?;
+        }
+    }
+
+    features.iter().try_for_each(|words| mixed.trial.conclave(words).map(drop))?;
+    mixed.check_format(8)?;
+    mixed.choose(&released)?;
+    mixed.trial.cluster.servers_mut()[2].kill()?;
+    ends_with(&mut mixed.trial, 2, "has format 8").await?;
+    mixed.choose(&new)?;
+    mixed.trial.restart_ended()?;
+    bank.progress("transfers with the new features").await?;
+
+    let (transfers, audits) = bank.close().await?;
+    println!("{transfers} transfers and {audits} audits");
+    nothing_is_prepared(&mixed.trial).await?;
+    for (store, _) in transfers::STORES {
+        let revision = mixed.trial.client()?.in_store(store)?.read(Get::new("any")).await?.revision;
+        let hashes = mixed.trial.hashes(store, revision.0).await?;
+        agree(&hashes).map_err(|violation| anyhow::anyhow!("in the store {store}: {violation}"))?;
+    }
+    check_watchers(&mut mixed.trial, load, watchers).await
 }
