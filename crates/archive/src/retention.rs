@@ -23,7 +23,7 @@ use crate::{
 
 /// Parts without a head count as abandoned when another base has replaced them for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// A bucket counts as full after it has listed its objects and refused the floor this often in a row.
+/// A bucket counts as full after it has refused the floor this often in a row.
 pub(crate) const FULL_AFTER: u32 = 40;
 
 /// Deletes the objects of a stream that no moment from `oldest` on needs. Returns their number.

@@ -105,7 +105,7 @@ pub struct Trial {
     pub proxies: Option<Proxies>,
     /// The consensus engine.
     pub engine: Engine,
-    /// Additional time for nodes to become ready and for replicas to move, if there are many stores.
+    /// Additional time for nodes to become ready and for replicas to move, for many stores.
     pub grace: Duration,
     certificates: Option<Certificates>,
     flags: Vec<String>,

@@ -18,7 +18,7 @@
 //!    other commands still get their share of the log.
 //! 4. A renewal normally writes nothing to the log. The exception is a lease with a checkpoint: the
 //!    leader must first clear the checkpoint with a command.
-//! 5. A renewal moves the deadline as soon as it arrives. On a busy leader, the barrier can take too
+//! 5. A renewal moves the deadline when it arrives. On a busy leader, the barrier can take too
 //!    long for an answer, and the lease of an owner that has asked in time must not end then.
 
 mod keeper;
