@@ -135,7 +135,7 @@ impl Archive {
             }
         }
         // The time of an object can be much later than its slot, so only earlier times count.
-        let ends = timeline.ends().filter(|(_, time)| *time <= asked || slot == chain.end);
+        let ends = timeline.dated_ends().filter(|(_, time)| *time <= asked || slot == chain.end);
         let reached = ends
             .chain(timeline.claims.iter().map(|claim| (claim.slot, claim.time)))
             .filter_map(|(end, time)| (end <= slot).then_some(time))
@@ -253,6 +253,7 @@ impl Archive {
 /// The time until which these consecutive marks show no change after `slot`.
 pub(crate) fn unchanged_until(marks: &[Mark], slot: Slot) -> Time {
     let (included, excluded) = marks.split_at(marks.partition_point(|mark| mark.slot <= slot));
-    let times = (included.last().map(|mark| mark.time), excluded.first().map(Mark::earliest));
+    let dated = included.iter().rfind(|mark| !mark.is_late);
+    let times = (dated.map(|mark| mark.time), excluded.first().map(Mark::earliest));
     times.0.max(times.1).unwrap_or_default()
 }

@@ -155,10 +155,18 @@ impl Timeline {
         bases.chain(self.segments.iter().map(|segment| (segment.last, segment.time)))
     }
 
+    /// Like [`ends`](Self::ends), without the segments that end with a late mark. The entries after
+    /// such a mark can be older than its time too.
+    pub(crate) fn dated_ends(&self) -> impl Iterator<Item = (Slot, Time)> {
+        let bases = self.bases.iter().map(|base| (base.slot, base.time));
+        let dated = self.segments.iter().filter(|segment| segment.late != Some(segment.time));
+        bases.chain(dated.map(|segment| (segment.last, segment.time)))
+    }
+
     /// The last time at which the store is known to have had no change after `slot`.
     pub(crate) fn complete_at(&self, slot: Slot) -> Time {
         let claims = self.claims.iter().map(|claim| (claim.slot, claim.time));
-        let known = self.ends().chain(claims).filter(|(end, _)| *end <= slot);
+        let known = self.dated_ends().chain(claims).filter(|(end, _)| *end <= slot);
         known.map(|(_, time)| time).max().unwrap_or_default()
     }
 

@@ -76,7 +76,7 @@ fn overlapping_segments_replace_each_other_and_the_earlier_time_wins() {
     assert_eq!(undated, [Span { from: second(30), to: second(90) }]);
     store.bucket.set(&early, Some("junk".into()));
     assert_eq!(store.at(25).unwrap(), "a@10");
-    assert_eq!(store.at(90).unwrap(), "a b c d@90");
+    assert_eq!(store.complete(90).at(90).unwrap(), "a b c d@90");
     assert!(matches!(&store.problems()[..], [Error::Damaged { object, .. }] if *object == early));
 }
 
@@ -89,6 +89,19 @@ fn changes_without_times_count_against_the_tolerance() {
     assert_eq!(store.at(320).unwrap(), "a@20");
     let Err(Error::Unreachable { before, after, .. }) = store.at(321) else { panic!() };
     assert_eq!((before, after), (Some(second(20)), Some(second(900))));
+}
+
+#[test]
+fn a_late_mark_does_not_date_the_changes_after_it() {
+    let mut store = Store::new(&Arc::default(), 16);
+    store.put(10, "a").complete(20);
+    // Both changes happened before second 50, and a leader uploads them from its log.
+    store.put(50, "b").log[1].1.is_late = true;
+    store.upload();
+    assert_eq!(store.spans(), [(1, 20)]);
+    store.put(60, "c").log[2].1.is_late = true;
+    store.complete(60);
+    assert_eq!([55, 60].map(|time| store.at(time).unwrap()), ["a b@20", "a b c@60"]);
 }
 
 #[test]

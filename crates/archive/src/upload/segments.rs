@@ -48,7 +48,8 @@ impl Uploads<'_> {
                     }
                     return Ok(0);
                 };
-                let mark = Mark { slot, time, is_late: has_commands(&entries), check: None };
+                let is_late = has_commands(&entries) || slot.next() < range.to;
+                let mark = Mark { slot, time, is_late, check: None };
                 (entries, vec![mark], None)
             }
         };
