@@ -156,9 +156,21 @@ impl Solo {
     /// # Errors
     /// Fails if the process has ended.
     pub fn peak_resident_bytes(&self) -> Result<u64> {
+        self.status_bytes("VmHWM:")
+    }
+
+    /// The resident memory of the process now, in bytes. The program's code does not count.
+    ///
+    /// # Errors
+    /// Fails if the process has ended.
+    pub fn allocated_bytes(&self) -> Result<u64> {
+        self.status_bytes("RssAnon:")
+    }
+
+    fn status_bytes(&self, label: &str) -> Result<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-        Ok(peak.context("no VmHWM")?.trim().parse::<u64>()? * 1024)
+        let kib = status.lines().find_map(|line| line.strip_prefix(label)?.strip_suffix("kB"));
+        Ok(kib.with_context(|| format!("no {label}"))?.trim().parse::<u64>()? * 1024)
     }
 
     /// Restarts the node with the same flags and data, and waits until it is ready.

@@ -27,7 +27,10 @@ use tokio::sync::mpsc;
 use tonic::{Streaming, transport::Channel};
 use xtask::server::http_get;
 
-use super::requests::{Told, told};
+use super::{
+    requests::{Told, told},
+    until,
+};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const NO_LEASE: &str = "NotFound: etcdserver: requested lease not found";
@@ -264,17 +267,13 @@ async fn clients_that_disconnect_or_never_read_use_bounded_memory() -> Result<()
     let directory = tempfile::tempdir()?;
     let mut solo = Solo::start(directory.path())?;
     let channel = solo.channel(Duration::from_secs(600))?;
-    overwrite(&solo, 3 * MEGABYTES).await?;
-    // Measure the baseline. The writes above have raised the node's memory to its usual peak, which
-    // includes the data that waits for the next checkpoint. Any further growth comes from the
-    // watch.
-    let before = solo.peak_resident_bytes()?;
+    let before = solo.allocated_bytes()?;
     let mut silent = Watches::open(&channel, 0, 0).await?;
     ensure!(silent.told().await? == "0: created", "it watches");
     overwrite(&solo, MEGABYTES).await?;
-    let grown = solo.peak_resident_bytes()? - before;
-    println!("{} MB more while a watch of {MEGABYTES} MB is not read", grown >> 20);
-    ensure!(grown < (MEGABYTES as u64) << 19, "a client that does not read costs {grown} bytes");
+    // Checkpoints and merges also need memory, but they free it. Unsent events would stay.
+    let is_small = async || Ok(solo.allocated_bytes()? < before + ((MEGABYTES as u64) << 19));
+    until("the node holds less than half of the unread events", is_small).await?;
     // The client receives all events when it starts to read.
     let mut events = 0;
     while events < MEGABYTES {
