@@ -12,7 +12,8 @@
 //! Create a keeper when a member starts to serve as leader, and drop it when the leader's ballot
 //! ends. [`next`](Keeper::next) returns the next duty. Report the outcome of the duty, then call
 //! `next` again. Also report each grant or end of a lease as soon as this replica has applied it.
-//! To answer a renewal, use the [`Lessor`] that [`answering`](Keeper::answering) returns.
+//! When a renewal arrives, call [`renewal_arrived`](Keeper::renewal_arrived). To answer it, use the
+//! [`Lessor`] that [`answering`](Keeper::answering) returns.
 //!
 //! ```text
 //! Confirm ──► TakeOver ──► Rest … Propose(checkpoint) … Confirm ──► Propose(end) … Rest
@@ -257,6 +258,17 @@ impl Keeper {
         let before = lessor.next_deadline();
         changes.iter().for_each(|change| lessor.changed(now, change));
         lessor.next_deadline().is_some_and(|at| before.is_none_or(|before| at < before))
+    }
+
+    /// Moves the deadline of a lease before leadership is confirmed. On a busy leader, the
+    /// confirmation can take so long that the lease would end although its owner has asked in time.
+    ///
+    /// This call promises nothing to the client. Only [`answering`](Self::answering) gives an
+    /// answer.
+    pub fn renewal_arrived(&mut self, now: Time, id: i64) {
+        if let Some(lessor) = &mut self.lessor {
+            lessor.renew(now, id);
+        }
     }
 
     /// Returns the `Lessor`, so that the caller can renew a lease for a client. `asked` is the time

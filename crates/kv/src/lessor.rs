@@ -32,10 +32,10 @@
 //! A leader creates a lessor for its ballot after it has begun to serve and has applied all
 //! proposals of earlier leaders. From then on, no decision of an earlier leader is pending. Drop
 //! the lessor when the ballot ends. Report each grant or end of a lease as soon as this replica has
-//! applied it ([`changed`](Lessor::changed)). Confirm leadership before each renewal, and before
-//! you propose to end a lease. For a renewal, start the confirmation after the request has arrived,
-//! and read the clock after the confirmation. To end a lease, start the confirmation after the
-//! deadline has passed.
+//! applied it ([`changed`](Lessor::changed)). Confirm leadership before you answer a renewal, and
+//! before you propose to end a lease. For a renewal, start the confirmation after the request has
+//! arrived, and read the clock after the confirmation. To end a lease, start the confirmation after
+//! the deadline has passed.
 //!
 //! ```text
 //!            grant                  deadline              expiring()             Ended
@@ -219,8 +219,8 @@ impl Lessor {
         }
     }
 
-    /// Gives a lease its full time again. After the client's renewal request has arrived, the
-    /// caller must first confirm leadership, and then read `now` from the clock.
+    /// Gives a lease its full time again. The result is an answer for the client only if the caller
+    /// has confirmed leadership after the request arrived, and has then read `now` from the clock.
     pub fn renew(&mut self, now: Time, id: i64) -> Renewal {
         let Some(held) = self.leases.get_mut(&id) else { return Renewal::Unknown };
         if held.expiring {

@@ -108,6 +108,14 @@ fn a_renewal_during_the_barrier_keeps_the_lease() {
 }
 
 #[test]
+fn a_renewal_keeps_the_lease_even_if_its_barrier_is_too_slow_for_an_answer() {
+    let (replica, mut keeper, _) = taken_over();
+    keeper.renewal_arrived(at(9), 7);
+    assert!(keeper.answering(at(9), at(12)).is_none());
+    assert_eq!(keeper.next(at(12), &replica.reader), Duty::Rest(Some(at(19))));
+}
+
+#[test]
 fn a_failed_expiry_is_cancelled_only_if_it_certainly_has_no_effect() {
     for (outcome, renewed) in [
         (Proposed::Dropped, Renewal::Renewed { ttl_seconds: 10 }),

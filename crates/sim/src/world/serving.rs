@@ -312,10 +312,8 @@ impl Node {
             }
             ServingEvent::Renew { session, lease, sent } => {
                 if life.service.serves {
-                    // As in the node, the deadline moves before the barrier.
-                    let keeper = serving.keeper.as_mut();
-                    if let Some(lessor) = keeper.and_then(|(_, it)| it.answering(now, now)) {
-                        lessor.renew(now, lease);
+                    if let Some((_, keeper)) = &mut serving.keeper {
+                        keeper.renewal_arrived(now, lease);
                     }
                     return self
                         .confirm(context, Question::Renewal { session, lease, sent, asked: now });

@@ -18,8 +18,6 @@
 //!    other commands still get their share of the log.
 //! 4. A renewal normally writes nothing to the log. The exception is a lease with a checkpoint: the
 //!    leader must first clear the checkpoint with a command.
-//! 5. A renewal moves the deadline when it arrives. On a busy leader, the barrier can take too
-//!    long for an answer, and the lease of an owner that has asked in time must not end then.
 
 mod keeper;
 mod renewals;
@@ -135,11 +133,8 @@ impl Leases {
     async fn answer_as_leader(&self, peer_request: &PeerRequest) -> LeaseAnswer {
         let asked = boot_time();
         let mut answer = LeaseAnswer::default();
-        // See invariant 5.
-        if let Some(leadership) = &mut *self.deadlines.leadership.lock()
-            && let Some(lessor) = leadership.keeper.answering(asked, asked)
-        {
-            peer_request.renew.iter().for_each(|id| _ = lessor.renew(asked, *id));
+        if let Some(leadership) = &mut *self.deadlines.leadership.lock() {
+            peer_request.renew.iter().for_each(|id| leadership.keeper.renewal_arrived(asked, *id));
         }
         if !self.confirm().await {
             return answer;

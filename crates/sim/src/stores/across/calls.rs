@@ -196,6 +196,9 @@ impl Node {
                 self.answer_call(context, asker, Err(CallError::Refused))
             }
             Call::Renew(lease) => {
+                if let Some(keeper) = self.serving_keeper(group) {
+                    keeper.renewal_arrived(now, *lease);
+                }
                 let renewal = AcrossTask::Renew(group, *lease, now, asker);
                 self.barrier(context, group, Task::Across(renewal))
             }

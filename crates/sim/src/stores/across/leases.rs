@@ -174,6 +174,12 @@ impl Node {
         }
     }
 
+    /// The keeper of a store that this node serves as its leader.
+    pub(super) fn serving_keeper(&mut self, group: GroupId) -> Option<&mut Keeper> {
+        let state = &mut self.life.as_mut()?.groups.get_mut(&group)?.state;
+        state.keeping.as_mut().filter(|_| state.serving).map(|keeping| &mut keeping.keeper)
+    }
+
     /// Renews a lease, if this node still leads the store of the lease.
     pub(super) fn renew(
         &mut self,
@@ -184,10 +190,7 @@ impl Node {
         asker: Asker,
     ) -> Result<(), Violation> {
         let now = self.clock.read(context.now);
-        let running = self.life.as_mut().and_then(|life| life.groups.get_mut(&group));
-        let keeping =
-            running.filter(|running| running.state.serving).and_then(|r| r.state.keeping.as_mut());
-        let lessor = keeping.and_then(|keeping| keeping.keeper.answering(asked, now));
+        let lessor = self.serving_keeper(group).and_then(|keeper| keeper.answering(asked, now));
         let answer = match lessor.map(|lessor| lessor.renew(now, lease)) {
             Some(Renewal::Renewed { .. }) => {
                 Ok(TxnResponse { succeeded: true, ..TxnResponse::default() }.encode_to_vec().into())
