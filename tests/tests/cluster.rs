@@ -128,9 +128,14 @@ fn check_snapshots(trial: &Trial, log: &str) -> Result<()> {
 
 /// Waits until `count` new members have become voters.
 async fn voting(trial: &Trial, count: usize) -> Result<()> {
+    until("the new member votes", || promotions(trial) >= count).await
+}
+
+/// The number of learners that have become voters, according to the logs of all nodes.
+fn promotions(trial: &Trial) -> usize {
     let promoted =
         |node| trial.log_text(node).matches("a new member has caught up and votes").count();
-    until("the new member votes", || trial.nodes().map(promoted).sum::<usize>() >= count).await
+    trial.nodes().map(promoted).sum()
 }
 
 /// Flags for frequent checkpoints. After each checkpoint, the log keeps only a few older entries.

@@ -137,10 +137,14 @@ impl NodeStores {
         true
     }
 
+    /// A replica that is too damaged to start counts as started and ended.
+    pub(crate) fn has_started(&self, group: GroupId) -> bool {
+        self.hosted.read().contains_key(&group) || self.maintenance.repairs.has(group)
+    }
+
     /// The state of this node's replica of a group.
     fn here(&self, group: GroupId) -> Here {
-        // A replica that is too damaged to start counts as started and ended.
-        if self.hosted.read().contains_key(&group) || self.maintenance.repairs.has(group) {
+        if self.has_started(group) {
             return Here::Started;
         }
         let log = self.node.storage.wal.state(group);

@@ -370,11 +370,7 @@ impl Stores for NodeStores {
 
     fn is_starting(&self, name: &str) -> bool {
         let entry = self.catalog.get().and_then(|catalog| catalog.reader.named(name));
-        entry.is_some_and(|store| {
-            let group = GroupId(store.group);
-            let has_started = self.hosted.read().contains_key(&group);
-            self.has_replica(&store) && !has_started && !self.maintenance.repairs.has(group)
-        })
+        entry.is_some_and(|it| self.has_replica(&it) && !self.has_started(GroupId(it.group)))
     }
 
     fn find(&self, name: &str) -> BoxFuture<'_, Result<u64, StoreError>> {

@@ -25,7 +25,7 @@ use conclave_tests::{
 
 use self::{tenants::Tenants, usage::Usage};
 use super::{
-    disconnect, finish_watchers, pause, start_watchers,
+    disconnect, finish_watchers, pause, promotions, start_watchers,
     transfers::{self, Bank, nothing_is_prepared},
     until, voting,
 };
@@ -80,8 +80,7 @@ async fn start(operator: &Operator) -> Result<Trial> {
 
 /// Causes a fault at a node, and ends it.
 async fn cause(trial: &mut Trial, fault: Fault, node: usize, load: &Load) -> Result<()> {
-    let promoted = |node| trial.log_text(node).matches("a new member has caught up").count();
-    let promotions: usize = trial.nodes().map(promoted).sum();
+    let promoted = matches!(fault, Fault::LostDisk).then(|| promotions(trial));
     let name = format!("n{}", node + 1);
     let server = &mut trial.cluster.servers_mut()[node];
     match fault {
@@ -115,8 +114,8 @@ async fn cause(trial: &mut Trial, fault: Fault, node: usize, load: &Load) -> Res
     }
     trial.proxies.as_ref().context("the setup asks for proxies")?.heal();
     trial.restart_ended()?;
-    if matches!(fault, Fault::LostDisk) {
-        voting(trial, promotions + 1).await?;
+    if let Some(before) = promoted {
+        voting(trial, before + 1).await?;
     }
     trial.wait_for_moves().await
 }
