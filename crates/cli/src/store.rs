@@ -126,8 +126,8 @@ pub(super) const UNDELETE: Command = Command {
 pub(super) const PURGE: Command = Command {
     name: "store purge",
     operands: &["NAME"],
-    summary: "Remove the data of a deleted store now. NAME can be its id. First revoke the \
-              certificates of the store's clients. For an incomplete store, give its id.",
+    summary: "Remove the data of a deleted store now. NAME can be its id. For an incomplete \
+              store, give its id. Without tombstones, first revoke its clients' certificates.",
     connects: true,
     flags: &[Flag::switch(
         "force",

@@ -277,7 +277,7 @@ impl Case<'_> {
                  the disk of this member."
             } else {
                 "The cluster rebuilds the replica only if the other replicas have a quorum. \
-                 Otherwise restore a back-up: see docs/operations/damage.md."
+                 Otherwise use the archive or a back-up: see docs/operations/damage.md."
             };
             let cause = format!("The replica on member {} is damaged: {damage}.", member());
             self.add(Kind::DamagedReplica, cause, remedy);
