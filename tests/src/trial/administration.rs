@@ -26,9 +26,13 @@ const MOVES_MAX: Duration = Duration::from_secs(40);
 
 impl Trial {
     /// Enables users and then creates the named store, in the order of the manual.
-    pub(super) async fn prepare_production(&self) -> Result<()> {
+    pub(super) async fn prepare_production(&self, stores_first: bool) -> Result<()> {
+        let set_domain = || self.conclave(&["store", "domain", DOMAIN]);
+        if stores_first {
+            set_domain()?;
+        }
         self.require_users(DEFAULT).await?;
-        self.conclave(&["store", "domain", DOMAIN])?;
+        set_domain()?;
         for server in self.cluster.servers().iter().skip(REPLICAS) {
             self.conclave(&["node", "drain", server.name()])?;
         }

@@ -58,6 +58,9 @@ pub struct Setup {
     /// Whether the node keeps unsynced writes in its own memory. If true, `kill -9` loses these
     /// writes, as a power failure would.
     pub volatile: bool,
+    /// Whether the cluster begins to use stores before it requires users. The release `522afc4c`
+    /// needs this order.
+    pub stores_first: bool,
     /// Whether there is a proxy in front of each peer port.
     pub proxied: bool,
     /// The name of a known bug to switch on.
@@ -178,7 +181,7 @@ impl Trial {
             );
         }
         if !setup.plain {
-            trial.prepare_production().await.context("the production set-up")?;
+            trial.prepare_production(setup.stores_first).await.context("the production set-up")?;
         }
         Ok(trial)
     }

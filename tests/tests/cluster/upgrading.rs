@@ -177,7 +177,8 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of the released version"]
 async fn the_second_release_can_return_until_a_new_feature_is_used() -> Result<()> {
-    let mut mixed = Mixed::of("CONCLAVE_SECOND_RELEASED_BIN", Setup::default()).await?;
+    let setup = Setup { stores_first: true, ..Setup::default() };
+    let mut mixed = Mixed::of("CONCLAVE_SECOND_RELEASED_BIN", setup).await?;
     let (new, released, nodes) = (program()?, mixed.released.clone(), mixed.trial.nodes());
     let (load, bank) = (start_load(&mixed.trial, 12)?, Bank::open(&mixed.trial).await?);
     let watchers = mixed.trial.stores().iter().map(|store| start_watchers(&mixed.trial, store));
