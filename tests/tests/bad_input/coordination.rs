@@ -273,7 +273,9 @@ async fn clients_that_disconnect_or_never_read_use_bounded_memory() -> Result<()
     overwrite(&solo, MEGABYTES).await?;
     // Checkpoints and merges also need memory, but they free it. Unsent events would stay.
     let is_small = async || Ok(solo.allocated_bytes()? < before + ((MEGABYTES as u64) << 19));
-    until("the node holds less than half of the unread events", is_small).await?;
+    let waited = until("the node holds less than half of the unread events", is_small).await;
+    println!("{before} bytes at the start, and {} now", solo.allocated_bytes()?);
+    waited?;
     // The client receives all events when it starts to read.
     let mut events = 0;
     while events < MEGABYTES {
