@@ -186,6 +186,12 @@ impl<K: Ord + Copy, T> Queue<K, T> {
         self.tenants.get(&key).map_or(0, |tenant| tenant.items.len())
     }
 
+    /// The number of tenants that have ordinary items.
+    #[must_use]
+    pub fn waiting_tenants(&self) -> usize {
+        self.waiting.len()
+    }
+
     /// Whether the queue has no items.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -85,6 +85,7 @@ impl OtherStores {
         let identity = &access.identity;
         let access = (!Administrator::exempts(&request)).then_some(access);
         let mut target = self.target(store, access).await?;
+        client.find_store(|| self.stores.id(store));
         let is_starting = || self.stores.is_starting(store) && !self.is_stopping();
         let (is_renewal, mut permit) = (METHODS[method].path.ends_with("/LeaseKeepAlive"), None);
         if matches!(target, Target::Elsewhere { .. }) && !is_renewal && is_starting() {

@@ -3,9 +3,8 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::sync::Arc;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use conclave_api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, Member, 
 use conclave_consensus::{
     Ballot, Entry, GroupId, Kind, NodeId, ProposalId, Slot, SnapshotMeta, Time,
 };
+use conclave_fair::Budget;
 use conclave_kv::command::{self, Revision};
 use conclave_kv::feature::Feature;
 use conclave_kv::{LeaseChange, LeaseObserver, Lessor, Machine, Options, Reader, Renewal};
@@ -81,6 +81,8 @@ pub(crate) struct Fake {
     /// One entry for each read barrier. The entry says how old the caller allowed the data to be.
     pub(crate) barriers: Mutex<Vec<Duration>>,
     pub(crate) state_age: Mutex<Option<Duration>>,
+    /// If this is set before the server starts, the server uses it.
+    pub(crate) budget: OnceLock<Budget>,
 }
 
 impl Fake {
@@ -106,6 +108,7 @@ impl Fake {
         };
         Self {
             store_id,
+            budget: OnceLock::new(),
             stopped: watch::Sender::new(false),
             machine: Mutex::new((machine, Slot(0))),
             reader,
@@ -196,6 +199,10 @@ impl Fake {
 }
 
 impl Backend for Fake {
+    fn budget(&self) -> Option<Budget> {
+        self.budget.get().cloned()
+    }
+
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
         Box::pin(async move {
             match self.fault() {
@@ -357,7 +364,7 @@ pub(crate) fn start_stores(change: impl FnOnce(&mut Config), stores: Arc<dyn Sto
     serve(change, |listeners, config, fake| Server::serve_stores(listeners, config, fake, stores))
 }
 
-fn serve(
+pub(crate) fn serve(
     change: impl FnOnce(&mut Config),
     serve: impl FnOnce(Listeners, &Config, Arc<Fake>) -> Server,
 ) -> Running {

@@ -5,13 +5,14 @@
 //! the task that ends its turn wakes the next one. While only one store uses the thread, tasks
 //! bypass the queue.
 
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use conclave_fair::{Account, Queue, Resource};
+use conclave_fair::{Account, Queue, Resource, Weight};
 use parking_lot::Mutex;
 
 /// The id of the anonymous account.
@@ -23,6 +24,13 @@ const POLLS_AFTER_STORE: u32 = 1 << 20;
 const POLLS_AFTER_ANONYMOUS: u32 = 64;
 /// After this much work, the thread looks for new data on its sockets.
 const BLIND_MAX: Duration = Duration::from_micros(500);
+/// After two checks at this interval without a turn, a store no longer waits for the other stores
+/// to catch up. Beside hundreds of busy stores, this wait can be longer than a lease lasts.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The connections without a store, such as all new ones, share one account. It gets one more share
+/// for each such number of busy stores. With one share among hundreds, new connections would time
+/// out before they are read.
+const STORES_PER_ANONYMOUS_SHARE: u64 = 4;
 
 /// The turns of one thread. Only this thread uses the value.
 #[derive(Debug, Default)]
@@ -39,6 +47,9 @@ struct State {
     /// The ticket of the task that has the turn. `None` only if the queue is empty.
     granted: Option<u64>,
     blind: Duration,
+    /// For each waiting store, the number of checks since it began to wait or last had a turn.
+    checks: HashMap<u64, u8>,
+    checked_at: Option<Instant>,
 }
 
 /// A task's place in the queue, or its turn. Dropping it lets the next task run.
@@ -104,6 +115,7 @@ impl Turns {
         state.tickets += 1;
         let number = state.tickets;
         state.queue.push(account.id(), account.weight(), 0, (number, waker.clone()));
+        state.checks.entry(account.id()).or_default();
         let next = if state.granted.is_none() { state.grant() } else { None };
         drop(state);
         wake(next);
@@ -114,13 +126,35 @@ impl Turns {
 impl State {
     /// Chooses the next task. Also returns whether the thread must first look at its sockets.
     fn grant(&mut self) -> Option<(Waker, bool)> {
-        let (granted, waker) = self.queue.pop().map(|(_, next)| next).unzip();
-        self.granted = granted;
-        let (waker, must_look) = (waker?, self.blind >= BLIND_MAX);
+        self.granted = None;
+        let (store, (ticket, waker)) = self.queue.pop()?;
+        self.granted = Some(ticket);
+        self.checks.insert(store, 0);
+        let must_look = self.blind >= BLIND_MAX;
         if must_look {
             self.blind = Duration::ZERO;
+            self.forgive_starving(Instant::now());
         }
         Some((waker, must_look))
+    }
+
+    /// Lets each store that has waited for too long join the queue like a new store.
+    fn forgive_starving(&mut self, now: Instant) {
+        if self.checked_at.is_some_and(|at| now < at + CHECK_INTERVAL) {
+            return;
+        }
+        self.checked_at = Some(now);
+        self.checks.retain(|store, _| self.queue.len_of(*store) > 0);
+        for (&store, checks) in &mut self.checks {
+            *checks = checks.saturating_add(1);
+            // A second move during the same wait would put the store behind others again.
+            if *checks == 2 {
+                for task in self.queue.remove(store) {
+                    // The weight applies only to the later charge.
+                    self.queue.push(store, Weight::DEFAULT, 0, task);
+                }
+            }
+        }
     }
 }
 
@@ -141,7 +175,9 @@ impl Drop for Ticket<'_> {
         if state.granted != Some(self.number) {
             return state.queue.retain_of(id, |(number, _)| *number != self.number);
         }
-        state.queue.charge(id, self.account.weight(), self.worked.as_nanos() as u64);
+        let stores = if id == NO_STORE { state.queue.waiting_tenants() as u64 } else { 0 };
+        let shares = 1 + stores / STORES_PER_ANONYMOUS_SHARE;
+        state.queue.charge(id, self.account.weight(), self.worked.as_nanos() as u64 / shares);
         state.blind += self.worked;
         let next = state.grant();
         drop(state);
@@ -158,6 +194,8 @@ mod tests {
 
     use super::*;
 
+    const POLL: Duration = Duration::from_micros(20);
+
     /// Starts connections that always have work. Each poll adds to `polls`.
     fn busy(
         turns: &Arc<Turns>,
@@ -169,7 +207,7 @@ mod tests {
             let (turns, account, polls) = (turns.clone(), account.clone(), polls.clone());
             async move {
                 let work = pin!(poll_fn(|cx| {
-                    std::thread::sleep(Duration::from_micros(20));
+                    std::thread::sleep(POLL);
                     polls.fetch_add(1, Relaxed);
                     cx.waker().wake_by_ref();
                     Poll::Pending
@@ -188,6 +226,37 @@ mod tests {
             yield_now().await;
         }
         panic!("the condition was never met");
+    }
+
+    #[tokio::test]
+    async fn a_store_does_not_starve_after_a_long_turn() {
+        let (turns, polls, budget) = (Arc::<Turns>::default(), Arc::default(), Budget::default());
+        let _busy: Vec<_> =
+            (1..=200).map(|id| busy(&turns, &budget.account(id), 1, &polls)).collect();
+        until(|| polls.load(Relaxed) > 400).await;
+        let mut worked_at = None;
+        let store = pin!(poll_fn(|cx| {
+            if let Some(at) = worked_at {
+                return Poll::Ready(polls.load(Relaxed) - at);
+            }
+            std::thread::sleep(Duration::from_millis(100));
+            worked_at = Some(polls.load(Relaxed));
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        }));
+        // Until all others had worked for as long, 20 s would pass.
+        let passed = turns.run(|| 0, || budget.account(0), store).await;
+        assert!(POLL * passed < 3 * CHECK_INTERVAL, "{passed} other turns came first");
+    }
+
+    #[tokio::test]
+    async fn new_connections_get_a_fifth_of_the_turns_beside_many_busy_stores() {
+        let (turns, budget) = (Arc::default(), Budget::default());
+        let [old, new]: [Arc<AtomicU32>; 2] = Default::default();
+        let _old: Vec<_> = (1..=40).map(|id| busy(&turns, &budget.account(id), 1, &old)).collect();
+        let _new = busy(&turns, &budget.account(NO_STORE), 200, &new);
+        let has_its_part = |old, new| old > 2_000 && (old / 10..old / 2).contains(&new);
+        until(|| has_its_part(old.load(Relaxed), new.load(Relaxed))).await;
     }
 
     #[tokio::test]

@@ -7,17 +7,24 @@ use std::time::Duration;
 
 use conclave_api::etcdserverpb::cluster_client::ClusterClient;
 use conclave_api::etcdserverpb::kv_client::KvClient;
-use conclave_api::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
+use conclave_api::etcdserverpb::lease_client::LeaseClient;
+use conclave_api::etcdserverpb::{
+    LeaseKeepAliveRequest, MemberListRequest, RangeRequest, RangeResponse,
+};
 use conclave_api::grpc::health::v1::HealthCheckRequest;
 use conclave_api::grpc::health::v1::health_client::HealthClient;
+use conclave_fair::{Budget, Resource};
+use conclave_node::Config;
 use conclave_node::backend::Stores as _;
 use conclave_node::config::url::Url;
+use conclave_node::server::Server;
 use expect_test::expect;
+use futures::{SinkExt as _, channel::mpsc};
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
 use super::{Cluster, DOMAIN, get, put, to_store};
-use crate::backend::{Fake, Running, lines, start, told};
+use crate::backend::{Fake, Running, lines, serve, start, told};
 use crate::gateway::Http;
 use crate::wire::{Wire, request};
 
@@ -144,6 +151,28 @@ async fn a_store_starts_with_its_first_request() {
     kv.put(to_store("t3", put("v"))).await.unwrap();
     assert_eq!(value(kv.range(to_store("t3", get())).await), "v");
     assert_eq!(value(kv.range(get()).await), "nothing");
+    running.server.shutdown().await;
+}
+
+/// After a restart, the first calls arrive before the member knows the stores. If their connections
+/// stayed without a store, they would all share one place in the fair queue.
+#[tokio::test]
+async fn a_stream_that_opens_before_its_store_is_known_gets_the_turns_of_this_store() {
+    let (cluster, budget) = (Arc::new(Cluster::default()), Budget::default());
+    cluster.sleeping.lock().unwrap().insert("t3".to_owned(), Arc::new(Fake::new(18)));
+    let serve_stores = |listeners, config: &Config, fake: Arc<Fake>| {
+        fake.budget.set(budget.clone()).unwrap();
+        Server::serve_stores(listeners, config, fake, cluster)
+    };
+    let (running, account) = (serve(|_| {}, serve_stores), budget.account(18));
+    let (mut requests, sent) = mpsc::channel(1);
+    let mut leases = LeaseClient::new(running.channel());
+    let mut answers = leases.lease_keep_alive(to_store("t3", sent)).await.unwrap().into_inner();
+    for _ in 0..3 {
+        requests.send(LeaseKeepAliveRequest { id: 7 }).await.unwrap();
+        answers.message().await.unwrap().unwrap();
+    }
+    assert!(account.worked(Resource::Requests) > Duration::ZERO);
     running.server.shutdown().await;
 }
 
