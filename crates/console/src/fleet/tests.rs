@@ -82,7 +82,7 @@ fn each_problem_has_its_kind_cause_and_remedy() {
         (
             |all| all[1..3].iter_mut().for_each(damage),
             "critical no-quorum damaged-replica",
-            "Otherwise restore",
+            "Otherwise use the archive or a back-up",
         ),
         (|all| replica(&mut all[1]).size_bytes = 801, "warning almost-full", "store set s20"),
         (|all| replica(&mut all[1]).is_full = true, "critical full", "disarm"),
