@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use conclave_api::etcdserverpb::kv_client::KvClient;
+use conclave_api::etcdserverpb::{RequestOp, TxnRequest, kv_client::KvClient, request_op::Request};
 use conclave_catalog::CATALOG;
 use conclave_config::engine::Engine;
 
@@ -56,24 +56,23 @@ async fn a_damaged_catalog_does_not_keep_the_survivor_of_a_lost_quorum_from_star
 impl Cluster {
     /// Creates the store `a`. Stops all members when each has two values of `k` on its disk.
     async fn with_saved_key(size: usize, engine: Engine) -> (Self, GroupId) {
-        let mut cluster = Self::start_with(size, |config| config.engine = engine).await;
+        let mut cluster = Self::start_with(size, |config| {
+            (config.engine, config.snapshot_count) = (engine, 1);
+        })
+        .await;
         cluster.create(0, "a").await;
         let group = GroupId(cluster.open(0, "a").await.store_id());
-        put(&cluster.open(0, "a").await, "k", &value()).await;
-        // No checkpoint may hold the first value as the newest one. The start of the store reads
-        // such blocks, so their damage would keep the store from starting.
-        put(&cluster.open(0, "a").await, "k", "new").await;
-        for at in 0..size {
-            get(&cluster.open(at, "a").await, "k").await;
-        }
-        for at in 0..size {
-            cluster.stop(at).await;
-            cluster.configs[at].snapshot_count = 1;
-        }
-        cluster.start_all().await;
+        // The start of a store reads the first block of a table. A large value before `k` keeps the
+        // first value of `k` out of this block. One revision brings both into the same table.
+        let success = [("before", "-".repeat(20_000)), ("k", value())].map(|(key, value)| {
+            let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+            RequestOp { request: Some(Request::RequestPut(put)) }
+        });
+        let both = TxnRequest { success: success.into(), ..TxnRequest::default() };
+        propose(&cluster.open(0, "a").await, command::txn(Revision::Next, &both)).await;
         for at in 0..size {
             let store = cluster.open(at, "a").await;
-            get(&store, "k").await;
+            put(&store, "k", "new").await;
             let slot = store.raft().committed_index;
             let backend = cluster.stores(at).hosted.read()[&group].backend().unwrap();
             let saved = async {

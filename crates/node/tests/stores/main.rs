@@ -203,6 +203,14 @@ impl Cluster {
 async fn put(store: &Arc<dyn Backend>, key: &str, value: &str) -> i64 {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
     let command = command::put(Revision::Next, &PutRequest { key, value, ..PutRequest::default() });
+    match propose(store, command).await {
+        Reply::Put(response) => response.header.unwrap().revision,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Proposes a command until the store answers.
+async fn propose(store: &Arc<dyn Backend>, command: bytes::Bytes) -> Reply {
     let writing = async {
         loop {
             if let Ok(reply) = store.propose(command.clone()).await {
@@ -211,10 +219,7 @@ async fn put(store: &Arc<dyn Backend>, key: &str, value: &str) -> i64 {
             sleep(PAUSE).await;
         }
     };
-    match Reply::decode(within("a put", writing).await) {
-        Ok(Reply::Put(response)) => response.header.unwrap().revision,
-        other => panic!("{other:?}"),
-    }
+    Reply::decode(within("a write", writing).await).unwrap()
 }
 
 /// Returns the value of a key, after the store has applied all acknowledged writes.
