@@ -7,6 +7,7 @@
 //! debt.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
 
 /// The share of a tenant, relative to the other tenants that wait for the same resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -58,6 +59,8 @@ pub struct Queue<K, T> {
     /// The highest position at which a tenant was served.
     position: u128,
     arrivals: u64,
+    /// The time of the last search for starving tenants, and `arrivals` at that time.
+    searched: Option<(Instant, u64)>,
     len: usize,
     /// At this number of tenants, the queue forgets those without items and without debt.
     sweep_at: usize,
@@ -74,6 +77,8 @@ struct Tenant<T> {
 }
 
 const SWEEP_AT_MIN: usize = 64;
+/// The time between two searches for starving tenants.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 
 impl<K, T> Default for Queue<K, T> {
     fn default() -> Self {
@@ -83,6 +88,7 @@ impl<K, T> Default for Queue<K, T> {
             waiting: BTreeMap::new(),
             position: 0,
             arrivals: 0,
+            searched: None,
             len: 0,
             sweep_at: SWEEP_AT_MIN,
         }
@@ -152,6 +158,26 @@ impl<K: Ord + Copy, T> Queue<K, T> {
     /// Adds to the cost of work that the tenant has received already.
     pub fn charge(&mut self, key: K, weight: Weight, cost: u64) {
         self.change(key, |tenant| tenant.rank.0 += weight.distance(cost));
+    }
+
+    /// Lets each tenant that has waited for 250 to 500 ms continue like a tenant that was idle.
+    /// Call this often while the queue is busy. Most calls only compare the time.
+    ///
+    /// This suits short work whose cost is its measured time. If the thread stalls during such
+    /// work, the tenant would otherwise wait until each of the others has worked for as long.
+    pub fn forgive_starving(&mut self, now: Instant) {
+        let (at, arrivals) = *self.searched.get_or_insert((now, self.arrivals));
+        if now < at + SEARCH_INTERVAL {
+            return;
+        }
+        let position = self.position;
+        let in_debt = self.waiting.range((position + 1, 0)..);
+        let starving: Vec<K> =
+            in_debt.filter(|(rank, _)| rank.1 <= arrivals).map(|(_, key)| *key).collect();
+        for key in starving {
+            self.change(key, |tenant| tenant.rank.0 = position);
+        }
+        self.searched = Some((now, self.arrivals));
     }
 
     /// Keeps only those ordinary items of a tenant that `keep` accepts. The others cost nothing.

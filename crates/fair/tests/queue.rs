@@ -1,6 +1,7 @@
 //! Checks the promises of the fair queue with random work.
 
 use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 use conclave_fair::{Queue, Weight};
 use proptest::collection::vec;
@@ -102,4 +103,33 @@ fn urgent_items_go_first() {
     queue.push_urgent(2, "heartbeat");
     assert_eq!(queue.pop(), Some((2, "heartbeat")));
     assert_eq!(queue.pop(), Some((1, "write")));
+}
+
+#[test]
+fn a_tenant_that_waits_for_too_long_loses_its_debt() {
+    let (mut queue, start) = (Queue::new(), Instant::now());
+    for item in 0..100 {
+        queue.push("busy", Weight::DEFAULT, 10, item);
+    }
+    queue.push("stalled", Weight::DEFAULT, 1, 0);
+    queue.charge("stalled", Weight::DEFAULT, 1_000_000);
+    let mut next_at = |millis| {
+        queue.forgive_starving(start + Duration::from_millis(millis));
+        queue.pop().map(|(tenant, _)| tenant)
+    };
+    assert_eq!([0, 100, 249].map(&mut next_at), [Some("busy"); 3]);
+    assert_eq!([250, 251].map(&mut next_at), [Some("stalled"), Some("busy")]);
+}
+
+#[test]
+fn a_tenant_keeps_a_debt_that_is_newer_than_the_last_search() {
+    let (mut queue, start) = (Queue::new(), Instant::now());
+    queue.forgive_starving(start);
+    queue.push("busy", Weight::DEFAULT, 10, ());
+    queue.charge("busy", Weight::DEFAULT, 10);
+    queue.push("costly", Weight::DEFAULT, 1, ());
+    queue.charge("costly", Weight::DEFAULT, 1_000_000);
+    queue.push("busy", Weight::DEFAULT, 10, ());
+    queue.forgive_starving(start + Duration::from_secs(1));
+    assert_eq!([queue.pop(), queue.pop()], [Some(("busy", ())); 2]);
 }

@@ -5,14 +5,13 @@
 //! the task that ends its turn wakes the next one. While only one store uses the thread, tasks
 //! bypass the queue.
 
-use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use conclave_fair::{Account, Queue, Resource, Weight};
+use conclave_fair::{Account, Queue, Resource};
 use parking_lot::Mutex;
 
 /// The id of the anonymous account.
@@ -24,9 +23,6 @@ const POLLS_AFTER_STORE: u32 = 1 << 20;
 const POLLS_AFTER_ANONYMOUS: u32 = 64;
 /// After this much work, the thread looks for new data on its sockets.
 const BLIND_MAX: Duration = Duration::from_micros(500);
-/// After two checks at this interval without a turn, a store no longer waits for the other stores
-/// to catch up. Beside hundreds of busy stores, this wait can be longer than a lease lasts.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The connections without a store, such as all new ones, share one account. It gets one more share
 /// for each such number of busy stores. With one share among hundreds, new connections would time
 /// out before they are read.
@@ -47,9 +43,6 @@ struct State {
     /// The ticket of the task that has the turn. `None` only if the queue is empty.
     granted: Option<u64>,
     blind: Duration,
-    /// For each waiting store, the number of checks since it began to wait or last had a turn.
-    checks: HashMap<u64, u8>,
-    checked_at: Option<Instant>,
 }
 
 /// A task's place in the queue, or its turn. Dropping it lets the next task run.
@@ -115,7 +108,6 @@ impl Turns {
         state.tickets += 1;
         let number = state.tickets;
         state.queue.push(account.id(), account.weight(), 0, (number, waker.clone()));
-        state.checks.entry(account.id()).or_default();
         let next = if state.granted.is_none() { state.grant() } else { None };
         drop(state);
         wake(next);
@@ -127,34 +119,14 @@ impl State {
     /// Chooses the next task. Also returns whether the thread must first look at its sockets.
     fn grant(&mut self) -> Option<(Waker, bool)> {
         self.granted = None;
-        let (store, (ticket, waker)) = self.queue.pop()?;
+        let (_, (ticket, waker)) = self.queue.pop()?;
         self.granted = Some(ticket);
-        self.checks.insert(store, 0);
         let must_look = self.blind >= BLIND_MAX;
         if must_look {
             self.blind = Duration::ZERO;
-            self.forgive_starving(Instant::now());
+            self.queue.forgive_starving(Instant::now());
         }
         Some((waker, must_look))
-    }
-
-    /// Lets each store that has waited for too long join the queue like a new store.
-    fn forgive_starving(&mut self, now: Instant) {
-        if self.checked_at.is_some_and(|at| now < at + CHECK_INTERVAL) {
-            return;
-        }
-        self.checked_at = Some(now);
-        self.checks.retain(|store, _| self.queue.len_of(*store) > 0);
-        for (&store, checks) in &mut self.checks {
-            *checks = checks.saturating_add(1);
-            // A second move during the same wait would put the store behind others again.
-            if *checks == 2 {
-                for task in self.queue.remove(store) {
-                    // The weight applies only to the later charge.
-                    self.queue.push(store, Weight::DEFAULT, 0, task);
-                }
-            }
-        }
     }
 }
 
@@ -246,7 +218,7 @@ mod tests {
         }));
         // Until all others had worked for as long, 20 s would pass.
         let passed = turns.run(|| 0, || budget.account(0), store).await;
-        assert!(POLL * passed < 3 * CHECK_INTERVAL, "{passed} other turns came first");
+        assert!(POLL * passed < Duration::from_millis(750), "{passed} other turns came first");
     }
 
     #[tokio::test]
