@@ -123,16 +123,6 @@ impl Client {
         self.store.load(Relaxed)
     }
 
-    /// Lets a store pay for this connection, unless the connection has one. A call that arrives
-    /// before the member knows its store leaves the connection without a store.
-    pub(super) fn find_store(&self, id: impl FnOnce() -> Option<u64>) {
-        if self.store() == NO_STORE
-            && let Some(id) = id()
-        {
-            self.store.store(id, Relaxed);
-        }
-    }
-
     /// The account of [`store`](Self::store), if the connection has a seat there.
     pub(super) fn account(&self) -> Option<Account> {
         self.seats.lock().get(&self.store()).map(|seat| seat.account.clone())

@@ -74,7 +74,6 @@ struct Shared {
     /// The servers of the store `default`.
     default: Arc<Servers>,
     others: Arc<OtherStores>,
-    tenants: Arc<Tenants>,
     transactions: Arc<TransactionsService>,
     records: Arc<Records>,
     endpoints: Endpoints,
@@ -134,13 +133,11 @@ impl Dispatch {
         )
         .with_fleet(Arc::clone(&console));
         let default = Arc::new(Servers::new(config, context.clone(), node.clone()));
-        let tenants = Arc::new(Tenants::new(context.budget.clone(), Arc::clone(&stores)));
         let others = OtherStores::new(stores, config, context, node, stopping);
         router.set_stores(&others);
         let shared = Shared {
             default,
             others,
-            tenants,
             transactions,
             endpoints,
             access: Access::new(config),
@@ -190,7 +187,7 @@ impl Dispatch {
     }
 
     pub(super) fn tenants(&self) -> &Arc<Tenants> {
-        &self.shared.tenants
+        &self.shared.others.tenants
     }
 
     /// The id of the store that pays for a request.

@@ -26,6 +26,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::clients::Client;
+use super::connection::NO_STORE;
 use super::entrance::Administrator;
 use super::identity::Identity;
 use super::leaderless::ResponseFuture;
@@ -85,7 +86,11 @@ impl OtherStores {
         let identity = &access.identity;
         let access = (!Administrator::exempts(&request)).then_some(access);
         let mut target = self.target(store, access).await?;
-        client.find_store(|| self.stores.id(store));
+        // The call may have arrived before this member knew the store. Only an admitted client can
+        // use the share of the store.
+        if client.store() == NO_STORE && access.is_some() {
+            self.tenants.enter(self.stores.id(store), Some(&METHODS[method]), Some(client))?;
+        }
         let is_starting = || self.stores.is_starting(store) && !self.is_stopping();
         let (is_renewal, mut permit) = (METHODS[method].path.ends_with("/LeaseKeepAlive"), None);
         if matches!(target, Target::Elsewhere { .. }) && !is_renewal && is_starting() {

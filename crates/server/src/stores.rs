@@ -34,7 +34,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::clients::Client;
+use super::clients::{Client, tenants::Tenants};
 use super::entrance::uses_data;
 use super::forwarding::Forwarding;
 use super::handshake::Presented;
@@ -68,6 +68,7 @@ pub(super) struct OtherStores {
     node: NodeServers,
     pub(super) forwarding: Forwarding,
     pub(super) starting: Starting,
+    pub(super) tenants: Arc<Tenants>,
     /// Whether the node is stopping.
     stopping: watch::Receiver<bool>,
     started: ServerCache,
@@ -94,6 +95,7 @@ impl OtherStores {
         let (config, started) = (config.clone(), ServerCache::default());
         let forwarding = Forwarding::new(Arc::clone(&stores), &config);
         let (authorities, amending) = (StoreAuthorities::new(&stores), Mutex::default());
+        let tenants = Arc::new(Tenants::new(default.budget.clone(), Arc::clone(&stores)));
         Arc::new(Self {
             stores,
             config,
@@ -101,6 +103,7 @@ impl OtherStores {
             node,
             forwarding,
             starting: Starting::new(),
+            tenants,
             stopping,
             started,
             authorities,

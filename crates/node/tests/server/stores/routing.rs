@@ -157,7 +157,7 @@ async fn a_store_starts_with_its_first_request() {
 /// After a restart, the first calls arrive before the member knows the stores. If their connections
 /// stayed without a store, they would all share one place in the fair queue.
 #[tokio::test]
-async fn a_stream_that_opens_before_its_store_is_known_gets_the_turns_of_this_store() {
+async fn a_stream_that_opens_before_its_store_is_known_counts_for_this_store() {
     let (cluster, budget) = (Arc::new(Cluster::default()), Budget::default());
     cluster.sleeping.lock().unwrap().insert("t3".to_owned(), Arc::new(Fake::new(18)));
     let serve_stores = |listeners, config: &Config, fake: Arc<Fake>| {
@@ -173,6 +173,11 @@ async fn a_stream_that_opens_before_its_store_is_known_gets_the_turns_of_this_st
         answers.message().await.unwrap().unwrap();
     }
     assert!(account.worked(Resource::Requests) > Duration::ZERO);
+
+    account.set_limits(1, 0);
+    let read = to_store("t3", RangeRequest { key: "k".into(), ..RangeRequest::default() });
+    let refused = KvClient::new(running.channel()).range(read).await.unwrap_err();
+    assert_eq!(refused.metadata().get("conclave-limit").unwrap(), "connections");
     running.server.shutdown().await;
 }
 
