@@ -85,6 +85,7 @@ decoders! {
     tokens "tokens",
     etcd_database "etcd-database",
     etcd_log "etcd-log",
+    etcd_records "etcd-records",
     archive "archive",
     stores_file "stores-file",
 }

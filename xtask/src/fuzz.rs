@@ -12,6 +12,10 @@ pub(crate) struct Args {
     /// Duration of the test of each decoder, in seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// The sanitizer of cargo-fuzz. `none` builds and runs faster, but misses memory errors in
+    /// unsafe code.
+    #[arg(long, default_value = "address")]
+    sanitizer: String,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
@@ -43,7 +47,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     for name in chosen {
         println!("== fuzz {name}");
         let mut fuzz = Command::new("cargo");
-        fuzz.args(["+nightly", "fuzz", "run", "--target-dir"])
+        fuzz.args(["+nightly", "fuzz", "run", "--sanitizer", &args.sanitizer, "--target-dir"])
             .arg(workspace::target().join("fuzz"));
         fuzz.arg("decoder").arg(corpus.join(name));
         fuzz.args([
@@ -73,6 +77,6 @@ fn installed() -> Result<()> {
         answers(&["+nightly", "--version"]),
         "no nightly compiler: rustup toolchain install nightly"
     );
-    ensure!(answers(&["fuzz", "--version"]), "no cargo-fuzz: cargo install cargo-fuzz");
+    ensure!(answers(&["fuzz", "--version"]), "no cargo-fuzz: cargo install --locked cargo-fuzz");
     Ok(())
 }

@@ -12,9 +12,10 @@ use conclave_consensus::{Ballot, Entry, GroupId, Kind, ProposalId, Slot, Snapsho
 use conclave_kv::{
     Machine, Options, Reader,
     command::{self, Revision},
-    snapshot_file::{self, LogPosition, LogTail, Scratch},
+    snapshot_file::{self, LogError, LogPosition, LogTail, Scratch},
 };
 use conclave_storage::{MemoryEngine, StateEngine, StateMachine, StateStore};
+use prost::Message;
 
 fn store() -> Arc<dyn StateStore> {
     MemoryEngine::new().store(GroupId(1), 0).expect("a new engine")
@@ -91,7 +92,8 @@ pub(super) fn log(data: &[u8]) {
             && let Ok(commands) = tail.commands()
         {
             let store = store();
-            snapshot_file::apply(&store, commands).expect("the store accepts any command");
+            let applied = snapshot_file::apply(&store, commands);
+            assert!(matches!(applied, Ok(_) | Err(LogError::Refused { .. })), "{applied:?}");
             open(store);
         }
     }
@@ -102,4 +104,70 @@ pub(super) fn log_seeds() -> Vec<Vec<u8>> {
     let log =
         include_bytes!("../../etcd/3.7/killed/member/wal/0000000000000000-0000000000000000.wal");
     vec![log.to_vec()]
+}
+
+/// A record of etcd's log.
+#[derive(Message)]
+struct Record {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(uint32, tag = "2")]
+    checksum: u32,
+    #[prost(bytes = "vec", tag = "3")]
+    data: Vec<u8>,
+}
+
+/// The kind of a record with a [`LogEntry`].
+const ENTRY: i64 = 2;
+
+#[derive(Message)]
+struct LogEntry {
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(uint64, tag = "3")]
+    index: u64,
+    #[prost(bytes = "vec", tag = "4")]
+    data: Vec<u8>,
+}
+
+fn crc32c(checksum: u32, bytes: &[u8]) -> u32 {
+    let shift = |rest: u32, _| (rest >> 1) ^ ((rest & 1) * 0x82f6_3b78);
+    !bytes.iter().fold(!checksum, |rest, byte| (0..8).fold(rest ^ u32::from(*byte), shift))
+}
+
+/// Writes records with lengths before them as a log, and gives them valid checksums.
+fn seal(mut records: &[u8]) -> Vec<u8> {
+    let (mut file, mut checksum) = (Vec::new(), 0);
+    while let Ok(record) = Record::decode_length_delimited(&mut records) {
+        checksum = crc32c(checksum, &record.data);
+        let bytes = Record { checksum, ..record }.encode_to_vec();
+        file.extend((bytes.len() as u64).to_le_bytes());
+        file.extend(bytes);
+    }
+    file
+}
+
+/// Like [`log`], but the mutations pass the checksums.
+pub(super) fn records(data: &[u8]) {
+    log(&seal(data));
+}
+
+/// Each record of etcd's log alone, and all of them together.
+pub(super) fn record_seeds() -> Vec<Vec<u8>> {
+    let (file, mut seeds, mut all) = (log_seeds().remove(0), Vec::new(), Vec::new());
+    let mut rest = &file[..];
+    while let Some((head, frame)) = rest.split_first_chunk::<8>().filter(|(it, _)| **it != [0; 8]) {
+        let length = usize::from(u16::from_le_bytes([head[0], head[1]]));
+        let mut record = Record::decode(&frame[..length]).expect("a record of etcd");
+        all.extend(record.encode_length_delimited_to_vec());
+        if record.kind == ENTRY {
+            let entry = LogEntry::decode(&record.data[..]).expect("an entry of etcd");
+            record.data = LogEntry { index: 1, ..entry }.encode_to_vec();
+        }
+        seeds.push(record.encode_length_delimited_to_vec());
+        rest = &frame[length.next_multiple_of(8)..];
+    }
+    LogTail::new(0).read(&seal(&all)[..], false).expect("the checksums are valid");
+    seeds.push(all);
+    seeds
 }

@@ -124,6 +124,12 @@ pub const TARGETS: &[Target] = &[
     },
     Target { name: "etcd-log", run: etcd::log, seeds: etcd::log_seeds, mutations: 10_000 },
     Target {
+        name: "etcd-records",
+        run: etcd::records,
+        seeds: etcd::record_seeds,
+        mutations: 5_000,
+    },
+    Target {
         name: "archive",
         run: archive::objects,
         seeds: archive::object_seeds,
