@@ -85,6 +85,8 @@ impl Operator {
     /// # Errors
     /// Fails if the members do not upload the stores in time.
     pub async fn archived(&self, trial: &Trial, stores: &str) -> Result<Time> {
+        // A restore can lack the last second before its moment.
+        tokio::time::sleep(Duration::from_millis(1100)).await;
         let (began, mut time) = (Instant::now(), Self::now());
         loop {
             tokio::time::sleep(Duration::from_millis(500)).await;

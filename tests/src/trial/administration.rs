@@ -30,9 +30,11 @@ impl Trial {
         let set_domain = || self.conclave(&["store", "domain", DOMAIN]);
         if stores_first {
             set_domain()?;
+            self.require_users(DEFAULT).await?;
+        } else {
+            self.require_users(DEFAULT).await?;
+            set_domain()?;
         }
-        self.require_users(DEFAULT).await?;
-        set_domain()?;
         for server in self.cluster.servers().iter().skip(REPLICAS) {
             self.conclave(&["node", "drain", server.name()])?;
         }

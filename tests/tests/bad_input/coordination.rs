@@ -25,7 +25,7 @@ use conclave_tests::{load::Client, requests, solo::Solo};
 use futures::stream::{self, StreamExt};
 use tokio::sync::mpsc;
 use tonic::{Streaming, transport::Channel};
-use xtask::server::http_get;
+use xtask::server::{Launch, http_get};
 
 use super::{
     requests::{Told, told},
@@ -265,7 +265,9 @@ async fn overwrite(solo: &Solo, megabytes: usize) -> Result<()> {
 async fn clients_that_disconnect_or_never_read_use_bounded_memory() -> Result<()> {
     const MEGABYTES: usize = 64;
     let directory = tempfile::tempdir()?;
-    let mut solo = Solo::start(directory.path())?;
+    // With this setting, glibc returns the memory of a freed value at once.
+    let launch = Launch::nodes(1).dir(directory.path()).env("MALLOC_MMAP_THRESHOLD_", 128 << 10);
+    let mut solo = Solo(launch.spawn()?).ready()?;
     let channel = solo.channel(Duration::from_secs(600))?;
     let before = solo.allocated_bytes()?;
     let mut silent = Watches::open(&channel, 0, 0).await?;

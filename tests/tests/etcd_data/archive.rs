@@ -171,7 +171,12 @@ async fn stores_are_copied_rewound_and_erased() -> Result<()> {
     let forced = format!("archive erase URL {} --force", history.context("no history")?);
     fails(run(&format!("{forced} --store=old")), "still uploaded")?;
     fails(run(&format!("{forced} --all")), "still uploaded")?;
-    ["store delete old", "store purge old"].into_iter().try_for_each(|it| run(it).map(drop))?;
+    run("store delete old")?;
+    // A purge is refused until the last upload of the store has ended.
+    let began = Instant::now();
+    while let Err(refusal) = run("store purge old") {
+        ensure!(began.elapsed() < PATIENCE, refusal);
+    }
     run("store create old")?;
     operator.archived(&trial, "old").await?;
     fails(

@@ -279,7 +279,9 @@ fn a_store_and_then_the_whole_cluster_come_back_from_the_archive() -> Result<()>
         site.expect(1, "(. earlier-7/etcdctl.env && etcdctl get k)", "of-tenant")?;
         follow(site, REWIND)?;
         check_data(site, 2)?;
-        site.run(1, "conclave store delete earlier-7 && conclave store purge earlier-7")?;
+        site.run(1, "conclave store delete earlier-7")?;
+        // A purge is refused until the last upload of the store has ended.
+        site.until(1, "conclave store purge earlier-7")?;
         uploaded(site)?;
         follow(site, ERASE)?;
 

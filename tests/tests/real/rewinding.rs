@@ -1,6 +1,6 @@
 //! A running kube-apiserver gets deleted objects back when its store is rewound.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use conclave_tests::archive::Operator;
@@ -26,8 +26,6 @@ async fn deleted_objects_return_without_a_restart() -> Result<()> {
     let create = |name| call(MAPS, &["--data", &json!({"metadata": {"name": name}}).to_string()]);
     server.wait_until("it is ready", |_| call("readyz", &[]).and_then(|_| create("m1")))?;
     create("m2")?;
-    // The archive has about one mark of the time each second.
-    tokio::time::sleep(Duration::from_millis(1100)).await;
     let time = operator.archived(&trial, "t7").await?;
     call(MAPS, &["--request", "DELETE"])?;
     create("later")?;

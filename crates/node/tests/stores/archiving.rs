@@ -63,8 +63,8 @@ async fn a_broken_bucket_stops_only_purges_and_then_gets_everything() {
     cluster.stores(0).create(request).await.unwrap();
     let has =
         async |group, revision| last_revision(&directory, history, group).await == Some(revision);
-    put(&cluster.open(0, "a").await, "k", "first").await;
-    until("the first write is archived", async || has(FIRST, 2).await).await;
+    let first = put(&cluster.open(0, "a").await, "k", "first").await;
+    until("the first write is archived", async || has(FIRST, first).await).await;
 
     point_to(Path::new("/dev/null"));
     let mut revision = 0;
@@ -77,10 +77,13 @@ async fn a_broken_bucket_stops_only_purges_and_then_gets_everything() {
     get(&cluster.open(0, "a").await, "k").await;
     cluster.wait_for_catalog(0).await;
     cluster.stores(0).delete("a").await.unwrap();
-    assert_eq!(
-        cluster.stores(0).purge("a", false).await,
-        Err(StoreError::NotArchived("a".to_owned()))
-    );
+    let is_refused = async || match cluster.stores(0).purge("a", false).await {
+        Err(StoreError::NotArchived(_)) => true,
+        // The store has no leader yet.
+        Err(StoreError::Silent(_)) => false,
+        other => panic!("{other:?}"),
+    };
+    until("the purge is refused", is_refused).await;
 
     point_to(&directory);
     until("the store is purged", async || cluster.stores(0).purge("a", false).await.is_ok()).await;
