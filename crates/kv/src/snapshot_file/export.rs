@@ -119,8 +119,11 @@ impl Reader {
         let revision = revision.max(compacted).min(moment.newest);
         let mut sorter = Sorter::new(scratch);
         let mut history = moment.history(revision)?.peekable();
+        // The revision that a reader of the file would calculate.
+        let mut shown = compacted.max(1);
         while let Some(generation) = history.next() {
             let Generation { key, numbers, index, value } = generation?;
+            shown = shown.max(numbers.modified);
             let is_newest = !matches!(history.peek(), Some(Ok(next)) if next.key == key);
             if is_newest && !numbers.is_deletion() && numbers.lease != 0 {
                 // When a lease ends, the store first removes the lease and then deletes its keys.
@@ -144,6 +147,11 @@ impl Reader {
                 }
             };
             sorter.add(change, |out| out.extend(pair.encode_to_vec()))?;
+        }
+        if revision > shown {
+            // An imported store can have a newest revision without a change. `etcdutl` marks such
+            // a revision with an empty entry.
+            sorter.add(ChangeKey::new(revision, 0, false), |_| {})?;
         }
         let changes = sorter.finish();
         let layout = Layout::default();

@@ -19,7 +19,7 @@ use prost::Message;
 
 use super::schema::{
     ALARM, AUTH, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, COMPACTED, COMPACTION_SCHEDULED, ChangeKey,
-    ENABLED, KEY, LEASE, LOG_INDEX, META, StoredLease,
+    ENABLED, KEY, LEASE, LOG_INDEX, META, REVISION_MAX, StoredLease,
 };
 use crate::{
     auth::{Auth, EtcdAuth},
@@ -154,7 +154,8 @@ pub fn import_at_level<R: Read + Seek>(
     let mut revision = parts.revision.max(compacted);
     if revision_bump > 0 {
         let bumped = i64::try_from(revision_bump).ok().and_then(|bump| revision.checked_add(bump));
-        revision = bumped.ok_or(ImportError::Revision(revision))?;
+        revision =
+            bumped.filter(|it| *it <= REVISION_MAX).ok_or(ImportError::Revision(revision))?;
         compacted = revision;
     }
     let slot = parts.meta.slot;

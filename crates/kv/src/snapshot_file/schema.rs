@@ -33,7 +33,7 @@ pub(super) const VERSION: &str = "3.6.0";
 
 /// Maximum revision in a database. A higher revision means that the file is damaged. Accepting it
 /// could make the revision counter overflow later.
-const REVISION_MAX: i64 = 1 << 62;
+pub(super) const REVISION_MAX: i64 = 1 << 62;
 
 /// The length of a `ChangeKey` in bytes, without the `t` that marks a deletion.
 const POSITION_BYTES: usize = 17;

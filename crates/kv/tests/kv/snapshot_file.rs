@@ -213,10 +213,25 @@ fn a_bumped_revision_hides_all_earlier_ones() {
     assert_eq!(error(old), EtcdError::Compacted);
     assert_eq!(reader.range(&range("a", "")).unwrap().kvs[0].mod_revision, 2);
     checkpoint(&mut machine);
-    assert!(matches!(
-        imported(&exported(&replica.reader), u64::MAX),
-        Err(ImportError::Revision(2))
-    ));
+    // Other replicas would refuse a snapshot with a revision above 2^62.
+    for bump in [1 << 62, u64::MAX] {
+        let refused = imported(&exported(&replica.reader), bump);
+        assert!(matches!(refused, Err(ImportError::Revision(2))));
+    }
+}
+
+#[test]
+fn a_newest_revision_without_a_change_stays() {
+    let mut replica = Replica::new();
+    replica.set("a", "1");
+    replica.set("a", "last");
+    let file = copy_with(&exported(&replica.reader), |_, value| {
+        Some(if value.ends_with(b"last") { &[] } else { value })
+    });
+    let (_, first, _) = imported(&file, 0).unwrap();
+    let (_, second, _) = imported(&exported(&first), 0).unwrap();
+    assert_eq!((first.revision(), second.revision()), (3, 3));
+    assert_eq!(second.range(&range("a", "")).unwrap().kvs[0].value, "1");
 }
 
 #[test]
@@ -229,7 +244,7 @@ fn a_key_loses_a_lease_that_does_not_exist() {
     }
     replica.delete("b", "");
     let file = exported(&replica.reader);
-    let without = copy_without(&file, b"lease");
+    let without = copy_with(&file, |bucket, value| (bucket != b"lease").then_some(value));
     let (_, reader, _) = imported(&without, 0).unwrap();
     let leases = |revision| {
         let kvs = reader.range(&RangeRequest { revision, ..range("a", "c") }).unwrap().kvs;
@@ -238,18 +253,19 @@ fn a_key_loses_a_lease_that_does_not_exist() {
     assert_eq!((leases(3), leases(0)), (vec![0, 7], vec![0]));
 }
 
-/// Copies a database, but leaves out the content of the bucket `emptied`.
-fn copy_without(file: &[u8], emptied: &[u8]) -> Vec<u8> {
+/// Copies a database. `change` gets the bucket and the value of each entry, and returns the new
+/// value, or `None` to leave the entry out.
+fn copy_with(file: &[u8], change: for<'a> fn(&[u8], &'a [u8]) -> Option<&'a [u8]>) -> Vec<u8> {
     let fill = |out: &mut dyn io::Write, layout| {
         let mut database = Database::open(Cursor::new(file)).unwrap();
         let mut writer = Writer::new(out, layout).unwrap();
         for bucket in database.buckets().unwrap() {
             writer.bucket(&bucket.name).unwrap();
             let mut entries = database.entries(&bucket).unwrap();
-            while let Some((key, value)) =
-                entries.next().unwrap().filter(|_| bucket.name != emptied)
-            {
-                writer.put(key, value).unwrap();
+            while let Some((key, value)) = entries.next().unwrap() {
+                if let Some(value) = change(&bucket.name, value) {
+                    writer.put(key, value).unwrap();
+                }
             }
         }
         writer.finish().unwrap()
