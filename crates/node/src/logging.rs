@@ -199,6 +199,7 @@ fn line(format: LogFormat, timestamp: &str, event: &Event<'_>) -> String {
             member(&mut line, "caller", &caller(metadata).into());
             member(&mut line, "msg", &fields.message.into());
             for (name, value) in &fields.rest {
+                debug_assert!(!["level", "ts", "caller", "msg"].contains(&&**name), "two {name}");
                 member(&mut line, name, value);
             }
             line.push('}');

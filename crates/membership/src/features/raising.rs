@@ -167,7 +167,10 @@ impl Features {
                 // promised.
                 let command = command::raise_feature_level(level);
                 self.group.execute_in(ballot, command).await.map_err(error_of)?;
-                tracing::info!(level, "newer features are in use; older versions are refused");
+                tracing::info!(
+                    feature_level = level,
+                    "newer features are in use; older versions are refused"
+                );
                 return Ok(());
             }
             match self.ask_for_promises(level, &others).await {
