@@ -76,6 +76,26 @@ pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// of the rest of the message.
 pub const PREFIX_BYTES: usize = 5;
 
+/// Finds the ends of the messages in a gRPC stream.
+#[derive(Debug, Default)]
+pub struct MessageEnds {
+    prefix: [u8; PREFIX_BYTES],
+    received_bytes: usize,
+}
+
+impl MessageEnds {
+    /// Follows the next bytes of the stream.
+    pub fn pass(&mut self, data: &[u8]) {
+        self.received_bytes = after(data, &mut self.prefix, self.received_bytes);
+    }
+
+    /// Whether all messages so far are complete.
+    #[must_use]
+    pub fn is_at_end(&self) -> bool {
+        self.received_bytes == 0
+    }
+}
+
 /// The format of a body. It determines where each message ends.
 enum Messages {
     /// The body is a single message.

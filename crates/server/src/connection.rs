@@ -273,7 +273,7 @@ impl Threads {
 }
 
 /// Waits until the node stops or the [`Server`](super::Server) has been dropped.
-async fn stopped(stopping: &mut watch::Receiver<bool>) {
+pub(super) async fn stopped(stopping: &mut watch::Receiver<bool>) {
     // Also stop after an error, which means that `Server` was dropped. `wait_for` returns a guard
     // that locks the channel's value, so `map` drops this guard at once.
     let _ = stopping.wait_for(|stopping| *stopping).await.map(|_| ());

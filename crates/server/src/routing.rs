@@ -35,6 +35,7 @@ use super::revocable::Revocable;
 use super::servers::CallBody;
 use super::store_access::StoreAccess;
 use super::stores::{OtherStores, STORE, refused};
+use super::until_stop::UntilStop;
 
 /// The metadata of a forwarded call with the id of its store.
 const STORE_ID: HeaderName = HeaderName::from_static("conclave-store-id");
@@ -206,7 +207,14 @@ impl OtherStores {
                 address_to_store(request.headers_mut(), store, id);
                 // Most calls are not forwarded, so their futures should not contain this one.
                 let answer = Box::pin(self.forwarding.forward(store, members, request)).await;
-                answer.ok_or_else(|| not_served(store))
+                let (answer, called) = (answer.ok_or_else(|| not_served(store))?, &METHODS[method]);
+                let is_endless = called.is_stream()
+                    && matches!(called.server, Server::Watch | Server::Lease | Server::Election);
+                // An answer without a body has its status in the headers.
+                if !is_endless || Status::from_header_map(answer.headers()).is_some() {
+                    return Ok(answer);
+                }
+                Ok(answer.map(|body| Body::new(UntilStop::new(body, self.stopping.clone()))))
             }
         }
     }

@@ -70,7 +70,7 @@ pub(super) struct OtherStores {
     pub(super) starting: Starting,
     pub(super) tenants: Arc<Tenants>,
     /// Whether the node is stopping.
-    stopping: watch::Receiver<bool>,
+    pub(super) stopping: watch::Receiver<bool>,
     started: ServerCache,
     pub(super) authorities: Arc<StoreAuthorities>,
     /// Held while a call makes the catalog keep tombstones.

@@ -109,6 +109,15 @@ pub(super) struct Running {
     streams: Arc<Signal>,
 }
 
+impl Drop for Running {
+    /// hyper can start a stream in the poll that ends the connection. Each stream has a clone of
+    /// [`Streams`], so a stream that stayed in the list would never be freed.
+    fn drop(&mut self) {
+        let unpolled = std::mem::take(&mut *self.started.started.lock());
+        drop(unpolled);
+    }
+}
+
 impl Running {
     /// Runs a connection and its streams until the connection ends. Streams that are still open end
     /// when this [`Running`] is dropped.
@@ -201,6 +210,15 @@ mod tests {
             tokio::time::timeout(Duration::from_secs(5), running.drive(connection.as_mut())).await;
         drop(connection);
         turns
+    }
+
+    #[tokio::test]
+    async fn a_stream_that_starts_with_the_end_of_its_connection_is_freed() {
+        let (streams, call) = (Streams::default(), Arc::new(()));
+        let held = (streams.clone(), Arc::clone(&call));
+        let connection = async { streams.execute(async move { drop(held) }) };
+        streams.clone().running().drive(std::pin::pin!(connection)).await;
+        assert_eq!(Arc::strong_count(&call), 1);
     }
 
     #[tokio::test]

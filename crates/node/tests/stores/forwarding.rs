@@ -57,6 +57,20 @@ async fn a_member_forwards_calls_and_streams_if_its_replica_does_not_serve() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarded_watch_ends_when_the_forwarding_member_stops() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "t1").await;
+    for at in 0..3 {
+        cluster.open(at, "t1").await;
+    }
+    cluster.stop_serving(0);
+    let mut answers = cluster.plain_client(0, "t1").watch("k", 0).await.unwrap();
+    cluster.stop(0).await;
+    // Without this status, the stop has waited for the watch, and then broken the connection.
+    assert_eq!(answers.message().await.unwrap_err().message(), EtcdError::Stopped.text());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_replica_does_not_get_all_forwarded_calls() {
     let cluster = Cluster::start(3).await;
     cluster.create(0, "t1").await;
