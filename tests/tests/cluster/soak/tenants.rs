@@ -34,7 +34,8 @@ struct Habit {
     lists: bool,
 }
 
-const LIGHT: Habit = Habit { value_bytes: 3 << 10, pause: Duration::from_secs(2), lists: false };
+/// With these values, the tenants fill their shares of the log in the first third of an hour.
+const LIGHT: Habit = Habit { value_bytes: 24 << 10, pause: Duration::from_secs(2), lists: false };
 const HEAVY: Habit = Habit { value_bytes: 100 << 10, pause: Duration::ZERO, lists: true };
 
 struct Tenant {
