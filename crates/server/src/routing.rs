@@ -205,16 +205,20 @@ impl OtherStores {
             Target::Elsewhere { id, members } => {
                 identity.write(request.headers_mut());
                 address_to_store(request.headers_mut(), store, id);
-                // Most calls are not forwarded, so their futures should not contain this one.
-                let answer = Box::pin(self.forwarding.forward(store, members, request)).await;
-                let (answer, called) = (answer.ok_or_else(|| not_served(store))?, &METHODS[method]);
+                let called = &METHODS[method];
                 let is_endless = called.is_stream()
                     && matches!(called.server, Server::Watch | Server::Lease | Server::Election);
-                // An answer without a body has its status in the headers.
-                if !is_endless || Status::from_header_map(answer.headers()).is_some() {
-                    return Ok(answer);
+                let until_stop = |body| Body::new(UntilStop::new(body, self.stopping.clone()));
+                if is_endless && !called.takes_one_message() {
+                    // The client's stream stays open as long as its requests are relayed.
+                    request = request.map(|body| CallBody::Gateway(until_stop(Body::new(body))));
                 }
-                Ok(answer.map(|body| Body::new(UntilStop::new(body, self.stopping.clone()))))
+                // Most calls are not forwarded, so their futures should not contain this one.
+                let answer = Box::pin(self.forwarding.forward(store, members, request)).await;
+                let answer = answer.ok_or_else(|| not_served(store))?;
+                // An answer without a body has its status in the headers.
+                let has_body = || Status::from_header_map(answer.headers()).is_none();
+                Ok(if is_endless && has_body() { answer.map(until_stop) } else { answer })
             }
         }
     }

@@ -15,7 +15,7 @@ use tonic::body::Body;
 
 use super::connection::stopped;
 
-/// The body of an answer that ends at the stop, between two messages.
+/// A stream of requests or answers that ends at the stop, between two messages.
 pub(super) struct UntilStop {
     body: Body,
     /// `None` after the end.
