@@ -7,7 +7,7 @@
 //! debt.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The share of a tenant, relative to the other tenants that wait for the same resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,8 +59,9 @@ pub struct Queue<K, T> {
     /// The highest position at which a tenant was served.
     position: u128,
     arrivals: u64,
-    /// The time of the last search for starving tenants, and `arrivals` at that time.
-    searched: Option<(Instant, u64)>,
+    /// The value of `arrivals` at the last search for starving tenants.
+    searched_at: u64,
+    worked_since_search: Duration,
     len: usize,
     /// At this number of tenants, the queue forgets those without items and without debt.
     sweep_at: usize,
@@ -77,7 +78,7 @@ struct Tenant<T> {
 }
 
 const SWEEP_AT_MIN: usize = 64;
-/// The time between two searches for starving tenants.
+/// The duration of the work between two searches for starving tenants.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 
 impl<K, T> Default for Queue<K, T> {
@@ -88,7 +89,8 @@ impl<K, T> Default for Queue<K, T> {
             waiting: BTreeMap::new(),
             position: 0,
             arrivals: 0,
-            searched: None,
+            searched_at: 0,
+            worked_since_search: Duration::ZERO,
             len: 0,
             sweep_at: SWEEP_AT_MIN,
         }
@@ -160,31 +162,36 @@ impl<K: Ord + Copy, T> Queue<K, T> {
         self.change(key, |tenant| tenant.rank.0 += weight.distance(cost));
     }
 
-    /// Lets each tenant that has waited for 250 to 500 ms continue like a tenant that was idle.
-    /// Call this often while the queue is busy. Most calls only compare the time.
+    /// Lets each tenant that has waited during 250 to 500 ms of work continue like a tenant that
+    /// was idle. `worked` is the duration of all work since the last call.
     ///
     /// This suits short work whose cost is its measured time. If the thread stalls during such
     /// work, the tenant would otherwise wait until each of the others has worked for as long.
-    pub fn forgive_starving(&mut self, now: Instant) {
-        let (at, arrivals) = *self.searched.get_or_insert((now, self.arrivals));
-        if now < at + SEARCH_INTERVAL {
+    pub fn forgive_starving(&mut self, worked: Duration) {
+        self.worked_since_search += worked;
+        if self.worked_since_search < SEARCH_INTERVAL {
             return;
         }
         let position = self.position;
         let in_debt = self.waiting.range((position + 1, 0)..);
         let starving: Vec<K> =
-            in_debt.filter(|(rank, _)| rank.1 <= arrivals).map(|(_, key)| *key).collect();
+            in_debt.filter(|(rank, _)| rank.1 <= self.searched_at).map(|(_, key)| *key).collect();
         for key in starving {
             self.change(key, |tenant| tenant.rank.0 = position);
         }
-        self.searched = Some((now, self.arrivals));
+        (self.searched_at, self.worked_since_search) = (self.arrivals, Duration::ZERO);
     }
 
     /// Keeps only those ordinary items of a tenant that `keep` accepts. The others cost nothing.
     pub fn retain_of(&mut self, key: K, mut keep: impl FnMut(&T) -> bool) {
-        self.len -= self.len_of(key);
-        self.change(key, |tenant| tenant.items.retain(|(_, item)| keep(item)));
-        self.len += self.len_of(key);
+        // The rank stays, because it also shows since when the tenant waits.
+        let Some(tenant) = self.tenants.get_mut(&key) else { return };
+        self.len -= tenant.items.len();
+        tenant.items.retain(|(_, item)| keep(item));
+        self.len += tenant.items.len();
+        if tenant.items.is_empty() {
+            self.waiting.remove(&tenant.rank);
+        }
     }
 
     /// Forgets a tenant, and returns its items in their order.

@@ -1,7 +1,7 @@
 //! Checks the promises of the fair queue with random work.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_fair::{Queue, Weight};
 use proptest::collection::vec;
@@ -106,30 +106,19 @@ fn urgent_items_go_first() {
 }
 
 #[test]
-fn a_tenant_that_waits_for_too_long_loses_its_debt() {
-    let (mut queue, start) = (Queue::new(), Instant::now());
+fn a_tenant_that_waits_from_one_search_to_the_next_loses_its_debt() {
+    let mut queue = Queue::new();
     for item in 0..100 {
         queue.push("busy", Weight::DEFAULT, 10, item);
     }
     queue.push("stalled", Weight::DEFAULT, 1, 0);
     queue.charge("stalled", Weight::DEFAULT, 1_000_000);
-    let mut next_at = |millis| {
-        queue.forgive_starving(start + Duration::from_millis(millis));
+    let mut next_after = |millis| {
+        queue.push("stalled", Weight::DEFAULT, 1, -1);
+        queue.retain_of("stalled", |canceled| *canceled != -1);
+        queue.forgive_starving(Duration::from_millis(millis));
         queue.pop().map(|(tenant, _)| tenant)
     };
-    assert_eq!([0, 100, 249].map(&mut next_at), [Some("busy"); 3]);
-    assert_eq!([250, 251].map(&mut next_at), [Some("stalled"), Some("busy")]);
-}
-
-#[test]
-fn a_tenant_keeps_a_debt_that_is_newer_than_the_last_search() {
-    let (mut queue, start) = (Queue::new(), Instant::now());
-    queue.forgive_starving(start);
-    queue.push("busy", Weight::DEFAULT, 10, ());
-    queue.charge("busy", Weight::DEFAULT, 10);
-    queue.push("costly", Weight::DEFAULT, 1, ());
-    queue.charge("costly", Weight::DEFAULT, 1_000_000);
-    queue.push("busy", Weight::DEFAULT, 10, ());
-    queue.forgive_starving(start + Duration::from_secs(1));
-    assert_eq!([queue.pop(), queue.pop()], [Some(("busy", ())); 2]);
+    assert_eq!([1_000, 100, 149].map(&mut next_after), [Some("busy"); 3]);
+    assert_eq!([1, 1].map(&mut next_after), [Some("stalled"), Some("busy")]);
 }

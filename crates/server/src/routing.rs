@@ -206,8 +206,14 @@ impl OtherStores {
                 identity.write(request.headers_mut());
                 address_to_store(request.headers_mut(), store, id);
                 let called = &METHODS[method];
-                let is_endless = called.is_stream()
-                    && matches!(called.server, Server::Watch | Server::Lease | Server::Election);
+                let is_endless = match called.server {
+                    Server::Watch | Server::Election => called.is_stream(),
+                    // A call of the gateway usually has one renewal, which should get its answer.
+                    Server::Lease => {
+                        called.is_stream() && matches!(request.body(), CallBody::LimitedClient(_))
+                    }
+                    _ => false,
+                };
                 let until_stop = |body| Body::new(UntilStop::new(body, self.stopping.clone()));
                 if is_endless && !called.takes_one_message() {
                     // The client's stream stays open as long as its requests are relayed.

@@ -123,8 +123,7 @@ impl State {
         self.granted = Some(ticket);
         let must_look = self.blind >= BLIND_MAX;
         if must_look {
-            self.blind = Duration::ZERO;
-            self.queue.forgive_starving(Instant::now());
+            self.queue.forgive_starving(std::mem::take(&mut self.blind));
         }
         Some((waker, must_look))
     }

@@ -108,7 +108,6 @@ impl Shared {
         let mut state = self.state.lock();
         while !state.is_stopped {
             let now = Instant::now();
-            state.queue.forgive_starving(now);
             if let Some(due) = state.reminders.first_entry().filter(|first| first.key().0 <= now) {
                 let task = due.remove();
                 MutexGuard::unlocked(&mut state, || task.upgrade().map(|task| task.remind()));
