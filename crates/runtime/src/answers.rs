@@ -156,7 +156,9 @@ impl Pieces {
     }
 }
 
-fn trailers(status: &Status) -> HeaderMap {
+/// The trailers that end a stream with `status`.
+#[must_use]
+pub fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     // This cannot fail, because tonic escapes the text.
     let _ = status.add_header(&mut trailers);

@@ -26,6 +26,7 @@ use conclave_backend::Stores;
 use conclave_catalog::STORES_MAX;
 use conclave_config::Config;
 use conclave_runtime::answers::Relayed;
+use conclave_runtime::answers::trailers;
 use conclave_services::StoreHost;
 use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use http::uri::{Authority, Scheme, Uri};
@@ -304,11 +305,7 @@ impl hyper::body::Body for Answer {
                 tracing::debug!(%error, "a forwarded call lost its connection");
                 self.is_broken = true;
                 self.failed.remember(&self.store, self.member);
-                let mut trailers = HeaderMap::new();
-                // This cannot fail, because `LOST` contains only characters that a header can
-                // contain.
-                let _ = Status::unavailable(LOST).add_header(&mut trailers);
-                Some(Ok(Frame::trailers(trailers)))
+                Some(Ok(Frame::trailers(trailers(&Status::unavailable(LOST)))))
             }
             Some(Ok(frame)) => Some(Ok(frame)),
             None => None,

@@ -12,18 +12,17 @@ use std::future::{Future, pending};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_backend::Backend;
 use http::{HeaderMap, Response};
-use hyper::body::Frame;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::Status;
 use tonic::body::Body;
+
+use super::until::Until;
 
 /// Maximum time that streams stay open without a leader, in election timeouts. The value is the
 /// same as in etcd. A single election must not end the streams, because reconnecting is expensive.
@@ -65,7 +64,7 @@ impl LeaderMonitor {
                 () = &mut lost => Ok(Status::from(EtcdError::NoLeader).into_http()),
                 answer = response => {
                     let Ok(answer) = answer;
-                    Ok(answer.map(|body| Body::new(Supervised { body, lost: Some(lost) })))
+                    Ok(answer.map(|body| Until::wrap(body, lost, EtcdError::NoLeader)))
                 }
             }
         })
@@ -112,39 +111,5 @@ async fn watch_leader(of: Weak<LeaderMonitor>, election_timeout: Duration) {
         if leaderless.can_stop() {
             return;
         }
-    }
-}
-
-/// A response body that ends when the leader is lost.
-struct Supervised {
-    body: Body,
-    /// Completes when the leader is lost. `None` after the body has ended for this reason.
-    lost: Option<LeaderLost>,
-}
-
-impl hyper::body::Body for Supervised {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(lost) = &mut self.lost else { return Poll::Ready(None) };
-        if lost.as_mut().poll(cx).is_pending() {
-            return Pin::new(&mut self.body).poll_frame(cx);
-        }
-        // This assignment drops the stream's resources, such as a watch, immediately.
-        (self.lost, self.body) = (None, Body::empty());
-        let mut trailers = HeaderMap::new();
-        Poll::Ready(Some(
-            Status::from(EtcdError::NoLeader)
-                .add_header(&mut trailers)
-                .map(|()| Frame::trailers(trailers)),
-        ))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.lost.is_none() || self.body.is_end_stream()
     }
 }

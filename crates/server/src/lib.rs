@@ -48,7 +48,7 @@ mod store_authorities;
 mod stores;
 mod streams;
 mod transactions;
-mod until_stop;
+mod until;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

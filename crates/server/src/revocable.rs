@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use conclave_backend::Stores;
+use conclave_runtime::answers::trailers;
 use hyper::body::Frame;
 use tonic::Status;
 use tonic::body::Body;
@@ -34,9 +35,8 @@ impl hyper::body::Body for Revocable {
                 if frame.is_data() && !self.identity.is_admitted(&*self.stores, &self.store) =>
             {
                 self.body = Body::empty();
-                let mut trailers = http::HeaderMap::new();
-                self.identity.refusal(&self.store).add_header(&mut trailers)?;
-                Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+                let refusal = self.identity.refusal(&self.store);
+                Poll::Ready(Some(Ok(Frame::trailers(trailers(&refusal)))))
             }
             polled => polled,
         }

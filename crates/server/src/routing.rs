@@ -26,7 +26,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::clients::Client;
-use super::connection::NO_STORE;
+use super::connection::{NO_STORE, stopped};
 use super::entrance::Administrator;
 use super::identity::Identity;
 use super::leaderless::ResponseFuture;
@@ -35,7 +35,7 @@ use super::revocable::Revocable;
 use super::servers::CallBody;
 use super::store_access::StoreAccess;
 use super::stores::{OtherStores, STORE, refused};
-use super::until_stop::UntilStop;
+use super::until::Until;
 
 /// The metadata of a forwarded call with the id of its store.
 const STORE_ID: HeaderName = HeaderName::from_static("conclave-store-id");
@@ -214,7 +214,12 @@ impl OtherStores {
                     }
                     _ => false,
                 };
-                let until_stop = |body| Body::new(UntilStop::new(body, self.stopping.clone()));
+                // The serving member knows nothing of this member's stop.
+                let until_stop = |body| {
+                    let mut stopping = self.stopping.clone();
+                    let stop = async move { stopped(&mut stopping).await };
+                    Until::wrap(body, Box::pin(stop), EtcdError::Stopped)
+                };
                 if is_endless && !called.takes_one_message() {
                     // The client's stream stays open as long as its requests are relayed.
                     request = request.map(|body| CallBody::Gateway(until_stop(Body::new(body))));

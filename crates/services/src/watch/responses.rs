@@ -11,8 +11,8 @@ use conclave_api::etcdserverpb::watch_request::RequestUnion;
 use conclave_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest};
 use conclave_auth::Credentials;
 use conclave_kv::auth::{Access, Permit};
+use conclave_runtime::answers::trailers;
 use futures::Stream;
-use http::HeaderMap;
 use hyper::body::{Body, Frame};
 use tokio::time::{Duration, sleep};
 use tonic::{Status, Streaming};
@@ -205,8 +205,7 @@ impl Body for Responses {
             Ok(chunk) => Ok(Frame::data(chunk)),
             Err(status) => {
                 self.ended = true;
-                let mut trailers = HeaderMap::new();
-                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+                Ok(Frame::trailers(trailers(&status)))
             }
         }))
     }

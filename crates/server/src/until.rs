@@ -1,36 +1,36 @@
-//! Ends a forwarded stream when this member stops, like a stream that the member serves itself. The
-//! serving member knows nothing of the stop.
+//! Ends a stream with an error at an event, such as the stop of this member.
+//!
+//! The stream ends only between two messages. After half a message, a client would report a broken
+//! stream instead of the error.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
+use conclave_runtime::answers::trailers;
 use conclave_runtime::body_limits::MessageEnds;
 use futures::future::{BoxFuture, FutureExt as _};
 use hyper::body::Frame;
-use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::connection::stopped;
-
-/// A stream of requests or answers that ends at the stop, between two messages.
-pub(super) struct UntilStop {
+/// A stream of requests or answers that ends with `error` when `event` completes.
+pub(super) struct Until {
     body: Body,
     /// `None` after the end.
-    stop: Option<BoxFuture<'static, ()>>,
+    event: Option<BoxFuture<'static, ()>>,
+    error: EtcdError,
     ends: MessageEnds,
 }
 
-impl UntilStop {
-    pub(super) fn new(body: Body, mut stopping: watch::Receiver<bool>) -> Self {
-        let stop = async move { stopped(&mut stopping).await };
-        Self { body, stop: Some(stop.boxed()), ends: MessageEnds::default() }
+impl Until {
+    pub(super) fn wrap(body: Body, event: BoxFuture<'static, ()>, error: EtcdError) -> Body {
+        Body::new(Self { body, event: Some(event), error, ends: MessageEnds::default() })
     }
 }
 
-impl hyper::body::Body for UntilStop {
+impl hyper::body::Body for Until {
     type Data = Bytes;
     type Error = Status;
 
@@ -38,17 +38,16 @@ impl hyper::body::Body for UntilStop {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { body, stop, ends } = &mut *self;
-        if ends.is_at_end() && stop.take_if(|stop| stop.poll_unpin(cx).is_ready()).is_some() {
+        let Self { body, event, error, ends } = &mut *self;
+        if ends.is_at_end() && event.take_if(|event| event.poll_unpin(cx).is_ready()).is_some() {
+            // This frees the stream's resources, such as its watches, at once.
             *body = Body::empty();
-            let mut trailers = http::HeaderMap::new();
-            Status::from(EtcdError::Stopped).add_header(&mut trailers)?;
-            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+            return Poll::Ready(Some(Ok(Frame::trailers(trailers(&Status::from(*error))))));
         }
         let frame = ready!(Pin::new(body).poll_frame(cx));
         match frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
             Some(data) => ends.pass(data),
-            None => *stop = None,
+            None => *event = None,
         }
         Poll::Ready(frame)
     }
@@ -66,14 +65,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_stop_lets_the_current_message_end() {
+    async fn the_event_lets_the_current_message_end() {
         let parts = [&[0, 0, 0, 0, 2, 7][..], &[7], &[0, 0, 0, 0, 0]];
         let frames = parts.map(|part| Ok::<_, Status>(Frame::data(Bytes::from_static(part))));
         let body = Body::new(StreamBody::new(stream::iter(frames).chain(stream::pending())));
-        let (stop, stopping) = watch::channel(false);
-        let mut body = UntilStop::new(body, stopping);
+        let (stop, stopping) = tokio::sync::oneshot::channel();
+        let mut body = Until::wrap(body, stopping.map(drop).boxed(), EtcdError::Stopped);
         body.frame().await.unwrap().unwrap();
-        stop.send_replace(true);
+        stop.send(()).unwrap();
         let rest = body.collect().await.unwrap();
         let status = Status::from_header_map(rest.trailers().unwrap()).unwrap();
         assert_eq!(status.message(), EtcdError::Stopped.text());
