@@ -48,6 +48,21 @@ const BOUNDS: &[&str] = &[
      40000000",
 ];
 
+/// The seeds of a simulation.
+#[derive(Clone, Copy, clap::Args)]
+pub(crate) struct Seeds {
+    /// The first seed. The same seeds repeat the same runs, so choose new ones to find new bugs.
+    #[arg(long, default_value_t = 1_000_000)]
+    first_seed: u64,
+}
+
+impl Seeds {
+    /// The range of `count` seeds, as the simulators read it.
+    pub(crate) fn take(self, count: u64) -> String {
+        format!("{}..{}", self.first_seed, self.first_seed.saturating_add(count))
+    }
+}
+
 #[derive(clap::Subcommand)]
 pub(crate) enum Proof {
     /// Simulate many seeds, and run each seed once.
@@ -58,9 +73,8 @@ pub(crate) enum Proof {
         /// The engine that replicates the data.
         #[arg(long, value_enum, default_value_t)]
         engine: Engine,
-        /// The first seed.
-        #[arg(long, default_value_t = 1_000_000)]
-        first_seed: u64,
+        #[command(flatten)]
+        seeds: Seeds,
         /// Further arguments for the simulator.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
@@ -71,6 +85,8 @@ pub(crate) enum Proof {
         /// Simulated hours to run on each engine.
         #[arg(long, default_value_t = STORES_HOURS)]
         hours: u64,
+        #[command(flatten)]
+        seeds: Seeds,
     },
     /// Hand locks over from owner to owner, on each engine. Some owners pause until their leases
     /// have expired.
@@ -78,6 +94,8 @@ pub(crate) enum Proof {
         /// Number of lock handovers to run.
         #[arg(long, default_value_t = HANDOVERS)]
         handovers: u64,
+        #[command(flatten)]
+        seeds: Seeds,
         /// Run only on this engine.
         #[arg(long, value_enum)]
         engine: Option<Engine>,
@@ -119,7 +137,7 @@ pub(crate) enum Proof {
     },
     /// Test two-phase commit: ten million transactions, every schedule of a few transactions within
     /// bounds, and all mutants.
-    Transactions,
+    Transactions(Seeds),
     /// Run transactions over several stores, together with requests to single stores, while nodes
     /// crash or lose their disks, and while stores move.
     TransactionsAcross {
@@ -127,6 +145,8 @@ pub(crate) enum Proof {
         /// second.
         #[arg(long, default_value_t = ACROSS)]
         transactions: u64,
+        #[command(flatten)]
+        seeds: Seeds,
     },
     /// Run transfers between two PostgreSQL databases, and kill a coordinator, a database or a
     /// Conclave node every second.
@@ -174,16 +194,14 @@ pub(crate) enum Proof {
     /// placement, users, two-phase commit, transactions across stores, transfers (if PostgreSQL is
     /// installed), an upgrade, the soak, real programs, mutants, stores and locks. Then run five
     /// hundred simulated hours and ten rounds of all scenarios on each engine.
-    All,
+    All(Seeds),
 }
 
 pub(crate) fn run(proof: &Proof) -> Result<()> {
     match proof {
-        Proof::Sim { hours, engine, first_seed, args } => {
-            simulate(*hours, *engine, *first_seed, args)
-        }
-        Proof::Stores { hours } => stores(*hours),
-        Proof::Locks { handovers, engine } => locks(*handovers, *engine),
+        Proof::Sim { hours, engine, seeds, args } => simulate(*hours, *engine, *seeds, args),
+        Proof::Stores { hours, seeds } => stores(*hours, *seeds),
+        Proof::Locks { handovers, engine, seeds } => locks(*handovers, *engine, *seeds),
         Proof::Cluster { rounds, scenario, engine } => {
             scenarios(*rounds, scenario.as_deref(), *engine)
         }
@@ -191,8 +209,10 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::PowerCuts { rounds } => power_cuts(*rounds),
         Proof::Explore { bounds } => explore(bounds),
         Proof::Placement { seeds } => placement(seeds),
-        Proof::Transactions => transactions::prove(),
-        Proof::TransactionsAcross { transactions } => transactions_across(*transactions),
+        Proof::Transactions(seeds) => transactions::prove(*seeds),
+        Proof::TransactionsAcross { transactions, seeds } => {
+            transactions_across(*transactions, *seeds)
+        }
         Proof::Transfers { minutes, seed } => transfers(*minutes, *seed),
         Proof::Users => users(),
         Proof::Upgrade => upgrade::run(),
@@ -201,28 +221,28 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::ReleasedPrograms => released::programs::run(),
         Proof::Semver => released::semver(),
         Proof::RustVersions => rust_versions::run(),
-        Proof::All => {
+        Proof::All(seeds) => {
             released::programs::run()?;
             released::semver()?;
             rust_versions::run()?;
             crash_points()?;
             power_cuts(POWER_CUT_ROUNDS)?;
             explore(&[])?;
-            placement("100000..110000")?;
+            placement(&seeds.take(10_000))?;
             users()?;
-            transactions::prove()?;
-            transactions_across(ACROSS)?;
+            transactions::prove(*seeds)?;
+            transactions_across(ACROSS, *seeds)?;
             if postgres::programs().is_some() {
-                transfers(30, 1)?;
+                transfers(30, seeds.first_seed)?;
             }
             upgrade::run()?;
-            soak(SOAK_MINUTES, 1)?;
+            soak(SOAK_MINUTES, seeds.first_seed)?;
             real::run(None, Engine::Raft)?;
             mutants::run(&mutants::Args::default())?;
-            stores(STORES_HOURS)?;
-            locks(HANDOVERS, None)?;
+            stores(STORES_HOURS, *seeds)?;
+            locks(HANDOVERS, None, *seeds)?;
             for engine in Engine::ALL {
-                simulate(SIMULATED_HOURS, engine, 1_000_000, &[])?;
+                simulate(SIMULATED_HOURS, engine, *seeds, &[])?;
             }
             Engine::ALL.into_iter().try_for_each(|engine| scenarios(10, None, Some(engine)))
         }
@@ -231,29 +251,29 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
 
 /// Runs the simulator on all cores of the processor. Two cores simulate more than a thousand hours
 /// in one real hour.
-fn simulate(hours: u64, engine: Engine, first_seed: u64, args: &[String]) -> Result<()> {
+fn simulate(hours: u64, engine: Engine, seeds: Seeds, args: &[String]) -> Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).to_string();
     let hours = hours.to_string();
     let wanted =
         ["--once", "--brief", "--hours", &hours, "--threads", &threads, "--engine", engine.name()];
     let args = wanted.into_iter().map(str::to_owned).chain(args.iter().cloned()).collect();
-    sim::run(&sim::Args { seeds: format!("{first_seed}..{}", u64::MAX), args })
+    sim::run(&sim::Args { seeds: seeds.take(u64::MAX), args })
 }
 
-fn stores(hours: u64) -> Result<()> {
+fn stores(hours: u64, seeds: Seeds) -> Result<()> {
     for load in [&[][..], &["--transactions", "1"]] {
-        simulate_stores(&[&["--archive", "--hours", "1"], load].concat())?;
+        simulate_stores(seeds, &[&["--archive", "--hours", "1"], load].concat())?;
     }
     let hours = hours.to_string();
-    Engine::ALL
-        .into_iter()
-        .try_for_each(|engine| simulate_stores(&["--engine", engine.name(), "--hours", &hours]))
+    Engine::ALL.into_iter().try_for_each(|engine| {
+        simulate_stores(seeds, &["--engine", engine.name(), "--hours", &hours])
+    })
 }
 
 /// Simulates transactions across stores. One run tests both engines, because each store has a
 /// random engine.
-fn transactions_across(transactions: u64) -> Result<()> {
-    simulate_stores(&["--transactions", TEAMS, "--committed", &transactions.to_string()])?;
+fn transactions_across(transactions: u64, seeds: Seeds) -> Result<()> {
+    simulate_stores(seeds, &["--transactions", TEAMS, "--committed", &transactions.to_string()])?;
     // Some deliberate bugs appear very rarely, and `cargo xtask ci` skips these bugs. Check here
     // that the simulator finds them.
     let mut rare = command::cargo(["test", "--locked", "-p", "conclave-sim", "--test", "sim"]);
@@ -261,19 +281,19 @@ fn transactions_across(transactions: u64) -> Result<()> {
     command::run(&mut rare)
 }
 
-fn simulate_stores(args: &[&str]) -> Result<()> {
+fn simulate_stores(seeds: Seeds, args: &[&str]) -> Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).to_string();
     let program = ["--release", "-p", "conclave-sim", "--bin", "conclave-stores", "--"];
     let mut run = command::cargo(["run"]);
-    run.args(program).args(["--seeds", "1000000..9000000"]).args(args);
+    run.args(program).args(["--seeds", &seeds.take(u64::MAX)]).args(args);
     command::run(run.args(["--bad-disks", "--once", "--brief", "--threads", &threads]))
 }
 
-fn locks(handovers: u64, engine: Option<Engine>) -> Result<()> {
+fn locks(handovers: u64, engine: Option<Engine>, seeds: Seeds) -> Result<()> {
     let handovers = handovers.to_string();
     for engine in Engine::ALL.into_iter().filter(|one| engine.is_none_or(|only| only == *one)) {
         let args = ["--load", "sessions", "--locks", "20", "--handovers", &handovers];
-        simulate(u64::MAX, engine, 2_000_000, &args.map(str::to_owned))?;
+        simulate(u64::MAX, engine, seeds, &args.map(str::to_owned))?;
     }
     Ok(())
 }

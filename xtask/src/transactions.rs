@@ -6,6 +6,8 @@ use std::num::NonZeroUsize;
 use anyhow::Result;
 use xtask::command;
 
+use crate::prove::Seeds;
+
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Arguments for the simulator. `-- --help` lists the arguments, and `-- --mutants` switches
@@ -14,8 +16,8 @@ pub(crate) struct Args {
     args: Vec<String>,
 }
 
-/// The seeds of the long run. Each seed runs 5,000 transactions, which makes ten million in total.
-const SEEDS: &str = "0..2000";
+/// Number of seeds in the long run. Each runs 5,000 transactions, which makes ten million in total.
+const SEEDS: u64 = 2_000;
 
 /// Bounds for the explorer, which tries every order of events. Each line is a separate run. With
 /// `--rest-every N`, the explorer selects about one in N states. From each selected state, the
@@ -32,9 +34,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     simulator(args.args.iter().map(String::as_str))
 }
 
-pub(crate) fn prove() -> Result<()> {
+pub(crate) fn prove(seeds: Seeds) -> Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).to_string();
-    simulator(["--seeds", SEEDS, "--once", "--threads", &threads])?;
+    simulator(["--seeds", &seeds.take(SEEDS), "--once", "--threads", &threads])?;
     BOUNDS.iter().try_for_each(|bounds| simulator(bounds.split_whitespace()))?;
     simulator(["--mutants"])
 }
