@@ -80,6 +80,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         "--locked",
         "--package",
         "conclave-sim",
+        "--bin=conclave-sim",
+        "--bin=conclave-stores",
         "--features",
         "mutants",
     ]))?;
