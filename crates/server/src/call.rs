@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
+use conclave_fair::Account;
 use conclave_load::Load;
 use conclave_services::methods::{Calls, METHODS};
 use http::Response;
@@ -33,12 +34,19 @@ pub(super) struct Call {
     began: Instant,
     /// The client's address. Unix sockets have none.
     from: Option<SocketAddr>,
+    /// Names the store in the log.
+    account: Option<Account>,
 }
 
 impl Call {
-    pub(super) fn start(method: usize, records: Arc<Records>, from: Option<SocketAddr>) -> Self {
+    pub(super) fn start(
+        method: usize,
+        records: Arc<Records>,
+        from: Option<SocketAddr>,
+        account: Option<Account>,
+    ) -> Self {
         records.calls.started(method);
-        Self { method, records, code: Code::Cancelled, began: Instant::now(), from }
+        Self { method, records, code: Code::Cancelled, began: Instant::now(), from, account }
     }
 
     pub(super) fn end(mut self, code: Code) {
@@ -66,7 +74,7 @@ impl Drop for Call {
             load.ended(kind, duration, ![Code::Ok, Code::Cancelled].contains(&self.code));
         }
         if !method.is_stream() {
-            self.records.slow.check(method.path, duration, self.from);
+            self.records.slow.check(method.path, duration, self.from, self.account.as_ref());
         }
     }
 }

@@ -247,9 +247,10 @@ impl Dispatch {
         let Some(method) = methods::find(request.uri().path()) else {
             return Answer::ready(unknown(request.uri().path()));
         };
-        let call = Call::start(method, records.clone(), self.from);
-        let (of, called) = (Some((call, *message_bytes_max)), &METHODS[method]);
+        let called = &METHODS[method];
         let account = self.tenants().enter(payer, Some(called), self.client.as_deref());
+        let call = Call::start(method, records.clone(), self.from, account.as_ref().ok().cloned());
+        let of = Some((call, *message_bytes_max));
         let (memory, kind) =
             match account.and_then(|it| tenants::admit(&it, called, request.headers())) {
                 Ok(admitted) => admitted,

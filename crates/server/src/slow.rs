@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use conclave_fair::Account;
 use parking_lot::Mutex;
 
 /// Maximum number of log lines per second. If the whole node is slow, the log must not make it
@@ -55,7 +56,13 @@ impl SlowCalls {
     }
 
     /// Logs a call if it took too long.
-    pub(super) fn check(&self, path: &str, duration: Duration, from: Option<SocketAddr>) {
+    pub(super) fn check(
+        &self,
+        path: &str,
+        duration: Duration,
+        from: Option<SocketAddr>,
+        account: Option<&Account>,
+    ) {
         if duration <= self.limit || WAITING.contains(&path) {
             return;
         }
@@ -67,6 +74,7 @@ impl SlowCalls {
             "time spent" = ?duration,
             remote = from,
             "response type" = path,
+            store = account.map(Account::name),
             left_out,
             "request stats"
         );

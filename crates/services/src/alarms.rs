@@ -47,7 +47,11 @@ impl ServiceContext {
         self.backend.require(Feature::Alarms).await?;
         self.change_alarm(origin, command::raise_alarm(alarm)).await?;
         let raised = member(alarm);
-        tracing::warn!(alarm = text(&raised), "a client has raised an alarm");
+        tracing::warn!(
+            store = self.account.name(),
+            alarm = text(&raised),
+            "a client has raised an alarm"
+        );
         Ok(vec![raised])
     }
 
@@ -58,7 +62,11 @@ impl ServiceContext {
             return Ok(Vec::new());
         }
         self.change_alarm(origin, command::end_alarm(alarm)).await?;
-        tracing::info!(alarm = text(&ended), "a client has ended an alarm");
+        tracing::info!(
+            store = self.account.name(),
+            alarm = text(&ended),
+            "a client has ended an alarm"
+        );
         Ok(vec![ended])
     }
 

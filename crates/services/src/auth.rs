@@ -68,7 +68,7 @@ impl AuthService {
         let is_login = matches!(change, Change::IssueToken(_));
         match self.0.apply(origin, command::change_auth(change)).await? {
             Reply::Registry if is_login => tracing::debug!(name, "{text}"),
-            Reply::Registry => tracing::info!(name, "{text}"),
+            Reply::Registry => tracing::info!(store = self.0.account.name(), name, "{text}"),
             _ => return Err(mismatched(origin.id)),
         }
         Ok(self.0.header())
@@ -208,7 +208,8 @@ impl Auth for AuthService {
             if status.message() != EtcdError::AuthNotEnabled.text() {
                 let error = status.message();
                 let user: String = name.chars().take(LOGGED_CHARS_MAX).collect();
-                tracing::warn!(user, error, "invalid authentication was requested");
+                let store = self.0.account.name();
+                tracing::warn!(store, user, error, "invalid authentication was requested");
             }
         })?;
         Ok(Response::new(AuthenticateResponse { header: Some(self.0.header()), token }))

@@ -99,11 +99,12 @@ impl Snapshots {
             drop(backend);
             let (out, directory) = (pieces.clone(), Arc::clone(&this.directory));
             let sorting = this.limiter.account().count(Memory::Answers, SORT_BYTES);
-            let written = permit.run(move || write(&reader, log, &directory, &out)).await;
+            let store = this.limiter.account().name();
+            let written = permit.run(move || write(&store, &reader, log, &directory, &out)).await;
             drop(sorting);
             let sent = match written.unwrap_or_else(|error| Err(error.into())) {
                 Ok(Some(spool)) => spool
-                    .send(&pieces)
+                    .send(&this.limiter.account().name(), &pieces)
                     .await
                     .map_err(|error| status(&ExportError::File(error.into()))),
                 outcome => outcome.map(drop),
@@ -139,7 +140,7 @@ struct Spool {
 }
 
 impl Spool {
-    async fn send(self, pieces: &Pieces) -> io::Result<()> {
+    async fn send(self, store: &str, pieces: &Pieces) -> io::Result<()> {
         let Self { mut blobs, messages, version } = self;
         blobs.rewind()?;
         for batch in messages.chunks(PIECES_WAITING_MAX) {
@@ -151,7 +152,7 @@ impl Spool {
                 deliver(pieces, message, PLACE_WAIT_MAX).await?;
             }
         }
-        tracing::info!("sent a snapshot to a client");
+        tracing::info!(store, "sent a snapshot to a client");
         Ok(())
     }
 }
@@ -172,6 +173,7 @@ async fn deliver(pieces: &Pieces, message: SnapshotResponse, wait_max: Duration)
 
 /// Reads the store and sends it piece by piece. Returns the error that the client must get.
 fn write(
+    store: &str,
     reader: &Reader,
     log: LogPosition,
     directory: &Path,
@@ -180,7 +182,7 @@ fn write(
     let began = Instant::now();
     let outcome = snapshot_file::export(reader, log, directory).and_then(|mut export| {
         let (size_bytes, revision) = (export.size_bytes(), export.revision());
-        tracing::info!(size_bytes, revision, "sending a snapshot to a client");
+        tracing::info!(store, size_bytes, revision, "sending a snapshot to a client");
         let version = export.version();
         let (remaining_bytes, piece) = (size_bytes, BytesMut::new());
         let wait_max = PLACE_WAIT_MAX;
@@ -191,12 +193,16 @@ fn write(
     });
     match outcome {
         Ok(Some(spool)) => return Ok(Some(spool)),
-        Ok(None) => tracing::info!(took = ?began.elapsed(), "sent a snapshot to a client"),
+        Ok(None) => tracing::info!(store, took = ?began.elapsed(), "sent a snapshot to a client"),
         Err(_) if pieces.is_closed() => {
-            tracing::info!("a client disconnected before it received the whole snapshot");
+            tracing::info!(store, "a client disconnected before it received the whole snapshot");
         }
         Err(error) => {
-            tracing::error!(error = &error as &dyn std::error::Error, "cannot write a snapshot");
+            tracing::error!(
+                store,
+                error = &error as &dyn std::error::Error,
+                "cannot write a snapshot"
+            );
             return Err(status(&error));
         }
     }

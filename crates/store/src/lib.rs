@@ -119,7 +119,9 @@ impl OpenStore {
         peer_router.add_leases(group.id(), &leases);
         let (quota_bytes, updates) = watch::channel(quota_bytes);
         let (quota, features) = (config.quota, Arc::clone(&node.features));
-        let enforcer = QuotaEnforcer { own: member, quota, group: group.clone(), features };
+        let account = node.budget.account(group.id().0);
+        let enforcer =
+            QuotaEnforcer { own: member, quota, group: group.clone(), features, account };
         tasks.push(tokio::spawn(enforcer.follow(updates)));
         // The stores in the catalog share one task for compactions and one for back-ups.
         let is_default = group.id() == DATA;

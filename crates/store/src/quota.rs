@@ -7,6 +7,7 @@ use conclave_api::etcdserverpb::AlarmType;
 use conclave_backend::FeatureError;
 use conclave_config::Quota;
 use conclave_consensus::{Ballot, NodeId};
+use conclave_fair::Account;
 use conclave_kv::{
     QuotaDuty, QuotaKeeper, RevisionObserver, Usage, alarms::Alarm, command, feature::Feature,
 };
@@ -58,6 +59,8 @@ pub struct QuotaEnforcer {
     pub group: Group,
     /// Raises the feature level that alarms need.
     pub features: Arc<Features>,
+    /// Names the store in the log.
+    pub account: Account,
 }
 
 impl QuotaEnforcer {
@@ -153,17 +156,19 @@ impl QuotaEnforcer {
                     return false;
                 }
                 tracing::warn!(
+                    store = self.account.name(),
                     size_bytes,
                     quota_bytes,
                     "the store has reached its quota: new data is refused until there is room; \
-                     compact the history, delete keys, or raise --quota-backend-bytes"
+                     compact the history, delete keys, or raise its quota"
                 );
             }
             QuotaDuty::End => {
                 if !self.end(ballot).await {
                     return false;
                 }
-                tracing::info!(size_bytes, quota_bytes, "the store has room again");
+                let store = self.account.name();
+                tracing::info!(store, size_bytes, quota_bytes, "the store has room again");
             }
             QuotaDuty::Exempt => tracing::warn!(
                 size_bytes,
@@ -231,7 +236,8 @@ impl QuotaEnforcer {
     /// Raises the alarm. Returns whether the alarm is active.
     async fn raise(&self, ballot: Ballot) -> bool {
         if let Err(error) = self.allow_alarms(true).await {
-            tracing::warn!(%error, "the quota has no effect yet, because it needs all members");
+            let store = self.account.name();
+            tracing::warn!(store, %error, "the quota has no effect yet, because it needs all members");
             return false;
         }
         let kind = AlarmType::Nospace.into();

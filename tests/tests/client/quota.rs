@@ -174,7 +174,9 @@ async fn another_store_is_never_exempt_from_the_default_quota() -> Result<()> {
         client.put("k", vec![put; VALUE_BYTES]).await?;
     }
     stores.set(SetRequest { name, quota_bytes: Some(0), ..SetRequest::default() }).await?;
-    until_full(&client).await
+    until_full(&client).await?;
+    let names_store = |line: &str| line.contains("reached its quota") && line.contains("large");
+    until(async || Ok(servers.cluster.servers()[0].log_text().lines().any(names_store))).await
 }
 
 async fn until_full(client: &Client) -> Result<()> {

@@ -193,7 +193,8 @@ impl Case<'_> {
                 Kind::NoQuorum,
                 format!("There is no quorum without the replicas on {absent}, so writes fail."),
                 "Start these members, or repair the network. Only if their data is lost, restore \
-                 a back-up: see docs/operations/store-from-snapshot.md.",
+                 it: see docs/operations/store-from-snapshot.md or rewind.md. If the majority of \
+                 all members is lost, see lost-quorum.md.",
             );
         }
         let lacks = |view: &&View| view.facts.replica.is_some_and(|of| of.missing_replicas > 0);

@@ -93,6 +93,7 @@ fn a_slow_request_is_logged_without_its_contents() {
     )
     .unwrap();
     let line = program.logged("request stats");
+    assert_eq!(line["store"], "default");
     assert_eq!(line["level"], "warn");
     assert_eq!(line["response type"], "/etcdserverpb.KV/Put");
     assert_eq!(line["remote"], client.local_addr().unwrap().to_string());

@@ -327,6 +327,7 @@ impl Pump {
             Ok(_) => {}
             Err(error) => {
                 tracing::error!(
+                    store = self.account.name(),
                     error = &error as &dyn std::error::Error,
                     "cannot read the changes for watches; all watches end"
                 );

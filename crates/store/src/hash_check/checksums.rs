@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_config::Config;
-use conclave_consensus::Slot;
+use conclave_consensus::{GroupId, Slot};
 use conclave_kv::{Checksum, KvError, Reader};
 use conclave_membership::group::Group;
 use conclave_storage::DiskSpace;
@@ -84,7 +84,8 @@ impl Checksums {
         match self.group.reader.last_mark() {
             Some(known) if known == mark => {
                 let (reader, turns) = (self.group.reader.clone(), self.turns.clone());
-                let calculation = calculate(reader, mark, after.clone(), turns, self.space());
+                let calculation =
+                    calculate(self.group.id(), reader, mark, after.clone(), turns, self.space());
                 *last = Some(Calculation::begin(mark, calculation));
                 Some(Progress::Reading(()))
             }
@@ -161,6 +162,7 @@ impl Drop for Calculation {
 /// at the log position `mark`. Returns `None` on failure, for example if the history was compacted
 /// after `mark`.
 async fn calculate(
+    group: GroupId,
     reader: Reader,
     mark: Slot,
     after: Bytes,
@@ -198,7 +200,11 @@ async fn calculate(
             }
             Ok(checksum) => return checksum,
             Err(error) => {
-                tracing::error!(%error, "the store failed while the members compared their data");
+                tracing::error!(
+                    %group,
+                    %error,
+                    "the store failed while the members compared their data"
+                );
                 return None;
             }
         }
@@ -210,7 +216,7 @@ mod tests {
     use std::cell::Cell;
 
     use conclave_api::etcdserverpb::PutRequest;
-    use conclave_consensus::{Ballot, Entry, GroupId, Kind, ProposalId};
+    use conclave_consensus::{Ballot, Entry, Kind, ProposalId};
     use conclave_kv::{
         Machine, Options,
         command::{self, Revision},
@@ -249,7 +255,9 @@ mod tests {
             calls.set(calls.get() + 1);
             Space { free_bytes: 100, is_merging: false }
         };
-        calculate(marked(), Slot(3), Bytes::new(), None, space).await.expect("nothing stops it");
+        calculate(GroupId(1), marked(), Slot(3), Bytes::new(), None, space)
+            .await
+            .expect("nothing stops it");
         let steps = calls.get() - 1;
         assert!(steps >= 2, "only {steps} steps for two MiB");
         assert!(began.elapsed() >= steps * 9 * WORK, "{steps} steps, {:?}", began.elapsed());
@@ -260,7 +268,8 @@ mod tests {
         let turns = Arc::new(Semaphore::new(1));
         let _stuck = turns.acquire().await.unwrap();
         let space = || Space { free_bytes: 100, is_merging: false };
-        let other = calculate(marked(), Slot(3), Bytes::new(), Some(Arc::clone(&turns)), space);
+        let other =
+            calculate(GroupId(1), marked(), Slot(3), Bytes::new(), Some(Arc::clone(&turns)), space);
         assert!(timeout(100 * TURN_WAIT_MAX, other).await.unwrap().is_some());
     }
 
@@ -279,7 +288,8 @@ mod tests {
                 .map(|(free_bytes, is_merging)| Space { free_bytes, is_merging });
             let space = Cell::new(first);
             let space = || space.replace(later);
-            let checksum = calculate(reader.clone(), Slot(3), Bytes::new(), None, space).await;
+            let checksum =
+                calculate(GroupId(1), reader.clone(), Slot(3), Bytes::new(), None, space).await;
             assert_eq!(checksum.is_some(), is_complete, "{later:?} after {first:?}");
         }
     }

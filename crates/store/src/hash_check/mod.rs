@@ -231,7 +231,8 @@ impl HashChecker {
         let different: Vec<_> = different.map(|(node, _)| self.name(*node)).collect();
         if !different.is_empty() {
             let (members, different) = (checksums.len(), different.join(", "));
-            tracing::warn!(members, different, "members have different data");
+            let group = self.group.id();
+            tracing::warn!(%group, members, different, "members have different data");
         }
         Some((findings, self.checksums.last_key(mark)?))
     }
