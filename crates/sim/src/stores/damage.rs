@@ -1,6 +1,8 @@
 //! Damages single replicas, and lets their nodes run [`conclave_tasks::repair`].
 
+use conclave_catalog::Reader;
 use conclave_consensus::{GroupId, ReplicaId};
+use conclave_storage::LogStore as _;
 
 use super::{
     context::{Context, Event},
@@ -50,6 +52,17 @@ impl Node {
         self.identity.damaged.insert(group, damage);
         context.trace.note(context.now, self.id, "damage", group.0, u64::from(is_fatal));
         if is_fatal { self.end_group(context, group) } else { Ok(()) }
+    }
+
+    /// Whether a damaged replica is left. A replica can stop before its first write. If its store
+    /// is purged while the node is down, the node has nothing to destroy.
+    pub(super) fn has_damage(&self, catalog: &Reader) -> bool {
+        self.identity.damaged.keys().any(|group| {
+            catalog.store(*group).is_some()
+                || self.life.as_ref().is_none_or(|life| {
+                    life.groups.contains_key(group) || life.log.groups().contains(group)
+                })
+        })
     }
 
     /// Begins an attempt to give up each damaged replica, unless the last attempt still runs.

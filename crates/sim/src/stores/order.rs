@@ -84,7 +84,7 @@ impl World {
         if let Some(node) = self.nodes.iter().find(|node| node.life.is_none()) {
             return Some(format!("machine {} is down", node.id));
         }
-        if let Some(node) = self.nodes.iter().find(|node| !node.identity.damaged.is_empty()) {
+        if let Some(node) = self.nodes.iter().find(|node| node.has_damage(catalog)) {
             return Some(format!("machine {} still has {:?}", node.id, node.identity.damaged));
         }
         let Some(membership) = self.context.checks.membership(CATALOG) else {

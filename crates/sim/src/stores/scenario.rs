@@ -90,7 +90,7 @@ impl Scenario for ManyStores {
         for entry in entries {
             context.checks.applied(id, group, entry, now, &context.trace)?;
         }
-        context.note_for_archive(group, entries);
+        context.note_for_archive(id, group, entries);
         let Some(Life { groups, service: Service { waits, .. }, .. }) = &mut node.life else {
             return Ok(());
         };

@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use conclave_archive::{HistoryId, MemoryBucket, Time, upload::Limits};
 use conclave_catalog::CATALOG;
-use conclave_consensus::{Entry, GroupId};
+use conclave_consensus::{Entry, GroupId, NodeId};
 use tokio::runtime::Builder;
 
 pub(super) use self::link::Uploader;
@@ -120,12 +120,12 @@ impl Context {
     }
 
     /// Records entries that a node is about to apply.
-    pub(super) fn note_for_archive(&mut self, group: GroupId, entries: &[Entry]) {
+    pub(super) fn note_for_archive(&mut self, node: NodeId, group: GroupId, entries: &[Entry]) {
         self.set_wall_clocks();
         let level = self.run.first_level();
         if let Some(archive) = self.run.archive.as_mut().filter(|_| group != CATALOG) {
             let twin = archive.twins.entry(group).or_insert_with(|| Twin::new(group, level));
-            entries.iter().for_each(|entry| twin.apply(entry, self.now));
+            entries.iter().for_each(|entry| twin.apply(node, entry, self.now));
         }
     }
 }

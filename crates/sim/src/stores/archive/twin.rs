@@ -1,8 +1,10 @@
 //! Keeps the true history of a store, and compares restores with it.
 
+use std::collections::BTreeMap;
+
 use conclave_api::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use conclave_archive::{At, Cut, Time};
-use conclave_consensus::{Entry, GroupId};
+use conclave_consensus::{Entry, GroupId, NodeId, Slot};
 use conclave_kv::{Machine, Options, Reader};
 use conclave_storage::{MemoryEngine, StateEngine as _, StateMachine as _};
 
@@ -15,6 +17,8 @@ pub(super) struct Twin {
     pub(super) reader: Reader,
     /// The index is the slot.
     slots: Vec<Applied>,
+    /// The highest slot that each node has applied.
+    highest: BTreeMap<NodeId, Slot>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +28,8 @@ struct Applied {
     first: SimTime,
     /// When the last node has applied the entry.
     last: SimTime,
+    /// Like `last`, without the replays after restarts.
+    slowest: SimTime,
 }
 
 /// All keys of a store.
@@ -37,18 +43,29 @@ impl Twin {
         let state = MemoryEngine::new().store(group, 0).expect("the engine is new");
         let opened = Machine::open_at_level(state, Options::default(), level);
         let (machine, reader) = opened.expect("the state is empty");
-        let slots = vec![Applied { revision: reader.revision(), first: 0, last: 0 }];
-        Self { machine, reader, slots }
+        let slots = vec![Applied { revision: reader.revision(), first: 0, last: 0, slowest: 0 }];
+        Self { machine, reader, slots, highest: BTreeMap::new() }
     }
 
-    pub(super) fn apply(&mut self, entry: &Entry, now: SimTime) {
+    pub(super) fn apply(&mut self, node: NodeId, entry: &Entry, now: SimTime) {
+        let highest = self.highest.entry(node).or_default();
+        let is_new = *highest < entry.slot;
+        *highest = entry.slot.max(*highest);
         if let Some(known) = self.slots.get_mut(entry.slot.0 as usize) {
             known.last = now;
+            if is_new {
+                known.slowest = now;
+            }
             return;
         }
         assert_eq!(entry.slot.0, self.slots.len() as u64, "some node applies each entry");
         self.machine.apply(std::slice::from_ref(entry), &|_| false, &mut Vec::new());
-        self.slots.push(Applied { revision: self.reader.revision(), first: now, last: now });
+        self.slots.push(Applied {
+            revision: self.reader.revision(),
+            first: now,
+            last: now,
+            slowest: now,
+        });
     }
 
     /// Whether the store has entries before and after this time.
@@ -82,11 +99,15 @@ impl Twin {
             }
         }
         let creator = |revision| self.slots.iter().find(|slot| slot.revision >= revision);
+        // The archive has the times of the replica that uploads. A slow replica can stop before
+        // the next change, for example because it is removed.
+        let included = self.slots[..=cut.slot.0 as usize].iter();
+        let slowest = included.map(|slot| slot.slowest).max().unwrap_or_default();
         match (at, creator(revision), creator(revision + 1)) {
             (At::Time(asked), Some(last), _) if wall(last.first) > asked => {
                 Err(format!("it has the later change {last:?}"))
             }
-            (_, _, Some(next)) if wall(next.last + SKEW_MAX) < cut.reached => {
+            (_, _, Some(next)) if wall(next.last.max(slowest) + SKEW_MAX) < cut.reached => {
                 Err(format!("it lacks the earlier change {next:?}"))
             }
             _ => Ok(()),
