@@ -40,7 +40,7 @@ const STEPS_PER_LOOK: u64 = 4096;
 /// Searches for an order in which the operations could have happened. The search takes at most
 /// `patience`. `step` returns the state after an operation, or `None` if the operation cannot
 /// happen in the given state.
-pub(super) fn find_order<S: Clone + Eq + Hash, O>(
+pub(super) fn find_order<S: Clone + Eq + Hash, O: PartialEq>(
     operations: &[Timed<O>],
     mut state: S,
     step: impl Fn(&S, &O) -> Option<S>,
@@ -48,6 +48,7 @@ pub(super) fn find_order<S: Clone + Eq + Hash, O>(
 ) -> Verdict {
     let started = Instant::now();
     let mut events = Events::of(operations);
+    let twins = earlier_twins(operations);
     let mut placed = vec![0_u64; operations.len().div_ceil(64)];
     let mut known = HashSet::new();
     // The operations that already have a place in the order. Each is stored with the state that the
@@ -70,7 +71,9 @@ pub(super) fn find_order<S: Clone + Eq + Hash, O>(
             at = events.take_back(last);
             continue;
         };
-        if let Some(next) = step(&state, &operations[operation].operation) {
+        if twins[operation].is_none_or(|twin| contains(&placed, twin))
+            && let Some(next) = step(&state, &operations[operation].operation)
+        {
             flip(&mut placed, operation);
             if known.insert((placed.clone(), next.clone())) {
                 order.push((operation, std::mem::replace(&mut state, next)));
@@ -83,6 +86,26 @@ pub(super) fn find_order<S: Clone + Eq + Hash, O>(
         at = events.after(at);
     }
     Verdict::TimedOut
+}
+
+/// For each operation of unknown outcome, the last earlier one that is equal to it.
+///
+/// The earlier operation can always take the place of the later one. So the search places them in
+/// the order of their calls, instead of trying each subset.
+fn earlier_twins<O: PartialEq>(operations: &[Timed<O>]) -> Vec<Option<usize>> {
+    let mut unknown: Vec<_> =
+        operations.iter().enumerate().filter(|(_, timed)| timed.returned.is_none()).collect();
+    unknown.sort_by_key(|(_, timed)| timed.called);
+    let mut twins = vec![None; operations.len()];
+    while let Some((index, timed)) = unknown.pop() {
+        let twin = unknown.iter().rfind(|(_, earlier)| earlier.operation == timed.operation);
+        twins[index] = twin.map(|(twin, _)| *twin);
+    }
+    twins
+}
+
+fn contains(set: &[u64], operation: usize) -> bool {
+    set[operation / 64] & (1 << (operation % 64)) != 0
 }
 
 /// Adds an operation to a set, or removes the operation if the set contains it. The set has one bit
@@ -186,7 +209,7 @@ mod tests {
     use crate::rng::Rng;
 
     /// An operation on a register: it writes a value, or reads one.
-    #[derive(Clone, Copy, Debug)]
+    #[derive(Clone, Copy, Debug, PartialEq)]
     enum Access {
         Write(u8),
         Read(u8),
@@ -213,7 +236,8 @@ mod tests {
     #[test]
     fn the_search_agrees_with_a_trial_of_all_orders() {
         let (mut random, mut possible) = (Rng::new(1), 0);
-        for _ in 0..3_000 {
+        for round in 0..3_000 {
+            let unknown_one_in = [6, 2][round % 2];
             let operations: Vec<Timed<Access>> = (0..random.below(7))
                 .map(|_| {
                     let called = random.below(10);
@@ -221,7 +245,8 @@ mod tests {
                     let is_write = random.below(2) == 0;
                     Timed {
                         called,
-                        returned: (random.below(6) > 0).then(|| called + random.below(6)),
+                        returned: (random.below(unknown_one_in) > 0)
+                            .then(|| called + random.below(6)),
                         operation: if is_write {
                             Access::Write(value)
                         } else {
@@ -237,6 +262,19 @@ mod tests {
             possible += usize::from(expected);
         }
         assert!((500..2_500).contains(&possible), "{possible} of 3,000 were possible");
+    }
+
+    #[test]
+    fn many_equal_writes_of_unknown_outcome_each_happen_at_most_once() {
+        for (reads, expected) in [(40, Verdict::Ordered), (41, Verdict::Impossible)] {
+            let unknown = Timed { called: 0, returned: None, operation: Access::Write(0) };
+            let mut operations = vec![unknown; 40];
+            for (called, operation) in (1..).zip([Access::Write(1), Access::Read(0)].repeat(reads))
+            {
+                operations.push(Timed { called, returned: Some(called), operation });
+            }
+            assert_eq!(find_order(&operations, 0, step, Duration::from_secs(60)), expected);
+        }
     }
 
     #[test]
