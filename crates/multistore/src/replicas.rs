@@ -196,6 +196,7 @@ impl NodeStores {
         let observer = SealObserver { group: id, changes: Arc::clone(&self.changes) };
         let condition = self.maintenance.repairs.condition(id, replica.id);
         let account = self.node.budget.account(id.0);
+        account.set_name(&store.name);
         let archive = self.archive.clone();
         let opening = spawn_blocking(move || {
             let data = node.storage.group(id)?;

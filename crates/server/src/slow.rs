@@ -74,7 +74,7 @@ impl SlowCalls {
             "time spent" = ?duration,
             remote = from,
             "response type" = path,
-            store = account.map(Account::name),
+            store = account.map(Account::name).filter(|name| !name.is_empty()),
             left_out,
             "request stats"
         );

@@ -55,7 +55,7 @@ impl Node {
     }
 
     /// Whether a damaged replica is left. A replica can stop before its first write. If its store
-    /// is purged while the node is down, the node has nothing to destroy.
+    /// is then purged, the restarted node has nothing to destroy.
     pub(super) fn has_damage(&self, catalog: &Reader) -> bool {
         self.identity.damaged.keys().any(|group| {
             catalog.store(*group).is_some()

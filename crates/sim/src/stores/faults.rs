@@ -131,7 +131,7 @@ impl World {
         let keeps_data = |store: &Store| store.place_count > 2 && can_lose(store);
         let (members, nodes) = (&self.context.run.members, self.context.checks.catalog.nodes());
         nodes.iter().filter(|node| node.is_usable()).count() >= 3
-            && self.nodes.iter().all(|node| node.identity.damaged.is_empty())
+            && self.nodes.iter().all(|node| !node.has_damage(&self.context.checks.catalog))
             && members.at(members.newest()).values().all(|member| member.votes)
             && self.context.checks.needed(CATALOG).is_some_and(|mut needed| needed.all(affords))
             && self.context.checks.catalog.stores().iter().all(|store| keeps_data(store))
