@@ -115,7 +115,11 @@ impl World {
     }
 
     fn drill_transfer(&mut self, others: &[u64]) -> Result<(), Violation> {
-        let Some(target) = others.first().copied() else { return Ok(()) };
+        // A node whose disk was recently slow hands the leadership back.
+        let keeps = |node: &u64| {
+            self.node(*node).life.as_ref().is_some_and(|life| !life.host.has_slow_disk())
+        };
+        let Some(target) = others.iter().copied().find(keeps) else { return Ok(()) };
         self.hand_over(target)?;
         self.run_until(self.context.now + self.elections(2))?;
         match self.leader() {
