@@ -177,6 +177,7 @@ impl<S: Scenario> Node<S> {
             looks_again: false,
             room: Room::default(),
             pool: Pool::default(),
+            effects: VecDeque::new(),
             catchups: VecDeque::new(),
             catchup_busy: false,
             transfers: SnapshotTransfers::new(options.serve_bytes_per_second)

@@ -49,16 +49,17 @@ impl<S: Scenario> Node<S> {
 
     /// Executes the effects that the node's `Host` returns.
     pub(crate) fn drain(&mut self, context: &mut Context<S>) -> Result<(), Violation> {
-        let mut effects = Vec::new();
         if let Some(life) = &mut self.life {
+            let mut effects = Vec::new();
             life.host.drain(&mut effects);
+            life.effects.extend(effects);
             let counted = life.host.counters();
             context.counters.resumed += counted.fetches_resumed - life.resumed;
             context.counters.begun_anew += counted.fetches_anew - life.begun_anew;
             (life.resumed, life.begun_anew) = (counted.fetches_resumed, counted.fetches_anew);
         }
         let mut packets = Vec::new();
-        for effect in effects {
+        while let Some(effect) = self.life.as_mut().and_then(|life| life.effects.pop_front()) {
             if let HostEffect::Send { to, packet } = effect {
                 packets.push((to, packet));
             } else {

@@ -65,6 +65,9 @@ pub(crate) struct Life<S: Scenario> {
     pub(crate) proposals: u64,
     pub(crate) barriers: u64,
     pub(crate) host: Host,
+    /// The host's effects that are not executed yet. An effect can cause a new input, whose effects
+    /// must not overtake these.
+    pub(crate) effects: VecDeque<HostEffect>,
     pub(crate) log: Wal,
     /// The time of the scheduled tick.
     pub(crate) tick_at: SimTime,
