@@ -48,6 +48,10 @@ const TRANSACTIONS: &str = "--transactions";
 /// The names with which the simulator reports failed assertions of the tested code.
 const ASSERTIONS: &[&str] = &["panic", "broken invariant of a core", "misused log"];
 
+/// A mutant, and a checker whose reports about it prove nothing. This mutant writes no checkpoint,
+/// so the limit on unsaved data slows it down even without faults.
+const SIDE_EFFECT: (&str, &str) = ("log-cut-before-state-is-persisted", "liveness");
+
 /// Deliberate bugs that the simulator rarely finds, because each needs an unlikely sequence of
 /// events. The engine's own tests detect them instead. The sequences are:
 ///
@@ -65,6 +69,12 @@ struct Seen {
     seed: u64,
     checker: String,
     what: String,
+}
+
+impl Seen {
+    fn is_side_effect_of(&self, mutant: &str) -> bool {
+        (mutant, self.checker.as_str()) == SIDE_EFFECT
+    }
 }
 
 impl Default for Args {
@@ -128,7 +138,8 @@ fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Resu
         let began = Instant::now();
         if !simulator.contains(&TRANSACTIONS) {
             let calm = output(simulate().args(["--mutant", name, "--calm", "--seeds", "0..3"]))?;
-            ensure!(seen(&calm).is_none(), "{name} fails even without faults:\n{calm}");
+            let needs_faults = seen(&calm).is_none_or(|seen| seen.is_side_effect_of(name));
+            ensure!(needs_faults, "{name} fails even without faults:\n{calm}");
         }
         if SHOWN_BY_THE_SUITE.contains(&(engine, name)) {
             suite(engine)?;
@@ -182,7 +193,11 @@ fn hunt(simulate: &dyn Fn() -> Command, name: &str, args: &Args) -> Result<Optio
         let said = output(command.args(["--threads", &args.threads.to_string()]))?;
         match seen(&said) {
             None => return Ok(None),
-            Some(seen) if ASSERTIONS.contains(&seen.checker.as_str()) => from = seen.seed + 1,
+            Some(seen)
+                if ASSERTIONS.contains(&seen.checker.as_str()) || seen.is_side_effect_of(name) =>
+            {
+                from = seen.seed + 1
+            }
             Some(found) => {
                 // Run the same seed without the deliberate bug. If that run fails too, the bug did
                 // not cause the violation.
