@@ -394,10 +394,14 @@ impl Mutant {
 
     /// Whether only Raft can have the bug. The same behaviour is correct in Paxos. In Paxos, a
     /// configuration takes effect only after it is chosen, and a new leader can accept a membership
-    /// change immediately.
+    /// change immediately. Paxos also writes a record with each snapshot, and the sync of this
+    /// record covers the reset of the log.
     #[must_use]
     pub fn is_of_raft(self) -> bool {
-        matches!(self, Self::ConfigActiveOnApply | Self::ChangeBeforeOwnTerm)
+        matches!(
+            self,
+            Self::ConfigActiveOnApply | Self::ChangeBeforeOwnTerm | Self::SwitchedBeforeReset
+        )
     }
 
     /// Whether this bug is selected.
