@@ -144,12 +144,14 @@ impl Paxos {
         }
     }
 
-    /// Puts the leader to sleep as soon as all followers on live nodes have reported that they are
-    /// asleep.
+    /// Puts the leader to sleep as soon as all followers that answer or are on live nodes have
+    /// reported that they sleep.
     pub(crate) fn sleep_if_followers_sleep(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let sleeps = |(replica, peer): (ReplicaId, &Peer)| {
-            !self.is_alive(replica) || leader.idle_progress.is_granted(peer.contact.sleeps_since)
+            let is_present =
+                self.is_alive(replica) || peer.contact.is_active(self.now, &self.settings);
+            !is_present || leader.idle_progress.is_granted(peer.contact.sleeps_since)
         };
         let asks = leader.idle_progress.asks();
         if asks && leader.peers.iter().all(sleeps) && self.is_idle(leader) {

@@ -74,6 +74,7 @@ macro_rules! conformance {
                     a_leader_waits_until_woken_followers_sleep_again
                     a_group_whose_answers_take_long_sleeps
                     a_group_stays_awake_while_a_replica_is_behind
+                    a_leader_stays_awake_for_a_replica_that_answers_from_a_silent_node
                     a_sleeping_group_accepts_transfers_and_membership_changes
                     late_reports_about_live_nodes_wake_no_replica
                     a_node_that_returns_from_silence_wakes_the_leader

@@ -253,6 +253,25 @@ pub fn a_group_stays_awake_while_a_replica_is_behind(engine: Engine) {
     assert_eq!(cluster.nodes[&replica(3)].delivered, cluster.nodes[&replica(1)].delivered);
 }
 
+/// A new replica knows no members yet, so its node may send no heartbeats. The replica still needs
+/// the leader. Here, the answer of replica 2 arrives before replica 3 reports that it sleeps.
+pub fn a_leader_stays_awake_for_a_replica_that_answers_from_a_silent_node(engine: Engine) {
+    let mut cluster = Cluster::with(engine, 3, 0, 1, settings());
+    cluster.elect_this(replica(1));
+    let alive_until = cluster.now.after(ELECTION * 100);
+    for (to, node) in [(1, 3), (3, 1)] {
+        let report = Input::Peer { node: NodeId(node), epoch: Epoch(1), alive_until };
+        cluster.input(replica(to), report).unwrap();
+    }
+    for _ in 0..30 {
+        cluster.run(HEARTBEAT);
+        assert!(!sleeps(&cluster, replica(1)));
+    }
+    cluster.crash(replica(2));
+    cluster.run(ELECTION * 2);
+    assert!(all_sleep(&cluster));
+}
+
 pub fn a_sleeping_group_accepts_transfers_and_membership_changes(engine: Engine) {
     let mut cluster = asleep(engine, 3);
     cluster.transfer(replica(1), replica(2)).unwrap();

@@ -44,6 +44,8 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///    follower reports to the leader that it sleeps.
 /// 2. A leader sleeps only after it has asked all followers to sleep, and every follower on a live
 ///    node has reported that it sleeps. Together with the leader, these followers must be a quorum.
+///    The leader also waits for each follower that has answered within an election timeout. A new
+///    replica knows no members yet, so its node may send no heartbeats.
 /// 3. A sleeping replica treats another replica as alive as long as the host reports the other
 ///    replica's node as alive. So a sleeping follower ignores candidates, and a sleeping leader
 ///    does not step down, although no heartbeats are sent.
