@@ -171,23 +171,23 @@ impl Store {
     }
 
     /// The nodes that serve the store, except the node `asker`. A new replica is included only
-    /// after it has received the data.
+    /// after it has received the data. Leaving replicas serve until their removal, and come last.
     ///
     /// Each asker gets the list in another rotation, so that not all nodes ask the same replica
     /// first.
     #[must_use]
     pub fn served_elsewhere(&self, asker: u64) -> Vec<u64> {
-        let serving = |replicas: &[Replica]| -> Vec<u64> {
-            let voting = replicas.iter().filter(|replica| !self.arriving.contains(&replica.id));
-            voting.map(|replica| replica.node).filter(|node| *node != asker).collect()
-        };
-        let mut nodes = serving(&self.replicas);
-        if nodes.is_empty() {
-            // The new replicas have no data yet. So the old replicas still serve the store.
-            nodes = serving(&self.leaving);
+        let mut nodes = Vec::new();
+        for replicas in [&self.replicas, &self.leaving] {
+            let start = nodes.len();
+            for replica in replicas.iter().filter(|replica| !self.arriving.contains(&replica.id)) {
+                if replica.node != asker && !nodes.contains(&replica.node) {
+                    nodes.push(replica.node);
+                }
+            }
+            let added = &mut nodes[start..];
+            added.rotate_left(asker as usize % added.len().max(1));
         }
-        let first = asker as usize % nodes.len().max(1);
-        nodes.rotate_left(first);
         nodes
     }
 

@@ -54,10 +54,15 @@ impl NodeStores {
         let mut members = store.served_elsewhere(self.place.node);
         // A member answers only after its own disk has the entry, even if it does not lead.
         members.sort_by_cached_key(|member| self.handle.is_yielding(NodeId(*member)));
-        // If all replicas move at once, the new ones serve before the catalog shows this.
-        if store.replicas.iter().all(|replica| store.arriving.contains(&replica.id)) {
-            let arriving = store.replicas.iter().map(|replica| replica.node);
-            members.extend(arriving.filter(|node| *node != self.place.node));
+        // New replicas serve before the catalog shows this. If they are a quorum, they can be the
+        // only ones that serve.
+        let arriving = store.replicas.iter().filter(|of| store.arriving.contains(&of.id));
+        if 2 * arriving.clone().count() > store.replicas.len() {
+            for replica in arriving {
+                if replica.node != self.place.node && !members.contains(&replica.node) {
+                    members.push(replica.node);
+                }
+            }
         }
         members
     }

@@ -17,7 +17,7 @@ use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
@@ -25,8 +25,7 @@ use conclave_auth::Secured;
 use conclave_backend::Stores;
 use conclave_catalog::STORES_MAX;
 use conclave_config::Config;
-use conclave_runtime::answers::Relayed;
-use conclave_runtime::answers::trailers;
+use conclave_runtime::answers::{Relayed, trailers};
 use conclave_services::StoreHost;
 use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use http::uri::{Authority, Scheme, Uri};
@@ -37,6 +36,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -66,6 +66,10 @@ const REST_MAX: Duration = Duration::from_secs(5);
 /// After a failed attempt to connect, the pause is `REST_FACTOR` times the duration of the attempt.
 /// An attempt to reach a restarting member fails immediately, so the pause is short in this case.
 const REST_FACTOR: u32 = 20;
+
+/// Time between two attempts to connect during a pause. A member that was only slow, for example at
+/// its start, gets calls again as soon as it answers.
+const REDIAL_PAUSE: Duration = Duration::from_millis(250);
 
 /// Maximum number of unread bytes on a connection to another member. This is the highest value that
 /// HTTP/2 allows. With a lower value, a client that reads slowly could stop the calls of other
@@ -98,13 +102,27 @@ pub(super) struct Forwarding {
     failed: Arc<Failed>,
 }
 
-/// For each store, the last member that failed to answer. The next call to the store first tries
-/// the member that follows the failed one in the store's list of members. So one damaged replica
-/// cannot make all calls fail.
+/// For each store, the members whose last call has failed, in the order of these failures. The next
+/// call to the store tries them last. So damaged replicas cannot make all calls fail.
 #[derive(Default)]
-struct Failed(Mutex<HashMap<String, u64>>);
+struct Failed(Mutex<HashMap<String, Vec<u64>>>);
 
 impl Failed {
+    /// Moves the failed members to the end. Returns whether there are any.
+    fn sort(&self, store: &str, members: &mut [u64]) -> bool {
+        let mut failed = self.0.lock();
+        let Some(failed) = failed.get_mut(store) else { return false };
+        failed.retain(|member| members.contains(member));
+        members.sort_by_key(|member| failed.iter().position(|other| other == member));
+        !failed.is_empty()
+    }
+
+    fn forget(&self, store: &str, member: u64) {
+        if let Some(failed) = self.0.lock().get_mut(store) {
+            failed.retain(|other| *other != member);
+        }
+    }
+
     fn remember(&self, store: &str, member: u64) {
         let mut failed = self.0.lock();
         // The deletion of a store does not remove its entry. So clear the map when it has
@@ -112,7 +130,9 @@ impl Failed {
         if failed.len() >= STORES_MAX {
             failed.clear();
         }
-        failed.insert(store.to_owned(), member);
+        let failed = failed.entry(store.to_owned()).or_default();
+        failed.retain(|other| *other != member);
+        failed.push(member);
     }
 }
 
@@ -146,10 +166,7 @@ impl Forwarding {
         if head_bytes(request.headers()) + uri_bytes > HEAD_BYTES_MAX {
             return Some(Status::from(EtcdError::RequestTooLarge).into_http());
         }
-        let failed = self.failed.0.lock().get(store).copied();
-        if let Some(at) = members.iter().position(|member| Some(*member) == failed) {
-            members.rotate_left(at + 1);
-        }
+        let has_failed = self.failed.sort(store, &mut members);
         for member in members {
             let connection = Arc::clone(self.connections.lock().entry(member).or_default());
             // The open connection may have just ended. In this case, the first attempt fails
@@ -166,6 +183,8 @@ impl Forwarding {
                         let status = Status::from_header_map(response.headers());
                         if status.is_some_and(|status| status.code() == Code::Unavailable) {
                             self.failed.remember(store, member);
+                        } else if has_failed {
+                            self.failed.forget(store, member);
                         }
                         let (store, failed) = (store.to_owned(), Arc::clone(&self.failed));
                         let answer =
@@ -199,24 +218,44 @@ impl Forwarding {
         {
             let mut opening = self.opening.lock();
             while opening.try_join_next().is_some() {}
-            opening.spawn(async move {
-                // Sending fails if the call has given up. The next call then uses the connection.
-                let _ = opened.send(open(&*stores, &http, member, state).await);
-            });
+            opening.spawn(async move { open(&*stores, &http, member, state, opened).await });
         }
         sender.await.ok()?
     }
 }
 
-/// Opens a connection to a member, and records the result in `state`.
+/// Opens a connection to a member, and reports the result to `state` and `opened`. After a failure,
+/// the attempts continue during the pause, but no call waits for them.
 async fn open(
     stores: &dyn Stores,
     http: &Builder<TokioExecutor>,
     member: u64,
     mut state: OwnedMutexGuard<State>,
-) -> Option<SendRequest<CallBody>> {
-    *state = State::default();
+    opened: oneshot::Sender<Option<SendRequest<CallBody>>>,
+) {
     let began = Instant::now();
+    let open = dial(stores, http, member).await;
+    let rests_until = open.is_none().then(|| Instant::now() + rest_after(began.elapsed()));
+    *state = State { open: open.clone(), rests_until };
+    let connection = Arc::clone(OwnedMutexGuard::mutex(&state));
+    drop(state);
+    // Sending fails if the call has given up. The next call then uses the connection.
+    let _ = opened.send(open);
+    while rests_until.is_some_and(|until| Instant::now() + REDIAL_PAUSE < until) {
+        sleep(REDIAL_PAUSE).await;
+        if let open @ Some(_) = dial(stores, http, member).await {
+            *connection.lock().await = State { open, rests_until: None };
+            return;
+        }
+    }
+}
+
+/// Makes one attempt to connect to a member.
+async fn dial(
+    stores: &dyn Stores,
+    http: &Builder<TokioExecutor>,
+    member: u64,
+) -> Option<SendRequest<CallBody>> {
     let connecting = async {
         let stream = stores.tunnel(member).await?;
         let (mut sender, connection) = http.handshake(TokioIo::new(stream)).await?;
@@ -230,14 +269,10 @@ async fn open(
         sender.send_request(probe).await?;
         Ok::<_, Box<dyn Error + Send + Sync>>(sender)
     };
-    match connecting.await {
-        Ok(sender) => state.open = Some(sender),
-        Err(error) => {
-            tracing::debug!(member = format_args!("{member:x}"), %error, "cannot forward calls");
-            state.rests_until = Some(Instant::now() + rest_after(began.elapsed()));
-        }
-    }
-    state.open.clone()
+    let connected = connecting.await.inspect_err(|error| {
+        tracing::debug!(member = format_args!("{member:x}"), %error, "cannot forward calls");
+    });
+    connected.ok()
 }
 
 /// The pause after a failed attempt to connect. `attempt` is the duration of the attempt.
@@ -331,11 +366,11 @@ mod tests {
     use conclave_transport::Stream;
     use hyper::{server::conn::http2, service::service_fn};
     use tokio::io::duplex;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::timeout;
 
     use super::*;
 
-    /// A member that closes each tunnel without an answer.
+    /// A member that closes its first tunnel without an answer.
     const STARTING: u64 = 1;
 
     /// Needs two seconds to open a tunnel. Records the member of each tunnel.
@@ -349,9 +384,10 @@ mod tests {
             Box::pin(async move {
                 sleep(Duration::from_secs(2)).await;
                 let (near, far) = duplex(1 << 16);
+                let is_starting = member == STARTING && !self.0.lock().contains(&member);
                 self.0.lock().push(member);
                 tokio::spawn(async move {
-                    if member == STARTING {
+                    if is_starting {
                         return sleep(Duration::from_millis(10)).await;
                     }
                     let answer =
@@ -418,6 +454,25 @@ mod tests {
         let answer = forwarding.forward("a", vec![STARTING, 7], forwarded("/a.B/C", &[])).await;
         assert!(Status::from_header_map(answer.unwrap().headers()).is_none());
         assert_eq!(*tunnels.0.lock(), [STARTING, 7]);
+        sleep(Duration::from_millis(300)).await;
+        let answer = forwarding.forward("a", vec![STARTING], forwarded("/a.B/C", &[])).await;
+        assert!(answer.is_some(), "the pause ends when the member answers");
+    }
+
+    #[test]
+    fn members_that_have_failed_come_last_until_they_answer() {
+        let failed = Failed::default();
+        let order = || {
+            let mut members = [1, 2, 3];
+            failed.sort("a", &mut members);
+            members
+        };
+        for (member, expected) in [(2, [1, 3, 2]), (1, [3, 2, 1]), (3, [2, 1, 3]), (2, [1, 3, 2])] {
+            failed.remember("a", member);
+            assert_eq!(order(), expected);
+        }
+        failed.forget("a", 2);
+        assert_eq!(order(), [2, 1, 3]);
     }
 
     fn forwarded(uri: &str, headers: &[(&'static str, &'static str)]) -> Request<CallBody> {

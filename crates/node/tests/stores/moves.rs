@@ -156,6 +156,22 @@ async fn a_store_stays_available_while_its_only_replica_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaving_replicas_get_calls_while_the_replica_that_stays_is_down() {
+    let mut cluster = Cluster::start(4).await;
+    cluster.create(0, "a").await;
+    let store = cluster.stores(0).catalog().await.reader.named("a").unwrap();
+    let (other, staying) = (cluster.without_replica("a").await, store.replicas[2]);
+    let leaving = cluster.open(cluster.index_of(store.replicas[0].node), "a").await;
+    // The new membership would have no quorum, so the move does not end.
+    cluster.stop(cluster.index_of(staying.node)).await;
+    cluster.wait_for_catalog(other).await;
+    get(&leaving, "k").await;
+    let (group, version, places) = (store.group, store.version, vec![staying.place()]);
+    cluster.stores(other).change(Command::Move { group, version, places }).await.unwrap();
+    cluster.plain_client(other, "a").put("k").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_replicas_of_a_lost_member_are_replaced_until_it_returns() {
     let repair_after = Some(Duration::from_secs(1));
     let mut cluster = Cluster::start_with(4, |config| config.repair_after = repair_after).await;
