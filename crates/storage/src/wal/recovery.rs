@@ -5,6 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -20,6 +21,10 @@ use super::{
     segment::{self, Named, Segment},
 };
 use crate::{Disk, LogError, is_destroyed};
+
+/// The time after which the first segment of a new log is urgent. The disk prepares a segment as
+/// background work, which takes many seconds on a busy machine. But the start waits for this one.
+const FIRST_SEGMENT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The position after the last valid frame, and the LSN of the frame that was expected there.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +65,9 @@ pub(super) fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<(u64, Sta
             disk.remove(name).map_err(io("removal of an unused file"))?;
         }
         let stamp = Stamp { log_id, segment: 1 };
-        let first = segment::create(disk, stamp, options.segment_bytes, None, &|| false)?;
+        let began = Instant::now();
+        let is_urgent = || began.elapsed() >= FIRST_SEGMENT_PATIENCE;
+        let first = segment::create(disk, stamp, options.segment_bytes, None, &is_urgent)?;
         segments.push(Arc::new(first));
         let mut replay = Replay::new(log_id, 1);
         replay.usage.begin_segment();
