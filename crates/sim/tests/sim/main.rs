@@ -164,14 +164,12 @@ mod mutants {
     /// moves a bug to a later seed, the test still finds the bug.
     fn first_seed(mutant: Mutant) -> u64 {
         match mutant {
-            Mutant::WaitingCommandAppliedTwice
-            | Mutant::PutLeavesLeaseFree
-            | Mutant::QuotaCheckedAtFinish => 8002,
-            Mutant::ReadPassesLocks => 8004,
-            Mutant::SealEndsParts => 8007,
-            Mutant::ExpiryPassesLocks => 8010,
-            Mutant::WaitsForSilentMember => 8017,
-            Mutant::PurgeDoesNotWait => 8027,
+            Mutant::QuotaCheckedAtFinish => 8002,
+            Mutant::WaitingCommandAppliedTwice => 8004,
+            Mutant::PutLeavesLeaseFree => 8005,
+            Mutant::ReadPassesLocks | Mutant::SealEndsParts => 8007,
+            Mutant::ExpiryPassesLocks => 8011,
+            Mutant::WaitsForSilentMember | Mutant::PurgeDoesNotWait => 8028,
             _ => 8000,
         }
     }
