@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_api::{
     authpb::{Permission, permission::Type},
     conclave::v1::{
@@ -117,7 +117,8 @@ impl Trial {
         let (client, began) = (self.client()?, Instant::now());
         let list = |way, request| async move { NodesClient::new(way).list(request).await };
         loop {
-            let mut nodes = client.ask(ListNodesRequest {}, list).await?.nodes;
+            let listed = client.ask(ListNodesRequest {}, list).await;
+            let mut nodes = listed.context("listing the nodes")?.nodes;
             nodes.retain(|of| of.arriving + of.leaving > 0 || (of.draining && of.replicas > 0));
             if nodes.is_empty() {
                 return Ok(());

@@ -11,6 +11,9 @@
 //!
 //! If a barrier fails because there is no leader, the barrier is started again. The retries have no
 //! time limit, so callers must set their own timeout.
+//!
+//! A barrier without an answer becomes *overdue*, and another barrier starts. The first answer
+//! counts. Otherwise, no read would succeed while all answers are slow.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -51,6 +54,8 @@ pub(crate) const ROUNDS_MAX: usize = 3;
 /// Time without an answer after which a read barrier is started again, because its messages may be
 /// lost.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// Maximum number of overdue barriers whose answers still count.
+const OVERDUE_MAX: usize = 64;
 
 /// The result of [`ReadGate::enter`] for a reader that must wait for a read barrier.
 #[derive(Debug)]
@@ -86,6 +91,8 @@ struct State {
     /// Whether a reader has the [`Baton`], and so must start the next barrier.
     baton: bool,
     rounds: BTreeMap<ReadId, Round>,
+    /// Barriers that had no answer within [`RETRY_AFTER`]. They began before all `rounds`.
+    overdue: BTreeMap<ReadId, Round>,
     /// Confirmed read barriers whose reads still wait. Each key is the slot that must be applied
     /// before the barrier's reads can be served.
     ready: BTreeMap<Slot, Round>,
@@ -170,7 +177,7 @@ impl ReadGate {
     /// applied.
     pub(crate) fn confirmed(self: &Arc<Self>, id: ReadId, at: Slot) {
         let mut state = self.state.lock();
-        let Some(round) = state.rounds.remove(&id) else { return };
+        let Some(round) = state.end(id) else { return };
         let mut baton = self.baton(&mut state);
         if at <= state.applied {
             state.release(round, &mut baton);
@@ -202,7 +209,9 @@ impl ReadGate {
     }
 
     fn may_begin(&self, state: &State) -> bool {
-        !state.gathering.is_empty() && state.rounds.len() < self.rounds_max && !state.paused
+        let must_retry = !state.overdue.is_empty() && state.rounds.is_empty();
+        let is_needed = must_retry || !state.gathering.is_empty();
+        is_needed && state.rounds.len() < self.rounds_max && !state.paused
     }
 
     fn begin(&self, mut state: MutexGuard<'_, State>, now: Time) {
@@ -219,7 +228,7 @@ impl ReadGate {
 
     pub(crate) fn failed(&self, id: ReadId, why: ReadError) {
         let mut state = self.state.lock();
-        let Some(Round { readers, .. }) = state.rounds.remove(&id) else { return };
+        let Some(Round { readers, .. }) = state.end(id) else { return };
         if why == ReadError::Busy {
             state.readers -= readers.len();
             for reader in readers {
@@ -254,26 +263,22 @@ impl ReadGate {
         while let Some(round) =
             state.rounds.first_entry().filter(|round| now.since(round.get().began) >= RETRY_AFTER)
         {
-            let Round { readers, .. } = round.remove();
-            state.gathering.extend(readers);
+            let (id, round) = round.remove_entry();
+            state.overdue.insert(id, round);
         }
-        let before = state.gathering.len();
-        state.gathering.retain(|reader| !reader.is_closed());
-        state.readers -= before - state.gathering.len();
-        let mut left = 0;
-        for Round { readers, .. } in state.ready.values_mut() {
-            let before = readers.len();
-            readers.retain(|reader| !reader.is_closed());
-            left += before - readers.len();
+        let State { readers: count, gathering, overdue, ready, .. } = &mut *state;
+        let started = overdue.values_mut().chain(ready.values_mut());
+        for readers in started.map(|round| &mut round.readers).chain([gathering]) {
+            *count -= readers.extract_if(.., |reader| reader.is_closed()).count();
         }
-        state.readers -= left;
+        state.trim_overdue();
         self.begin(state, now);
     }
 
     /// Whether [`tick`](Self::tick) has anything to do.
     pub(crate) fn is_waiting(&self) -> bool {
         let state = self.state.lock();
-        !state.gathering.is_empty() || !state.rounds.is_empty() || !state.ready.is_empty()
+        state.paused || state.readers > 0 || !state.rounds.is_empty() || !state.ready.is_empty()
     }
 
     pub(crate) fn fail_all(&self) {
@@ -288,6 +293,27 @@ impl ReadGate {
 }
 
 impl State {
+    /// Removes a barrier that has an answer. The result also has the readers of earlier overdue
+    /// barriers, because this barrier is at least as fresh as theirs.
+    fn end(&mut self, id: ReadId) -> Option<Round> {
+        let mut round = self.rounds.remove(&id).or_else(|| self.overdue.remove(&id))?;
+        while let Some(earlier) = self.overdue.first_entry().filter(|entry| *entry.key() < id) {
+            round.readers.extend(earlier.remove().readers);
+        }
+        self.trim_overdue();
+        Some(round)
+    }
+
+    /// Forgets the overdue barriers that no reader can use, and the oldest ones above the limit.
+    fn trim_overdue(&mut self) {
+        while let Some((_, oldest)) = self.overdue.first_key_value()
+            && (oldest.readers.is_empty() || self.overdue.len() > OVERDUE_MAX)
+            && let Some((_, oldest)) = self.overdue.pop_first()
+        {
+            self.gathering.extend(oldest.readers);
+        }
+    }
+
     /// Releases the readers of a barrier after the entries that the barrier requires are applied.
     /// The first reader that still waits gets the baton, and so starts the next barrier.
     ///
@@ -481,10 +507,53 @@ mod tests {
         gate.tick(Time(1));
         gate.tick(Time(1).after(RETRY_AFTER));
         assert_eq!(*begun.lock(), [1, 2, 3].map(ReadId));
-        gate.confirmed(ReadId(2), Slot(0));
-        assert!(read.try_recv().is_err(), "the late answer is for a barrier that was replaced");
         gate.confirmed(ReadId(3), Slot(0));
-        assert!(read.try_recv().is_ok());
+        assert!(read.try_recv().is_ok() && !gate.is_waiting());
+    }
+
+    #[test]
+    fn a_late_answer_serves_only_the_reads_that_arrived_before_its_barrier() {
+        // With 2, the first barrier is lost, and its repetition is slow.
+        for answered in [1, 2] {
+            let (gate, _) = gate(0, 8);
+            let (mut early, _) = enter(&gate).unwrap();
+            let began = clock::now();
+            gate.tick(began.after(RETRY_AFTER));
+            let (mut late, _) = enter(&gate).unwrap();
+            gate.tick(began.after(2 * RETRY_AFTER));
+            gate.tick(began.after(3 * RETRY_AFTER));
+            gate.confirmed(ReadId(answered), Slot(0));
+            assert!(early.try_recv().is_ok() && late.try_recv().is_err());
+            gate.confirmed(ReadId(3), Slot(0));
+            assert!(late.try_recv().is_ok());
+        }
+    }
+
+    #[test]
+    fn a_failed_repetition_without_readers_does_not_stop_later_reads() {
+        let (gate, _) = gate(0, 8);
+        let (_read, _) = enter(&gate).unwrap();
+        gate.tick(clock::now().after(RETRY_AFTER));
+        gate.confirmed(ReadId(1), Slot(0));
+        gate.failed(ReadId(2), ReadError::NoLeader);
+        assert!(gate.is_waiting(), "only a tick ends the pause");
+        gate.tick(clock::now());
+        assert!(!gate.is_waiting() && enter(&gate).unwrap().1.is_some());
+    }
+
+    #[test]
+    fn overdue_barriers_are_bounded_and_end_with_their_readers() {
+        let (gate, begun) = gate(0, 1);
+        let (read, _) = enter(&gate).unwrap();
+        let began = clock::now();
+        for retry in 1..200 {
+            gate.tick(began.after(retry * RETRY_AFTER));
+            assert!(gate.state.lock().overdue.len() <= OVERDUE_MAX);
+        }
+        drop(read);
+        gate.tick(began.after(200 * RETRY_AFTER));
+        assert_eq!(begun.lock().len(), 200);
+        assert!(!gate.is_waiting() && enter(&gate).is_ok());
     }
 
     #[test]
