@@ -193,7 +193,7 @@ pub(crate) struct Across {
     /// Whether locks were released since the last [`Report`] to the store's observers.
     has_released: bool,
     /// Whether the last [`Report`] to the store's observers said that transactions are pending.
-    was_pending: bool,
+    pub(super) was_pending: bool,
     /// Whether the state may have changed since the last [`Report`] to the store's observers.
     is_unreported: bool,
     /// Whether the state may have changed since the last checkpoint.

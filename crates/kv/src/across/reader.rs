@@ -116,6 +116,11 @@ impl Reader {
     #[must_use]
     pub fn is_in_transactions(&self) -> bool {
         let state = self.shared.state.peek();
+        // In the middle of a batch, one part can have ended before the next one votes. The
+        // observers get no new notification after such a gap, so readers must not see it.
+        if state.across.as_ref().is_some_and(|across| across.was_pending) {
+            return true;
+        }
         let owners = state.across.as_ref().map(|across| across.owners()).unwrap_or_default();
         let has_part = owners.iter().any(|owner| owner.role == Role::Part && owner.vote.is_some());
         drop(state);

@@ -275,3 +275,24 @@ fn an_empty_part_holds_no_locks_but_keeps_its_promise() {
     assert_eq!(store.replica.reader.prepared().len(), 1);
     store.commit(txn(1), "failure");
 }
+
+/// The recovery stops watching a store that has no transactions. The store would not notify it
+/// again, because the locks never became free.
+#[test]
+fn a_store_stays_in_transactions_while_a_lock_passes_to_a_waiting_part() {
+    let mut store = Store::new();
+    store.prepared(txn(1), &writes("a", "1"));
+    let reader = store.replica.reader.clone();
+    let applying = std::thread::spawn(move || {
+        for next in 2..2_000 {
+            store.propose(across::prepare(txn(next), &writes("a", "1"), Patience::InTurn));
+            store.commit(txn(next - 1), "success");
+        }
+        store
+    });
+    while !applying.is_finished() {
+        assert!(reader.is_in_transactions());
+    }
+    applying.join().unwrap().commit(txn(1_999), "success");
+    assert!(!reader.is_in_transactions());
+}
