@@ -7,6 +7,7 @@
 //!
 //! Each engine runs with all mutants that apply to it. The mutants in the storage, the transport
 //! and the state machine run on both engines, because each engine uses these parts differently.
+//! The mutants of transactions across stores run once, because each store has a random engine.
 
 use std::path::Path;
 use std::process::Command;
@@ -39,7 +40,7 @@ pub(crate) struct Args {
 
 /// The simulator programs with their arguments. Each must find its own set of deliberate bugs.
 const SIMULATORS: [&[&str]; 3] =
-    [&["conclave-sim"], &["conclave-stores"], &["conclave-stores", TRANSACTIONS, "8"]];
+    [&["conclave-sim"], &["conclave-stores"], &["conclave-stores", TRANSACTIONS, "4"]];
 /// The simulator flag for transactions over several stores. The flag's value is the number of
 /// teams. A *team* is a set of clients that use the same keys. Concurrent transactions often
 /// conflict, so deliberate bugs in the transaction code appear even without injected faults.
@@ -53,15 +54,21 @@ const ASSERTIONS: &[&str] = &["panic", "broken invariant of a core", "misused lo
 const SIDE_EFFECT: (&str, &str) = ("log-cut-before-state-is-persisted", "liveness");
 
 /// Deliberate bugs that the simulator rarely finds, because each needs an unlikely sequence of
-/// events. The engine's own tests detect them instead. The sequences are:
+/// events. The tests of a crate detect them instead. Each line has the engine (`None` for both),
+/// the bug, the crate and its test program. The sequences are:
 ///
 /// - `truncated-reported-dropped`: another value overwrites the slot of a proposal, but the
 ///   proposal is still chosen later. In Paxos, this happens only if no replica that accepted the
 ///   other value takes part in the next two elections.
 /// - `late-heir-breaks-lease`: the target of a leadership transfer pauses before it starts its
 ///   election. During this pause, the old leader restarts and wins another election.
-const SHOWN_BY_THE_SUITE: &[(Engine, &str)] =
-    &[(Engine::Paxos, "truncated-reported-dropped"), (Engine::Paxos, "late-heir-breaks-lease")];
+/// - `expiry-waits`: the expiry of a lease waits for a transaction. During this wait, a new leader
+///   renews the lease.
+const SHOWN_BY_THE_SUITE: &[(Option<Engine>, &str, &str, &str)] = &[
+    (Some(Engine::Paxos), "truncated-reported-dropped", "conclave-paxos", "suite"),
+    (Some(Engine::Paxos), "late-heir-breaks-lease", "conclave-paxos", "suite"),
+    (None, "expiry-waits", "conclave-kv", "kv"),
+];
 
 /// A violation that a checker has reported for a mutant.
 #[derive(Debug, PartialEq, Eq)]
@@ -97,10 +104,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     ]))?;
     let built = workspace::target().join("release");
     let (mut caught, mut survived) = (0, 0);
-    for engine in
-        Engine::ALL.into_iter().filter(|engine| args.engine.is_none_or(|only| only == *engine))
-    {
-        for simulator in SIMULATORS {
+    for simulator in SIMULATORS {
+        let engines = match args.engine {
+            Some(only) => &[only][..],
+            None if simulator.contains(&TRANSACTIONS) => &[Engine::Raft],
+            None => &Engine::ALL,
+        };
+        for &engine in engines {
             let (seen, not_seen) = around(&built, simulator, engine, args)?;
             caught += seen;
             survived += not_seen;
@@ -127,6 +137,10 @@ fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Resu
     };
     let listed = output(simulate().arg("--mutants"))?;
     let names = listed.lines().filter(|name| args.only.as_ref().is_none_or(|only| only == name));
+    let names: Vec<&str> = names.collect();
+    if names.is_empty() {
+        return Ok((0, 0));
+    }
     // First check that the simulator reports no violation in the correct code. If it reported one,
     // its reports about deliberate bugs would prove nothing.
     let sound = output(
@@ -141,10 +155,13 @@ fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Resu
             let needs_faults = seen(&calm).is_none_or(|seen| seen.is_side_effect_of(name));
             ensure!(needs_faults, "{name} fails even without faults:\n{calm}");
         }
-        if SHOWN_BY_THE_SUITE.contains(&(engine, name)) {
-            suite(engine)?;
+        let rare = SHOWN_BY_THE_SUITE
+            .iter()
+            .find(|(only, rare, ..)| *rare == name && only.is_none_or(|only| only == engine));
+        if let Some((.., package, program)) = rare {
+            suite(package, program)?;
             caught += 1;
-            println!("{:<6}{name:<46} caught by the engine's own tests", engine.name());
+            println!("{:<6}{name:<46} caught by the tests of {package}", engine.name());
             continue;
         }
         let engine = engine.name();
@@ -167,21 +184,10 @@ fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Resu
     Ok((caught, survived))
 }
 
-/// Runs the mutant tests in the engine's own crate. These tests must detect the mutants.
-fn suite(engine: Engine) -> Result<()> {
-    let package = format!("conclave-{}", engine.name());
-    let tests = [
-        "test",
-        "--locked",
-        "--package",
-        &package,
-        "--features",
-        "mutants",
-        "--test",
-        "suite",
-        "mutants::",
-    ];
-    command::run(&mut command::cargo(tests))
+/// Runs the mutant tests of a crate. These tests must detect the mutants.
+fn suite(package: &str, program: &str) -> Result<()> {
+    let mut tests = command::cargo(["test", "--locked", "--features", "mutants"]);
+    command::run(tests.args(["--package", package, "--test", program, "mutants::"]))
 }
 
 /// Switches on the deliberate bug `name`, and tries seeds until a checker reports a violation.

@@ -74,7 +74,7 @@ fn a_lease_does_not_take_away_a_key_that_a_part_has_read() {
 /// The command that expires a lease must not wait for a transaction. During the wait, a new leader
 /// could renew the lease, and the command would then end the renewed lease.
 #[test]
-fn an_expiry_never_waits() {
+pub(super) fn an_expiry_never_waits() {
     let (mut store, granted) = leasing();
     put_with_lease(&mut store, "a");
     store.prepared(txn(1), &reads("a"));
