@@ -18,7 +18,7 @@ use crate::metadata::list;
 pub(crate) const COMMITS: [&str; 2] = ["c0fe8cc", "522afc4c"];
 
 /// Findings that are no new breaks, with the commit that they concern.
-const ACCEPTED: [(&str, &str); 10] = [
+const ACCEPTED: [(&str, &str); 15] = [
     // Programs must end a literal with `..Config::default()`, as the type's documentation says.
     ("c0fe8cc", "constructible_struct_adds_field: field Config.log_rotation"),
     // Structs with settings and the simulator's `Counters` can get new fields.
@@ -28,7 +28,12 @@ const ACCEPTED: [(&str, &str); 10] = [
     ("522afc4c", "constructible_struct_adds_field: field ShellConfig.budget"),
     ("c0fe8cc", "constructible_struct_adds_field: field ShellConfig.urgent_groups"),
     ("522afc4c", "constructible_struct_adds_field: field ShellConfig.urgent_groups"),
+    ("c0fe8cc", "constructible_struct_adds_field: field Config.archive"),
     ("522afc4c", "constructible_struct_adds_field: field Counters.repairs"),
+    ("c0fe8cc", "constructible_struct_adds_field: field Counters.false_hints"),
+    ("522afc4c", "constructible_struct_adds_field: field Counters.false_hints"),
+    ("c0fe8cc", "constructible_struct_adds_field: field Counters.yielding_syncs"),
+    ("522afc4c", "constructible_struct_adds_field: field Counters.yielding_syncs"),
     // The second release has the same findings, under the name `Front`.
     ("c0fe8cc", "auto_trait_impl_removed: type Server is no longer RefUnwindSafe,"),
     ("c0fe8cc", "auto_trait_impl_removed: type Server is no longer UnwindSafe,"),
