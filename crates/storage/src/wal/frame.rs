@@ -132,6 +132,11 @@ pub(super) fn at(segment: &[u8], at: usize, stamp: Stamp) -> Option<(Header, &[u
         .then_some((header, payload))
 }
 
+/// [`search`] examines a segment in pages of this size.
+const PAGE_BYTES: usize = 4 << 10;
+/// An empty page, and the rest of a header that would begin at its end.
+static ZEROS: [u8; PAGE_BYTES + HEADER_BYTES] = [0; PAGE_BYTES + HEADER_BYTES];
+
 /// Searches a segment for headers of frames whose LSN is at least `lsn_min`. The search starts at
 /// the offset `from`.
 ///
@@ -142,8 +147,15 @@ pub(super) fn search(
     stamp: Stamp,
     lsn_min: u64,
 ) -> impl Iterator<Item = (usize, Header)> + '_ {
-    (from.next_multiple_of(ALIGN_BYTES)..)
-        .step_by(ALIGN_BYTES)
+    // Most of a young segment is zeros. One comparison skips all headers that could begin in a
+    // page of zeros.
+    let may_have_header = move |page: &usize| {
+        segment.get(*page..*page + ZEROS.len()).is_none_or(|bytes| bytes != ZEROS)
+    };
+    (from.next_multiple_of(ALIGN_BYTES)..segment.len())
+        .step_by(PAGE_BYTES)
+        .filter(may_have_header)
+        .flat_map(|page| (page..page + PAGE_BYTES).step_by(ALIGN_BYTES))
         .map_while(move |at| segment.get(at..at + HEADER_BYTES).map(|bytes| (at, bytes)))
         .filter_map(move |(at, bytes)| {
             let bytes: &[u8; HEADER_BYTES] = bytes.try_into().ok()?;
@@ -202,5 +214,17 @@ mod tests {
         );
         assert_eq!(search(&bytes, 3, STAMP, 6).count(), 0);
         assert_eq!(search(&bytes, 72, STAMP, 1).count(), 0);
+    }
+
+    #[test]
+    fn a_search_finds_a_frame_at_every_place_between_pages_of_zeros() {
+        let frame = frame();
+        for at in (0..3 * PAGE_BYTES).step_by(ALIGN_BYTES) {
+            for zeros_after in [0, 2 * PAGE_BYTES] {
+                let bytes = [&vec![0; at], &frame[..HEADER_BYTES], &vec![0; zeros_after]].concat();
+                let found: Vec<usize> = search(&bytes, 0, STAMP, 5).map(|(at, _)| at).collect();
+                assert_eq!(found, [at]);
+            }
+        }
     }
 }

@@ -173,7 +173,11 @@ impl Replay {
         for (at, segment) in segments.iter().enumerate() {
             // It is safe to allocate this size: it comes from the segment's header, whose checksum
             // is already verified.
-            bytes.resize(usize::try_from(segment.size_bytes).unwrap_or(usize::MAX), 0);
+            let size_bytes = usize::try_from(segment.size_bytes).unwrap_or(usize::MAX);
+            if bytes.len() != size_bytes {
+                // Unlike `resize`, this gets its zeros from the allocator.
+                bytes = vec![0; size_bytes];
+            }
             segment
                 .file
                 .read_at(0, &mut bytes)
