@@ -20,11 +20,20 @@ async fn a_member_that_starts_sends_no_request_for_a_store_to_default() {
     let origin = "http://t1.stores.example:2379".parse().unwrap();
     let channel = Endpoint::from_shared(address).unwrap().origin(origin).connect_lazy();
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-    let put = tokio::spawn(async move { KvClient::new(channel).put(put).await });
+    let put = tokio::spawn(async move {
+        let mut kv = KvClient::new(channel);
+        loop {
+            let sent = Instant::now();
+            let Err(refusal) = kv.put(put.clone()).await else { return };
+            // A call waits two seconds for the catalog. On a busy machine, the start takes longer.
+            assert!(refusal.message().contains("does not know yet which store"), "{refusal}");
+            assert!(sent.elapsed() >= Duration::from_secs(2), "the call has not waited");
+        }
+    });
     // The request arrives before the member has a leader.
     sleep(Duration::from_millis(100)).await;
     cluster.start_all().await;
-    within("the member answers", put).await.unwrap().unwrap();
+    within("the member answers", put).await.unwrap();
     assert_eq!(get(&cluster.open(0, "default").await, "k").await, None);
     assert_eq!(get(&cluster.open(0, "t1").await, "k").await, Some("v".to_owned()));
 }
