@@ -54,7 +54,8 @@ pub(crate) struct DemoArgs {
 
 pub(crate) fn demo(args: &DemoArgs) -> Result<()> {
     let node = workspace::development_node()?;
-    let mut demo = command::cargo(["run", "-p", "conclave-benches", "--bin", "conclave-demo"]);
-    demo.arg("--").arg("--conclave").arg(node).arg(args.engine.flag());
+    workspace::build("--bin conclave-demo")?;
+    let mut demo = std::process::Command::new(workspace::target().join("debug/conclave-demo"));
+    demo.arg("--conclave").arg(node).arg(args.engine.flag());
     command::run(demo.args((args.show == Show::Stores).then_some("--stores")))
 }

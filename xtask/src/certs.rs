@@ -4,6 +4,7 @@
 //! cryptography libraries.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::Result;
 use xtask::{command, workspace};
@@ -31,17 +32,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Creates certificates for the servers and for each user. Also creates the certificate authority
 /// if it is missing.
 pub(crate) fn make(dir: &Path, hosts: &[String], users: &[String]) -> Result<()> {
-    let mut program = command::cargo([
-        "run",
-        "--quiet",
-        "-p",
-        "conclave-tls",
-        "--features",
-        "make",
-        "--example",
-        "certificates",
-        "--",
-    ]);
+    let mut program = Command::new(workspace::example("certificates")?);
+    program.current_dir(workspace::root());
     program.arg(dir).args(hosts.iter().flat_map(|host| ["--host", host])).args(users);
     command::run(&mut program)
 }

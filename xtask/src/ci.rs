@@ -1,9 +1,9 @@
-//! `cargo xtask ci`: runs the *gate*, which is the set of checks that every change must pass. All
-//! tests and programs come from one build, with the profile `test`. Only a failure of this build
-//! ends the gate early.
+//! `cargo xtask ci`: runs the *gate*, which is the set of checks that every change must pass. A
+//! failed stage does not stop the others.
 //!
-//! The tests with servers spend much of their time waiting. Meanwhile, the stages that only compile
-//! or compute run in the background, with the lowest priority.
+//! The gate first runs `cargo xtask test` alone, as a user does. The later tests with servers spend
+//! much of their time waiting. Meanwhile, the stages that only compile or compute run in the
+//! background, with the lowest priority.
 
 use std::process::Command;
 use std::thread;
@@ -12,8 +12,7 @@ use std::time::Instant;
 use anyhow::Result;
 use xtask::{command, skipped, workspace};
 
-use crate::clients;
-use crate::stages::{self, Ended, Stage};
+use crate::stages::{self, Stage};
 
 /// The runs of the simulator. Without `--once`, each seed runs twice, to check that runs are
 /// deterministic.
@@ -45,8 +44,6 @@ const EXAMPLES: [&str; 11] = [
     "transfer",
     "two_resources",
 ];
-/// Builds everything except the benchmarks, which only clippy checks.
-const BUILD: &str = "build --locked --profile=test --workspace --lib --bins --tests --examples";
 /// Packages the published crates. Cargo would look for the others' dependencies in the registry.
 const PACKAGE: &str = "package --locked --no-verify --no-metadata --allow-dirty --workspace \
                        --exclude xtask --exclude conclave-tests --exclude conclave-*benches";
@@ -64,11 +61,9 @@ pub(crate) fn run() -> Result<()> {
     }));
     first.push(Stage::cargo("tidy", "xtask tidy"));
     first.extend(has_deny.then(|| Stage::cargo("dependencies", DENY)));
-    first.push(Stage::cargo("build", BUILD));
+    first.push(Stage::cargo("cargo xtask test", "xtask test"));
     let mut ended = stages::run(first)?;
-    if ended.last().is_some_and(Ended::is_successful) {
-        ended.extend(stages::run_beside(foreground(), background()?, stages::IDLE)?);
-    }
+    ended.extend(stages::run_beside(foreground(), background(), stages::IDLE)?);
     if !has_deny {
         skipped::record("dependencies were not checked, because cargo-deny is not installed");
     }
@@ -76,40 +71,42 @@ pub(crate) fn run() -> Result<()> {
 }
 
 fn foreground() -> Vec<Stage> {
-    let mut stages = vec![Stage::cargo("cargo xtask test", "xtask test")];
-    stages.extend(EXAMPLES.map(|example| built(&format!("examples/{example}"), "")));
+    let mut stages = vec![
+        Stage::cargo("tier gate", "xtask test --tier=gate"),
+        Stage::cargo("each test has a tier", "xtask tiers --count"),
+    ];
+    stages.extend(EXAMPLES.map(|example| built(&format!("debug/examples/{example}"), "")));
     stages.push(Stage::cargo("static binary", "xtask static"));
-    stages.push(Stage::cargo("processes", "xtask cluster"));
+    stages.push(Stage::cargo("tier cluster", "xtask cluster"));
     stages
 }
 
-fn background() -> Result<Vec<Stage>> {
+fn background() -> Vec<Stage> {
+    // In the usual folder, these commands would block each cargo command of the foreground.
+    let lint = |name: &str, args: &str| {
+        let mut cargo = command::cargo(args.split_whitespace());
+        cargo.env("CARGO_TARGET_DIR", workspace::target().join("lints"));
+        cargo.env("RUSTDOCFLAGS", "-D warnings");
+        Stage::new(name, cargo)
+    };
     let clippy = |targets| format!("clippy --locked --workspace {targets} -- -D warnings");
-    let mut docs = command::cargo(["doc", "--locked", "--no-deps", "--workspace", "--keep-going"]);
-    docs.env("RUSTDOCFLAGS", "-D warnings");
-    let mut client = clients::etcd_client_tests()?;
-    client.arg("--no-run");
-    let threads = thread::available_parallelism().map_or(1, |count| count.get());
-    let [first, others @ ..] =
-        SIMULATIONS.map(|run| built("conclave-sim", &format!("{run} --threads {threads}")));
     let mut stages = vec![
-        // Cargo commands wait for each other, and the tests need cargo at their start.
-        first,
-        Stage::cargo("clippy", &clippy("--keep-going --all-targets")),
+        lint("clippy", &clippy("--keep-going --all-targets")),
         // `--all-targets` leaves out the targets with `test = false`.
-        Stage::cargo("clippy of the scenarios", &clippy("--keep-going --test *")),
-        Stage::new("docs", docs),
-        // The stage `processes` runs these tests.
-        Stage::new("build of tests/etcd-client", client),
+        lint("clippy of the gate's tests", &clippy("--keep-going --test *")),
+        lint("docs", "doc --locked --no-deps --workspace --keep-going"),
         Stage::cargo("package", PACKAGE),
+        Stage::cargo("tier search", "xtask test --tier=search"),
     ];
-    stages.extend(others);
-    Ok(stages)
+    let threads = thread::available_parallelism().map_or(1, |count| count.get());
+    let simulate = |run| built("optimised/conclave-sim", &format!("{run} --threads {threads}"));
+    stages.extend(SIMULATIONS.map(simulate));
+    stages
 }
 
-/// Runs a program that the stage `build` has built.
+/// Runs a program that an earlier stage has built.
 fn built(program: &str, args: &str) -> Stage {
-    let mut command = Command::new(workspace::target().join("debug").join(program));
+    let mut command = Command::new(workspace::target().join(program));
     command.current_dir(workspace::root()).args(args.split_whitespace());
     Stage::new(format!("{program} {args}").trim_end(), command)
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use xtask::{command, workspace};
 
-use crate::cluster::{LIMIT, node};
+use crate::cluster::LIMIT;
 use crate::etcd_recipes;
 
 /// Maximum time to wait for the expected output of a command that never ends, such as a watch.
@@ -37,7 +37,7 @@ pub(crate) static CLIENTS: [Client; 5] = [
 fn etcd_client(endpoints: &[String]) -> Result<()> {
     let mut test = etcd_client_tests()?;
     command::run_within(test.env("ENDPOINTS", endpoints.join(",")), LIMIT)?;
-    let (node, store, domain) = (node()?, "tenant", "stores.example");
+    let (node, store, domain) = (workspace::tested_node()?, "tenant", "stores.example");
     if !node.ends_with("conclave") {
         println!("this server has no stores");
         return Ok(());
@@ -52,7 +52,7 @@ fn etcd_client(endpoints: &[String]) -> Result<()> {
 
 /// The command that runs the tests of `tests/etcd-client`. The build of these tests needs `protoc`.
 /// A dependency of the tests provides this program.
-pub(crate) fn etcd_client_tests() -> Result<Command> {
+fn etcd_client_tests() -> Result<Command> {
     let manifest = workspace::root().join("tests").join("etcd-client").join("Cargo.toml");
     let manifest = manifest.to_string_lossy();
     let host = host_triple()?;

@@ -23,10 +23,6 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(25 * 60);
 /// such as etcd: set `CONCLAVE_BIN` to the server's program. `cargo xtask ci` runs the same tests
 /// directly, so it does not need this scenario.
 const CLIENT: &str = "conclave-client";
-/// The cargo arguments that build the node. `cargo xtask ci` uses the same arguments, so that both
-/// commands share one build. `--test cluster` makes cargo enable the node's test-only features.
-pub(crate) const BUILD_NODE: [&str; 7] =
-    ["build", "--profile=test", "--workspace", "--bin", "conclave", "--test", "cluster"];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -41,13 +37,13 @@ pub(crate) struct Args {
     pub(crate) engine: Option<Engine>,
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
+/// Runs the scenarios with the program `node`.
+pub(crate) fn run(args: &Args, node: &Path) -> Result<()> {
     let wanted = args.scenario.as_deref().unwrap_or_default();
-    let node = node()?;
     if wanted == CLIENT {
-        let mut test =
-            command::cargo(["test", "--workspace", "--test", "client", "--", "--test-threads=1"]);
-        return command::run_within(test.env("CONCLAVE_BIN", &node), LIMIT);
+        let mut test = command::cargo(["test", "--workspace", "--test", "client", "--"]);
+        test.args(["--include-ignored", "--test-threads=1"]);
+        return command::run_within(test.env("CONCLAVE_BIN", node), LIMIT);
     }
     let is_wanted = |client: &&Client| {
         client.name.contains(wanted) && (client.in_gate || args.list || !wanted.is_empty())
@@ -70,9 +66,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     // The heavy tenants use all CPU cores and the disk, so no other scenario runs beside them.
     let (heavy, others): (Vec<_>, Vec<_>) =
         faults.into_iter().partition(|name| name.starts_with("neighbours::"));
-    let mut ended = run_faults(&others, &node, args.engine)?;
-    ended.extend(run_faults(&heavy, &node, args.engine)?);
-    let walked = walk(&clients, &node, args.engine);
+    let mut ended = run_faults(&others, node, args.engine)?;
+    ended.extend(run_faults(&heavy, node, args.engine)?);
+    let walked = walk(&clients, node, args.engine);
     let checked = stages::check(&ended);
     walked.and(checked)
 }
@@ -110,14 +106,14 @@ fn turns(wanted: Option<Engine>) -> impl Iterator<Item = Engine> {
     Engine::ALL.into_iter().cycle().map(move |engine| wanted.unwrap_or(engine))
 }
 
-/// The program under test: the program that `CONCLAVE_BIN` names, or else the node of this
-/// workspace.
-pub(crate) fn node() -> Result<PathBuf> {
+/// The program that the proofs test: the program that `CONCLAVE_BIN` names, or else a node whose
+/// core is optimised.
+pub(crate) fn optimised_node() -> Result<PathBuf> {
     if let Some(program) = std::env::var_os("CONCLAVE_BIN") {
-        return Ok(program.into());
+        return Ok(std::path::absolute(program)?);
     }
-    command::run(&mut command::cargo(BUILD_NODE))?;
-    Ok(workspace::target().join("debug").join("conclave"))
+    workspace::build("--profile=optimised --bin conclave")?;
+    Ok(workspace::target().join("optimised/conclave"))
 }
 
 fn test_target() -> Command {

@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal};
 
 use crate::workspace;
@@ -15,7 +15,7 @@ use crate::workspace;
 /// Interval between two checks of a running command.
 const POLL: Duration = Duration::from_millis(20);
 /// Maximum time to wait until an interrupted command ends by itself.
-const END_WAIT: Duration = Duration::from_secs(5);
+pub const END_WAIT: Duration = Duration::from_secs(5);
 /// Errors show only this many characters of a command.
 const SHOWN_MAX: usize = 160;
 
@@ -31,7 +31,10 @@ where
     // `cargo xtask` sets these variables. The build script of `ring` watches them, so cargo would
     // compile `ring` and all its dependents again after each cargo command from a shell.
     for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+        if name.starts_with("CARGO_PKG_")
+            || name.starts_with("CARGO_MANIFEST_")
+            || name == "OUT_DIR"
+        {
             command.env_remove(name);
         }
     }
@@ -70,6 +73,15 @@ pub fn output(command: &mut Command) -> Result<String> {
 /// # Errors
 /// If the command cannot be started, fails, or takes too long.
 pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
+    supervise(command, limit, END_WAIT)
+}
+
+/// Like [`run_within`]. After the limit or Ctrl-C, the command gets the time `grace` to end the
+/// process groups that it has started itself.
+///
+/// # Errors
+/// If the command cannot be started, fails, or takes too long.
+pub fn supervise(command: &mut Command, limit: Duration, grace: Duration) -> Result<()> {
     // The signal handlers must exist before the child does, or a signal leaves the child running.
     interrupted();
     let shown = show(command);
@@ -80,17 +92,14 @@ pub fn run_within(command: &mut Command, limit: Duration) -> Result<()> {
         if let Some(status) = child.try_wait()? {
             return check(&shown, status);
         }
-        if started.elapsed() > limit {
-            // The command gets time to end the process groups that it has started itself.
-            end_group(&mut child, END_WAIT)?;
+        if started.elapsed() > limit || interrupted() {
+            end_group(&mut child, grace)?;
             signal_group(&child, Signal::KILL);
+            ensure!(!interrupted(), "interrupted");
             bail!("`{shown}` took longer than {} minutes and was ended", limit.as_secs() / 60);
         }
-        if interrupted() {
-            end_group(&mut child, END_WAIT)?;
-            bail!("interrupted");
-        }
-        thread::sleep(POLL);
+        // Most tests end after a few milliseconds.
+        thread::sleep((started.elapsed() / 4).clamp(POLL / 20, POLL));
     }
 }
 

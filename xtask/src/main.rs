@@ -39,7 +39,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use xtask::engine::Engine;
+use xtask::{engine::Engine, workspace};
 
 #[derive(Parser)]
 #[command(
@@ -60,13 +60,10 @@ enum Task {
     Certs(certs::Args),
     /// Kill nodes under load, and show that no acknowledged write is lost (under a minute).
     Demo(bench::DemoArgs),
-    /// Run the tests of the workspace, except the scenarios on real processes. With arguments, run
-    /// `cargo test` with these arguments.
-    Test {
-        /// Arguments for `cargo test`.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        args: Vec<String>,
-    },
+    /// Test all crates, and kill the leader of a real cluster. The gate runs the slow tests.
+    Test(test::Args),
+    /// List all tests, each with the command that runs it. Fails if no command runs a test.
+    Tiers(test::ListArgs),
     /// Rewrite golden transcripts and other expected texts. Check the differences before you
     /// commit.
     Bless,
@@ -117,7 +114,7 @@ enum Task {
 
 fn main() -> ExitCode {
     match run(Cli::parse().task) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(code) => code,
         Err(error) => {
             eprintln!("xtask: {error:#}");
             ExitCode::FAILURE
@@ -125,14 +122,16 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(task: Task) -> Result<()> {
-    match task {
+fn run(task: Task) -> Result<ExitCode> {
+    let outcome = match task {
         Task::Up(args) => up::run(&args),
         Task::Certs(args) => certs::run(&args),
         Task::Demo(args) => bench::demo(&args),
-        Task::Test { args } => test::run(&args),
+        // The last line of this command has the totals, also after a failure.
+        Task::Test(args) => return test::run(&args),
+        Task::Tiers(args) => test::list(&args),
         Task::Bless => bless::run(),
-        Task::Cluster(args) => cluster::run(&args),
+        Task::Cluster(args) => cluster::run(&args, &workspace::tested_node()?),
         Task::Static => static_binary::run(),
         Task::Sim(args) => sim::run(&args),
         Task::Transactions(args) => transactions::run(&args),
@@ -150,5 +149,6 @@ fn run(task: Task) -> Result<()> {
         Task::Tidy => tidy::run(),
         Task::Ci => ci::run(),
         Task::Prove(proof) => prove::run(&proof),
-    }
+    };
+    outcome.map(|()| ExitCode::SUCCESS)
 }

@@ -1,5 +1,6 @@
 //! Parses the output of `cargo metadata`. Keeps only the fields that xtask uses.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -26,6 +27,8 @@ pub(crate) struct Package {
     pub(crate) shipped: bool,
     /// The kind and the root file of each library, binary, test, example and bench.
     pub(crate) targets: Vec<(String, PathBuf)>,
+    /// The integration tests with `test = false`, each with the tier that the manifest gives it.
+    pub(crate) left_out: BTreeMap<String, Option<String>>,
 }
 
 impl Package {
@@ -55,6 +58,12 @@ fn parse_package(json: &Value) -> Result<Package> {
             Ok((kinds.join(","), PathBuf::from(text(&t["src_path"])?)))
         })
         .collect::<Result<_>>()?;
+    let is_left_out = |t: &&Value| t["kind"][0] == "test" && t["test"] == false;
+    let left_out = list(&json["targets"]).iter().filter(is_left_out).map(|t| {
+        let name = text(&t["name"])?;
+        let tier = json["metadata"]["tiers"][&name].as_str().map(str::to_owned);
+        Ok((name, tier))
+    });
     let dependencies = list(&json["dependencies"]).iter().filter(|it| it["kind"] != "dev");
     Ok(Package {
         name: text(&json["name"])?,
@@ -68,6 +77,7 @@ fn parse_package(json: &Value) -> Result<Package> {
         documents_all_features: json["metadata"]["docs"]["rs"]["all-features"] == true,
         shipped: !json["publish"].as_array().is_some_and(Vec::is_empty),
         targets,
+        left_out: left_out.collect::<Result<_>>()?,
     })
 }
 

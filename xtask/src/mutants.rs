@@ -186,8 +186,10 @@ fn around(built: &Path, simulator: &[&str], engine: Engine, args: &Args) -> Resu
 
 /// Runs the mutant tests of a crate. These tests must detect the mutants.
 fn suite(package: &str, program: &str) -> Result<()> {
-    let mut tests = command::cargo(["test", "--locked", "--features", "mutants"]);
-    command::run(tests.args(["--package", package, "--test", program, "mutants::"]))
+    let mut tests =
+        command::cargo(["test", "--locked", "--profile=optimised", "--features=mutants"]);
+    tests.args(["--package", package, "--test", program]);
+    command::run(tests.args(["--", "--include-ignored", "mutants::"]))
 }
 
 /// Switches on the deliberate bug `name`, and tries seeds until a checker reports a violation.

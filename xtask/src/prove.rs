@@ -2,10 +2,12 @@
 //! lists the newest results of these tests.
 
 use std::num::NonZeroUsize;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use xtask::{command, engine::Engine, postgres};
 
+use crate::test::proofs;
 use crate::{cluster, mutants, real, released, rust_versions, sim, transactions, upgrade};
 
 /// Number of simulated hours in a full proof.
@@ -114,6 +116,8 @@ pub(crate) enum Proof {
     /// Cut the power at every disk operation of a small log, with every possible result for the
     /// pending writes.
     CrashPoints,
+    /// Let checkpoints of the state engine fill a small file system (needs unshare).
+    FullDisk,
     /// Cut the power of the state engine during checkpoints, merges, snapshot installs and the
     /// removal of stores (needs strace).
     PowerCuts {
@@ -190,10 +194,10 @@ pub(crate) enum Proof {
     /// Compile each published crate with the oldest compiler that its manifest allows. Installs
     /// these compilers with rustup.
     RustVersions,
-    /// Run all proofs: the released API, old compilers, crash points, power cuts, exploration,
-    /// placement, users, two-phase commit, transactions across stores, transfers (if PostgreSQL is
-    /// installed), an upgrade, the soak, real programs, mutants, stores and locks. Then run five
-    /// hundred simulated hours and ten rounds of all scenarios on each engine.
+    /// Run all proofs: the released API, old compilers, crash points, a full disk, power cuts,
+    /// exploration, placement, users, two-phase commit, transactions across stores, transfers (if
+    /// PostgreSQL is installed), an upgrade, the soak, real programs, mutants, stores and locks.
+    /// Then run five hundred simulated hours and ten rounds of all scenarios on each engine.
     All(Seeds),
 }
 
@@ -205,7 +209,8 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Cluster { rounds, scenario, engine } => {
             scenarios(*rounds, scenario.as_deref(), *engine)
         }
-        Proof::CrashPoints => crash_points(),
+        Proof::CrashPoints => tests("crash-points", &[]),
+        Proof::FullDisk => full_disk(),
         Proof::PowerCuts { rounds } => power_cuts(*rounds),
         Proof::Explore { bounds } => explore(bounds),
         Proof::Placement { seeds } => placement(seeds),
@@ -225,7 +230,8 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
             released::programs::run()?;
             released::semver()?;
             rust_versions::run()?;
-            crash_points()?;
+            tests("crash-points", &[])?;
+            full_disk()?;
             power_cuts(POWER_CUT_ROUNDS)?;
             explore(&[])?;
             placement(&seeds.take(10_000))?;
@@ -261,6 +267,7 @@ fn simulate(hours: u64, engine: Engine, seeds: Seeds, args: &[String]) -> Result
 }
 
 fn stores(hours: u64, seeds: Seeds) -> Result<()> {
+    tests("stores", &[])?;
     for load in [&[][..], &["--transactions", "1"]] {
         simulate_stores(seeds, &[&["--archive", "--hours", "1"], load].concat())?;
     }
@@ -274,11 +281,8 @@ fn stores(hours: u64, seeds: Seeds) -> Result<()> {
 /// random engine.
 fn transactions_across(transactions: u64, seeds: Seeds) -> Result<()> {
     simulate_stores(seeds, &["--transactions", TEAMS, "--committed", &transactions.to_string()])?;
-    // Some deliberate bugs appear very rarely, and `cargo xtask ci` skips these bugs. Check here
-    // that the simulator finds them.
-    let mut rare = command::cargo(["test", "--locked", "-p", "conclave-sim", "--test", "sim"]);
-    rare.args(["--features", "mutants", "--", "--ignored", "--nocapture", "for_transactions"]);
-    command::run(&mut rare)
+    // Check that the simulator finds the deliberate bugs in transactions.
+    tests("transactions-across", &[])
 }
 
 fn simulate_stores(seeds: Seeds, args: &[&str]) -> Result<()> {
@@ -299,34 +303,48 @@ fn locks(handovers: u64, engine: Option<Engine>, seeds: Seeds) -> Result<()> {
 }
 
 fn scenarios(rounds: u32, scenario: Option<&str>, engine: Option<Engine>) -> Result<()> {
+    let node = cluster::optimised_node()?;
+    let args = cluster::Args { scenario: scenario.map(str::to_owned), list: false, engine };
     for round in 1..=rounds {
-        cluster::run(&cluster::Args { scenario: scenario.map(str::to_owned), list: false, engine })
-            .with_context(|| format!("in round {round}"))?;
+        cluster::run(&args, &node).with_context(|| format!("in round {round}"))?;
         println!("prove cluster: round {round} of {rounds} passed");
     }
     Ok(())
 }
 
-fn soak(minutes: u64, seed: u64) -> Result<()> {
-    let mut test = command::cargo(["test", "--locked", "--workspace", "--test", "cluster"]);
-    test.args(["--", "--ignored", "--nocapture", "soak::"]).env("CONCLAVE_BIN", cluster::node()?);
-    test.env("CONCLAVE_SOAK_MINUTES", minutes.to_string());
-    command::run(test.env("CONCLAVE_SOAK_SEED", seed.to_string()))
+/// Runs the tests that are marked for a proof, with these environment variables.
+fn tests(proof: &str, variables: &[(&str, &str)]) -> Result<()> {
+    let mut tests = proofs::tests(proof, "")?.into_iter();
+    tests.try_for_each(|mut test| command::run(test.envs(variables.iter().copied())))
 }
 
-fn crash_points() -> Result<()> {
-    let mut sweep =
-        command::cargo(["test", "--locked", "-p", "conclave-sim", "--test", "crash_points"]);
-    command::run(sweep.args(["--", "--ignored", "--nocapture"]))
+fn soak(minutes: u64, seed: u64) -> Result<()> {
+    let node = cluster::optimised_node()?;
+    let variables = [
+        ("CONCLAVE_BIN", &*node.to_string_lossy()),
+        ("CONCLAVE_SOAK_MINUTES", &minutes.to_string()),
+        ("CONCLAVE_SOAK_SEED", &seed.to_string()),
+    ];
+    tests("soak", &variables)
 }
 
 fn power_cuts(rounds: u32) -> Result<()> {
-    let has_strace = std::process::Command::new("strace").arg("-V").output().is_ok();
+    let has_strace = Command::new("strace").arg("-V").output().is_ok();
     ensure!(has_strace, "strace is missing: run this proof on Linux, and install strace");
-    let mut cuts =
-        command::cargo(["test", "--locked", "-p", "conclave-storage", "--test", "killed"]);
-    cuts.args(["--", "--ignored", "--nocapture", "a_power_cut_loses_no_completed_change"]);
-    command::run(cuts.env("CONCLAVE_POWER_CUT_ROUNDS", rounds.to_string()))
+    tests("power-cuts", &[("CONCLAVE_POWER_CUT_ROUNDS", &rounds.to_string())])
+}
+
+/// Mounts a small file system in a new namespace, which needs no root and ends with the test.
+fn full_disk() -> Result<()> {
+    let script = r#"mount -t tmpfs -o size=8m tmpfs "$CONCLAVE_TEST_SMALL_FILESYSTEM" && "$@""#;
+    let folder = tempfile::tempdir()?;
+    for test in proofs::tests("full-disk", "")? {
+        let mut mounted = Command::new("unshare");
+        mounted.args(["--map-root-user", "--mount", "sh", "-c", script, "sh"]);
+        mounted.arg(test.get_program()).args(test.get_args());
+        command::run(mounted.env("CONCLAVE_TEST_SMALL_FILESYSTEM", folder.path()))?;
+    }
+    Ok(())
 }
 
 fn explore(bounds: &[String]) -> Result<()> {
@@ -336,7 +354,7 @@ fn explore(bounds: &[String]) -> Result<()> {
         let mut explore = command::cargo([
             "run",
             "--locked",
-            "--profile=test",
+            "--profile=optimised",
             "-p",
             "conclave-sim",
             "--bin",
@@ -349,46 +367,29 @@ fn explore(bounds: &[String]) -> Result<()> {
     if bounds.is_empty() {
         // Check that the explorer finds known bugs in the engines and in the code that drives them.
         // A run that finds no violation proves something only if the explorer can detect bugs.
-        let tests = [
-            "test",
-            "--locked",
-            "-p",
-            "conclave-sim",
-            "--features",
-            "mutants",
-            "--test",
-            "explore",
-        ];
-        command::run(&mut command::cargo(tests))?;
+        let of_gate = ["xtask", "test", "--tier=search", "conclave-sim/explore"];
+        command::run(&mut command::cargo(of_gate))?;
+        tests("explore", &[])?;
     }
     Ok(())
 }
 
 fn transfers(minutes: u64, seed: u64) -> Result<()> {
     ensure!(postgres::programs().is_some(), "PostgreSQL is not installed");
-    command::run(&mut command::cargo([
-        "build",
-        "--locked",
-        "--profile=test",
-        "--workspace",
-        "--bins",
-        "--examples",
-    ]))?;
     let mut test = command::cargo(["test", "--locked", "--workspace", "--test", "commit"]);
     test.args(["--", "--nocapture", "the_total_stays_the_same_whichever_process_is_killed"]);
+    test.env("CONCLAVE_BIN", cluster::optimised_node()?);
     test.env("CONCLAVE_TRANSFERS_SECONDS", (minutes * 60).to_string());
     command::run(test.env("CONCLAVE_TRANSFERS_SEED", seed.to_string()))
 }
 
 fn placement(seeds: &str) -> Result<()> {
-    let mut histories =
-        command::cargo(["test", "--locked", "-p", "conclave-hashring", "--test", "suite"]);
-    histories.args(["--", "--ignored", "--nocapture"]).env("HISTORIES", seeds);
-    command::run(&mut histories)
+    tests("placement", &[("HISTORIES", seeds)])
 }
 
 fn users() -> Result<()> {
-    let mut reference = command::cargo(["test", "--locked", "-p", "conclave-kv", "--test", "kv"]);
-    reference.args(["--", "--nocapture", "auth::reference"]);
+    let mut reference =
+        command::cargo(["test", "--locked", "--profile=optimised", "-p", "conclave-kv"]);
+    reference.args(["--test", "kv", "--", "--include-ignored", "--nocapture", "auth::reference"]);
     command::run(reference.env("PROPTEST_CASES", GUARDED_STORES.to_string()))
 }

@@ -1,23 +1,23 @@
 //! `cargo xtask prove real`: runs programs of other projects against real processes. The tests are
 //! in the test target `real` of the package `tests`, and install the programs that they need.
 
+use std::env;
 use std::time::Duration;
-use std::{env, path};
 
 use anyhow::Result;
 use xtask::{command, engine::Engine, workspace};
 
-use crate::cluster;
+use crate::{cluster, test::proofs};
 
 /// Time limit for all tests, including the installation of programs.
 const LIMIT: Duration = Duration::from_secs(45 * 60);
 
 pub(crate) fn run(wanted: Option<&str>, engine: Engine) -> Result<()> {
-    let node = path::absolute(cluster::node()?)?;
-    let mut test = command::cargo(["test", "--workspace", "--test", "real", "--"]);
-    test.args(["--test-threads=1", "--nocapture"]).args(wanted);
-    test.env("CONCLAVE_BIN", node).env("CONCLAVE_TEST_ENGINE", engine.name());
-    command::run_within(&mut test, LIMIT)?;
+    let node = cluster::optimised_node()?;
+    for mut test in proofs::tests("real", wanted.unwrap_or_default())? {
+        test.env("CONCLAVE_BIN", &node).env("CONCLAVE_TEST_ENGINE", engine.name());
+        command::run_within(&mut test, LIMIT)?;
+    }
     if wanted.is_some() {
         return Ok(());
     }

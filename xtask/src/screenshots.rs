@@ -5,7 +5,7 @@
 //! nothing is built.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
@@ -105,9 +105,7 @@ const BROKEN: Picture = Picture {
 };
 
 pub(crate) fn run() -> Result<()> {
-    let given = std::env::var_os("CONCLAVE_BIN").map(PathBuf::from);
-    let program = given.map_or_else(workspace::development_node, Ok)?;
-    let mut cluster = Launch::nodes(3).program(&program).start()?;
+    let mut cluster = Launch::nodes(3).start()?;
     let node = Gateway::new(cluster.ports()[0].client);
     for store in STORES {
         node.call("stores/create", &json!({"name": store}))?;

@@ -6,7 +6,10 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use crate::{postgres, workspace};
+use crate::workspace;
+
+/// The start of a line with which a test says that it is skipped.
+pub const MARK: &str = "skipped: ";
 
 fn file() -> PathBuf {
     workspace::target().join("skipped-tests.txt")
@@ -14,7 +17,7 @@ fn file() -> PathBuf {
 
 /// Prints and saves the reason why a test is skipped.
 pub fn record(reason: &str) {
-    println!("skipped: {reason}");
+    println!("{MARK}{reason}");
     // Write each line with a single call, because several tests can write to this file at the same
     // time.
     if let Ok(mut file) = File::options().create(true).append(true).open(file()) {
@@ -22,18 +25,22 @@ pub fn record(reason: &str) {
     }
 }
 
-/// Removes all stored reasons for skipped tests. Call this before the tests run.
+/// The variable that a command sets for its stages, so that it can name the skipped checks of all
+/// stages at its end.
+pub const KEEP: &str = "XTASK_KEEP_SKIPPED";
+
+/// Removes all stored reasons for skipped tests, unless the variable [`KEEP`] is set. Call this
+/// before the tests run.
 pub fn forget() {
-    let _ = fs::remove_file(file());
+    if std::env::var_os(KEEP).is_none() {
+        let _ = fs::remove_file(file());
+    }
 }
 
 /// Prints each stored reason once.
 pub fn report() {
-    if postgres::programs().is_none() {
-        println!("skipped: transactions over PostgreSQL, because it is not installed");
-    }
     let reasons = fs::read_to_string(file()).unwrap_or_default();
     for reason in BTreeSet::from_iter(reasons.lines()) {
-        println!("skipped: {reason}");
+        println!("{MARK}{reason}");
     }
 }

@@ -8,14 +8,14 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use tempfile::NamedTempFile;
 use xtask::{command, skipped};
 
 /// The niceness of stages that get only the CPU time that other stages leave.
 pub(crate) const IDLE: i32 = 19;
 /// A stage that runs for this long hangs, and is ended.
-const LIMIT: Duration = Duration::from_secs(75 * 60);
+pub(crate) const LIMIT: Duration = Duration::from_secs(75 * 60);
 /// Interval at which new output of a stage is copied to the terminal.
 const COPY_EVERY: Duration = Duration::from_millis(50);
 /// The summary repeats this many lines from the start of each message, and from the output's end.
@@ -25,17 +25,18 @@ const REPEATED_LINES_MAX: usize = 40;
 /// The summary cuts lines after this many characters.
 const COLUMNS_MAX: usize = 400;
 /// The heading of each failure in the summary.
-const FAILURE: &str = "== FAILED: ";
+pub(crate) const FAILURE: &str = "== FAILED: ";
 
 pub(crate) struct Stage {
-    name: String,
+    pub(crate) name: String,
     command: Command,
     limit: Duration,
+    grace: Duration,
 }
 
 impl Stage {
     pub(crate) fn new(name: &str, command: Command) -> Stage {
-        Stage { name: name.to_owned(), command, limit: LIMIT }
+        Stage { name: name.to_owned(), command, limit: LIMIT, grace: command::END_WAIT }
     }
 
     /// A stage that runs cargo. Spaces separate the arguments.
@@ -47,14 +48,30 @@ impl Stage {
         Stage { limit, ..self }
     }
 
-    /// Runs the stage and writes its output to a file.
-    fn run(mut self, file: NamedTempFile) -> Result<Ended> {
+    /// Marks a stage of another stage. After Ctrl-C, it must be killed before its parent is.
+    pub(crate) fn inner(self) -> Stage {
+        Stage { grace: self.grace / 2, ..self }
+    }
+
+    /// Runs the stage, and keeps its output.
+    pub(crate) fn run(self) -> Ended {
+        let name = self.name.clone();
+        let ended = NamedTempFile::new().context("creating a file for the output");
+        ended.and_then(|file| self.run_into(file)).unwrap_or_else(|error| Ended {
+            name,
+            took: Duration::ZERO,
+            outcome: Err(error),
+            output: String::new(),
+        })
+    }
+
+    fn run_into(mut self, file: NamedTempFile) -> Result<Ended> {
         ensure!(!command::interrupted(), "interrupted");
         self.command.stdout(file.as_file().try_clone()?).stderr(file.as_file().try_clone()?);
         // A backtrace would bury the message of a failure.
-        self.command.stdin(Stdio::null()).env("RUST_BACKTRACE", "0");
+        self.command.stdin(Stdio::null()).env("RUST_BACKTRACE", "0").env(skipped::KEEP, "1");
         let started = Instant::now();
-        let outcome = command::run_within(&mut self.command, self.limit);
+        let outcome = command::supervise(&mut self.command, self.limit, self.grace);
         let output = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
         Ok(Ended { name: self.name, took: started.elapsed(), outcome, output })
     }
@@ -64,7 +81,7 @@ impl Stage {
         println!("== {}", self.name);
         let file = NamedTempFile::new()?;
         let mut output = File::open(&file)?;
-        let running = thread::spawn(|| self.run(file));
+        let running = thread::spawn(|| self.run_into(file));
         loop {
             let is_last = running.is_finished();
             io::copy(&mut output, &mut io::stdout())?;
@@ -79,10 +96,10 @@ impl Stage {
 
 /// A stage that has ended.
 pub(crate) struct Ended {
-    name: String,
-    took: Duration,
+    pub(crate) name: String,
+    pub(crate) took: Duration,
     outcome: Result<()>,
-    output: String,
+    pub(crate) output: String,
 }
 
 impl Ended {
@@ -91,7 +108,7 @@ impl Ended {
     }
 
     /// The messages of a failed stage, and the last lines of its output.
-    fn failure(&self) -> Option<String> {
+    pub(crate) fn failure(&self) -> Option<String> {
         let error = self.outcome.as_ref().err()?;
         // A stage that has stages of its own has already selected the lines.
         if let Some(start) = self.output.find(&format!("\n{FAILURE}")) {
@@ -127,11 +144,8 @@ pub(crate) fn run_beside(
     niceness: i32,
 ) -> Result<Vec<Ended>> {
     let beside = thread::spawn(move || -> Result<Vec<Ended>> {
-        // Only Linux has a priority for each thread. Child processes inherit it.
-        if cfg!(target_os = "linux") {
-            let _ = rustix::process::nice(niceness);
-        }
-        background.into_iter().map(|stage| stage.run(NamedTempFile::new()?)).collect()
+        lower_priority(niceness);
+        background.into_iter().map(|stage| stage.run_into(NamedTempFile::new()?)).collect()
     });
     let ended = run(stages);
     println!("== waiting for the stages in the background");
@@ -140,6 +154,14 @@ pub(crate) fn run_beside(
         print!("== {name}\n{output}");
     }
     Ok(ended?.into_iter().chain(beside).collect())
+}
+
+/// Lowers the priority of this thread, and of the processes that it starts.
+pub(crate) fn lower_priority(niceness: i32) {
+    // Only Linux has a priority for each thread.
+    if cfg!(target_os = "linux") {
+        let _ = rustix::process::nice(niceness);
+    }
 }
 
 /// Prints the minutes of the stages since `started` and the skipped checks. Then calls [`check`].

@@ -1,7 +1,7 @@
 //! `cargo xtask static`: links the node without shared libraries, and starts it. Only such a
 //! program can run in an empty container image, which has no shared libraries.
 //!
-//! This command builds the node with the same flags as `cargo xtask ci`. It then compiles only
+//! This command builds the node with the same flags as `cargo xtask up`. It then compiles only
 //! `main.rs` again, and links the program statically. A build with other flags would compile all
 //! crates again.
 
@@ -12,8 +12,6 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use xtask::server::Launch;
 use xtask::{command, skipped, workspace};
-
-use crate::cluster;
 
 /// Whether the machine has the static C library. macOS does not have this library, and some Linux
 /// distributions have it in a separate package.
@@ -42,7 +40,7 @@ pub(crate) fn run() -> Result<()> {
 
 /// Builds the node's library and returns its path.
 fn library() -> Result<PathBuf> {
-    let mut build = command::cargo(cluster::BUILD_NODE);
+    let mut build = workspace::build_command("--bin conclave");
     let messages = command::output(build.arg("--message-format=json-render-diagnostics"))?;
     let messages = messages.lines().filter_map(|line| serde_json::from_str(line).ok());
     let file = |message: Value| {

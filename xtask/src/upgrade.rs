@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use xtask::{command, engine::Engine};
 
-use crate::{cluster, released};
+use crate::{cluster, released, test::proofs};
 
 /// For each released version, the variable that names its program.
 const VARIABLES: [&str; released::COMMITS.len()] =
@@ -16,18 +16,12 @@ pub(crate) fn run() -> Result<()> {
     let programs = VARIABLES.into_iter().zip(released::COMMITS);
     let programs = programs.map(|(variable, commit)| Ok((variable, released(variable, commit)?)));
     let programs = programs.collect::<Result<Vec<_>>>()?;
-    let node = cluster::node()?;
-    let upgrades: &[&str] = &["test", "--workspace", "--test", "cluster", "upgrading"];
-    // The tests in `refusals` run only on Raft, because both engines use the same check of
-    // versions.
-    let refusals: &[&str] = &["test", "--workspace", "--lib", "the_released_version"];
-    let tests = [(upgrades, Engine::Raft), (upgrades, Engine::Paxos), (refusals, Engine::Raft)];
-    for (test, engine) in tests {
-        let mut test = command::cargo(test);
-        test.args(["--", "--ignored", "--test-threads=1", "--nocapture"]);
+    let node = cluster::optimised_node()?;
+    for mut test in proofs::tests("upgrade", "")? {
         test.env("CONCLAVE_BIN", &node).envs(programs.clone());
-        test.env("CONCLAVE_TEST_ENGINE", engine.name());
-        command::run_within(&mut test, cluster::LIMIT)?;
+        for engine in Engine::ALL {
+            command::run_within(test.env("CONCLAVE_TEST_ENGINE", engine.name()), cluster::LIMIT)?;
+        }
     }
     Ok(())
 }

@@ -1,13 +1,20 @@
 //! Finds paths in this workspace, builds its binaries and copies directories.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::command;
+
+/// The variable with which xtask tells a test that all programs are built. Without it, a test that
+/// needs the node or an example starts cargo. Under xtask, that cargo would wait for other builds.
+pub const BUILT: &str = "XTASK_BUILT";
 
 /// The workspace's root folder, which contains the folder `xtask`.
 pub fn root() -> PathBuf {
@@ -42,39 +49,70 @@ pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Builds the optimised binary `conclave` and returns its path.
+/// Builds the binary `conclave` for production, and returns its path.
 ///
 /// # Errors
 /// If the build fails.
 pub fn release_node() -> Result<PathBuf> {
-    node(&["--release"], "release")
+    let build = ["build", "--release", "-p", "conclave-node", "--bin", "conclave"];
+    command::run(&mut command::cargo(build)).context("building the node")?;
+    Ok(target().join("release/conclave"))
 }
 
-/// Builds the binary `conclave` in the development profile and returns its path. A development
-/// build compiles much faster than an optimised build.
+/// The command that builds some targets of the workspace with the features that the tests use. All
+/// such commands and `cargo test --workspace` share their compiled crates.
+pub fn build_command(targets: &str) -> Command {
+    // Cargo enables the features of dev-dependencies only if it builds a test. `queue` is the test
+    // with the shortest build.
+    let mut build = command::cargo(["build", "--workspace", "--test", "queue"]);
+    build.args(targets.split_whitespace());
+    build
+}
+
+/// Runs [`build_command`], unless the variable [`BUILT`] is set or this process has run it before.
+///
+/// # Errors
+/// If the build fails.
+pub fn build(targets: &str) -> Result<()> {
+    static DONE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut done = DONE.lock().unwrap_or_else(PoisonError::into_inner);
+    if env::var_os(BUILT).is_none() && !done.contains(targets) {
+        command::run(&mut build_command(targets))?;
+        done.insert(targets.to_owned());
+    }
+    Ok(())
+}
+
+/// Builds the binary `conclave` in the development profile, and returns its path. This binary has
+/// the features for tests.
 ///
 /// # Errors
 /// If the build fails.
 pub fn development_node() -> Result<PathBuf> {
-    node(&[], "debug")
+    build("--bin conclave").context("building the node")?;
+    Ok(target().join("debug/conclave"))
 }
 
 /// The program that tests run as their nodes: the program that the variable `CONCLAVE_BIN` names,
-/// or else the development build of the binary `conclave`. This function builds nothing.
+/// or else the [`development_node`].
 ///
 /// # Errors
-/// If the program does not exist.
+/// If the program does not exist, or its build fails.
 pub fn tested_node() -> Result<PathBuf> {
-    let built = || target().join("debug").join("conclave");
-    let path = env::var_os("CONCLAVE_BIN").map_or_else(built, PathBuf::from);
-    ensure!(path.exists(), "{} is not built; run `cargo build -p conclave-node`", path.display());
+    let path = env::var_os("CONCLAVE_BIN").map_or_else(development_node, |path| Ok(path.into()))?;
+    ensure!(path.exists(), "{} does not exist", path.display());
     Ok(path)
 }
 
-fn node(profile: &[&str], folder: &str) -> Result<PathBuf> {
-    let mut build = command::cargo(["build", "-p", "conclave-node", "--bin", "conclave"]);
-    command::run(build.args(profile)).context("building the node")?;
-    Ok(target().join(folder).join("conclave"))
+/// Builds an example in the development profile, and returns its path.
+///
+/// # Errors
+/// If the build fails.
+pub fn example(name: &str) -> Result<PathBuf> {
+    build(&format!("--example {name}"))?;
+    let path = target().join("debug/examples").join(name);
+    ensure!(path.exists(), "the example {name} is not built; only the tier `gate` builds examples");
+    Ok(path)
 }
 
 /// The path of a program of etcd: the program that `cargo xtask peers` has built, or else the

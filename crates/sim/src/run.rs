@@ -376,3 +376,20 @@ fn scan_at(world: &World, node: u64, model: &Model, revision: i64) -> Result<(),
     );
     Err(Violation::new("durability", what))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The program `tests/sim` runs many longer seeds.
+    #[test]
+    fn a_short_seed_passes_and_is_repeatable_on_each_engine() {
+        for engine in Engine::ALL {
+            let (load, duration) = (Some(Load::Keys), 2 * SECOND);
+            let plan = Plan { engine, load, duration, ..Plan::of(1) };
+            let report = run_twice(&plan);
+            assert_eq!(report.violation, None, "{}", plan.command());
+            assert!(report.counters.answered > 0, "{:?}", report.counters);
+        }
+    }
+}

@@ -31,6 +31,7 @@ fn writes(engine: Engine) -> usize {
 }
 
 #[test]
+#[ignore = "prove explore: takes half a minute"]
 fn two_replicas_pass_all_checks_in_every_schedule() {
     for (engine, chosen) in [(Raft, 2), (Paxos, 1)] {
         let report = hold(
@@ -54,6 +55,7 @@ fn three_replicas_pass_all_checks_in_every_schedule() {
 /// The group begins with one replica, which tries to add a second, empty node. The test explores
 /// every schedule of this change and of the election after it.
 #[test]
+#[ignore = "prove explore: takes half a minute"]
 fn a_membership_change_passes_all_checks_in_every_schedule() {
     for (engine, terms, chosen, added) in [(Raft, 2, 4, 65_536), (Paxos, 1, 2, 2)] {
         let report = hold(
@@ -182,6 +184,7 @@ mod mutants {
     }
 
     #[test]
+    #[ignore = "prove explore: takes half a minute"]
     fn a_membership_that_takes_effect_only_on_apply_is_detected() {
         let bounds = Bounds {
             spare: false,

@@ -170,6 +170,11 @@ impl Disk for RealDisk {
             OpenOptions::new().read(true).write(true).create_new(true).open(&path)
         })?;
         let is_allocated = allocate(&file, size_bytes)?;
+        // A run of the tests starts a thousand nodes, which would write 60 GB of zeros.
+        #[cfg(feature = "testing")]
+        if is_allocated && std::env::var_os("CONCLAVE_TEST_NO_ZEROS").is_some() {
+            return Ok(Arc::new(RealFile { file }));
+        }
         // Write the zeros although the blocks are already allocated. The file system changes its
         // metadata when an allocated range is written for the first time. Writing the zeros causes
         // this change now, so later writes do not have this cost.

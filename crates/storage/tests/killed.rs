@@ -51,7 +51,7 @@ const KILLED_DIRECTORY: &str = "CONCLAVE_TEST_KILLED_STATE_DIRECTORY";
 /// This function is not a real test. [`a_killed_process_leaves_one_complete_checkpoint`] runs it in
 /// a child process, and then kills that process.
 #[test]
-#[ignore = "run by another test, in a process of its own"]
+#[ignore = "no check: run by another test, in a process of its own"]
 fn ingest_until_killed() {
     let Some(directory) = std::env::var_os(KILLED_DIRECTORY) else { return };
     let store = open(Path::new(&directory));
@@ -63,6 +63,7 @@ fn ingest_until_killed() {
 }
 
 #[test]
+#[ignore = "gate: many rounds"]
 fn a_killed_process_leaves_one_complete_checkpoint() {
     let directory = TempDir::new().unwrap();
     for round in 0..8_u64 {

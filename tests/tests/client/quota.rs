@@ -54,6 +54,7 @@ pub(crate) async fn status(servers: &Servers, server: usize) -> Result<StatusRes
 /// history. After each compaction, the client stops writing until every member has freed the space.
 /// This shows that the members free space without a further command.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: heavy load"]
 async fn overwriting_with_compactions_never_fills_the_store() -> Result<()> {
     let servers = Servers::with_flags(3, &quota())?;
     let client = servers.client()?;
@@ -120,6 +121,7 @@ async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: much data"]
 async fn the_default_quota_has_an_effect_as_soon_as_a_missing_follower_returns() -> Result<()> {
     outgrow_the_default_quota_without(Missing::Follower).await
 }
@@ -127,6 +129,7 @@ async fn the_default_quota_has_an_effect_as_soon_as_a_missing_follower_returns()
 /// The store grows quickly just after an election, while the new leader gets no answer from the old
 /// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: much data"]
 async fn the_default_quota_has_an_effect_as_soon_as_a_missing_leader_returns() -> Result<()> {
     outgrow_the_default_quota_without(Missing::Leader).await
 }

@@ -11,6 +11,7 @@ use crate::servers::Servers;
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: needs the build of the examples"]
 async fn every_example_succeeds_twice() -> Result<()> {
     let servers = Servers::one()?;
     let endpoints = servers.cluster.endpoints();
@@ -20,11 +21,11 @@ async fn every_example_succeeds_twice() -> Result<()> {
     examples.retain(|name| servers.is_conclave || name != "multi_txn");
     ensure!(examples.len() >= 10, "only {examples:?}");
     for name in examples.iter().chain(&examples) {
-        let program = workspace::target().join("debug/examples").join(name);
+        let program = workspace::example(name)?;
         let mut example = Command::new(&program);
         let ran =
             tokio::task::block_in_place(|| command::run_within(example.args(&endpoints), LIMIT));
-        ran.with_context(|| format!("example {name}; `cargo xtask test` builds it"))?;
+        ran.with_context(|| format!("example {name}"))?;
     }
     Ok(())
 }

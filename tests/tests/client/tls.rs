@@ -43,6 +43,7 @@ async fn a_client_connects_with_its_certificate() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "gate: needs etcdctl"]
 async fn etcdctl_connects_with_its_certificate() -> Result<()> {
     let program = match workspace::peer("etcdctl") {
         Ok(program) => program,
@@ -82,6 +83,7 @@ async fn etcdctl_connects_with_its_certificate() -> Result<()> {
 /// Each new connection to a client port or peer port costs an expensive TLS handshake. Heartbeats
 /// run on a separate thread, so this load must not cause a change of leader.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "gate: heavy load"]
 async fn a_flood_of_new_connections_leaves_the_leader_alone() -> Result<()> {
     let certificates = Certificates::create()?;
     let servers = Servers::with_certificates(3, certificates.dir())?;

@@ -74,6 +74,7 @@ fn revision_and_value(event: &Event) -> (i64, String) {
 /// A watch that is interrupted repeatedly must see the same history as a watch without
 /// interruptions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: heavy load"]
 async fn an_interrupted_watch_continues_without_gaps() -> Result<()> {
     let mut servers = Servers::three()?;
     let client = servers.client()?;

@@ -99,7 +99,7 @@ impl Mixed {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of the released version"]
+#[ignore = "prove upgrade: needs the program of the released version"]
 async fn a_rolling_upgrade_and_the_way_back_lose_nothing() -> Result<()> {
     let mut mixed = Mixed::start().await?;
     let load = start_load(&mixed.trial, 7)?;
@@ -124,7 +124,7 @@ async fn a_rolling_upgrade_and_the_way_back_lose_nothing() -> Result<()> {
 /// Creating the first role upgrades the data directories to a newer format. Raising the first alarm
 /// also causes such an upgrade.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of the released version"]
+#[ignore = "prove upgrade: needs the program of the released version"]
 async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<()> {
     let mut mixed = Mixed::start().await?;
     let load = start_load(&mixed.trial, 11)?;
@@ -175,7 +175,7 @@ async fn after_a_role_and_an_alarm_the_released_version_is_refused() -> Result<(
 
 /// The cluster has TLS, users, stores on both engines, and transactions across these stores.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of the released version"]
+#[ignore = "prove upgrade: needs the program of the released version"]
 async fn the_second_release_can_return_until_a_new_feature_is_used() -> Result<()> {
     let setup = Setup { stores_first: true, ..Setup::default() };
     let mut mixed = Mixed::of("CONCLAVE_SECOND_RELEASED_BIN", setup).await?;

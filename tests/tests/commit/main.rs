@@ -1,8 +1,7 @@
 //! Tests two-phase commit with real systems: a Conclave cluster that stores the decisions, and
 //! PostgreSQL if it is installed.
 //!
-//! All tests here start processes. The tests need the programs that `cargo test --workspace`
-//! builds: the node, and the examples of `conclave-commit`.
+//! All tests here start processes: the node, and the examples of `conclave-commit`.
 
 mod decisions;
 mod postgres;

@@ -102,8 +102,7 @@ impl Victim {
 
 /// Starts an example of `conclave-commit`. Its output is appended to `log`.
 pub(super) fn start_example(example: &str, arguments: &[&str], log: &Path) -> Result<Process> {
-    let program = workspace::target().join("debug/examples").join(example);
-    ensure!(program.exists(), "{} is not built; run `cargo xtask test`", program.display());
+    let program = workspace::example(example)?;
     let log = File::options().create(true).append(true).open(log)?;
     let mut teller = Command::new(program);
     teller.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

@@ -10,7 +10,7 @@ use super::twice::tree;
 const FOR_TESTS: [&str; 2] = ["mutants", "testing"];
 
 pub(super) fn check(findings: &mut Vec<String>) -> Result<()> {
-    let tree = tree("--workspace")?;
+    let tree = tree("--workspace", "normal,build")?;
     let is_for_tests = |line: &&str| {
         line.starts_with("conclave-") && line.split(['|', ',']).any(|of| FOR_TESTS.contains(&of))
     };

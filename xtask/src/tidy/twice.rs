@@ -1,7 +1,7 @@
 //! Warns about crates that `cargo xtask up` compiles twice.
 //!
-//! `cargo xtask up` first builds xtask and then the node. If both programs enable the same features
-//! of a crate, cargo compiles this crate only once.
+//! `cargo xtask up` first builds xtask, and then the node with the features of the tests. If both
+//! builds enable the same features of a crate, cargo compiles this crate only once.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,9 @@ use anyhow::Result;
 use xtask::command;
 
 pub(super) fn check() -> Result<()> {
-    for name in twice(&tree("--package=xtask")?, &tree("--package=conclave-node")?) {
+    for name in
+        twice(&tree("--package=xtask", "normal,build")?, &tree("--workspace", "normal,build,dev")?)
+    {
         println!(
             "tidy: warning: xtask and the node enable different features of {name}; unify them in \
              xtask/Cargo.toml"
@@ -20,8 +22,8 @@ pub(super) fn check() -> Result<()> {
 
 /// Lists the dependencies of the selected packages, one per line. Each line starts with the name
 /// and the version, followed by `|features|`.
-pub(super) fn tree(selection: &str) -> Result<String> {
-    let mut tree = command::cargo(["tree", "--locked", selection, "--edges=normal,build"]);
+pub(super) fn tree(selection: &str, edges: &str) -> Result<String> {
+    let mut tree = command::cargo(["tree", "--locked", selection, "--edges", edges]);
     command::output(tree.args(["--prefix=none", "--format={p}|{f}|"]))
 }
 

@@ -63,7 +63,7 @@ fn the_stored_archive_of_a_real_cluster_is_restored() {
 }
 
 #[test]
-#[ignore = "writes the sample of a new format"]
+#[ignore = "no check: writes the sample of a new format"]
 fn write_a_sample() {
     let (bucket, t) = (Arc::default(), txn(17, 1));
     let [mut a, mut b] = [16, 17].map(|id| Store::new(&bucket, id));

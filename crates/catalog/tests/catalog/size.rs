@@ -1,5 +1,4 @@
-//! Measures the cost of many stores:
-//! `cargo test -p conclave-catalog --test catalog -- --ignored --nocapture`.
+//! Measures the cost of many stores. `cargo xtask prove stores` prints the results.
 
 use std::time::Instant;
 
@@ -16,7 +15,7 @@ fn memory() -> usize {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "prove stores: a measurement"]
 fn ten_thousand_stores_are_cheap() {
     let mut catalog = Catalog::with_nodes(5);
     let names: Vec<String> = (0..STORES).map(|nth| format!("tenant-{nth}")).collect();

@@ -43,9 +43,12 @@ use proptest::{
 /// module `optional`. These tests cover the optional methods of [`Consensus`](crate::Consensus),
 /// hanging disks, and sleeping groups. An engine that fails the optional tests can still be
 /// correct.
+///
+/// A few tests search many random schedules, and take seconds without optimisation. Attributes in
+/// brackets before the other arguments apply to these tests, for example `[#[ignore]]`.
 #[macro_export]
 macro_rules! conformance {
-    (optional $engine:expr) => {
+    ([$(#[$search:meta])*] optional $engine:expr) => {
         pub(crate) mod optional {
             $crate::conformance! { $engine;
                 membership:
@@ -78,6 +81,7 @@ macro_rules! conformance {
                     a_sleeping_group_accepts_transfers_and_membership_changes
                     late_reports_about_live_nodes_wake_no_replica
                     a_node_that_returns_from_silence_wakes_the_leader
+                    $(#[$search])*
                     sleeping_groups_agree_under_random_schedules;
                 snapshots:
                     a_log_that_takes_too_much_space_is_cut_up_to_the_checkpoint
@@ -89,7 +93,7 @@ macro_rules! conformance {
             }
         }
     };
-    ($engine:expr) => {
+    ([$(#[$search:meta])*] $engine:expr) => {
         $crate::conformance! { $engine;
             garbage:
                 random_messages_cause_no_panic
@@ -100,6 +104,7 @@ macro_rules! conformance {
             lease:
                 a_leader_with_a_lease_serves_reads_without_messages
                 a_lease_ends_before_the_promises_of_the_followers
+                $(#[$search])*
                 reads_are_never_stale_within_the_stated_clock_drift
                 a_transfer_ends_the_lease_for_good
                 a_lease_promise_lasts_for_the_leaders_timeout
@@ -117,12 +122,14 @@ macro_rules! conformance {
                 a_checkpoint_with_a_wrong_membership_is_refused
                 all_voters_can_be_replaced_at_once_under_load;
             partitions:
+                $(#[$search])*
                 the_only_replica_with_a_quorum_leads
                 a_chain_of_three_keeps_its_leader_at_either_end
                 a_bridge_between_two_pairs_keeps_one_leader
                 a_returning_replica_does_not_depose_the_leader
                 a_replica_that_receives_nothing_does_not_depose_the_leader
                 a_leader_that_receives_nothing_steps_down
+                $(#[$search])*
                 a_possible_leader_is_elected_whichever_links_fail;
             priority:
                 leadership_moves_to_the_highest_priority
@@ -146,8 +153,11 @@ macro_rules! conformance {
                 waiting_reads_are_bounded;
             schedules:
                 three_replicas_agree_under_random_schedules
+                $(#[$search])*
                 five_replicas_agree_under_random_schedules
+                $(#[$search])*
                 replicas_with_leases_and_priorities_agree_under_random_schedules
+                $(#[$search])*
                 a_group_that_changes_members_agrees_under_random_schedules;
             snapshots:
                 a_replica_too_far_behind_continues_from_a_snapshot
@@ -181,11 +191,18 @@ macro_rules! conformance {
                 a_snapshot_brings_its_own_membership;
         }
     };
-    ($engine:expr; $($group:ident: $($test:ident)*;)*) => {
+    (optional $engine:expr) => {
+        $crate::conformance! { [] optional $engine }
+    };
+    ($engine:expr) => {
+        $crate::conformance! { [] $engine }
+    };
+    ($engine:expr; $($group:ident: $($(#[$attribute:meta])* $test:ident)*;)*) => {
         $(
             pub(crate) mod $group {
                 $(
                     #[test]
+                    $(#[$attribute])*
                     pub(crate) fn $test() {
                         $crate::conformance::$group::$test($engine);
                     }

@@ -367,7 +367,7 @@ fn plans_move_the_fewest_over_random_histories() {
 
 /// The environment variable `HISTORIES` sets the range of seeds.
 #[test]
-#[ignore = "ten thousand histories take minutes: cargo xtask prove placement"]
+#[ignore = "prove placement: ten thousand histories take minutes"]
 fn plans_move_the_fewest_over_ten_thousand_histories() {
     let given = std::env::var("HISTORIES").unwrap_or_else(|_| "100000..110000".to_owned());
     let (from, to) = given.split_once("..").expect("HISTORIES=from..to");

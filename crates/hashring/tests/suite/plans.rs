@@ -278,6 +278,7 @@ fn balance_holds(count: usize, replicas: u8, skewed: bool) {
 }
 
 #[test]
+#[ignore = "search: many large plans"]
 fn balance_holds_from_three_to_a_thousand_nodes() {
     for count in [3, 4, 7, 10, 33, 100, 517, 1000] {
         for replicas in 1..=3 {
@@ -288,7 +289,7 @@ fn balance_holds_from_three_to_a_thousand_nodes() {
 }
 
 #[test]
-#[ignore = "six thousand plans take minutes: cargo xtask prove placement"]
+#[ignore = "prove placement: six thousand plans take minutes"]
 fn balance_holds_for_every_number_of_nodes() {
     for count in 3..=1_000 {
         for replicas in 1..=3 {

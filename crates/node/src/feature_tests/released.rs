@@ -34,7 +34,7 @@ fn refusal(data_dir: &Path, name: &str, flags: &[String]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of the released version"]
+#[ignore = "prove upgrade: needs the program of the released version"]
 async fn the_released_version_is_refused_once_a_newer_feature_is_in_use() {
     for (feature, format) in [(Feature::Users, 4), (Feature::Alarms, 5)] {
         let members = cluster(3).await;

@@ -296,6 +296,7 @@ async fn write_much(running: &Running) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "gate: heavy load"]
 async fn a_client_that_reads_too_late_learns_the_oldest_available_revision() {
     let running = start(|_| {});
     let mut slow = Stream::of(&running).await;
@@ -327,6 +328,7 @@ async fn a_client_that_reads_too_late_learns_the_oldest_available_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "gate: heavy load"]
 async fn a_slow_client_delays_no_other_and_misses_no_event() {
     let running = start(|_| {});
     let mut slow = Stream::of(&running).await;

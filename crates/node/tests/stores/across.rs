@@ -579,6 +579,7 @@ async fn a_client_learns_that_a_store_was_deleted_during_its_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "gate: heavy load"]
 async fn concurrent_transfers_keep_the_sum() {
     const CLIENTS: usize = 8;
     const TRANSFERS: usize = 10;

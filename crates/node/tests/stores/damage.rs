@@ -136,6 +136,7 @@ fn value() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "gate: heavy load"]
 async fn damaged_replicas_are_rebuilt_on_three_nodes_and_fail_no_read() {
     for engine in Engine::ALL {
         let (mut cluster, group) = Cluster::with_saved_key(3, engine).await;

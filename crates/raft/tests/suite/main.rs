@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)] // A failed unwrap shows where the test failed.
 
 mod conformance {
-    conclave_consensus::conformance! { crate::RAFT }
-    conclave_consensus::conformance! { optional crate::RAFT }
+    conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] crate::RAFT }
+    conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] optional crate::RAFT }
 }
 mod golden;
 mod lease;

@@ -203,7 +203,7 @@ fn nothing_synced_is_lost_at_a_part_of_all_crash_points() {
 }
 
 #[test]
-#[ignore = "minutes: cargo xtask prove crash-points"]
+#[ignore = "prove crash-points: takes minutes"]
 fn nothing_synced_is_lost_at_any_crash_point() {
     let small =
         Extent { segment_bytes: 2048, rounds: 100, stride: 1, scattered: 64, boot_stride: 5 };

@@ -199,13 +199,14 @@ mod mutants {
     }
 
     #[test]
+    #[ignore = "prove transactions-across: takes minutes"]
     fn the_main_rules_for_transactions_are_necessary() {
         let all = Mutant::ALL.iter().copied().filter(|mutant| mutant.is_of_transactions());
         caught_across(all.filter(|mutant| *mutant != RARE), 40);
     }
 
     #[test]
-    #[ignore = "can take many minutes: `cargo xtask prove transactions-across` runs this test"]
+    #[ignore = "prove transactions-across: can take many minutes"]
     fn the_other_rules_for_transactions_are_necessary() {
         caught_across([RARE].into_iter(), 800);
     }

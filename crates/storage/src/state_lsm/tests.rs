@@ -345,10 +345,9 @@ fn a_full_disk_has_its_own_error() {
     assert!(matches!(from_tree(lsm_tree::Error::Io(error)), StateError::Engine(_)));
 }
 
-/// Needs a file system of a few MiB, which only root can create: `mount -t tmpfs -o size=8m tmpfs
-/// DIRECTORY`.
+/// `CONCLAVE_TEST_SMALL_FILESYSTEM` names a directory on a file system of a few MiB.
 #[test]
-#[ignore = "needs CONCLAVE_TEST_SMALL_FILESYSTEM to name a directory on a file system of a few MiB"]
+#[ignore = "prove full-disk: needs a small file system"]
 fn a_full_disk_loses_no_checkpoint() {
     let small = PathBuf::from(std::env::var_os("CONCLAVE_TEST_SMALL_FILESYSTEM").unwrap());
     let (mut refused, mut taken) = (0, 0);

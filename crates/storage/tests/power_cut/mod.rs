@@ -141,7 +141,7 @@ impl Proof {
 }
 
 #[test]
-#[ignore = "run by another test, in a process of its own"]
+#[ignore = "no check: run by another test, in a process of its own"]
 fn child() {
     let Ok(lines) = env::var(PROMISES) else { return };
     let (root, mut promises) = (env::current_dir().unwrap(), Promises::default());
@@ -153,7 +153,7 @@ fn child() {
 }
 
 #[test]
-#[ignore = "needs strace and minutes: run `cargo xtask prove power-cuts`"]
+#[ignore = "prove power-cuts: needs strace and minutes"]
 fn a_power_cut_loses_no_completed_change() {
     let rounds = env::var("CONCLAVE_POWER_CUT_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
     let (hasher, passed) = Default::default();

@@ -184,7 +184,7 @@ async fn restore(trial: &mut Trial, operator: &Operator, stores: &[String]) -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs for an hour"]
+#[ignore = "prove soak: runs for an hour"]
 async fn everything_at_once() -> Result<()> {
     let duration = Duration::from_secs(60 * variable("CONCLAVE_SOAK_MINUTES")?);
     let mut random = Rng::new(variable("CONCLAVE_SOAK_SEED")?);

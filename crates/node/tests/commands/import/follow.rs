@@ -54,6 +54,7 @@ pub(super) async fn end_many(client: &Client, lease: LeaseId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: heavy load"]
 async fn a_target_follows_whole_transactions_until_the_clients_move() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(3, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
@@ -213,6 +214,7 @@ async fn another_source_with_the_same_id_does_not_continue_an_import() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: heavy load"]
 async fn compactions_of_the_source_lose_nothing() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));

@@ -29,6 +29,7 @@ async fn restored(from: &Cluster) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: heavy load"]
 async fn a_restored_target_keeps_the_revisions_of_the_source() {
     let from = Cluster::start(1, |_| {}).await;
     let source = client(&from);

@@ -94,6 +94,7 @@ async fn read_all_pages(caller: &Caller) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "gate: tries every method with every kind of client"]
 async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
     let (fleet, own, other) =
         (Fleet { replica_count: 1, ..Fleet::start().await }, kubeadm(), kubeadm());

@@ -1,0 +1,82 @@
+//! Finds the tests that run with optimisation: the searches of the gate, and the tests of each
+//! subcommand of `cargo xtask prove`.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use super::programs;
+use super::tiers::{self, Tier};
+use crate::metadata::Metadata;
+
+/// The program with the scenarios on real processes.
+pub(super) const SCENARIOS: &str = "conclave-tests/cluster";
+/// The programs in which each proof looks for its tests.
+const PROGRAMS: [(&str, &str); 11] = [
+    ("crash-points", "conclave-sim/crash_points"),
+    ("explore", "conclave-sim/explore"),
+    ("full-disk", "conclave-storage/lib"),
+    ("placement", "conclave-hashring/suite"),
+    ("power-cuts", "conclave-storage/killed"),
+    ("real", "conclave-tests/real"),
+    ("soak", SCENARIOS),
+    ("stores", "conclave-catalog/catalog"),
+    ("transactions-across", "conclave-sim/sim"),
+    ("upgrade", SCENARIOS),
+    ("upgrade", "conclave-node/lib"),
+];
+
+/// The programs with tests of the tier `search`. Each one makes the build of the gate longer.
+const SEARCHES: [&str; 7] = [
+    "conclave-hashring/suite",
+    "conclave-paxos/suite",
+    "conclave-raft/suite",
+    "conclave-sim/crash_points",
+    "conclave-sim/explore",
+    "conclave-sim/sim",
+    "conclave-sim/transactions",
+];
+
+pub(super) fn is_searched(program: &str) -> bool {
+    SEARCHES.contains(&program)
+}
+
+/// The arguments with which cargo builds the programs with searches, and the simulator.
+pub(super) fn searches() -> String {
+    let programs = SEARCHES.iter().filter_map(|program| program.split_once('/'));
+    programs.fold("--profile=optimised --all-features".to_owned(), |all, (package, target)| {
+        format!("{all} --package {package} --test {target}")
+    })
+}
+
+/// Whether a proof runs its tests in this program.
+pub(super) fn runs(proof: &str, program: &str) -> bool {
+    PROGRAMS.contains(&(proof, program))
+}
+
+/// Builds the tests of a proof with optimisation. Returns commands that run those whose names
+/// contain `wanted`, one after the other.
+pub(crate) fn tests(proof: &str, wanted: &str) -> Result<Vec<Command>> {
+    let (metadata, tier) = (Metadata::read()?, Tier::Prove(proof.to_owned()));
+    let mut commands = Vec::new();
+    for (_, program) in PROGRAMS.iter().filter(|(name, _)| *name == proof) {
+        let (package, target) = program.split_once('/').context("a program has a package")?;
+        let selection = match (package, target) {
+            // These tests start the node, so they share its build.
+            ("conclave-tests", _) => format!("--workspace --test {target}"),
+            (_, "lib") => format!("--package {package} --all-features --lib"),
+            _ => format!("--package {package} --all-features --test {target}"),
+        };
+        programs::build(&format!("--profile=optimised {selection}"), |program| {
+            let mut tests = tiers::select(&program, &metadata, &tier)?;
+            tests.retain(|name| name.contains(wanted));
+            let mut command = program.command();
+            command.args(["--include-ignored", "--nocapture", "--test-threads=1", "--exact"]);
+            command.args(&tests);
+            commands.extend((!tests.is_empty()).then_some(command));
+            Ok(())
+        })?;
+    }
+    ensure!(!commands.is_empty(), "`prove {proof}` has no test whose name contains `{wanted}`");
+    Ok(commands)
+}
