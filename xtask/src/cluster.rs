@@ -15,6 +15,7 @@ use xtask::{command, workspace};
 
 use crate::clients::{CLIENTS, Client};
 use crate::stages::{self, Ended, Stage};
+use crate::test::programs;
 
 /// Time limit for each client. This limit also applies to the total time of all fault scenarios on
 /// one engine.
@@ -123,7 +124,7 @@ fn test_target() -> Command {
 /// Lists the fault scenarios whose names contain `wanted`.
 fn fault_scenarios(wanted: &str) -> Result<Vec<String>> {
     let listed = command::output(test_target().args(["--", "--list", wanted]))?;
-    Ok(listed.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    Ok(programs::names(&listed).map(str::to_owned).collect())
 }
 
 #[cfg(test)]

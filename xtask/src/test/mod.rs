@@ -1,7 +1,7 @@
 //! `cargo xtask test` runs the tests of one [tier](tiers), and `cargo xtask tiers` lists the tier
 //! of each test. Both need only cargo.
 
-mod programs;
+pub(crate) mod programs;
 pub(crate) mod proofs;
 mod runner;
 mod tiers;
