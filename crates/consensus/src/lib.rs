@@ -18,6 +18,8 @@ mod ids;
 mod membership;
 #[cfg(feature = "mutants")]
 mod mutant;
+#[cfg(feature = "mutants")]
+mod node_mutant;
 pub mod parts;
 mod peers;
 mod random;
@@ -41,6 +43,9 @@ pub use ids::{
 pub use membership::{MEMBERS_MAX, Membership, MembershipError, Quorums, QuorumsError};
 #[cfg(feature = "mutants")]
 pub use mutant::Mutant;
+#[cfg(feature = "mutants")]
+#[doc(hidden)]
+pub use node_mutant::NodeMutant;
 pub use peers::Peers;
 pub use random::Random;
 pub use settings::{Settings, SettingsError};

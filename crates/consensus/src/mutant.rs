@@ -7,23 +7,21 @@
 //! process with real threads switches the bug on for all its threads. If a thread and its process
 //! have both selected a bug, the thread uses its own selection.
 
-use std::{cell::Cell, sync::OnceLock};
-
-thread_local! {
-    static HERE: Cell<Option<Mutant>> = const { Cell::new(None) };
-}
-static EVERYWHERE: OnceLock<Mutant> = OnceLock::new();
-
+/// Defines an enum of bugs, with their names and their switches.
 macro_rules! mutants {
-    ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// A known bug that a test can switch on. Most of these bugs have occurred in similar
-        /// systems.
+    ($(#[$of_enum:meta])* $mutant:ident: $($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
+        thread_local! {
+            static HERE: std::cell::Cell<Option<$mutant>> = const { std::cell::Cell::new(None) };
+        }
+        static EVERYWHERE: std::sync::OnceLock<$mutant> = std::sync::OnceLock::new();
+
+        $(#[$of_enum])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Mutant {
+        pub enum $mutant {
             $($(#[$doc])* $variant,)*
         }
 
-        impl Mutant {
+        impl $mutant {
             /// All bugs.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
@@ -32,11 +30,39 @@ macro_rules! mutants {
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
+
+            /// The bug with this name.
+            #[must_use]
+            pub fn named(name: &str) -> Option<Self> {
+                Self::ALL.iter().copied().find(|mutant| mutant.name() == name)
+            }
+
+            /// Whether this bug is selected.
+            #[must_use]
+            pub fn is_on(self) -> bool {
+                HERE.get().or_else(|| EVERYWHERE.get().copied()) == Some(self)
+            }
+
+            /// Selects a bug for this thread. With `None`, the thread uses the bug that the process
+            /// selected.
+            pub fn choose_here(chosen: Option<Self>) {
+                HERE.set(chosen);
+            }
+
+            /// Selects the bug for every thread that has not selected a bug itself. Only the first
+            /// call has an effect. Returns whether this call was the first.
+            pub fn choose_everywhere(self) -> bool {
+                EVERYWHERE.set(self).is_ok()
+            }
         }
     };
 }
+pub(crate) use mutants;
 
 mutants! {
+    /// A known bug that a test can switch on. Most of these bugs have occurred in similar systems.
+    Mutant:
+
     // Bugs of the consensus engines: promises and durability.
 
     /// A follower acknowledges entries before its disk holds them.
@@ -311,12 +337,6 @@ mutants! {
 }
 
 impl Mutant {
-    /// The bug with this name.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|mutant| mutant.name() == name)
-    }
-
     /// Whether the bug is in the code that creates, moves and removes stores.
     #[must_use]
     pub fn is_of_stores(self) -> bool {
@@ -402,24 +422,6 @@ impl Mutant {
             self,
             Self::ConfigActiveOnApply | Self::ChangeBeforeOwnTerm | Self::SwitchedBeforeReset
         )
-    }
-
-    /// Whether this bug is selected.
-    #[must_use]
-    pub fn is_on(self) -> bool {
-        HERE.get().or_else(|| EVERYWHERE.get().copied()) == Some(self)
-    }
-
-    /// Selects a bug for this thread. With `None`, the thread uses the bug that the process
-    /// selected.
-    pub fn choose_here(chosen: Option<Self>) {
-        HERE.set(chosen);
-    }
-
-    /// Selects the bug for every thread that has not selected a bug itself. Only the first call has
-    /// an effect. Returns whether this call was the first.
-    pub fn choose_everywhere(self) -> bool {
-        EVERYWHERE.set(self).is_ok()
     }
 }
 

@@ -12,6 +12,12 @@ use conclave_node::commands;
 use conclave_node::config::{self, Invocation};
 
 fn main() -> ExitCode {
+    #[cfg(feature = "mutants")]
+    if let Ok(name) = std::env::var("CONCLAVE_MUTANT")
+        && let Some(mutant) = conclave_consensus::NodeMutant::named(&name)
+    {
+        mutant.choose_everywhere();
+    }
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     if let Some(code) = commands::run(&arguments, std::env::vars_os()) {
         return code;

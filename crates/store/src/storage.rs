@@ -242,6 +242,9 @@ fn open_disk(path: &Path, state: &Path) -> Result<Arc<dyn Disk>, OpenError> {
                 tracing::warn!(?name, "this program runs with a known bug (a mutant) for tests")
             }
             Some(_) => {}
+            None if name.to_str().and_then(conclave_consensus::NodeMutant::named).is_some() => {
+                tracing::warn!(?name, "this program runs with a known bug (a mutant) for tests")
+            }
             None => tracing::error!(?name, "CONCLAVE_MUTANT contains no known mutant"),
         }
     }

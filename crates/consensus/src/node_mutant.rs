@@ -1,0 +1,34 @@
+//! Known bugs of the whole node and of its commands. [`Mutant`](crate::Mutant) has the bugs of the
+//! code that decides, and says how the switches work.
+
+use crate::mutant::mutants;
+
+mutants! {
+    /// A known bug of restores, standbys or the archive, which a test can switch on.
+    #[doc(hidden)]
+    #[non_exhaustive]
+    NodeMutant:
+
+    /// `archive restore` replaces the users of a cluster that is in service.
+    RestoreIntoService = "restore-into-service",
+    /// A store that continues another past has the same `cluster_id` as before.
+    TimelineKeepsId = "timeline-keeps-id",
+    /// A rewind or a restore opens a standby for writes.
+    RestoreOpensStandby = "restore-opens-standby",
+    /// A rewind does not ask the cluster to upload the changes that wait.
+    RewindWithoutUpload = "rewind-without-upload",
+    /// A rewind of one store tears its transactions with another store.
+    RewindTearsTransactions = "rewind-tears-transactions",
+    /// A rewound store serves before it has its other replicas.
+    RewoundWithOneReplica = "rewound-with-one-replica",
+    /// A new store admits the clients of a former store, whose credentials are in the directory.
+    FormerCredentialsReused = "former-credentials-reused",
+    /// An uploader continues an object that is no longer in the bucket.
+    UploadContinuesLostObject = "upload-continues-lost-object",
+    /// A change of access waits for the next regular upload.
+    RevocationWaits = "revocation-waits",
+    /// The archive dates changes by the clock of the uploader alone.
+    OwnClockTrusted = "own-clock-trusted",
+    /// A standby follows a source that has another past.
+    StandbyIgnoresTimeline = "standby-ignores-timeline",
+}
