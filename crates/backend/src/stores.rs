@@ -134,6 +134,15 @@ pub trait Stores: Send + Sync + fmt::Debug {
         refused(EtcdError::NotCapable.into())
     }
 
+    /// Lets the leaders of these stores, of the catalog and of `default` upload their waiting
+    /// changes to the archive. An empty list means all stores. Returns the stores whose upload was
+    /// not confirmed in time, with the reasons. Returns `None` if this node has no archive, which
+    /// is the default.
+    #[doc(hidden)]
+    fn upload(&self, _ids: Vec<u64>) -> BoxFuture<'_, Option<Vec<(u64, String)>>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// Whether this node may report that it is ready. After a start, the node waits until every
     /// store has all its replicas, but only for a limited time. Once the result is true, it stays
     /// true, even if replicas move later. By default, the result is always true.

@@ -23,6 +23,7 @@ mod status;
 mod store;
 mod top;
 mod txn;
+mod uploads;
 
 use std::error::Error;
 use std::ffi::OsString;

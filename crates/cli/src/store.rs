@@ -256,7 +256,14 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
                    --archive-interval or --archive-keep";
         return Err(UsageError::Contradiction(why).into());
     }
-    let tenant = block_on(async { calls::set(&client(arguments).await?, request).await })?;
+    let tenant = block_on(async {
+        let client = client(arguments).await?;
+        let tenant = calls::set(&client, request).await?;
+        if arguments.text("client-cert-name").is_some() {
+            crate::uploads::archive_access(&client).await;
+        }
+        Ok(tenant)
+    })?;
     shown::print(tenant, format)
 }
 
@@ -286,7 +293,14 @@ fn close_default(arguments: &Arguments, closed: bool) -> Result<ExitCode, Failur
     let format = Format::of(arguments)?;
     let mut change = pb::ClusterChange::default();
     change.default_closed = Some(closed);
-    block_on(async { calls::set_cluster(&client(arguments).await?, change).await })?;
+    block_on(async {
+        let client = client(arguments).await?;
+        calls::set_cluster(&client, change).await?;
+        if closed {
+            crate::uploads::archive_access(&client).await;
+        }
+        Ok(())
+    })?;
     format.print(&serde_json::json!({ "default_closed": closed }), || match closed {
         true => "Only administrators can use the store default.\n".to_owned(),
         false => "Clients that choose no store use the store default.\n".to_owned(),

@@ -14,7 +14,7 @@ use conclave_archive::{
 };
 use conclave_backend::{BoxFuture, StoreError};
 use conclave_bucket::Probe;
-use conclave_catalog::{Amendment, CATALOG, DEFAULT, DEFAULT_NAME};
+use conclave_catalog::{Amendment, CATALOG, DEFAULT, DEFAULT_NAME, Listing};
 use conclave_consensus::{Boot, Entry, GroupId, LogSlice, Membership, NodeId, SlotRange};
 use conclave_datadir::identity::new_incarnation;
 use conclave_fair::{Budget, Resource};
@@ -23,7 +23,7 @@ use conclave_membership::calls::{self, Call, Field};
 use conclave_runtime::{limiter::Limiter, utc};
 use conclave_storage::{LogStore as _, StateStore};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::NodeStores;
 
@@ -33,6 +33,10 @@ const THREADS: usize = 2;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Maximum time for the last uploads of a node that stops.
 const FLUSH_LIMIT: Duration = Duration::from_secs(2);
+/// Maximum time for the uploads that a command asks for. The command then gets the reasons.
+const DEMAND_LIMIT: Duration = Duration::from_secs(8);
+/// Maximum time to wait for the current list of stores. An older list is used after that.
+const CATALOG_LIMIT: Duration = Duration::from_secs(2);
 
 /// The archive of a node.
 pub struct Archive {
@@ -154,6 +158,37 @@ impl NodeStores {
         if let Some(archive) = self.archive() {
             archive.archiver.flush(FLUSH_LIMIT).await;
         }
+    }
+
+    /// See [`Stores::upload`](conclave_backend::Stores::upload).
+    pub(super) async fn upload_now(&self, ids: Vec<u64>) -> Option<Vec<(u64, String)>> {
+        let archive = self.archive()?;
+        let _ = timeout(CATALOG_LIMIT, self.current_catalog()).await;
+        let catalog = self.catalog.get().map(|catalog| &catalog.reader);
+        let is_archived = |group: &GroupId| upload::Node::policy(self, *group).is_some();
+        let mut groups: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
+        if groups.is_empty() {
+            let stores = catalog.map(|catalog| catalog.stores()).unwrap_or_default();
+            let filled = stores.iter().filter(|store| !store.awaits_snapshot);
+            groups.extend(filled.map(|store| GroupId(store.group)).filter(is_archived));
+        }
+        groups.retain(|group| ![DEFAULT, CATALOG].contains(group));
+        let (mut groups, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_archived);
+        groups.extend([DEFAULT, CATALOG]);
+        let mut failed = archive.archiver.upload_now(self, groups, DEMAND_LIMIT).await;
+        if let Some(error) = &*archive.start_error.lock() {
+            failed.values_mut().for_each(|why| *why = format!("the archive cannot begin: {error}"));
+        }
+        for group in others {
+            let why = match catalog.map(|catalog| (catalog.listing(group), catalog.store(group))) {
+                // A purged store has no changes that wait.
+                Some((Listing::Purged { .. }, _)) => continue,
+                Some((_, Some(_))) => "its archive is off",
+                _ => "the cluster has no such store",
+            };
+            failed.insert(group, why.to_owned());
+        }
+        Some(failed.into_iter().map(|(group, why)| (group.0, why)).collect())
     }
 
     async fn archive_work<T: Send + 'static>(

@@ -364,6 +364,10 @@ impl Stores for NodeStores {
         Box::pin(self.set_cluster(change))
     }
 
+    fn upload(&self, ids: Vec<u64>) -> BoxFuture<'_, Option<Vec<(u64, String)>>> {
+        Box::pin(self.upload_now(ids))
+    }
+
     fn is_ready(&self) -> bool {
         Self::is_ready(self, Instant::now())
     }

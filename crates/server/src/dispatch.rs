@@ -8,6 +8,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use conclave_api::conclave::v1::archive_server::ArchiveServer;
 use conclave_api::conclave::v1::nodes_server::NodesServer;
 use conclave_api::conclave::v1::stores_server::StoresServer;
 use conclave_api::conclave::v1::tenants_server::TenantsServer;
@@ -119,6 +120,7 @@ impl Dispatch {
         let node = NodeServers {
             health: HealthServer::new(HealthService::new(stopping.clone())),
             stores: StoresServer::from_arc(Arc::clone(&administration)),
+            archive: ArchiveServer::from_arc(Arc::clone(&administration)),
             tenants: TenantsServer::from_arc(administration),
             nodes: NodesServer::new(NodesService::new(context.clone(), Arc::clone(&stores))),
             transactions: TransactionsServer::from_arc(Arc::clone(&transactions))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use conclave_api::conclave::v1::archive_server::ArchiveServer;
 use conclave_api::conclave::v1::console_server::ConsoleServer;
 use conclave_api::conclave::v1::following_server::FollowingServer;
 use conclave_api::conclave::v1::nodes_server::NodesServer;
@@ -109,6 +110,7 @@ pub(super) struct NodeServers {
     pub(super) health: HealthServer<HealthService>,
     pub(super) stores: StoresServer<StoresService>,
     pub(super) tenants: TenantsServer<StoresService>,
+    pub(super) archive: ArchiveServer<StoresService>,
     pub(super) nodes: NodesServer<NodesService>,
     pub(super) transactions: TransactionsServer<TransactionsService>,
     pub(super) console: Arc<Console>,
@@ -221,6 +223,9 @@ impl Servers {
             Server::Auth => self.auth.clone().call(request),
             Server::Stores if METHODS[method].path.starts_with("/conclave.v1.Tenants/") => {
                 self.node.tenants.clone().call(request)
+            }
+            Server::Stores if METHODS[method].path.starts_with("/conclave.v1.Archive/") => {
+                self.node.archive.clone().call(request)
             }
             Server::Stores => self.node.stores.clone().call(request),
             Server::Nodes => self.node.nodes.clone().call(request),

@@ -51,7 +51,7 @@ pub enum Server {
     Watch,
     /// `etcdserverpb.Auth`
     Auth,
-    /// `conclave.v1.Stores` and `conclave.v1.Tenants`
+    /// `conclave.v1.Stores`, `conclave.v1.Tenants` and `conclave.v1.Archive`
     Stores,
     /// `conclave.v1.Nodes`
     Nodes,
@@ -117,7 +117,7 @@ use Server::{
 };
 
 /// All methods. The most frequent ones come first.
-pub static METHODS: [Method; 85] = [
+pub static METHODS: [Method; 86] = [
     method("/etcdserverpb.KV/Put", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Range", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Txn", Kv, Request, UNARY),
@@ -183,6 +183,7 @@ pub static METHODS: [Method; 85] = [
     method("/conclave.v1.Tenants/List", Stores, Admin, UNARY),
     method("/conclave.v1.Tenants/Set", Stores, Admin, UNARY),
     method("/conclave.v1.Tenants/SetCluster", Stores, Admin, UNARY),
+    method("/conclave.v1.Archive/Upload", Stores, Admin, UNARY),
     method("/conclave.v1.Following/Position", Maintenance, Root, UNARY),
     method("/conclave.v1.Following/Apply", Maintenance, Root, UNARY),
     method("/conclave.v1.Nodes/List", Nodes, Overview, UNARY),

@@ -1,5 +1,6 @@
 //! `conclave.v1.Stores`: creates, lists, changes and deletes the stores of the cluster.
 
+mod archive;
 mod audit;
 mod tenants;
 
@@ -27,7 +28,7 @@ const SNAPSHOTS_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub struct OwnNames(pub Vec<String>);
 
-/// Serves `conclave.v1.Stores` and `conclave.v1.Tenants`.
+/// Serves `conclave.v1.Stores`, `conclave.v1.Tenants` and `conclave.v1.Archive`.
 pub struct StoresService {
     /// The store `default`, whose users administer the cluster.
     context: Arc<ServiceContext>,

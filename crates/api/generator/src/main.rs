@@ -28,6 +28,7 @@ const SECRETS: [&str; 9] = [
 /// The files whose messages can get new fields without breaking programs.
 const GROWING: &[&str] = &[
     "conclave/following.proto",
+    "conclave/v1/archive.proto",
     "conclave/v1/fleet.proto",
     "conclave/v1/following.proto",
     "conclave/v1/tenants.proto",

@@ -35,6 +35,7 @@
     "/etcdserverpb.Maintenance/Snapshot",
     "/etcdserverpb.Maintenance/MoveLeader",
     "/etcdserverpb.Maintenance/Downgrade",
+    "/conclave.v1.Archive/Upload",
     "/conclave.v1.Console/Caller",
     "/conclave.v1.Console/Now",
     "/conclave.v1.Console/Series",

@@ -19,6 +19,7 @@
 
 mod bases;
 mod counted;
+mod demands;
 mod node;
 mod notices;
 mod schedule;
@@ -33,7 +34,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -124,6 +125,8 @@ pub struct Archiver {
     history: Mutex<Option<HistoryId>>,
     reports: Mutex<notices::Reports>,
     counts: Mutex<Counts>,
+    /// Numbers the demands for an upload.
+    tickets: AtomicU64,
     wake: Notify,
 }
 
@@ -142,7 +145,7 @@ impl Archiver {
         mut limits: Limits,
     ) -> Arc<Self> {
         limits.total_bytes = limits.total_bytes.min(budget.limit_bytes() / 8);
-        let (replicas, replica_count, total_bytes, history, reports, counts, wake) =
+        let (replicas, replica_count, total_bytes, history, reports, counts, tickets, wake) =
             Default::default();
         Arc::new(Self {
             budget,
@@ -154,6 +157,7 @@ impl Archiver {
             history,
             reports,
             counts,
+            tickets,
             wake,
         })
     }

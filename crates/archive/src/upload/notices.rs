@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     Archiver, Node, Uploads,
+    demands::{Demand, Outcome},
     schedule::{Attempts, Duty, PRUNE_PERIOD},
     tail::Replica,
 };
@@ -45,6 +46,14 @@ pub struct Notice {
     /// Whether a replica should upload the missing entries even if it may have started after them.
     #[prost(bool, tag = "5")]
     is_last_resort: bool,
+    #[prost(message, optional, tag = "6")]
+    demand: Option<Demand>,
+}
+
+impl Notice {
+    pub(super) fn demanding(HistoryId(history): HistoryId, demand: Demand) -> Self {
+        Self { history, demand: Some(demand), ..Self::default() }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -66,15 +75,23 @@ pub struct Answer {
     /// Whether the requested upload is complete.
     #[prost(bool, tag = "33")]
     has_uploaded: bool,
+    /// The results for those of the demanded groups that the receiver leads.
+    #[prost(message, repeated, tag = "34")]
+    pub(super) outcomes: Vec<Outcome>,
 }
+
+/// A claim, and the number of the last demand before it.
+type Claims = BTreeMap<GroupId, (Claim, u64)>;
 
 /// What this node has to tell.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     reached: BTreeMap<GroupId, Position>,
-    unconfirmed: BTreeMap<GroupId, Claim>,
+    unconfirmed: Claims,
     is_announcing: bool,
-    claims: BTreeMap<GroupId, Claim>,
+    claims: Claims,
+    /// The claims in the last manifest.
+    published: Claims,
     has_new_claims: bool,
     /// The attempts to upload a manifest.
     pub(super) attempts: Attempts,
@@ -82,11 +99,16 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    pub(super) fn add(&mut self, group: GroupId, duty: &Duty, claim: Option<Claim>) {
+    pub(super) fn add(&mut self, group: GroupId, duty: &Duty, claim: Option<(Claim, u64)>) {
         let Some(Slot(slot)) = duty.archived.filter(|_| duty.leads) else { return };
         self.reached
             .insert(group, Position { group: group.0, slot, complete_at: duty.complete_at.0 });
         self.unconfirmed.extend(claim.map(|claim| (group, claim)));
+    }
+
+    /// Whether a manifest has a claim from after the demand with this number.
+    pub(super) fn has_published(&self, group: GroupId, ticket: u64) -> bool {
+        self.published.get(&group).is_some_and(|(_, met)| *met >= ticket)
     }
 
     /// Whether all claims are in the bucket, or cannot get there now.
@@ -125,7 +147,10 @@ impl Archiver {
         let groups = notice.reached.iter().map(|position| position.group);
         let followed = groups.filter(|group| node.leader(GroupId(*group)) == Some(from)).collect();
         if *self.history.lock() != Some(HistoryId(notice.history)) {
-            return Answer { followed, has_uploaded: false };
+            return Answer { followed, ..Answer::default() };
+        }
+        if let Some(demand) = notice.demand {
+            return Answer { outcomes: self.meet(node, demand).await, ..Answer::default() };
         }
         for Position { group, slot, complete_at } in notice.reached {
             let Some(replica) = self.replica(GroupId(group)) else { continue };
@@ -146,7 +171,7 @@ impl Archiver {
             (_, Some(group)) => self.finish_here(node, GroupId(group)).await,
             _ => false,
         };
-        Answer { followed, has_uploaded }
+        Answer { followed, has_uploaded, outcomes: Vec::new() }
     }
 
     /// Uploads the entries after `end`, if this node has them with their times.
@@ -244,7 +269,7 @@ impl Uploads<'_> {
     }
 
     /// Sends a notice, and accepts the claims that a quorum confirms.
-    async fn announce(&self, reached: Vec<Position>, mut claims: BTreeMap<GroupId, Claim>) {
+    async fn announce(&self, reached: Vec<Position>, mut claims: Claims) {
         let mut answers = ask_all(
             self.node,
             self.node.members(),
@@ -282,12 +307,16 @@ impl Uploads<'_> {
     }
 
     async fn upload_manifest(&self) {
-        let claims = self.archiver.reports.lock().claims.values().copied().collect();
+        let written = self.archiver.reports.lock().claims.clone();
+        let claims = written.values().map(|(claim, _)| *claim).collect();
         let object = Manifest { node: self.node.id(), time: self.archiver.now(), claims }
             .encode(self.history);
         let error = self.bucket.create(&object.name, object.bytes).await.err();
         let mut reports = self.archiver.reports.lock();
-        reports.has_new_claims |= error.is_some();
+        match error {
+            Some(_) => reports.has_new_claims = true,
+            None => reports.published = written,
+        }
         reports.attempts.end("(manifests)", error.as_ref(), PATIENCE);
         // The last segment of a purged store records its end.
         reports.claims.retain(|group, _| error.is_some() || self.node.policy(*group).is_some());

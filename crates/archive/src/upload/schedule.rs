@@ -102,6 +102,8 @@ pub(super) struct Duty {
     pub(super) wanted: Option<Slot>,
     /// Whether the next regular upload is due now.
     pub(super) is_hurried: bool,
+    /// The number of the last demand. An upload meets it only if it begins afterwards.
+    pub(super) ticket: u64,
     /// The request of a purge that waits for the last upload.
     pub(super) ending: Weak<()>,
     pub(super) gaps: u64,

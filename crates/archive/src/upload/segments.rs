@@ -35,7 +35,10 @@ impl Uploads<'_> {
         if must_list {
             self.find_end(replica).await?;
         }
-        let is_due = replica.duty.lock().is_round_due(policy, self.archiver.now());
+        let (is_due, ticket) = {
+            let duty = replica.duty.lock();
+            (duty.is_round_due(policy, self.archiver.now()), duty.ticket)
+        };
         let (entries, marks, claim) = match self.next(replica) {
             None => return Ok(0),
             Some(Next::Kept(entries, marks, claim)) => (entries, marks, claim),
@@ -77,7 +80,8 @@ impl Uploads<'_> {
             listing.bytes_after_base += bytes;
         }
         if let Some(claim) = claim {
-            (duty.complete_at, duty.is_hurried) = (claim.time, duty.is_hurried && !is_due);
+            duty.complete_at = claim.time;
+            duty.is_hurried &= !is_due || duty.ticket != ticket;
             if claim.is_final {
                 duty.ending = Default::default();
             }
@@ -85,7 +89,8 @@ impl Uploads<'_> {
             // A group that never catches up still makes progress. The round stays due.
             (duty.complete_at, duty.is_hurried) = (last.time, duty.is_hurried || is_due);
         }
-        self.archiver.reports.lock().add(replica.group, &duty, claim.filter(|_| is_due));
+        let claim = claim.filter(|_| is_due).map(|claim| (claim, ticket));
+        self.archiver.reports.lock().add(replica.group, &duty, claim);
         Ok(bytes)
     }
 

@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use conclave_archive::{Archive, At, HistoryId, Tolerance};
+use conclave_api::conclave::v1::{UploadRequest, archive_client::ArchiveClient};
+use conclave_archive::{Archive, At, HistoryId, Time, Tolerance};
 use conclave_catalog::{CATALOG, DEFAULT, Engine, FIRST};
 use conclave_storage::MemoryEngine;
 
@@ -140,4 +141,41 @@ async fn an_unloaded_store_gets_its_first_base_without_being_loaded() {
     })
     .await;
     assert!(!cluster.stores(0).hosted.read()[&FIRST].group.reader.is_loaded());
+}
+
+/// No regular upload comes during a test.
+fn archive_rarely_to(directory: &Path, config: &mut Config) {
+    archive_to(directory, config);
+    config.archive.as_mut().unwrap().interval = Duration::from_secs(86_400);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_demand_completes_the_archive_although_a_member_is_down() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_with(3, |config| archive_rarely_to(root.path(), config)).await;
+    let history = history(&cluster).await;
+    cluster.create(0, "a").await;
+    let mut client = ArchiveClient::new(cluster.channel(0));
+    let mut upload = async |ids: &[u64]| {
+        let mut request = UploadRequest::default();
+        request.ids = ids.to_vec();
+        let answer = client.upload(request).await.unwrap().into_inner();
+        assert!(answer.has_archive);
+        answer.unconfirmed.into_iter().map(|of| (of.id, of.reason)).collect::<Vec<_>>()
+    };
+    assert_eq!(upload(&[99]).await, [(99, "the cluster has no such store".to_owned())]);
+    for ids in [&[FIRST.0][..], &[]] {
+        let revision = put(&cluster.open(0, "a").await, "k", "v").await;
+        sleep(Duration::from_millis(300)).await;
+        let asked = Time(conclave_runtime::utc::now_ms());
+        assert_eq!(upload(ids).await, []);
+        let archive = open(root.path(), history).await.unwrap();
+        let cuts = archive.plan(&[FIRST, DEFAULT], At::Time(asked), &Tolerance::default()).await;
+        let cuts: Vec<_> = cuts.into_iter().map(|(_, cut)| cut.unwrap()).collect();
+        assert_eq!([cuts[0].reached, cuts[1].reached], [asked; 2]);
+        assert_eq!(archive.restore(&cuts[0]).await.unwrap().revision(), revision);
+        if !ids.is_empty() {
+            cluster.stop(2).await;
+        }
+    }
 }

@@ -171,6 +171,7 @@ fn revoke(arguments: &Arguments) -> Result<ExitCode, Failure> {
         if !revoked.is_empty() {
             change(&client, name, |change| change.revoke_keys = keys).await?;
         }
+        crate::uploads::archive_access(&client).await;
         let mut rows = rows_of(&tenant);
         for row in rows.iter_mut().filter(|row| revoked.iter().any(|it| id(&it.key) == row.id)) {
             row.state = "revoked";

@@ -1,0 +1,25 @@
+//! `conclave.v1.Archive`: uploads the waiting changes of stores on demand.
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::archive_server::Archive;
+use tonic::{Request, Response, Status, async_trait};
+
+use super::StoresService;
+
+#[async_trait]
+impl Archive for StoresService {
+    async fn upload(
+        &self,
+        request: Request<pb::UploadRequest>,
+    ) -> Result<Response<pb::UploadResponse>, Status> {
+        let failed = self.stores.upload(request.into_inner().ids).await;
+        let mut response = pb::UploadResponse::default();
+        response.has_archive = failed.is_some();
+        for (id, reason) in failed.unwrap_or_default() {
+            let mut upload = pb::UnconfirmedUpload::default();
+            (upload.id, upload.reason) = (id, reason);
+            response.unconfirmed.push(upload);
+        }
+        Ok(Response::new(response))
+    }
+}
