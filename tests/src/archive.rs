@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use conclave_archive::Time;
 use conclave_runtime::utc;
 use tempfile::TempDir;
+use xtask::server::Process;
 
 use crate::trial::{Setup, Trial, program};
 
@@ -58,18 +59,33 @@ impl Operator {
         setup
     }
 
+    fn command(&self, trial: &Trial, words: &str) -> Result<Command> {
+        let mut command = Command::new(program()?.canonicalize()?);
+        command.args(words.split(' ').map(|word| if word == "URL" { &self.url } else { word }));
+        command.current_dir(&self.directory).envs(self.variables.clone());
+        if !words.contains("--endpoints") {
+            command.env("ETCDCTL_ENDPOINTS", trial.endpoints().join(","));
+        }
+        for (variable, file) in [("CACERT", "ca.pem"), ("CERT", "root.pem"), ("KEY", "root.key")] {
+            command.env(format!("ETCDCTL_{variable}"), trial.certificates()?.path(file));
+        }
+        Ok(command)
+    }
+
+    /// Like [`run`](Self::run), but does not wait. Dropping the result kills the command.
+    ///
+    /// # Errors
+    /// Fails if the command cannot start.
+    pub fn start(&self, trial: &Trial, words: &str) -> Result<Process> {
+        Process::spawn(&mut self.command(trial, words)?)
+    }
+
     /// Runs `conclave` as `root`, and returns its output. The word `URL` stands for the archive.
     ///
     /// # Errors
     /// Fails with the command's output if the command fails.
     pub fn run(&self, trial: &Trial, words: &str) -> Result<String> {
-        let mut command = Command::new(program()?.canonicalize()?);
-        command.args(words.split(' ').map(|word| if word == "URL" { &self.url } else { word }));
-        command.current_dir(&self.directory).envs(self.variables.clone());
-        command.env("ETCDCTL_ENDPOINTS", trial.endpoints().join(","));
-        for (variable, file) in [("CACERT", "ca.pem"), ("CERT", "root.pem"), ("KEY", "root.key")] {
-            command.env(format!("ETCDCTL_{variable}"), trial.certificates()?.path(file));
-        }
+        let mut command = self.command(trial, words)?;
         let output = tokio::task::block_in_place(|| command.output())?;
         let (said, errors) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
         ensure!(output.status.success(), "conclave {words}: {errors}{said}");

@@ -21,6 +21,8 @@ mod importing;
 mod long_keys;
 #[path = "etcd_data/restoring.rs"]
 mod restoring;
+#[path = "etcd_data/timelines.rs"]
+mod timelines;
 
 use std::{
     fs,

@@ -90,7 +90,7 @@ impl Record {
     }
 }
 
-fn anchor_of(txn: TxnId) -> GroupId {
+pub(crate) fn anchor_of(txn: TxnId) -> GroupId {
     GroupId(txn.epoch.log().into())
 }
 

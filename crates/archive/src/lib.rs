@@ -10,6 +10,7 @@ mod locate;
 mod manifest;
 mod names;
 mod object;
+mod partners;
 mod plan;
 mod replay;
 mod restore;

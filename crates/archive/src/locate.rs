@@ -72,16 +72,37 @@ impl Archive {
     pub async fn last_revision(&self, group: GroupId) -> Result<Option<i64>, Error> {
         self.avoiding_damage(group, |timeline| async move {
             let end = self.locate(&timeline, At::Latest, Duration::MAX).await?.slot;
-            let base = timeline.bases.iter().copied().find(|base| base.slot == end);
-            if let Some(base) = base {
-                return Ok(Some(self.head(timeline.stream, base).await?.revision));
-            }
-            let last = timeline.segments.iter().copied().find(|name| name.last == end);
-            let Some(last) = last else { return Ok(None) };
-            let marks = self.segment(timeline.stream, last).await?.marks;
-            Ok(marks.last().and_then(|mark| mark.check).map(|check| check.revision))
+            self.revision_at(&timeline, end).await
         })
         .await
+    }
+
+    /// Whether the archive shows that no key of a store has changed between two slots.
+    ///
+    /// # Errors
+    /// Fails if the objects with these slots cannot be read.
+    #[doc(hidden)]
+    pub async fn is_unchanged(&self, group: GroupId, from: Slot, to: Slot) -> Result<bool, Error> {
+        self.avoiding_damage(group, |timeline| async move {
+            let first = self.revision_at(&timeline, from).await?;
+            Ok(from == to || first.is_some() && first == self.revision_at(&timeline, to).await?)
+        })
+        .await
+    }
+
+    /// The revision that a base or a mark records for a slot.
+    async fn revision_at(&self, timeline: &Timeline, slot: Slot) -> Result<Option<i64>, Error> {
+        if let Some(base) = timeline.bases.iter().copied().find(|base| base.slot == slot) {
+            return Ok(Some(self.head(timeline.stream, base).await?.revision));
+        }
+        for name in timeline.segments.iter().filter(|of| (of.first..=of.last).contains(&slot)) {
+            let marks = self.segment(timeline.stream, *name).await?.marks;
+            if let Some(check) = marks.iter().find(|mark| mark.slot == slot).and_then(|of| of.check)
+            {
+                return Ok(Some(check.revision));
+            }
+        }
+        Ok(None)
     }
 
     /// Finds the cut of one store, regardless of other stores.

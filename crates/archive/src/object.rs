@@ -92,10 +92,12 @@ impl About {
         }
     }
 
-    /// Describes the catalog, which can contain every command of this version.
+    /// Describes the catalog, which can contain every command up to [`Feature::Tenants`].
+    ///
+    /// [`Feature::Tenants`]: feature::Feature::Tenants
     #[must_use]
     pub fn of_catalog() -> Self {
-        Self { feature_level: feature::LEVEL, ..Self::default() }
+        Self { feature_level: feature::Feature::Tenants.level(), ..Self::default() }
     }
 
     /// Refuses an unknown feature level, because a replay would silently skip its commands.

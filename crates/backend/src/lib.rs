@@ -81,6 +81,13 @@ pub trait Backend: Send + Sync {
     /// The ids of this member and its cluster.
     fn identity(&self) -> Identity;
 
+    /// The `cluster_id` in the headers of this store. Only clients see it. A store that can
+    /// continue another past has an id of its own. The method must be cheap.
+    #[doc(hidden)]
+    fn shown_cluster_id(&self) -> u64 {
+        self.identity().cluster_id ^ self.reader().timeline()
+    }
+
     /// The replica's consensus state. The services call this method often, so it must be cheap: a
     /// few atomic loads, and no lock that is held for long.
     fn raft(&self) -> RaftStatus;

@@ -184,6 +184,21 @@ pub trait Stores: Send + Sync + fmt::Debug {
         refused(EtcdError::NotCapable.into())
     }
 
+    /// Lets the [held](NewStore::is_held) stores with these ids take the place of the stores that
+    /// they replace, all together. With `force`, this also replaces stores that do not answer. The
+    /// default implementation returns an error.
+    ///
+    /// # Errors
+    /// See [`StoreError`].
+    #[doc(hidden)]
+    fn replace(
+        &self,
+        _ids: Vec<u64>,
+        _force: bool,
+    ) -> BoxFuture<'_, Result<Vec<Store>, StoreError>> {
+        refused(EtcdError::NotCapable.into())
+    }
+
     /// Changes the settings of a store. Returns the store's new entry in the catalog.
     ///
     /// # Errors
@@ -279,6 +294,9 @@ pub struct NewStore {
     pub settings: SettingsChange,
     /// The encoded source that a store from a snapshot follows. Empty if it follows none.
     pub source: bytes::Bytes,
+    /// Whether a store that replaces another one stays incomplete until [`Stores::replace`].
+    #[doc(hidden)]
+    pub is_held: bool,
 }
 
 /// New settings of a store. `None` means that the setting does not change.

@@ -42,6 +42,13 @@ pub enum Amendment {
         /// A random number.
         new: u64,
     },
+    /// Gives each later store a timeline, and lets an active store have a successor. This amendment
+    /// needs the feature level 7.
+    #[doc(hidden)]
+    Timelines {
+        /// A random number.
+        salt: u64,
+    },
 }
 
 /// Why the catalog refused an amendment. A refused amendment has no effect.
@@ -115,6 +122,10 @@ impl Amendment {
                 histories = vec![old, new];
                 (18, 0, Vec::new(), None, None)
             }
+            Self::Timelines { salt } => {
+                histories = vec![salt];
+                (19, 0, Vec::new(), None, None)
+            }
         };
         let commands = commands.into_iter().map(Command::encode).collect();
         Record { kind, group, commands, settings, cluster, histories }.encode_to_vec().into()
@@ -132,8 +143,9 @@ impl Amendment {
                 Ok(Self::Store { group: record.group, commands, settings })
             }
             (17, _, _, Some(change)) => Ok(Self::Cluster(change)),
-            (18, ..) => match record.histories[..] {
-                [old, new] => Ok(Self::History { old, new }),
+            (kind, ..) if kind >= 18 => match (kind, &record.histories[..]) {
+                (18, &[old, new]) => Ok(Self::History { old, new }),
+                (19, &[salt]) => Ok(Self::Timelines { salt }),
                 _ => Err(Refusal::Invalid),
             },
             _ => Err(Refusal::Invalid),
@@ -157,13 +169,18 @@ impl Catalog {
                 let Command::Create { name, .. } = &create else {
                     return Err(Refusal::Invalid.into());
                 };
-                self.check_new_name(name)?;
                 let origin = settings.origin.take();
+                // `inherit` checks the name of a successor.
+                let is_successor =
+                    self.timelines.is_some() && origin.as_ref().is_some_and(|of| of.replaces != 0);
+                if !is_successor {
+                    self.check_new_name(name)?;
+                }
                 let mut settings = self.changed_settings(self.next_group, name, settings)?;
                 if let Some(origin) = origin {
                     self.inherit(origin, &mut create, &mut settings)?;
                 }
-                let store = self.apply(create)?.ok_or(Refusal::Invalid)?;
+                let store = self.apply_as(create, is_successor)?.ok_or(Refusal::Invalid)?;
                 self.set_cluster(None);
                 self.set_settings(&store, settings);
                 Ok(Some(store))
@@ -197,6 +214,11 @@ impl Catalog {
                     self.history = new;
                     self.version += 1;
                 }
+                Ok(None)
+            }
+            Amendment::Timelines { salt } => {
+                self.set_cluster(None);
+                self.begin_timelines(salt);
                 Ok(None)
             }
             Amendment::Cluster(change) => {

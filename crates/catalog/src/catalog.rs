@@ -23,6 +23,7 @@ use crate::{
     node::{WEIGHT_MAX, ZONE_BYTES_MAX},
     place::Loads,
     reply::{TOO_MANY_NODES, TOO_MANY_REPLICAS, TOO_MANY_STORES},
+    timelines::Timelines,
     tombstones::Tombstones,
 };
 
@@ -62,6 +63,8 @@ pub(crate) struct Catalog {
     pub(crate) authorities_version: u64,
     /// The random id of the history in the archive, or 0.
     pub(crate) history: u64,
+    /// `None` until [`Amendment::Timelines`](crate::Amendment::Timelines).
+    pub(crate) timelines: Option<Timelines>,
     /// Whether the catalog needs a checkpoint so that nodes can remove their traces.
     ///
     /// A *trace* is a mark in a node's log that stops a destroyed replica from starting again. A
@@ -93,6 +96,7 @@ impl Default for Catalog {
             tombstones: Tombstones::default(),
             authorities_version: 0,
             history: 0,
+            timelines: None,
             has_traces: false,
             changed: BTreeSet::new(),
             untold: Vec::new(),
@@ -102,6 +106,15 @@ impl Default for Catalog {
 
 impl Catalog {
     pub(crate) fn apply(&mut self, command: Command) -> Result<Changed, Refusal> {
+        self.apply_as(command, false)
+    }
+
+    /// With `is_successor`, a new store can have the name of the store that it will replace.
+    pub(crate) fn apply_as(
+        &mut self,
+        command: Command,
+        is_successor: bool,
+    ) -> Result<Changed, Refusal> {
         match command {
             Command::SetNode(node) => self.set_node(node)?,
             Command::RemoveNode { id } => {
@@ -149,7 +162,7 @@ impl Catalog {
                     replica_count,
                     ..Store::default()
                 };
-                return self.create(store, &places);
+                return self.create(store, &places, is_successor);
             }
             Command::SetQuota { group, quota_bytes } => {
                 let store = self.store_in(group, State::Active)?;
@@ -219,8 +232,15 @@ impl Catalog {
         Ok(())
     }
 
-    fn create(&mut self, mut store: Store, places: &[Place]) -> Result<Changed, Refusal> {
-        self.check_new_name(&store.name)?;
+    fn create(
+        &mut self,
+        mut store: Store,
+        places: &[Place],
+        is_successor: bool,
+    ) -> Result<Changed, Refusal> {
+        if !is_successor {
+            self.check_new_name(&store.name)?;
+        }
         if self.stores.len() >= STORES_MAX {
             return Err(TOO_MANY_STORES);
         }

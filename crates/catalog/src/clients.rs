@@ -18,7 +18,7 @@ use std::{
 };
 
 use crate::{
-    DEFAULT_NAME, Refusal, State, Store,
+    DEFAULT_NAME, Refusal, Store,
     catalog::{Catalog, Named},
 };
 
@@ -91,7 +91,7 @@ pub(crate) fn choice(catalog: &Catalog, client: &[String]) -> Choice {
     let stores = || client.iter().flat_map(|name| catalog.listing(name));
     let tombstones = client.iter().filter_map(|name| catalog.tombstones.names.get(name));
     let mut owners = stores().map(|store| &store.name).chain(tombstones.map(|of| &of.store));
-    let mut active = stores().filter(|store| store.state() == State::Active);
+    let mut active = stores().filter(|store| catalog.has_clients(store));
     match active.next() {
         Some(first) if active.any(|other| other.group != first.group) => Choice::Several,
         // The clients of a former store move on only to a store of the same name.

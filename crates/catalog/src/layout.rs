@@ -10,13 +10,17 @@ use prost::Message;
 use crate::{
     ClusterSettings, Engine, Node, REPLICAS_MAX, State, Store, StoreSettings, Tombstone,
     catalog::{Catalog, Named},
-    check_domain, check_name, check_replicas, tombstones,
+    check_domain, check_name, check_replicas,
+    timelines::Timelines,
+    tombstones,
 };
 
 /// The number of the layout before the first amendment.
 const FORMAT: u32 = 1;
 /// The number of the layout that also has settings and tombstones.
 const FORMAT_AMENDED: u32 = 2;
+/// The number of the layout that also has timelines.
+const FORMAT_TIMELINES: u32 = 3;
 
 const NODE: u8 = b'n';
 const STORE: u8 = b's';
@@ -55,6 +59,19 @@ struct Record {
     authorities_version: u64,
     #[prost(fixed64, tag = "9")]
     history: u64,
+    #[prost(message, optional, tag = "10")]
+    timelines: Option<Timelines>,
+}
+
+impl Record {
+    /// The oldest layout that can hold the record.
+    fn needed_format(&self) -> u32 {
+        match (self.timelines, self.cluster) {
+            (Some(_), _) => FORMAT_TIMELINES,
+            (None, Some(_)) => FORMAT_AMENDED,
+            (None, None) => FORMAT,
+        }
+    }
 }
 
 impl Key {
@@ -87,7 +104,7 @@ impl Catalog {
     /// Encodes the [`Record`], which a checkpoint stores in addition to the entries.
     pub(crate) fn record(&self) -> Bytes {
         let record = Record {
-            format: if self.cluster.is_some() { FORMAT_AMENDED } else { FORMAT },
+            format: 0,
             version: self.version,
             purged: self.purged,
             next_group: self.next_group,
@@ -96,8 +113,9 @@ impl Catalog {
             cluster: self.cluster,
             authorities_version: self.authorities_version,
             history: self.history,
+            timelines: self.timelines,
         };
-        record.encode_to_vec().into()
+        Record { format: record.needed_format(), ..record }.encode_to_vec().into()
     }
 
     /// The key and the value of an entry in the state engine. The value is `None` if the catalog no
@@ -125,6 +143,7 @@ impl Catalog {
             cluster: record.cluster,
             authorities_version: record.authorities_version,
             history: record.history,
+            timelines: record.timelines,
             domain: Some(Arc::from(record.domain)).filter(|domain: &Arc<str>| !domain.is_empty()),
             ..Self::default()
         };
@@ -200,8 +219,7 @@ pub(crate) fn format_of(record: &[u8]) -> u32 {
 
 fn read_record(record: &[u8]) -> Result<Record, StateError> {
     let record = Record::decode(record).map_err(|_| damaged("the record is malformed"))?;
-    let expected = if record.cluster.is_some() { FORMAT_AMENDED } else { FORMAT };
-    if record.format != expected {
+    if record.format != record.needed_format() {
         return Err(damaged("this version does not support the layout"));
     }
     if record.purged > record.version || check_domain(&record.domain).is_err() {

@@ -18,6 +18,7 @@ mod reply;
 mod settings;
 pub mod steward;
 pub mod store;
+mod timelines;
 mod tombstones;
 
 pub use absence::{Contact, next_lost};

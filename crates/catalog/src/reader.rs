@@ -6,7 +6,7 @@ use conclave_consensus::GroupId;
 use parking_lot::RwLock;
 
 use crate::{
-    Authority, Choice, FIRST, Node, Place, PlaceError, State, Store, StoreSettings, Tombstone,
+    Authority, Choice, FIRST, Node, Place, PlaceError, Store, StoreSettings, Tombstone,
     catalog::Catalog, clients, place,
 };
 
@@ -93,6 +93,15 @@ impl Reader {
         self.shared.read().catalog.names.get(name).map(|named| Arc::clone(&named.0))
     }
 
+    /// Whether no store has this name now, but a restored store is about to get it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_successor(&self, name: &str) -> bool {
+        let catalog = &self.shared.read().catalog;
+        let mut stores = catalog.stores.values();
+        !catalog.names.contains(name) && stores.any(|of| of.name == name && catalog.has_clients(of))
+    }
+
     /// Whether a client can use a store. `client` contains the names in the client's certificate,
     /// and is empty without a certificate.
     ///
@@ -113,12 +122,13 @@ impl Reader {
         clients::choice(&self.shared.read().catalog, client)
     }
 
-    /// The active store that has the authority with this key.
+    /// The active store that has the authority with this key. The result can also be a deleted
+    /// store whose name is about to go to a restored store.
     #[must_use]
     pub fn owner(&self, key: &[u8]) -> Option<Arc<Store>> {
         let catalog = &self.shared.read().catalog;
         let store = catalog.stores.get(catalog.owners.get(key)?)?;
-        (store.state() == State::Active).then(|| Arc::clone(store))
+        catalog.has_clients(store).then(|| Arc::clone(store))
     }
 
     /// The settings of a store. `None` if it has only had the defaults, or does not exist.
@@ -192,6 +202,13 @@ impl Reader {
     #[must_use]
     pub fn nodes(&self) -> Vec<Node> {
         self.shared.read().catalog.nodes.values().cloned().collect()
+    }
+
+    /// The number of nodes that can get replicas.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn usable_nodes(&self) -> usize {
+        self.shared.read().catalog.nodes.values().filter(|node| node.is_usable()).count()
     }
 
     /// The domain of the stores, if there is one. A client can choose a store with the host name

@@ -1,9 +1,11 @@
-//! Lets a restored store take the place of a deleted store with the same name.
+//! Lets a restored store, the *successor*, take the place of a store with the same name.
 //!
-//! 1. The new store gets the settings and the client names of the deleted store when it is created.
-//!    So it is never open to more clients, even if the deleted store is purged in the meantime.
-//! 2. The deleted store loses its clients only when the new store becomes active. So a failed
-//!    import takes nothing from it. Under another name, it can then return without attracting them.
+//! 1. The successor gets the settings and the client names of the old store when it is created. So
+//!    it is never open to more clients, even if the old store is purged in the meantime. Only a
+//!    catalog with timelines accepts a successor for an active store.
+//! 2. The old store loses its clients only when it is deleted and the successor becomes active. So
+//!    a failed import takes nothing from it. Under another name, it can then return without
+//!    attracting them.
 //! 3. If the replaced store returns under its own name, it gets the present clients of the name.
 //!    Revoked authorities stay revoked.
 
@@ -23,6 +25,18 @@ impl Catalog {
         Arc::unwrap_or_clone(self.settings.get(&group).cloned().unwrap_or_default())
     }
 
+    /// Whether the clients of a store may come in. The clients of a deleted store with a successor
+    /// wait for the successor.
+    pub(crate) fn has_clients(&self, store: &Store) -> bool {
+        let is_successor = |(group, other): (&u64, &Arc<Store>)| {
+            let origin = || self.settings.get(group)?.origin.as_ref();
+            other.awaits_snapshot && origin().is_some_and(|of| of.replaces == store.group)
+        };
+        store.state() == State::Active
+            || !self.names.contains(&*store.name)
+                && self.stores.range(store.group..).any(is_successor)
+    }
+
     /// Adds the origin to the settings of a new store, and applies rule 1.
     pub(crate) fn inherit(
         &self,
@@ -34,7 +48,13 @@ impl Catalog {
             return Err(Refusal::Invalid);
         }
         if origin.replaces != 0 {
-            let old = self.store_in(origin.replaces, State::Deleted)?;
+            let old = match self.store_in(origin.replaces, State::Active) {
+                Ok(old) if self.timelines.is_some() => old,
+                _ => self.store_in(origin.replaces, State::Deleted)?,
+            };
+            if self.names.get(&*old.name).is_some_and(|holder| holder.0.group != old.group) {
+                return Err(Refusal::Exists);
+            }
             let Command::Create { name, places, snapshot_until: until @ 1.., .. } = create else {
                 return Err(Refusal::Invalid);
             };
@@ -70,13 +90,20 @@ impl Catalog {
         let next = |group: &u64| Some(self.settings.get(group)?.replaced_by).filter(|by| *by != 0);
         let last = successors(Some(first), next).take(self.stores.len()).last();
         let holder = last.and_then(|group| self.store_in(group, State::Deleted).ok());
-        let state = State::Active.into();
+        let (state, is_successor) = (State::Active.into(), store.awaits_snapshot);
         let mut store = Store { state, name, purge_at: 0, awaits_snapshot: false, ..store };
         let Some(mut holder) = holder.filter(|holder| holder.name == store.name) else {
             self.set_settings(&store, settings);
             return self.replace(store);
         };
         let mut left = self.settings_of(holder.group);
+        if is_successor && self.timelines.is_some() {
+            // An operator can have changed the old store while the successor was built.
+            (store.quota_bytes, store.replica_count) = (holder.quota_bytes, holder.replica_count);
+            let origin = settings.origin.take();
+            settings = left.clone();
+            (settings.origin, settings.replaced_by) = (origin, 0);
+        }
         store.client_names = mem::take(&mut holder.client_names);
         settings.authorities = mem::take(&mut left.authorities);
         settings.had_authority = left.had_authority;

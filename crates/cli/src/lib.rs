@@ -61,6 +61,7 @@ const COMMANDS: &[Command] = &[
     store::DOMAIN,
     store::CLOSE_DEFAULT,
     store::OPEN_DEFAULT,
+    store::replace::COMMAND,
     store::RESTORE,
     archive::LIST,
     archive::VERIFY,

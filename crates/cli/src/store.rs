@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 pub(crate) mod calls;
 pub(crate) mod credentials;
+pub(crate) mod replace;
 pub(crate) mod restore;
 pub(crate) mod settings;
 pub(crate) mod shown;
@@ -24,7 +25,7 @@ use self::settings::{
 use self::upload::Upload;
 use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::{Connection, block_on};
-use super::output::{Format, print};
+use super::output::{Format, notice, print};
 use super::{Command, Failure, Run, import};
 
 /// Maximum time to wait for the answer to a change. Creating the first store of a cluster takes
@@ -213,7 +214,14 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             // First send a short request, to check that a member answers. Without this check, an
             // upload to an unreachable cluster would fail only after its long timeout.
             calls::list(&client, DEFAULT_NAME).await?;
-            upload.send(&client, request).await
+            let is_standby = !upload.source.is_empty();
+            let tenant = upload.send(&client, request).await?;
+            let warnings = upload::warnings(&tenant);
+            warnings
+                .iter()
+                .filter(|of| !is_standby || *of != upload::SAME_ID)
+                .for_each(|text| notice(text));
+            Ok(tenant)
         })?;
         shown::print(tenant, format)?;
         if format == Format::Table {

@@ -4,6 +4,7 @@
 //! backup-MEMBER-TIME.db                   the data of the store `default`
 //! stores/catalog-MEMBER-TIME.json         the list of all other stores
 //! stores/NAME.ID/backup-MEMBER-TIME.db    the data of one of these stores
+//! stores/NAME.ID/standby                  the source of this store, while it follows one
 //! ```
 //!
 //! `NAME.ID` is unambiguous, because the name of a store has no dots. The id distinguishes stores
@@ -16,6 +17,10 @@ use conclave_runtime::utc;
 
 /// The subdirectory for all stores except `default`.
 pub const STORES: &str = "stores";
+
+/// The file beside the back-ups of a standby. A snapshot in etcd's format has no source.
+#[doc(hidden)]
+pub const STANDBY: &str = "standby";
 
 /// A kind of file: the text before `MEMBER-TIME` in its name, and the text after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -124,6 +124,7 @@ mod tests {
                 "/grpc.health.v1.Health/Watch",
                 "/conclave.v1.Stores/CreateFromSnapshot",
                 "/conclave.v1.Tenants/CreateFromSnapshot",
+                "/conclave.v1.Tenants/Replace",
                 "/conclave.v1.Following/Position",
                 "/conclave.v1.Following/Apply",
                 "/grpc.health.v1.Health/List",

@@ -30,7 +30,7 @@ use crate::command::{AnyOperation, KvError};
 /// The feature level of the first released version of Conclave. Every group starts at this level.
 pub const LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this version of Conclave supports.
-pub const LEVEL: u32 = 6;
+pub const LEVEL: u32 = 7;
 
 /// A feature whose commands older versions do not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -46,6 +46,8 @@ pub enum Feature {
     Transactions,
     /// Settings and authorities of stores, and stores that follow another cluster.
     Tenants,
+    /// A `cluster_id` of its own for each new or restored store.
+    Timelines,
 }
 
 impl Feature {
@@ -58,6 +60,7 @@ impl Feature {
             Self::Stores => 4,
             Self::Transactions => 5,
             Self::Tenants => 6,
+            Self::Timelines => 7,
         }
     }
 }

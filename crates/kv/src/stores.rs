@@ -13,7 +13,7 @@
 //! [`command::found_catalog`]: crate::command::found_catalog
 //! [`command::seal`]: crate::command::seal
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub use conclave_api::conclave::kv::v1::{CatalogFounder, Seal};
 use conclave_api::{
@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use crate::{
     command::{AnyOperation, KvError},
     feature::Feature,
-    following::{self, Follower, Following},
+    following::{self, Follower, Following, Restore},
     layout::damaged,
     reader::Reader,
 };
@@ -140,10 +140,10 @@ pub(crate) fn is_refusal(error: EtcdError) -> bool {
     error == SEALED || error == following::REFUSED
 }
 
-/// Whether the store is sealed, and what it follows. Readers can check both
-/// without locking the state.
+/// Whether the store is sealed, what it follows, and its timeline. Readers can check these without
+/// locking the state.
 #[derive(Debug, Default)]
-pub(crate) struct SealFront(AtomicBool, Mutex<Option<Following>>);
+pub(crate) struct SealFront(AtomicBool, Mutex<Option<Following>>, AtomicU64);
 
 impl SealFront {
     /// Copies the seal status from `stores` to this flag, which readers check without a lock. The
@@ -151,6 +151,7 @@ impl SealFront {
     pub(crate) fn show(&self, stores: &Stores) {
         self.0.store(stores.is_sealed(), Ordering::Release);
         *self.1.lock() = stores.follower.following().cloned();
+        self.2.store(stores.follower.restore().map_or(0, |of| of.timeline), Ordering::Release);
     }
 }
 
@@ -165,6 +166,20 @@ impl Reader {
     #[must_use]
     pub fn following(&self) -> Option<Following> {
         self.shared.seal.1.lock().clone()
+    }
+
+    /// The restore that has filled the store while it ran, if there was one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restore(&self) -> Option<Restore> {
+        self.shared.state.peek().stores.follower.restore()
+    }
+
+    /// The timeline of this [restore](Self::restore), or 0. Takes no lock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn timeline(&self) -> u64 {
+        self.shared.seal.2.load(Ordering::Acquire)
     }
 
     /// The catalog's founders (its first replicas), by ascending id. Empty if the catalog does not

@@ -38,6 +38,10 @@ pub struct StoreFacts {
     /// The archive of the store, if this member has a replica and archives it.
     #[prost(message, optional, tag = "20")]
     pub archive: Option<ArchiveFacts>,
+    /// Whether the store has lost all its replicas, and no other store has taken its name.
+    #[doc(hidden)]
+    #[prost(bool, tag = "30")]
+    pub is_lost: bool,
 }
 
 /// The state of a running replica.

@@ -4,15 +4,17 @@
 //!    entry marks the store as deleted, so no client can use the store yet.
 //! 2. The node creates the replica's log, which begins after the last slot of the snapshot. Then
 //!    the node writes the snapshot to the replica's state.
-//! 3. The node makes the store active, in the same way as it restores a deleted store. The replica
-//!    then starts as after a restart. The catalog's leader and the store's leader add the other
-//!    replicas.
+//! 3. The node starts the replica, and gives the store its other replicas (`replicating`).
+//! 4. The node makes the store active, in the same way as it restores a deleted store. A store that
+//!    replaces another one takes over its name (`replacing`).
 //!
 //! If the import fails or the node stops before the last step, the entry stays *incomplete*. The
-//! node removes each of its incomplete entries that belongs to no running import. The catalog's
-//! leader or an operator can also remove the entry. The node then destroys the incomplete replica.
+//! node removes each of its incomplete entries that has neither a running import nor a running
+//! replica. The catalog's leader or an operator can also remove the entry. The nodes then destroy
+//! the replicas.
 
 mod replacing;
+mod replicating;
 
 use std::{collections::BTreeSet, fs::File, path::Path, sync::Arc};
 
@@ -41,6 +43,10 @@ fn unusable(error: impl ToString) -> StoreError {
     StoreError::Snapshot(error.to_string())
 }
 
+fn purged() -> StoreError {
+    unusable("it was purged during the import")
+}
+
 /// The feature at whose level an imported store starts.
 fn first_feature(source: Option<&Source>) -> Feature {
     if source.is_some() { Feature::Tenants } else { Feature::Stores }
@@ -53,6 +59,8 @@ pub(super) struct Imports {
     /// catalog can already list the store, although `groups` does not contain its group yet.
     adding: tokio::sync::Mutex<()>,
     groups: Mutex<BTreeSet<GroupId>>,
+    /// The failed imports that the catalog may still list. Their replicas can run.
+    failed: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Imports {
@@ -75,25 +83,38 @@ impl NodeStores {
         }
         check_name(&name).map_err(Refusal::Name)?;
         check_replicas(replica_count)?;
+        let size_bytes = snapshot.metadata().map_err(unusable)?.len();
         let check = || SnapshotFile::of(snapshot, Path::new(SNAPSHOT), HashCheck::Required);
         let snapshot = spawn_blocking(check).await.map_err(unusable)?.map_err(unusable)?;
         let source = Some(request.source).filter(|source| !source.is_empty());
         let source = source.map(Source::decode).transpose().map_err(unusable)?;
         self.node.features.require(first_feature(source.as_ref())).await?;
-        // Refuse the import if the store needs several replicas but an operator has stopped all
-        // moves of replicas. The store starts with one replica on this node, and the catalog's
-        // leader would be unable to add the others.
+        // The store gets all replicas but the first one by a move.
         let replicas = self.possible_replicas(replica_count).await?;
         if replicas > 1 && self.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
         }
-        let replaces = request.settings.origin.as_ref().map_or(0, |origin| origin.replaces);
-        let (snapshot, old) = match replaces {
-            0 => (snapshot, None),
-            id => {
-                let (own, snapshot) = replacing::read_revision(snapshot).await?;
-                (snapshot, Some((self.to_replace(id, &name).await?, own)))
+        // Only a new standby under a new name is known to continue no other past.
+        let catalog = &self.catalog().await.reader;
+        let is_restored = source.is_none() || request.settings.origin.is_some();
+        if is_restored || catalog.stores().iter().any(|store| store.name == name) {
+            // If a member is down or old, the store gets the `cluster_id` of the cluster.
+            let _ = self.begin_timelines().await;
+        }
+        self.confirm_timelines().await?;
+        let old = match request.settings.origin.as_ref().map_or(0, |origin| origin.replaces) {
+            0 => None,
+            id => Some(self.to_replace(id, &name).await?),
+        };
+        if old.is_some() {
+            self.node.features.require(Feature::Tenants).await?;
+        }
+        let is_forced = revision_bump > 0;
+        let (bump, snapshot) = match &old {
+            Some(old) if source.is_none() => {
+                self.bump_above(old, snapshot, is_forced || request.is_held).await?
             }
+            _ => (0, snapshot),
         };
         let create = Command::Create {
             name,
@@ -104,64 +125,61 @@ impl NodeStores {
             replica_count,
             snapshot_until: conclave_tasks::purge_time(self),
         };
-        let settings = request.settings;
-        let Some((old, own)) = old else {
-            return self.fill(create, settings, snapshot, revision_bump, source).await;
-        };
-        self.node.features.require(Feature::Tenants).await?;
-        let replaced = async {
-            let last = self.end_store(&old, revision_bump > 0).await?.unwrap_or(0);
-            let bump = replacing::bump_above(last, own).max(revision_bump);
-            self.fill(create, settings, snapshot, bump, source).await
-        };
-        let replaced = replaced.await;
-        if replaced.is_err() {
-            self.put_back(&old).await;
-        }
-        replaced
-    }
-
-    /// Runs the three steps of an import.
-    async fn fill(
-        &self,
-        create: Command,
-        settings: SettingsChange,
-        snapshot: SnapshotFile,
-        revision_bump: u64,
-        source: Option<Source>,
-    ) -> Result<Store, StoreError> {
-        let store = self.begin_import_with(create, settings).await?;
+        let store = self.begin_import_with(create, request.settings, old.as_deref()).await?;
         let group = GroupId(store.group);
-        let activated = async {
-            self.import(&store, snapshot, revision_bump, source).await?;
-            match self.activate(&store, &store.name).await {
-                Err(StoreError::NotFound(_)) => Err(unusable("it was purged during the import")),
-                outcome => outcome,
+        let created = async {
+            let imported = self.import(&store, snapshot, bump.max(revision_bump), source).await;
+            self.end_import(group);
+            imported?;
+            self.add_replicas(&store, size_bytes).await;
+            match old {
+                None => self.confirm_active(self.take_name(&store).await?, "created").await,
+                Some(_) if request.is_held => {
+                    catalog.store(group).map(Arc::unwrap_or_clone).ok_or_else(purged)
+                }
+                Some(_) => {
+                    self.hand_over_names(&[group.0], is_forced).await?.pop().ok_or_else(purged)
+                }
             }
         };
-        let activated = activated.await;
-        if activated.is_err() {
-            // This fails too if the catalog has no quorum. `discard_interrupted` then tries again.
-            let _ = self.discard(group).await;
+        let created = created.await;
+        // This has no effect on an active store. It fails if the catalog has no quorum.
+        // `discard_interrupted` then tries again.
+        if created.as_ref().is_err_and(|error| !matches!(error, StoreError::Unconfirmed { .. }))
+            && self.discard(group).await.is_err()
+        {
+            self.imports.failed.lock().insert(group);
+            self.changes.add(&[group]);
         }
-        self.end_import(group);
-        self.confirm_active(activated?, "created").await
+        created
+    }
+
+    /// Makes an imported store active.
+    async fn take_name(&self, store: &Store) -> Result<Store, StoreError> {
+        match self.activate(store, &store.name).await {
+            Err(StoreError::NotFound(_)) => Err(purged()),
+            outcome => outcome,
+        }
     }
 
     /// Adds an incomplete store to the catalog. The caller owns the store's group until it calls
     /// [`end_import`](Self::end_import).
     #[doc(hidden)]
     pub async fn begin_import(&self, create: Command) -> Result<Store, StoreError> {
-        self.begin_import_with(create, SettingsChange::default()).await
+        self.begin_import_with(create, SettingsChange::default(), None).await
     }
 
     async fn begin_import_with(
         &self,
         create: Command,
         settings: SettingsChange,
+        old: Option<&Store>,
     ) -> Result<Store, StoreError> {
         let _adding = self.imports.adding.lock().await;
-        let store = self.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?;
+        let store = match old {
+            Some(old) => self.add_successor(old, create, settings).await?,
+            None => self.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?,
+        };
         self.imports.groups.lock().insert(GroupId(store.group));
         Ok(store)
     }
@@ -173,7 +191,7 @@ impl NodeStores {
         self.changes.add(&[group]);
     }
 
-    /// Writes a snapshot to the log and the state of this node's replica.
+    /// Writes a snapshot to the log and the state of this node's replica, and starts the replica.
     async fn import(
         &self,
         store: &Store,
@@ -198,7 +216,9 @@ impl NodeStores {
             let follow = |source| following::begin(&*state, source, utc::now().as_secs());
             source.map(follow).transpose().map_err(unusable)
         });
-        importing.await.map_err(unusable)?.map(drop)
+        importing.await.map_err(unusable)??;
+        let replica = *store.replicas.first().ok_or(Refusal::Invalid)?;
+        self.start_replica(&Arc::new(store.clone()), replica, true).await.map_err(unusable)
     }
 
     /// Removes a store from the catalog if the store waits for a snapshot on this node, but its
@@ -206,11 +226,17 @@ impl NodeStores {
     #[doc(hidden)]
     pub async fn discard_interrupted(&self, group: GroupId) -> Result<(), StoreError> {
         let entry = self.catalog().await.reader.store(group);
-        let Some(store) = entry.filter(|of| of.awaits_snapshot && self.has_replica(of)) else {
+        let is_own =
+            |store: &Store| store.first_replicas().iter().any(|of| of.place() == self.place);
+        let Some(store) = entry.filter(|store| store.awaits_snapshot && is_own(store)) else {
+            self.imports.failed.lock().remove(&group);
             return Ok(());
         };
         drop(self.imports.adding.lock().await);
-        if !self.imports.owns(group) && self.discard(group).await? {
+        let goes_on = self.imports.owns(group)
+            || self.hosted.read().contains_key(&group)
+                && !self.imports.failed.lock().contains(&group);
+        if !goes_on && self.discard(group).await? {
             tracing::warn!(
                 store = store.name,
                 "the import of a store was interrupted: create the store again"

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use conclave_consensus::{GroupId, NodeId};
-use conclave_kv::stores::Seal;
+use conclave_kv::{Reader, stores::Seal};
 use conclave_membership::calls::{self, Call, Field};
 
 use super::{NodeStores, reports::ReportRequest};
@@ -42,6 +42,16 @@ struct Answer {
     /// The revision of the store after the seal. Older members leave it out.
     #[prost(int64, optional, tag = "3")]
     revision: Option<i64>,
+    #[prost(bool, optional, tag = "4")]
+    is_following: Option<bool>,
+}
+
+/// How far a store has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Position {
+    pub(crate) revision: i64,
+    /// Whether the store is a standby. `None` from an older member.
+    pub(crate) is_following: Option<bool>,
 }
 
 impl Call for SealRequest {
@@ -53,22 +63,29 @@ impl NodeStores {
     async fn write_seal(&self, SealRequest { group, version, deleted }: SealRequest) -> Answer {
         let replica = conclave_tasks::Node::replica(self, GroupId(group));
         let done = conclave_tasks::seal_here(self, GroupId(group), Seal { version, deleted }).await;
-        let revision = done.and(replica).map(|replica| replica.reader().top_revision());
-        Answer { is_written: done.is_some(), in_transactions: done == Some(true), revision }
+        let replica = done.and(replica);
+        let reader = replica.as_ref().map(|replica| replica.reader());
+        Answer {
+            is_written: done.is_some(),
+            in_transactions: done == Some(true),
+            revision: reader.map(Reader::top_revision),
+            is_following: reader.map(Reader::is_following),
+        }
     }
 
-    /// Lets any member write a seal, and returns the revision that the store has afterwards.
-    pub(super) async fn revision_after(
+    /// Lets any member write a seal, and returns the position that the store has afterwards.
+    pub(super) async fn position_after(
         &self,
         member: NodeId,
         GroupId(group): GroupId,
         Seal { version, deleted }: Seal,
-    ) -> Option<i64> {
+    ) -> Option<Position> {
         let request = SealRequest { group, version, deleted };
-        match member.0 == self.place.node {
-            true => self.write_seal(request).await.revision,
-            false => calls::ask(&self.handle, member, &request).await?.revision,
-        }
+        let answer = match member.0 == self.place.node {
+            true => self.write_seal(request).await,
+            false => calls::ask(&self.handle, member, &request).await?,
+        };
+        Some(Position { revision: answer.revision?, is_following: answer.is_following })
     }
 
     pub(super) async fn ask_for_seal(

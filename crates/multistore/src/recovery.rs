@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use conclave_catalog::{CATALOG, Machine, Place, Store, catalog_replica};
+use conclave_catalog::{CATALOG, Machine, Place, State, Store, catalog_replica};
 use conclave_config::{Config, engine::Engine};
 use conclave_consensus::{Boot, GroupId, Membership, NodeId, ReplicaId};
 use conclave_datadir::identity::Bootstrap;
@@ -43,10 +43,16 @@ pub fn continue_alone(
     let place = Place { node, incarnation: bootstrap.incarnation };
     for store in stores {
         let log = storage.wal.state(GroupId(store.group));
-        let Some((replica, _)) = store.replica_at(place) else { continue };
-        if has_no_data(&log) || is_destroyed(&log) {
+        let replica = store.replica_at(place).filter(|_| !has_no_data(&log) && !is_destroyed(&log));
+        let Some((replica, _)) = replica else {
+            if store.state() == State::Active {
+                tracing::error!(
+                    store = store.name,
+                    "this member has no data of a store: see docs/operations/way-back.md"
+                );
+            }
             continue;
-        }
+        };
         let is_founder = store.first_replicas().contains(&replica);
         let initial = if is_founder { store.first_membership() } else { Membership::default() };
         let boot = storage

@@ -251,7 +251,9 @@ impl NodeStores {
     /// quota.
     pub(super) fn update_service(&self, group: GroupId) {
         let Some(hosted) = self.hosted.read().get(&group).cloned() else { return };
-        let entry = self.catalog.get().and_then(|catalog| catalog.reader.store(group));
+        let catalog = self.catalog.get().map(|catalog| &catalog.reader);
+        let entry = catalog.and_then(|catalog| catalog.store(group));
+        let timeline = catalog.map_or(0, |catalog| catalog.timeline(group));
         let is_sealed = hosted.group.reader.is_sealed();
         // Take the lock before calling `can_serve`. In the opposite order, this call could restart
         // a service that `close` or `suspend` has just stopped.
@@ -268,6 +270,7 @@ impl NodeStores {
                 let (group, quota) = (hosted.group.clone(), entry.quota_bytes);
                 let (backend, tasks) =
                     hosted.open.serve(&self.node, &self.peer_router, group, quota);
+                backend.set_timeline(timeline);
                 *hosted.condition.backend.lock() = Arc::downgrade(&backend);
                 *service = Some(Service { backend, tasks });
                 true

@@ -89,6 +89,20 @@ impl NodeStores {
         found.ok_or_else(|| StoreError::NotFound(name.to_owned()))
     }
 
+    /// Like [`entry`](Self::entry), for clients. Waits while the name goes to a restored store.
+    async fn entry_to_use(&self, name: &str) -> Result<Arc<Store>, StoreError> {
+        let entry = self.entry(name).await;
+        let (Err(StoreError::NotFound(_)), Some(catalog)) = (&entry, self.catalog.get()) else {
+            return entry;
+        };
+        let settled =
+            || (!catalog.reader.awaits_successor(name)).then(|| catalog.reader.named(name));
+        match timeout(self.node.config.request_timeout(), self.changes.wait_for(settled)).await {
+            Ok(found) => found.map_or(entry, Ok),
+            Err(_) => Err(EtcdError::Timeout.into()),
+        }
+    }
+
     /// Like [`entry`](Self::entry), for the commands of operators. `conclave store list` also shows
     /// incomplete stores, so "there is no store" would confuse an operator.
     pub(super) async fn entry_to_change(&self, name: &str) -> Result<Arc<Store>, StoreError> {
@@ -130,6 +144,7 @@ impl NodeStores {
         check_name(&name).map_err(Refusal::Name)?;
         check_replicas(replica_count)?;
         self.node.features.require(Feature::Stores).await?;
+        self.confirm_timelines().await?;
         let engine = engine.unwrap_or(self.node.config.engine.into());
         let deadline = Instant::now() + self.node.config.request_timeout();
         let store = loop {
@@ -306,9 +321,13 @@ impl NodeStores {
         if name == DEFAULT_NAME {
             return Ok(Arc::clone(&self.default) as _);
         }
-        self.entry(name).await?;
+        self.entry_to_use(name).await?;
         let find = || {
-            let Some(store) = self.catalog.get()?.reader.named(name) else {
+            let catalog = &self.catalog.get()?.reader;
+            if catalog.awaits_successor(name) {
+                return None;
+            }
+            let Some(store) = catalog.named(name) else {
                 return Some(Err(StoreError::NotFound(name.to_owned())));
             };
             if !self.has_replica(&store) {
@@ -388,7 +407,7 @@ impl Stores for NodeStores {
             return Box::pin(ready(Ok(store.group)));
         }
         let name = name.to_owned();
-        Box::pin(async move { Ok(self.entry(&name).await?.group) })
+        Box::pin(async move { Ok(self.entry_to_use(&name).await?.group) })
     }
 
     fn replicas(&self) -> Option<&dyn Replicas> {
@@ -422,6 +441,10 @@ impl Stores for NodeStores {
         revision_bump: u64,
     ) -> BoxFuture<'_, Result<Store, StoreError>> {
         Box::pin(self.create_from_snapshot(request, snapshot, revision_bump))
+    }
+
+    fn replace(&self, ids: Vec<u64>, force: bool) -> BoxFuture<'_, Result<Vec<Store>, StoreError>> {
+        Box::pin(async move { self.hand_over_names(&ids, force).await })
     }
 
     fn set(&self, name: &str, change: StoreChange) -> BoxFuture<'_, Result<Store, StoreError>> {

@@ -30,6 +30,35 @@ impl NodeStores {
         Ok(changed)
     }
 
+    /// Raises the feature level, so that each later store gets a `cluster_id` of its own.
+    pub(super) async fn begin_timelines(&self) -> Result<(), StoreError> {
+        if !self.catalog().await.reader.has_timelines() {
+            self.node.features.require(Feature::Timelines).await?;
+            self.amend(Amendment::Timelines {
+                salt: conclave_datadir::identity::new_incarnation(),
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Begins the timelines if the cluster has their feature level already. The restore of
+    /// `default` raises only the level.
+    pub(super) async fn confirm_timelines(&self) -> Result<(), StoreError> {
+        let level = Feature::Timelines.level();
+        if self.node.features.promised_level() < level
+            || self.catalog.get().is_some_and(|catalog| catalog.reader.has_timelines())
+        {
+            return Ok(());
+        }
+        self.default_barrier().await?;
+        if self.default.store.group.reader.feature_level() >= level {
+            self.catalog_barrier().await?;
+            self.begin_timelines().await?;
+        }
+        Ok(())
+    }
+
     /// Adds a store to the catalog. One log entry has the store and its settings, so no member ever
     /// sees the store without its authorities.
     pub(super) async fn add_entry(

@@ -135,6 +135,8 @@ impl NodeStores {
                 let hosted = hosted.filter(|_| store.state() == State::Active);
                 all.extend(hosted.map(|hosted| (id, metrics_of(&found, &hosted))));
                 facts.push(found);
+            } else {
+                facts.extend(survey.of_lost(&store));
             }
         }
         let mut metrics = self.maintenance.usage.lock().collect(all, Instant::now());

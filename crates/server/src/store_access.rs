@@ -113,6 +113,8 @@ impl StoreAccess {
         }
         match self.identity.choice(&*self.stores) {
             Choice::Free => Ok(()),
+            // A restored store is about to get the name.
+            Choice::Store(own) if own.name == store => Ok(()),
             _ => Err(self.identity.refusal(store)),
         }
     }

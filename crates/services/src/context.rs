@@ -223,9 +223,8 @@ impl ServiceContext {
 
     /// Fills in the header fields that the store does not set: the ids and the term.
     pub(crate) fn fill(&self, header: &mut ResponseHeader) {
-        let identity = self.backend.identity();
-        header.cluster_id = identity.cluster_id;
-        header.member_id = identity.member_id;
+        header.cluster_id = self.backend.shown_cluster_id();
+        header.member_id = self.backend.identity().member_id;
         header.raft_term = self.backend.term();
     }
 

@@ -76,6 +76,9 @@ impl FollowingService {
             position.source = following.source.unwrap_or_default().encode_to_vec().into();
             position.is_partial = following.is_partial;
         }
+        if let Some(restore) = reader.restore() {
+            (position.restored_history, position.restored_slot) = (restore.history, restore.slot);
+        }
         let auth = reader.auth_status();
         (position.auth_enabled, position.auth_revision) = (auth.enabled, auth.revision);
         position.compact_revision = reader.compact_revision();
@@ -106,6 +109,10 @@ impl Following for FollowingService {
         let fills = self.is_default() && is_unused && !request.get_ref().data.is_empty();
         if fills {
             self.0.backend.require(Feature::Tenants).await?;
+            if request.get_ref().index == 0 {
+                // If a member is down or old, the store keeps its `cluster_id`.
+                let _ = self.0.backend.require(Feature::Timelines).await;
+            }
         } else if !self.0.backend.reader().is_following() {
             return Err(following::REFUSED.into());
         }

@@ -117,7 +117,7 @@ use Server::{
 };
 
 /// All methods. The most frequent ones come first.
-pub static METHODS: [Method; 86] = [
+pub static METHODS: [Method; 87] = [
     method("/etcdserverpb.KV/Put", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Range", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Txn", Kv, Request, UNARY),
@@ -180,6 +180,7 @@ pub static METHODS: [Method; 86] = [
     method("/conclave.v1.Stores/SetDomain", Stores, Admin, UNARY),
     method("/conclave.v1.Tenants/Create", Stores, Admin, UNARY),
     method("/conclave.v1.Tenants/CreateFromSnapshot", Stores, Admin, CLIENT_STREAM),
+    method("/conclave.v1.Tenants/Replace", Stores, Admin, UNARY),
     method("/conclave.v1.Tenants/List", Stores, Admin, UNARY),
     method("/conclave.v1.Tenants/Set", Stores, Admin, UNARY),
     method("/conclave.v1.Tenants/SetCluster", Stores, Admin, UNARY),

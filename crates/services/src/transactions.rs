@@ -17,7 +17,7 @@ use conclave_backend::{BoxFuture, StoreError, Stores};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, check_name};
 use conclave_commit::twopc::TxnId;
 use conclave_config::Config;
-use conclave_consensus::NodeId;
+use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::across::validate_part;
 use conclave_kv::auth::Access;
 use conclave_kv::validate::validate_txn;
@@ -291,13 +291,19 @@ impl transactions_server::Transactions for TransactionsService {
         let responses = outcome.map_err(|failure| status(failure, name))?;
         let succeeded = responses.iter().all(|response| response.succeeded);
         let identity = self.context.backend.identity();
-        let response = |(store, TxnResponse { header, responses, .. }): (String, _)| {
-            let mut header = header.unwrap_or_default();
-            header.cluster_id = identity.cluster_id;
-            header.member_id = identity.member_id;
-            pb::PartResponse { store, header: Some(header), responses }
-        };
-        let responses = names.into_iter().zip(responses).map(response).collect();
+        let response =
+            |((store, id), TxnResponse { header, responses, .. }): ((String, u64), _)| {
+                let mut header = header.unwrap_or_default();
+                header.cluster_id = match self.stores.catalog_reader() {
+                    Some(catalog) if id != DEFAULT.0 => {
+                        identity.cluster_id ^ catalog.timeline(GroupId(id))
+                    }
+                    _ => self.context.backend.shown_cluster_id(),
+                };
+                header.member_id = identity.member_id;
+                pb::PartResponse { store, header: Some(header), responses }
+            };
+        let responses = names.into_iter().zip(ids).zip(responses).map(response).collect();
         Ok(Response::new(pb::TxnResponse { succeeded, responses }))
     }
 

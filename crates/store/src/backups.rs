@@ -8,7 +8,7 @@ mod room;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -19,6 +19,7 @@ use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
 use conclave_storage::DiskSpace;
 use parking_lot::Mutex;
+use prost::Message;
 use thiserror::Error;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -185,7 +186,10 @@ impl Backups {
 pub async fn save(files: Files, group: &Group) -> Result<(PathBuf, u64), BackupError> {
     let log = LogPosition { index: group.applied().0, term: group.role().ballot.round };
     let reader = group.reader.clone();
-    let saving = spawn_blocking(move || files.save_store(&reader, log));
+    let saving = spawn_blocking(move || {
+        files.mark_standby(&reader)?;
+        files.save_store(&reader, log)
+    });
     saving.await.unwrap_or(Err(BackupError::Stopped))
 }
 
@@ -232,6 +236,23 @@ impl Files {
         let renewed = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
         renewed.map_err(|source| BackupError::Directory { path, source })?;
         Ok(true)
+    }
+
+    /// Records whether the store is a standby, so that a restore keeps it closed.
+    fn mark_standby(&self, reader: &Reader) -> Result<(), BackupError> {
+        let path = self.directory.join(backup_names::STANDBY);
+        let source = reader.following().and_then(|following| following.source);
+        let marked = match source.as_ref().map(Message::encode_to_vec) {
+            None if !path.exists() => Ok(()),
+            None => fs::remove_file(&path),
+            Some(source) if fs::read(&path).is_ok_and(|known| known == source) => Ok(()),
+            Some(source) => fs::create_dir_all(&self.directory).and_then(|()| {
+                let mut file = File::create(&path)?;
+                file.write_all(&source)?;
+                file.sync_all()
+            }),
+        };
+        marked.map_err(|source| BackupError::Directory { path, source })
     }
 
     /// This member's files whose names end with `ending`, from old to new.
@@ -451,7 +472,7 @@ mod tests {
         let backups = backups(dir.path(), 1);
         let saved = backups.files.save_store(&reader(), LogPosition::default()).unwrap().0;
         let failed = snapshot_file::save(&dir.path().join("x.db"), |out| {
-            io::Write::write_all(out, b"not a snapshot").map_err(ExportError::from)?;
+            out.write_all(b"not a snapshot").map_err(ExportError::from)?;
             Ok::<_, BackupError>(())
         });
         assert!(matches!(failed, Err(BackupError::File(_))), "{failed:?}");

@@ -6,7 +6,7 @@ use std::{
     future::ready,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, SystemTime},
 };
@@ -86,6 +86,8 @@ pub struct NodeParts {
 pub struct ReplicatedBackend {
     node: Arc<NodeParts>,
     identity: Identity,
+    /// The timeline that the catalog gives the store, or 0.
+    timeline: AtomicU64,
     /// The running store.
     pub store: Store,
     barriers_failed: Counter,
@@ -115,6 +117,7 @@ impl ReplicatedBackend {
     pub(crate) fn new(node: Arc<NodeParts>, store: Store, quota_bytes: watch::Sender<u64>) -> Self {
         Self {
             identity: node.members.identity(),
+            timeline: AtomicU64::new(0),
             node,
             store,
             barriers_failed: Counter::default(),
@@ -134,6 +137,12 @@ impl ReplicatedBackend {
     /// Sets the store's own quota. With 0, the quota in the node's flags applies.
     pub fn set_quota(&self, bytes: u64) {
         self.quota_bytes.send_if_modified(|old| std::mem::replace(old, bytes) != bytes);
+    }
+
+    /// Gives the store a `cluster_id` of its own. Call this before the store serves a client.
+    #[doc(hidden)]
+    pub fn set_timeline(&self, timeline: u64) {
+        self.timeline.store(timeline, Ordering::Relaxed);
     }
 
     /// Tells the client-facing server that this node no longer serves the store.
@@ -263,6 +272,10 @@ impl Backend for ReplicatedBackend {
 
     fn identity(&self) -> Identity {
         self.identity
+    }
+
+    fn shown_cluster_id(&self) -> u64 {
+        self.identity.cluster_id ^ self.timeline.load(Ordering::Relaxed) ^ self.reader().timeline()
     }
 
     fn raft(&self) -> RaftStatus {

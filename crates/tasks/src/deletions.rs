@@ -77,7 +77,7 @@ impl Deletions {
             } else if store.state() == State::Active && is_lost(&store, &nodes) {
                 tracing::error!(
                     store = store.name,
-                    "all replicas of a store are lost: create the store again from a back-up"
+                    "all replicas of a store are lost: see docs/operations/way-back.md"
                 );
                 node.change(Command::Delete { group: store.group, purge_at: purge_time(node) })
                     .await?;

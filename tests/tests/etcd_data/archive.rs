@@ -27,11 +27,11 @@ use xtask::{
     skipped, workspace,
 };
 
-const PATIENCE: Duration = Duration::from_secs(90);
-const SHOP: &str = "shop";
+pub(super) const PATIENCE: Duration = Duration::from_secs(90);
+pub(super) const SHOP: &str = "shop";
 
 /// Starts a cluster with a second store, whose clients have credentials of its own.
-async fn start(operator: &Operator) -> Result<(Trial, [Client; 2])> {
+pub(super) async fn start(operator: &Operator) -> Result<(Trial, [Client; 2])> {
     let trial = Trial::start(&operator.setup(Setup::default())).await?;
     operator.run(&trial, "store create shop --credentials=shop --weight=7")?;
     trial.certificates()?.adopt(SHOP, &operator.path(SHOP))?;
@@ -53,7 +53,7 @@ async fn during_transfers<T>(stores: &[Client; 2], other: impl Future<Output = T
     tokio::join!(transfers, async { (other.await, has_ended.store(true, Relaxed)).0 }).1
 }
 
-async fn number(store: &Client) -> Result<u64> {
+pub(super) async fn number(store: &Client) -> Result<u64> {
     let Some(kv) = store.get("n").await? else { return Ok(0) };
     Ok(str::from_utf8(&kv.value)?.parse()?)
 }
@@ -95,7 +95,7 @@ async fn promised(operator: &Operator, trial: &Trial, store: &Client) -> Result<
     }
 }
 
-fn fails<T>(result: Result<T>, text: &str) -> Result<()> {
+pub(super) fn fails<T>(result: Result<T>, text: &str) -> Result<()> {
     let error = result.err().with_context(|| format!("no failure with {text:?}"))?;
     ensure!(error.to_string().contains(text), "{error}");
     Ok(())
@@ -127,7 +127,7 @@ async fn stores_are_copied_rewound_and_erased() -> Result<()> {
     ensure!(old.get("n").await.is_err(), "the copy is open to the clients of other tenants");
     ensure!(number(&old.as_administrator()).await? == 1);
 
-    // This import fails after the seal, because no revision is that high.
+    // This import fails, because no revision is that high.
     run("archive export URL shop.db --store=shop --revision=2")?;
     let mut first = TenantPiece::default();
     first.settings.get_or_insert_default().origin.get_or_insert_default().replaces = 17;

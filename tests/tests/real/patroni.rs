@@ -10,7 +10,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::access::{DEFAULT, PASSWORD, ROOT, USER};
-use conclave_tests::trial::Trial;
+use conclave_tests::archive::Operator;
+use conclave_tests::trial::{Setup, Trial};
 use serde_json::{Value as Json, json};
 use xtask::{postgres, server::Ports};
 
@@ -152,5 +153,57 @@ async fn the_primary_keeps_its_role_and_planned_work_fails_no_request() -> Resul
             .await?;
         ensure!(leader.is_some() == (store == STORE), "the store {store} has {leader:?}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pair_goes_on_after_a_rewind_without_a_restart() -> Result<()> {
+    let (operator, dir) = (Operator::new()?, directory()?);
+    let mut trial = Trial::start(&operator.setup(Setup::default())).await?;
+    pages::create_store(&trial, STORE, dir.path()).await?;
+    // Patroni remembers the highest term that it has seen. The rewound store has a lower one.
+    trial.certificates()?.adopt(STORE, &dir.path().join(STORE))?;
+    for _ in 0..4 {
+        let leader = trial.leader_of(STORE).await?;
+        trial.cluster.servers_mut()[leader].kill()?;
+        trial.restart_ended()?;
+    }
+    let mut primary = Database::start(&trial, dir.path(), "a")?;
+    primary.wait_for("primary")?;
+    let mut standby = Database::start(&trial, dir.path(), "b")?;
+    standby.wait_for("replica")?;
+    let port = primary.port;
+    let set = |number: u64| {
+        let change = json!({ "number": number }).to_string();
+        output(request(port, "config")?.args(["--request", "PATCH", "--data", &change]))
+    };
+    let sees = |database: &mut Database, number: u64| {
+        let port = database.port;
+        database.process.wait_until("it has the right settings", |_| {
+            let settings: Json = serde_json::from_str(&output(&mut request(port, "config")?)?)?;
+            ensure!(settings["number"] == number, "{settings}");
+            Ok(())
+        })
+    };
+    set(1)?;
+    let time = operator.archived(&trial, STORE).await?;
+    set(2)?;
+    sees(&mut standby, 2)?;
+
+    let leader = trial.leader_of(STORE).await?;
+    let term = trial.status_of(leader, STORE).await?.raft_term;
+    operator.run(&trial, &format!("archive rewind URL --store={STORE} --at={time}"))?;
+    let leader = trial.leader_of(STORE).await?;
+    let new_term = trial.status_of(leader, STORE).await?.raft_term;
+    ensure!(new_term < term, "the test needs a lower term than {term}");
+    sees(&mut standby, 1)?;
+    sees(&mut primary, 1)?;
+    set(3)?;
+    sees(&mut standby, 3)?;
+    let state = primary.wait_for("primary")?;
+    ensure!(state["timeline"] == 1, "the primary has lost its role in between: {state}");
+    let log = primary.process.log();
+    ensure!(!log.to_lowercase().contains("demot"), "{log}");
+    println!("the term fell from {term} to {new_term}, and Patroni went on");
     Ok(())
 }

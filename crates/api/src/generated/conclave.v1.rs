@@ -2141,6 +2141,13 @@ pub struct FollowPosition {
     /// Maximum size of the data in one piece.
     #[prost(uint32, tag = "7")]
     pub piece_bytes_max: u32,
+    /// The history in an archive from which the store `default` was restored. 0 if it was not
+    /// restored, or if the cluster was below feature level 7.
+    #[prost(fixed64, tag = "30")]
+    pub restored_history: u64,
+    /// The restored position in the log of this history.
+    #[prost(uint64, tag = "31")]
+    pub restored_slot: u64,
 }
 /// Generated client implementations.
 #[cfg(feature = "clients")]
@@ -4160,6 +4167,15 @@ pub struct Tenant {
     /// The number of replicas that an operator has chosen. 0 for the default.
     #[prost(uint32, tag = "4")]
     pub own_replica_count: u32,
+    /// Whether the headers of the store have a `cluster_id` that no earlier store has had.
+    #[prost(bool, tag = "5")]
+    pub has_own_cluster_id: bool,
+    /// The nodes in `store.replicas` whose replicas do not vote yet.
+    #[prost(uint64, repeated, tag = "6")]
+    pub arriving_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// The number of voting replicas that the store lacks, although the cluster has nodes for them.
+    #[prost(uint32, tag = "7")]
+    pub missing_replicas: u32,
 }
 /// The settings of a store, except those in `Store`. For each number, 0 selects the default. The
 /// catalog stores this message.
@@ -4228,9 +4244,9 @@ pub struct Origin {
     #[prost(uint64, repeated, tag = "7")]
     pub ancestors: ::prost::alloc::vec::Vec<u64>,
     /// The id of the store that this store replaces, or 0. Only CreateFromSnapshot accepts it. The
-    /// member deletes that store. The new store gets its settings and its clients, and continues
-    /// above its last revision. With `bump_revision`, the member also replaces a store that does not
-    /// answer.
+    /// member builds the new store, and then deletes the old one. The new store gets its settings and
+    /// its clients. It continues above its last revision, unless it follows a source. With
+    /// `bump_revision`, the member also replaces a store that does not answer.
     #[prost(uint64, tag = "8")]
     pub replaces: u64,
 }
@@ -4363,6 +4379,28 @@ pub struct TenantPiece {
     /// this field.
     #[prost(bytes = "bytes", tag = "3")]
     pub source: ::prost::bytes::Bytes,
+    /// With `origin.replaces`: the new store stays incomplete until `Replace`, and the old one goes
+    /// on. Only the first message has this field.
+    #[prost(bool, tag = "4")]
+    pub hold: bool,
+}
+/// Replaces stores.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceRequest {
+    /// The ids of the held stores.
+    #[prost(uint64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<u64>,
+    /// Also replaces stores that do not answer.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+/// The stores that serve now.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplaceResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub tenants: ::prost::alloc::vec::Vec<Tenant>,
 }
 /// Changes a store.
 #[non_exhaustive]
@@ -4527,6 +4565,32 @@ pub mod tenants_client {
                 .insert(GrpcMethod::new("conclave.v1.Tenants", "CreateFromSnapshot"));
             self.inner.client_streaming(req, path, codec).await
         }
+        /// Lets held stores take the place of the stores that they replace. All old stores stop before
+        /// the first new one serves. If a check fails, the old stores go on.
+        pub async fn replace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplaceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ExactCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conclave.v1.Tenants/Replace",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("conclave.v1.Tenants", "Replace"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the stores, the settings of the cluster, and the tombstones.
         pub async fn list(
             &mut self,
@@ -4622,6 +4686,17 @@ pub mod tenants_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::TenantPiece>>,
         ) -> std::result::Result<tonic::Response<super::Tenant>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Lets held stores take the place of the stores that they replace. All old stores stop before
+        /// the first new one serves. If a check fails, the old stores go on.
+        async fn replace(
+            &self,
+            request: tonic::Request<super::ReplaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplaceResponse>,
+            tonic::Status,
+        > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
         /// Lists the stores, the settings of the cluster, and the tombstones.
@@ -4817,6 +4892,49 @@ pub mod tenants_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conclave.v1.Tenants/Replace" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplaceSvc<T: Tenants>(pub Arc<T>);
+                    impl<T: Tenants> tonic::server::UnaryService<super::ReplaceRequest>
+                    for ReplaceSvc<T> {
+                        type Response = super::ReplaceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Tenants>::replace(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplaceSvc(inner);
+                        let codec = crate::codec::ExactCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -64,6 +64,7 @@
     "/conclave.v1.Stores/SetDomain",
     "/conclave.v1.Tenants/Create",
     "/conclave.v1.Tenants/CreateFromSnapshot",
+    "/conclave.v1.Tenants/Replace",
     "/conclave.v1.Tenants/List",
     "/conclave.v1.Tenants/Set",
     "/conclave.v1.Tenants/SetCluster",

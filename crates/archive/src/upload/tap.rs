@@ -48,7 +48,11 @@ impl Archived for conclave_kv::Machine {
 
 impl Archived for conclave_catalog::Machine {
     fn take_effects(&mut self) -> (About, Check) {
-        (About::of_catalog(), Check { revision: self.reader().version() as i64, hash: 0 })
+        let (reader, mut about) = (self.reader(), About::of_catalog());
+        if reader.has_timelines() {
+            about.feature_level = conclave_kv::feature::Feature::Timelines.level();
+        }
+        (about, Check { revision: reader.version() as i64, hash: 0 })
     }
 
     fn snapshot_of(view: Arc<dyn StateView>) -> Option<Box<dyn SnapshotSource>> {

@@ -146,9 +146,13 @@ impl Steward {
             // An earlier replica was destroyed here and left a mark (its *trace*). Remove the trace
             // as soon as the durable catalog no longer lists that replica.
             (_, Here::Destroyed) => self.forget(group, is_durable),
-            // The import of the snapshot creates the replica's log and state. They can be
-            // incomplete until the store is active.
-            (Some(_), _) if store.awaits_snapshot => None,
+            // The import of the snapshot creates the log and the state of the first replica, and
+            // starts it. After a crash, they can be incomplete.
+            (Some((replica, _)), _)
+                if store.awaits_snapshot && store.first_replicas().contains(&replica) =>
+            {
+                None
+            }
             (Some((replica, stage)), Here::Nothing) => {
                 let store = Arc::clone(store);
                 if store.first_replicas().contains(&replica) {

@@ -235,3 +235,44 @@ fn the_clients_of_a_name_move_only_when_a_replacement_becomes_active() {
     catalog.store(undelete(last, "a"));
     assert!(!reader.admits("a", &[]), "a purge during the import opens nothing");
 }
+
+#[test]
+fn an_active_store_gets_a_successor_only_with_timelines() {
+    let mut catalog = Catalog::with_nodes(1);
+    let old = catalog.tenant("a", adding(1)).unwrap();
+    let successor = |name: &str, replaces| {
+        let (mut create, mut settings) = (create(name, on([1])), SettingsChange::default());
+        if let Command::Create { snapshot_until, .. } = &mut create {
+            *snapshot_until = 1;
+        }
+        settings.origin.get_or_insert_default().replaces = replaces;
+        Amendment::Create { create, settings }
+    };
+    // The log of a released version must replay to the same state.
+    assert_eq!(catalog.amend(successor("a", old)), Err(Refusal::Exists.into()));
+    catalog.amend(Amendment::Timelines { salt: 7 }).unwrap();
+    assert_eq!(catalog.amend(successor("a", 0)), Err(Refusal::Exists.into()));
+    assert!(catalog.amend(successor("b", old)).is_err());
+    let new = catalog.amend(successor("a", old)).unwrap().unwrap().group;
+    assert_eq!((catalog.owner(1), catalog.reader.awaits_successor("a")), (Some(old), false));
+
+    let mut change = revoking(1);
+    (change.weight, change.add_authorities) = (Some(9), adding(2).add_authorities);
+    catalog.change(old, change).unwrap();
+    assert!(catalog.delete(old) && catalog.reader.awaits_successor("a"));
+    assert_eq!(catalog.owner(2), Some(old), "its clients wait");
+    catalog.store(Command::Undelete { group: new, name: "a".to_owned() });
+    assert_eq!([1, 2].map(|key| catalog.owner(key)), [None, Some(new)]);
+    assert_eq!(catalog.reader.settings(GroupId(new)).unwrap().weight, 9);
+
+    let later = catalog.create("c", 1).group;
+    let timelines =
+        |catalog: &Catalog| [old, new, later].map(|of| catalog.reader.timeline(GroupId(of)));
+    let first = timelines(&catalog);
+    assert!(first[0] == 0 && first[1] != 0 && first[2] != 0 && first[1] != first[2]);
+    catalog.amend(Amendment::Timelines { salt: 8 }).unwrap();
+    catalog.checkpoint();
+    let Catalog { engine, machine, .. } = catalog;
+    drop(machine);
+    assert_eq!(timelines(&Catalog::open(engine)), first);
+}

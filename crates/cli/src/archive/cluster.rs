@@ -12,16 +12,17 @@ use conclave_archive::HistoryId;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, Reader, State, Store};
 use conclave_config::engine::Engine;
 use conclave_consensus::GroupId;
+use conclave_kv::following::UNUSED_REVISION;
 
 use super::moment::{LATEST, Moment};
 use super::report::Outcome;
 use super::source::{History, Source, bump_past, lineage, missing, only};
 use super::transfer::{Job, Target, Transfer, for_each, has_failure, origin};
-use super::{BUMP, FAR, FORCE, REPLICAS, default, selected};
+use super::{BUMP, FAR, FORCE, REPLICAS, USERS, default, selected};
 use crate::Failure;
 use crate::arguments::Arguments;
 use crate::output::notice;
-use crate::store::restore::{restore_cluster, tombstones};
+use crate::store::restore::{keep_rules, restore_cluster, tombstones};
 use crate::store::settings::as_change;
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -29,8 +30,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (mut moment, source) = (Moment::of(arguments, Some(LATEST))?, Source::open(arguments)?);
     let target = Target::connect(arguments, &source, &names)?;
     let history = lost_history(&source, &target)?;
-    let origins = target.listed.tenants.iter().filter_map(origin);
-    moment.resume(origins.filter(|origin| origin.history == history.id.0), Duration::MAX);
+    let origins = target.listed.tenants.iter().filter_map(|tenant| restored(tenant, history.id));
+    moment.resume(origins, Duration::MAX);
     let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
     let catalog = history.newest().map_err(|error| {
         format!("{error}; without it, restore each store with `conclave archive copy`")
@@ -60,16 +61,50 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     if nodes.iter().any(|node| !node.zone.is_empty() || node.weight != nodes[0].weight) {
         notice("the zones and weights of the lost nodes are not restored: set them again");
     }
-    if !transfer.is_dry() {
+    let (first, named) = jobs.split_at_mut(first_named);
+    let (position, own) = (default::position(&transfer)?, own_stores(&transfer));
+    let mut batch = None;
+    for job in first.iter_mut() {
+        job.bump = bump;
+        let is_foreign = !own.is_empty() && named.iter().all(|job| job.earlier.is_none());
+        match default::prepare(&transfer, job, &position, is_foreign) {
+            Ok(prepared) => batch = prepared,
+            Err(error) => job.fail(error),
+        }
+    }
+    let has_users = position.auth_enabled || position.auth_revision > 1;
+    let replaces_users = has_users && batch.as_ref().is_some_and(|batch| batch.users.is_some());
+    let is_in_service = batch.is_some() && (replaces_users || !own.is_empty());
+    #[cfg(feature = "mutants")]
+    let is_in_service =
+        is_in_service && !conclave_consensus::NodeMutant::RestoreIntoService.is_on();
+    if is_in_service && !arguments.is_on(USERS) {
+        let what = own.first().map_or("users".to_owned(), |name| format!("the store {name}"));
+        return Err(format!(
+            "nothing is restored, because this cluster is not new: it has {what}. Check \
+             --endpoints. To restore only stores, name them with --store. To give this cluster the \
+             administrators of the lost one, add --{USERS}"
+        )
+        .into());
+    }
+    let may_go_on = |first: &[Job]| !has_failure(first) || arguments.is_on(FORCE);
+    if may_go_on(first) && !transfer.is_dry() {
         // The rules come first. They keep the clients of missing stores out of `default`.
         let domain = catalog.domain().filter(|_| target.listed.domain.is_empty());
-        let domain = domain.map(|domain| domain.to_string());
-        source.wait(restore_cluster(target.client(), rules(&history, catalog), domain))?;
+        let (mut rules, mut domain) = (rules(&history, catalog), domain.map(|of| of.to_string()));
+        let is_used = has_users || position.revision > UNUSED_REVISION;
+        let is_taken_over = batch.is_some() || position.restored_history == history.id.0;
+        if !is_taken_over && (!own.is_empty() || is_used && first.is_empty()) {
+            let is_restored = |name: &str| named.iter().any(|job| job.name == name);
+            keep_rules(&mut rules, &mut domain, &target.listed, is_restored);
+        }
+        source.wait(restore_cluster(target.client(), rules, domain))?;
+        // The users of `default` protect the cluster, before it gets the data of any tenant.
+        if let Some(batch) = &batch {
+            for_each(first, |job| default::send(&transfer, job, batch, position.clone()));
+        }
     }
-    // The users of `default` protect the cluster, before it gets the data of any tenant.
-    let (first, named) = jobs.split_at_mut(first_named);
-    for_each(first, |job| default::restore(&transfer, job, bump));
-    if has_failure(first) && !arguments.is_on(FORCE) {
+    if !may_go_on(first) {
         let note = "without its users, any client may administer the cluster: to restore the \
                     other stores all the same, add --force";
         first[0].outcome.notes.push(note.to_owned());
@@ -85,6 +120,19 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         });
     }
     transfer.report(jobs, others)
+}
+
+/// The origin of a store, if it continues a store of this history. A copy continues none.
+fn restored(tenant: &pb::Tenant, history: HistoryId) -> Option<&pb::Origin> {
+    origin(tenant).filter(|origin| origin.history == history.0 && !origin.ancestors.is_empty())
+}
+
+/// The names of the stores that the cluster has not got from the lost one.
+fn own_stores<'a>(transfer: &Transfer<'a>) -> Vec<&'a str> {
+    let tenants = transfer.target.listed.tenants.iter();
+    let own = tenants.filter(|tenant| restored(tenant, transfer.history.id).is_none());
+    let stores = own.flat_map(|tenant| &tenant.store).filter(|store| store.state == "active");
+    stores.map(|store| &*store.name).filter(|name| *name != DEFAULT_NAME).collect()
 }
 
 /// The history of the lost cluster. The new cluster may write to the same archive.
@@ -133,9 +181,12 @@ fn choose_stores(
         }
     }
     for group in history.archive.groups() {
-        let is_new = catalog
-            .store(group)
-            .map_or(group >= catalog.next_group(), |store| store.awaits_snapshot);
+        // The old store still has the name if its successor is incomplete.
+        let replaces =
+            |store: &Store| settings(store).origin.as_ref().is_some_and(|of| of.replaces != 0);
+        let is_new = catalog.store(group).map_or(group >= catalog.next_group(), |store| {
+            store.awaits_snapshot && !replaces(&store)
+        });
         if is_new {
             let why = format!(
                 "it is newer than the archived catalog, so its clients are unknown: use `conclave \
@@ -198,6 +249,7 @@ fn job(
     job.earlier = transfer.earlier(&store.name).filter(|origin| origin.store == job.from.0);
     job.bump = bump_past(&stores, job.from, bump);
     job.above = moment.time().filter(|_| bump > 0).map(|_| stores[0]);
+    job.lineage = stores;
     Ok(job)
 }
 

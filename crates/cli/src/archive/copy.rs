@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bytes::Bytes;
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{DEFAULT, check_name};
 use conclave_config::engine::Engine;
@@ -32,15 +33,30 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (chosen, bump) = (settings::of(arguments)?, arguments.value(BUMP)?.unwrap_or(0));
     let (mut moment, source) = (Moment::of(arguments, None)?, Source::open(arguments)?);
     let target = Target::connect(arguments, &source, &names)?;
-    moment.resume(names.iter().filter_map(|name| target.origin(name)), Duration::MAX);
+    if names.iter().any(|name| target.active(name).is_none()) {
+        moment.resume(names.iter().filter_map(|name| target.origin(name)), Duration::MAX);
+    }
+    let is_named = |store: &pb::Store| {
+        originals.iter().any(|word| *word == store.name || word.parse() == Ok(store.id))
+    };
+    let named =
+        target.listed.tenants.iter().filter(|tenant| tenant.store.as_ref().is_some_and(is_named));
+    // The report says if the archive lacks the last seconds.
+    target.upload(&source, &named.collect::<Vec<_>>())?;
     let history = source.prefer(target.history())?;
     let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
     let mut jobs = Vec::new();
     for (original, name) in originals.iter().zip(&names) {
         let from = history.find(original, &moment)?.ok_or_else(|| missing(original))?;
         let mut job = Job::new(name, from, request(&history, from, &moment, chosen.clone())?);
-        job.bump = bump;
-        job.earlier = transfer.earlier(name).filter(|origin| origin.store == from.0);
+        (job.bump, job.source) = (bump, Some(Bytes::new()));
+        // With the same words, the plan shows whether they still mean the same data.
+        let has_same_words = |origin: &&pb::Origin| {
+            origin.history == history.id.0 && origin.request == moment.request
+        };
+        let earlier =
+            transfer.earlier(name).or_else(|| target.origin(name).filter(has_same_words).cloned());
+        job.earlier = earlier.filter(|origin| origin.store == from.0 && origin.replaces == 0);
         if job.earlier.is_none() && target.active(name).is_some() {
             return Err(format!("the store {name} exists already: choose another name").into());
         }

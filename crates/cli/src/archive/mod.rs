@@ -43,6 +43,8 @@ const DRY_RUN: Flag = Flag::switch("dry-run", "Show what would happen, and chang
 const BUMP: &str = "bump-revision";
 const FORCE: &str = "force";
 const AGAIN: &str = "again";
+const TEAR: &str = "tear-transactions";
+const USERS: &str = "replace-users";
 
 pub(crate) const LIST: Command = Command {
     name: "archive list",
@@ -117,7 +119,11 @@ pub(crate) const REWIND: Command = Command {
         TOLERANCE,
         DRY_RUN,
         Flag::switch(AGAIN, "Rewind a store although the same command has rewound it before."),
-        Flag::switch(FORCE, "Also replace a store that has lost its quorum forever."),
+        Flag::switch(
+            TEAR,
+            "Rewind a store although other stores keep their parts of its transactions.",
+        ),
+        crate::store::replace::FORCE,
     ],
     run: Run::Plain(rewind::run),
 };
@@ -137,6 +143,10 @@ pub(crate) const RESTORE: Command = Command {
         Flag::new(BUMP, "NUMBER", "Begin so far above the last revisions. Default: 1000000000."),
         REPLICAS,
         Flag::switch(FORCE, "Continue even if the store default and its users cannot be restored."),
+        Flag::switch(
+            USERS,
+            "Restore the store default although the cluster has users or stores of its own.",
+        ),
     ],
     run: Run::Plain(cluster::run),
 };

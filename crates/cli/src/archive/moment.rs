@@ -19,6 +19,8 @@ pub(super) struct Moment {
     pub(super) at: At,
     /// The operator's words.
     pub(super) request: String,
+    /// Whether the words mean the same moment at any time. `10m ago` and `latest` do not.
+    pub(super) is_exact: bool,
     pub(super) tolerance: Tolerance,
 }
 
@@ -52,15 +54,26 @@ impl Moment {
             tolerance.fallback =
                 parse_period(text).ok_or_else(|| invalid(TOLERANCE.name, text, PERIOD_EXPECTED))?;
         }
-        Ok(Self { at, request, tolerance })
+        let is_exact = at != At::Latest && !request.ends_with("ago");
+        Ok(Self { at, request, is_exact, tolerance })
     }
 
     pub(super) fn latest() -> Self {
-        Self { at: At::Latest, request: LATEST.to_owned(), tolerance: Tolerance::default() }
+        Self {
+            at: At::Latest,
+            request: LATEST.to_owned(),
+            is_exact: false,
+            tolerance: Tolerance::default(),
+        }
     }
 
     pub(super) fn time(&self) -> Option<Time> {
         if let At::Time(time) = self.at { Some(time) } else { None }
+    }
+
+    /// Whether an archive that ends at `end` can lack changes from before this moment.
+    pub(super) fn is_after(&self, end: Time) -> bool {
+        self.at == At::Latest || self.time().is_some_and(|time| time > end)
     }
 
     /// Lets words such as `10m ago` keep the meaning that they had in an earlier attempt, if this

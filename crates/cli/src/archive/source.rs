@@ -12,13 +12,14 @@ use std::time::Instant;
 use conclave_api::conclave::v1::StoreSettings;
 use conclave_archive::{Archive, At, Bucket, Cut, Error, HistoryId, Restored};
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Listing, Reader};
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, Slot};
 use conclave_datadir::snapshot_file::{self, Bounded};
 use conclave_kv::snapshot_file::Scratch;
 use conclave_storage::{LsmEngine, LsmOptions};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::HISTORY;
 use super::moment::Moment;
@@ -28,6 +29,8 @@ use crate::output::{bytes, notice};
 
 /// Minimum time between two lines about the progress of replays.
 const PROGRESS_SECONDS: u64 = 2;
+/// Maximum number of stores that are replayed at the same time.
+const REPLAYS_MAX: usize = 4;
 
 /// An archive, and the means to replay it.
 pub(super) struct Source {
@@ -36,6 +39,7 @@ pub(super) struct Source {
     bucket: Arc<dyn Bucket>,
     engine: Arc<LsmEngine>,
     directory: TempDir,
+    replays: Semaphore,
     /// It has threads of its own, so that connections stay alive during a replay.
     runtime: Runtime,
 }
@@ -74,11 +78,23 @@ impl Source {
             });
         }
         let engine = LsmEngine::open(directory.path().join("state"), &LsmOptions::default())?;
-        Ok(Self { ids, bucket, engine: Arc::new(engine), directory, runtime })
+        Ok(Self {
+            ids,
+            bucket,
+            engine: Arc::new(engine),
+            directory,
+            replays: Semaphore::new(REPLAYS_MAX),
+            runtime,
+        })
     }
 
     pub(super) fn wait<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
+    }
+
+    /// Waits until another replay can begin.
+    pub(super) fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.wait(self.replays.acquire()).ok()
     }
 
     pub(super) fn history(&self, id: HistoryId) -> Result<History<'_>, Failure> {
@@ -288,6 +304,13 @@ impl History<'_> {
         plan.pop().map_or(Err(Error::NotArchived), |(_, cut)| cut)
     }
 
+    /// Whether an earlier restore up to `slot` has got the same keys as `cut` would.
+    pub(super) fn is_same(&self, slot: u64, cut: &Cut) -> bool {
+        self.source
+            .wait(self.archive.is_unchanged(cut.group, Slot(slot), cut.slot))
+            .unwrap_or(false)
+    }
+
     pub(super) fn replay(&self, name: &str, cut: &Cut) -> Result<Restored, Error> {
         notice(&format!("{name}: replaying {} of store {}", bytes(cut.size_bytes), cut.group.0));
         self.source.wait(self.archive.restore(cut))
@@ -323,6 +346,7 @@ mod tests {
             bucket: conclave_bucket::open(&url).unwrap(),
             engine: Arc::new(engine.unwrap()),
             directory,
+            replays: Semaphore::new(REPLAYS_MAX),
             runtime: Builder::new_current_thread().enable_all().build().unwrap(),
         };
         let find = |at| {

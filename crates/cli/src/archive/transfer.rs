@@ -12,26 +12,32 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use conclave_api::conclave::v1 as pb;
-use conclave_archive::{Cut, HistoryId, Time};
-use conclave_catalog::DEFAULT_NAME;
+use conclave_api::conclave::v1::following_client::FollowingClient;
+use conclave_archive::{At, Cut, HistoryId, Restored, Time};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_client::Client;
 use conclave_consensus::GroupId;
+use futures::future::try_join_all;
+use prost::Message as _;
 
 use super::DRY_RUN;
 use super::moment::Moment;
 use super::report::{self, Outcome};
-use super::source::{History, Source};
+use super::source::{History, Source, lineage};
 use crate::Failure;
 use crate::arguments::Arguments;
 use crate::connection::Connection;
 use crate::output::{Format, bytes, notice};
-use crate::store::upload::Upload;
-use crate::store::{CHANGE_TIMEOUT, calls};
+use crate::store::upload::{Upload, still_standby, warnings};
+use crate::store::{CHANGE_TIMEOUT, calls, replace};
 
-/// Maximum number of stores that are replayed or sent at the same time.
-const WORKERS_MAX: usize = 4;
+/// Maximum number of stores in progress. Most of them wait for their replicas.
+const WORKERS_MAX: usize = 12;
 /// Maximum time to wait for an import that an interrupted command has begun.
 const IMPORT_MAX: Duration = Duration::from_secs(300);
+
+/// A store that does not answer for this time has no quorum.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// The cluster that gets the stores.
 pub(super) struct Target {
@@ -60,7 +66,9 @@ impl Target {
         let began = Instant::now();
         loop {
             let listed = source.wait(calls::list(&clients[0], ""))?;
-            let restored = listed.tenants.iter().filter(|tenant| origin(tenant).is_some());
+            // The successor of a store is in nobody's way, and the next rewind removes it.
+            let is_new = |tenant: &&pb::Tenant| origin(tenant).is_some_and(|of| of.replaces == 0);
+            let restored = listed.tenants.iter().filter(is_new);
             let Some(pb::Store { name, id, .. }) = restored.flat_map(|of| &of.store).find(|of| {
                 of.state == "incomplete" && (names.is_empty() || names.contains(&&*of.name))
             }) else {
@@ -80,6 +88,34 @@ impl Target {
 
     pub(super) fn client(&self) -> &Client {
         &self.clients[self.turn.fetch_add(1, Relaxed) % self.clients.len()]
+    }
+
+    /// Whether all members that the command uses can [hold](Upload::hold) a store.
+    pub(super) fn can_hold(&self, source: &Source) -> Result<bool, Failure> {
+        let answers = source.wait(try_join_all(self.clients.iter().map(replace::can_hold)))?;
+        Ok(!answers.contains(&false))
+    }
+
+    /// Lets the cluster upload what these stores and their ancestors have not uploaded yet. Returns
+    /// the stores that have failed, with the reasons.
+    pub(super) fn upload(
+        &self,
+        source: &Source,
+        tenants: &[&pb::Tenant],
+    ) -> Result<Vec<(u64, String)>, Failure> {
+        #[cfg(feature = "mutants")]
+        if conclave_consensus::NodeMutant::RewindWithoutUpload.is_on() {
+            return Ok(Vec::new());
+        }
+        if !source.ids.contains(&self.history()) {
+            return Ok(Vec::new());
+        }
+        let of_tenant = |of: &&pb::Tenant| lineage(replace::id(of), of.settings.as_ref());
+        let mut ids: Vec<u64> = tenants.iter().flat_map(of_tenant).map(|group| group.0).collect();
+        ids.retain(|id| self.listed.tenants.iter().any(|tenant| replace::id(tenant) == *id));
+        // An empty list would mean all stores.
+        ids.push(DEFAULT.0);
+        source.wait(crate::uploads::upload(self.client(), &ids))
     }
 
     pub(super) fn history(&self) -> HistoryId {
@@ -112,6 +148,12 @@ pub(super) struct Job {
     pub(super) above: Option<GroupId>,
     /// The origin of the store, if an earlier attempt has restored it.
     pub(super) earlier: Option<pb::Origin>,
+    /// The archived stores that the new store continues, newest first.
+    pub(super) lineage: Vec<GroupId>,
+    /// The encoded source that the new store follows, or nothing. With `None`, the archive decides.
+    pub(super) source: Option<Bytes>,
+    /// The id of the new store, while it waits to replace the old one.
+    pub(super) held: Option<u64>,
     /// `None` if nothing is left to do.
     pub(super) cut: Option<Cut>,
     upload: Option<Upload>,
@@ -123,7 +165,21 @@ impl Job {
         let (outcome, name) = (Outcome::new(name, "planned"), name.to_owned());
         request.store.get_or_insert_default().name.clone_from(&name);
         let (above, earlier, cut, upload) = (None, None, None, None);
-        Self { name, from, request, bump: 0, above, earlier, cut, upload, outcome }
+        let (lineage, source, held) = (vec![from], None, None);
+        Self {
+            name,
+            from,
+            request,
+            bump: 0,
+            above,
+            earlier,
+            lineage,
+            source,
+            held,
+            cut,
+            upload,
+            outcome,
+        }
     }
 
     pub(super) fn origin(&mut self) -> &mut pb::Origin {
@@ -176,6 +232,14 @@ impl Transfer<'_> {
             .then(|| origin.clone())
     }
 
+    /// The state of a running store.
+    pub(super) fn position(&self, name: &str) -> Result<pb::FollowPosition, Failure> {
+        let store =
+            self.target.client().in_store(name)?.as_administrator().with_timeout(ANSWER_MAX);
+        let ask = |way, request| async move { FollowingClient::new(way).position(request).await };
+        Ok(self.history.source.wait(store.ask(pb::FollowPositionRequest::default(), ask))?)
+    }
+
     /// Chooses the cuts. The stores of an earlier attempt take part, so that each attempt gets the
     /// same cuts.
     pub(super) fn plan(&self, jobs: &mut [Job]) {
@@ -188,7 +252,9 @@ impl Transfer<'_> {
         let mut groups: Vec<_> = jobs.iter().map(|job| job.from).collect();
         groups.sort();
         groups.dedup();
-        if jobs.iter().all(|job| job.earlier.is_some()) {
+        // The same words can mean newer data now. A rewind checks this by itself.
+        let can_differ = |earlier: &pb::Origin| !moment.is_exact && earlier.replaces == 0;
+        if jobs.iter().all(|job| job.earlier.as_ref().is_some_and(|of| !can_differ(of))) {
             groups.clear();
         }
         let has_work = jobs.iter().any(|job| job.earlier.is_none() && job.name != DEFAULT_NAME);
@@ -205,6 +271,19 @@ impl Transfer<'_> {
                         cut.reached,
                         job.name
                     )),
+                (Some(earlier), Some(Ok(cut)))
+                    if can_differ(earlier)
+                        && earlier.slot < cut.slot.0
+                        && !history.is_same(earlier.slot, cut) =>
+                {
+                    job.fail(format!(
+                        "it exists already, with the data as of {}, but this command means {}: \
+                         first run `conclave store delete {}`",
+                        Time(earlier.reached_ms),
+                        cut.reached,
+                        job.name
+                    ))
+                }
                 (Some(earlier), _) => {
                     job.outcome.result = "unchanged";
                     job.outcome.archived_id = Some(earlier.store);
@@ -230,16 +309,51 @@ impl Transfer<'_> {
     /// Replays a store into a temporary snapshot.
     pub(super) fn prepare(&self, job: &mut Job) -> Result<(), Failure> {
         let (Some(cut), source) = (&job.cut, self.history.source) else { return Ok(()) };
+        let _turn = source.turn();
         let last = job.above.and_then(|group| self.history.last_revision(&job.name, group));
         let store = self.history.replay(&job.name, cut)?;
+        let follows = self.source_of(job, &store)?;
         let mut out = BufWriter::with_capacity(1 << 20, source.scratch()?);
         source.write(&store, &mut out)?;
         let file = Arc::new(out.into_inner().map_err(|error| error.into_error())?.file);
         let later = last.map_or(0, |last| (last - store.revision()).max(0));
-        let bump_revision = job.bump.saturating_add_signed(later);
-        job.upload = Some(Upload { file, bump_revision, source: Bytes::new() });
+        let mut bump_revision = job.bump.saturating_add_signed(later);
+        if !follows.is_empty() {
+            // A standby needs the revisions of its source.
+            bump_revision = 0;
+            job.outcome.notes.push(still_standby(&job.name));
+        }
+        job.upload = Some(Upload { file, bump_revision, source: follows });
         job.outcome.revision = Some(store.revision());
         Ok(())
+    }
+
+    /// The encoded source that a restored store follows, or nothing. Only a promotion opens a
+    /// standby, so the newest known state of the store decides.
+    fn source_of(&self, job: &Job, store: &Restored) -> Result<Bytes, Failure> {
+        #[cfg(feature = "mutants")]
+        if conclave_consensus::NodeMutant::RestoreOpensStandby.is_on() {
+            return Ok(Bytes::new());
+        }
+        let then = store.reader().following();
+        let source = job.source.clone().unwrap_or_else(|| {
+            let is_earlier = then.is_some() && self.moment.at != At::Latest;
+            let newest = job.lineage.first().filter(|_| is_earlier);
+            let newest = newest.and_then(|group| self.history.latest(&job.name, *group).ok());
+            let following = newest.map_or_else(|| then.clone(), |of| of.reader().following());
+            following
+                .and_then(|of| of.source)
+                .map(|of| of.encode_to_vec().into())
+                .unwrap_or_default()
+        });
+        if then.is_some_and(|following| following.is_partial) {
+            return Err(
+                "at this moment, the standby had only a part of a new copy of its source: \
+                        choose an earlier --at"
+                    .into(),
+            );
+        }
+        Ok(source)
     }
 
     /// Creates a store from its prepared snapshot.
@@ -249,7 +363,15 @@ impl Transfer<'_> {
         let (client, source) = (self.target.client(), self.history.source);
         // This call finds a member that answers, and renews the login. The upload has one attempt.
         source.wait(calls::list(client, DEFAULT_NAME))?;
-        source.wait(upload.send(client, job.request.clone()))?;
+        let tenant = match job.origin().replaces {
+            0 => source.wait(upload.send(client, job.request.clone()))?,
+            _ => source.wait(upload.hold(client, job.request.clone()))?,
+        };
+        if let Some(store) = tenant.store.as_ref().filter(|store| store.state == "incomplete") {
+            job.held = Some(store.id);
+            return Ok(());
+        }
+        job.outcome.notes.extend(warnings(&tenant));
         notice(&format!("{}: {result}", job.name));
         (job.cut, job.outcome.result) = (None, result);
         Ok(())

@@ -11,6 +11,9 @@ use crate::Failure;
 /// Maximum size of the list of all stores and tombstones.
 const LIST_BYTES_MAX: usize = 256 << 20;
 
+pub(super) const TOO_OLD: &str =
+    "a member runs a version that lacks this feature: first upgrade all members";
+
 /// Whether the member lacks the service `Tenants`.
 fn is_older(error: &Error) -> bool {
     matches!(error, Error::Answered { code: Code::Unimplemented, .. })
@@ -18,7 +21,7 @@ fn is_older(error: &Error) -> bool {
 
 pub(super) fn explained(error: Error) -> Failure {
     match is_older(&error) {
-        true => "a member runs a version that lacks this feature: first upgrade all members".into(),
+        true => TOO_OLD.into(),
         false => error.into(),
     }
 }

@@ -10,13 +10,13 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::stores_client::StoresClient;
 use conclave_catalog::DEFAULT_NAME;
 use conclave_client::Client;
-use conclave_datadir::backup_list::Listed;
+use conclave_datadir::{backup_list::Listed, backup_names::STANDBY};
 use futures::stream::{self, StreamExt as _};
 use serde::Serialize;
 
 pub(crate) use self::plan::tombstones;
 use self::plan::{Choices, Plan};
-use super::upload::Upload;
+use super::upload::{SAME_ID, Upload, still_standby, warnings};
 use super::{BUMP, BUMP_FLAG, CHANGE_TIMEOUT, calls};
 use crate::advice::with_connection;
 use crate::arguments::{Arguments, Flag};
@@ -25,7 +25,7 @@ use crate::output::{Format, notice, print};
 use crate::{Command, Failure, Run};
 
 /// Maximum number of stores that the command creates at the same time.
-const UPLOADS_MAX: usize = 4;
+const UPLOADS_MAX: usize = 12;
 /// Maximum number of tombstones in one request.
 const TOMBSTONES_MAX: usize = 32;
 
@@ -70,8 +70,32 @@ async fn create(
     request.store = Some(store);
     request.settings = Some(super::settings::as_change(settings));
     let path = file.display().to_string();
-    let created = async { Upload::open(&file, bump_revision)?.send(client, request).await }.await;
-    created.map(|_| path).map_err(|error| error.to_string())
+    let created = async {
+        let mut upload = Upload::open(&file, bump_revision)?;
+        let standby = file.with_file_name(STANDBY);
+        if standby.try_exists()? {
+            (upload.source, upload.bump_revision) = (std::fs::read(&standby)?.into(), 0);
+            if upload.source.is_empty() {
+                return Err(format!(
+                    "{} is damaged: to open the store for writes, remove this file",
+                    standby.display()
+                )
+                .into());
+            }
+        }
+        let is_standby = !upload.source.is_empty();
+        let tenant = upload.send(client, request).await?;
+        let name = tenant.store.as_ref().map_or("", |store| &store.name);
+        for text in warnings(&tenant)
+            .into_iter()
+            .filter(|of| !is_standby || of != SAME_ID)
+            .chain(is_standby.then(|| still_standby(name)))
+        {
+            notice(&format!("{name}: {text}"));
+        }
+        Ok::<_, Failure>(path)
+    };
+    created.await.map_err(|error| error.to_string())
 }
 
 /// Restores the settings of the cluster and its tombstones. Never opens a closed store `default`.
@@ -97,6 +121,24 @@ pub(crate) async fn restore_cluster(
     Ok(())
 }
 
+/// Leaves out the saved rules that would turn away the clients of a cluster in service. Only the
+/// tombstones of the restored stores remain.
+pub(crate) fn keep_rules(
+    saved: &mut pb::ClusterChange,
+    domain: &mut Option<String>,
+    present: &pb::ListTenantsResponse,
+    is_restored: impl Fn(&str) -> bool,
+) {
+    let is_closed = present.cluster.is_some_and(|cluster| cluster.default_closed);
+    if domain.take().is_some() | (saved.default_closed == Some(true) && !is_closed) {
+        notice(
+            "this cluster has data of its own, so it keeps its domain, and default stays as open as it is",
+        );
+    }
+    saved.default_closed = saved.default_closed.map(|_| false);
+    saved.restore.retain(|tombstone| is_restored(&tombstone.store));
+}
+
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let bump_revision = arguments.value(BUMP)?.unwrap_or_default();
@@ -110,15 +152,14 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         ),
         _ => format!("cannot read the back-ups: {error}"),
     })?;
-    let Plan { domain, cluster, stores, warnings } = plan;
-    for warning in &warnings {
+    let Plan { domain, cluster, stores, warnings: of_plan } = plan;
+    for warning in &of_plan {
         notice(warning);
     }
     let connection = Connection::of(arguments)?;
     let outcomes = block_on(async {
         // Give each client a different first endpoint, to spread the restored stores over all
-        // members. A restored store begins with one replica, on the member that receives the
-        // back-up.
+        // members. The member that receives a back-up gets the first replica of the store.
         let (mut clients, mut endpoints) = (Vec::new(), connection.endpoints().to_vec());
         for _ in 0..endpoints.len() {
             let client = connection.client_of(endpoints.clone(), CHANGE_TIMEOUT).await?;
@@ -126,7 +167,16 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             endpoints.rotate_left(1);
         }
         let known = calls::list(&clients[0], "").await?;
-        restore_cluster(&clients[0], cluster, domain.filter(|_| known.domain.is_empty())).await?;
+        let (mut cluster, mut domain) = (cluster, domain.filter(|_| known.domain.is_empty()));
+        let is_foreign = |store: &pb::Store| {
+            store.name != DEFAULT_NAME
+                && store.state == "active"
+                && !stores.contains_key(&store.name)
+        };
+        if known.tenants.iter().flat_map(|tenant| &tenant.store).any(is_foreign) {
+            keep_rules(&mut cluster, &mut domain, &known, |name| stores.contains_key(name));
+        }
+        restore_cluster(&clients[0], cluster, domain).await?;
         let exists = |name: &str| {
             let mut stores = known.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
             stores.any(|store| store.name == name && store.state == "active")

@@ -15,13 +15,37 @@ use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use futures::stream::{self, Stream, StreamExt as _};
 use tonic::Request;
 
-use super::calls;
+use super::{CHANGE_TIMEOUT, calls};
 use crate::Failure;
 
 /// Maximum time to send a snapshot and to create the store.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum number of the snapshot's bytes in one message.
 const PIECE_BYTES: usize = 256 << 10;
+
+/// The warning for a restored store that has the `cluster_id` of an earlier one.
+pub(crate) const SAME_ID: &str = "the cluster_id is unchanged, because a member is down or old: \
+    restart the earlier clients of this store that compare terms or revisions, such as Patroni \
+    and Cilium";
+
+/// What an operator must know about a store that was just created from a snapshot.
+pub(crate) fn warnings(tenant: &pb::Tenant) -> Vec<String> {
+    let missing = tenant.missing_replicas;
+    let short = format!(
+        "the store serves without {missing} of its replicas: start all members, and wait until \
+         `conclave status` is well"
+    );
+    let same_id = (!tenant.has_own_cluster_id).then(|| SAME_ID.to_owned());
+    same_id.into_iter().chain((missing > 0).then_some(short)).collect()
+}
+
+/// The note for a restored standby.
+pub(crate) fn still_standby(name: &str) -> String {
+    format!(
+        "it is still a standby: continue with `conclave store create {name} --from=ENDPOINTS`, or \
+         open it with `conclave store promote {name}`"
+    )
+}
 
 /// The snapshot with the data of a new store.
 pub(crate) struct Upload {
@@ -34,7 +58,7 @@ pub(crate) struct Upload {
 impl Upload {
     /// # Errors
     /// Fails if the file is not an intact snapshot.
-    pub(super) fn open(path: &Path, bump_revision: u64) -> Result<Self, Failure> {
+    pub(crate) fn open(path: &Path, bump_revision: u64) -> Result<Self, Failure> {
         SnapshotFile::open(path, HashCheck::Required)?;
         Ok(Self { file: Arc::new(File::open(path)?), bump_revision, source: Bytes::new() })
     }
@@ -48,18 +72,45 @@ impl Upload {
         client: &Client,
         store: pb::CreateTenantRequest,
     ) -> Result<pb::Tenant, Failure> {
+        self.upload(client, store, false).await
+    }
+
+    /// Like [`send`](Self::send), for a store that replaces another one. The store stays incomplete
+    /// until [`finish`](super::replace::finish), unless the member is too old for this.
+    ///
+    /// # Errors
+    /// Fails if the cluster refuses to create the store.
+    pub(crate) async fn hold(
+        self,
+        client: &Client,
+        store: pb::CreateTenantRequest,
+    ) -> Result<pb::Tenant, Failure> {
+        self.upload(client, store, true).await
+    }
+
+    async fn upload(
+        self,
+        client: &Client,
+        store: pb::CreateTenantRequest,
+        hold: bool,
+    ) -> Result<pb::Tenant, Failure> {
         let client = client.with_timeout(UPLOAD_TIMEOUT);
         if self.source.is_empty() && calls::is_empty(store.settings.as_ref()) {
             // Older members have only this service.
             let create = |channel, request: Request<()>| {
-                let pieces = self.pieces(&store).map(|next| next.piece.unwrap_or_default());
+                let pieces = self.pieces(&store, hold).map(|next| next.piece.unwrap_or_default());
                 let request = request.map(|()| pieces);
                 async move { StoresClient::new(channel).create_from_snapshot(request).await }
             };
-            return Ok(calls::plain(client.ask_once((), create).await?));
+            let store = client.ask_once((), create).await?;
+            let listed = calls::list(&client.with_timeout(CHANGE_TIMEOUT), &store.name).await;
+            return Ok(listed
+                .ok()
+                .and_then(|mut of| of.tenants.pop())
+                .unwrap_or_else(|| calls::plain(store)));
         }
         let create = |channel, request: Request<()>| {
-            let request = request.map(|()| self.pieces(&store));
+            let request = request.map(|()| self.pieces(&store, hold));
             async move { TenantsClient::new(channel).create_from_snapshot(request).await }
         };
         client.ask_once((), create).await.map_err(calls::explained)
@@ -68,10 +119,11 @@ impl Upload {
     fn pieces(
         &self,
         store: &pb::CreateTenantRequest,
+        hold: bool,
     ) -> impl Stream<Item = pb::TenantPiece> + Send + use<> {
         let mut first = pb::TenantPiece::default();
         first.settings = store.settings.clone();
-        first.source = self.source.clone();
+        (first.source, first.hold) = (self.source.clone(), hold);
         let piece = first.piece.get_or_insert_default();
         (piece.store, piece.bump_revision) = (store.store.clone(), self.bump_revision);
         let (file, mut offset) = (Arc::clone(&self.file), 0);

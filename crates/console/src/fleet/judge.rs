@@ -51,6 +51,7 @@ impl View {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     DiskHangs,
+    Lost,
     NoQuorum,
     Corrupt,
     Full,
@@ -73,6 +74,7 @@ impl Kind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::DiskHangs => "disk-hangs",
+            Self::Lost => "lost",
             Self::NoQuorum => "no-quorum",
             Self::Corrupt => "corrupt",
             Self::Full => "full",
@@ -153,6 +155,16 @@ pub(super) fn judge(views: &[View], names: &Names, now: u64) -> Vec<Finding> {
         );
         return case.found;
     }
+    if store.is_lost {
+        case.add(
+            Kind::Lost,
+            "All replicas are lost. The settings and credentials stay for 24 hours.",
+            "From the archive: `conclave archive rewind URL --store=NAME --at=latest --force`. \
+             From a back-up: `conclave store replace NAME FILE`. To give the store up: `conclave \
+             store purge NAME --force`",
+        );
+        return case.found;
+    }
     case.replicas();
     case.data();
     views.iter().for_each(|view| case.machine(view));
@@ -193,8 +205,7 @@ impl Case<'_> {
                 Kind::NoQuorum,
                 format!("There is no quorum without the replicas on {absent}, so writes fail."),
                 "Start these members, or repair the network. Only if their data is lost, restore \
-                 it: see docs/operations/store-from-snapshot.md or rewind.md. If the majority of \
-                 all members is lost, see lost-quorum.md.",
+                 it: see docs/operations/way-back.md.",
             );
         }
         let lacks = |view: &&View| view.facts.replica.is_some_and(|of| of.missing_replicas > 0);

@@ -18,6 +18,7 @@ use crate::{
     auth::{Auth, EtcdAuth},
     command::{AnyOperation, KvError, Reply},
     execution::{Execution, StateGuard},
+    feature::Feature,
     layout::Numbers,
     leases::{LEASE_TTL_MAX_SECONDS, LEASES_MAX},
     state::State,
@@ -103,6 +104,25 @@ pub struct Batch {
     /// source, and closes a whole gap.
     #[prost(bool, tag = "13")]
     pub fills: bool,
+    /// With `fills`: which restore this is. It has no effect below [`Feature::Timelines`].
+    #[doc(hidden)]
+    #[prost(message, optional, tag = "30")]
+    pub restore: Option<Restore>,
+}
+
+/// The restore that has filled a store.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Restore {
+    /// A random number, which changes the `cluster_id` in the store's headers.
+    #[prost(fixed64, tag = "1")]
+    pub timeline: u64,
+    /// The history in the archive that had the data.
+    #[prost(fixed64, tag = "2")]
+    pub history: u64,
+    /// The restored position in the log of this history.
+    #[prost(uint64, tag = "3")]
+    pub slot: u64,
 }
 
 impl Batch {
@@ -248,7 +268,11 @@ impl Execution<'_> {
             }
         }
         let newest = batch.source_revision.max(state.top);
+        let has_timelines = state.feature_level >= Feature::Timelines.level();
         let record = &mut state.stores.follower.record;
+        if has_timelines && batch.fills && record.source.is_none() {
+            record.restore = batch.restore;
+        }
         record.source = batch.source.filter(|_| !batch.promotes);
         record.source_revision = record.source_revision.max(newest);
         if batch.contact_seconds > 0 {

@@ -29,6 +29,8 @@ use conclave_api::{
 use conclave_storage::{StateError, StateStore, StateView};
 use prost::Message;
 
+#[doc(hidden)]
+pub use self::batch::Restore;
 pub use self::batch::{Batch, Source, Users};
 use crate::{
     auth::Change,
@@ -72,6 +74,8 @@ pub struct Following {
     /// The checksum of the batch whose pieces the store collects.
     #[prost(fixed32, tag = "6")]
     checksum: u32,
+    #[prost(message, optional, tag = "30")]
+    restore: Option<Restore>,
 }
 
 /// Encodes a piece as a command. The reply is [`Reply::Registry`](crate::Reply::Registry).
@@ -145,6 +149,10 @@ impl Follower {
     /// `None` if the store does not follow.
     pub(crate) fn following(&self) -> Option<&Following> {
         self.record.source.is_some().then_some(&self.record)
+    }
+
+    pub(crate) fn restore(&self) -> Option<Restore> {
+        self.record.restore
     }
 
     /// No watch may see the history before this revision.

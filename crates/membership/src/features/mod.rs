@@ -36,6 +36,7 @@ use std::{
 };
 
 use conclave_consensus::NodeId;
+use conclave_kv::feature::Feature;
 use conclave_replica::Responder;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -114,6 +115,14 @@ impl Features {
     /// that do not support this level.
     pub fn promised_level(&self) -> u32 {
         self.required_level.get()
+    }
+
+    /// The members that answer now, and whose version supports a feature.
+    #[doc(hidden)]
+    pub async fn supporters(&self, feature: Feature) -> BTreeSet<NodeId> {
+        let mut statuses = self.ask_members(None).await;
+        statuses.retain(|_, status| status.is_some_and(|of| of.supported_level >= feature.level()));
+        statuses.into_keys().collect()
     }
 
     /// Whether the members have recorded that the [default quota](DefaultQuota) applies to the

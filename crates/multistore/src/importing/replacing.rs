@@ -1,50 +1,61 @@
-//! Ends a store whose place a restored store takes.
+//! Hands the name of a store over to a restored store.
 //!
-//! The member seals the old store before it reads its last revision. The new store begins above
-//! this revision. So no revision, and no fencing token, occurs twice under the store's name.
+//! The old store serves while the new one is built. The new store begins far above the present
+//! revision of the old one. The member then deletes and seals the old store, and checks that its
+//! last revision is still lower. So no revision, and no fencing token, occurs twice under the name.
+//! Only a standby keeps the revisions of its source.
 
 use std::{sync::Arc, time::Duration};
 
 use conclave_backend::StoreError;
-use conclave_catalog::{Command, State, Store};
+use conclave_catalog::{Command, Refusal, SettingsChange, State, Store};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_datadir::snapshot_file::SnapshotFile;
 use conclave_kv::{
     snapshot_file::{ImportError, read_compaction, summarize},
     stores::Seal,
 };
-use conclave_tasks::purge_time;
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use conclave_tasks::{is_lost, purge_time};
+use futures::{
+    StreamExt as _,
+    future::{join_all, join3, try_join_all},
+    stream::FuturesUnordered,
+};
 use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
 
 use super::unusable;
-use crate::{NodeStores, PAUSE};
+use crate::{NodeStores, PAUSE, peer_calls::Position};
 
-/// The distance between the last revision of a sealed store and the first revision of the new one.
-/// A sealed store still ends leases and prepared transactions, and a client may see these
-/// revisions. Its watch must then resume below the compaction, so that it reads all keys again.
+/// The new store begins so far above the present revision of the old store.
+const DISTANCE: i64 = 1_000_000_000;
+/// The least distance after the seal. A sealed store still ends leases and prepared transactions,
+/// and a client may see these revisions. Its watch must then resume below the compaction, so that
+/// it reads all keys again.
 const MARGIN: i64 = 1_000_000;
 /// Maximum time to wait for one member.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
-/// Finds the revision of a snapshot. This reads the whole snapshot, so it comes before the seal.
-pub(super) async fn read_revision(
-    mut snapshot: SnapshotFile,
-) -> Result<(i64, SnapshotFile), StoreError> {
+/// A store that is ready to take the place of another one.
+struct Pair {
+    old: Arc<Store>,
+    new: Arc<Store>,
+    /// Where the new store begins.
+    start: Position,
+    /// Whether the old store has answered.
+    answers: bool,
+}
+
+/// Finds the revision of a snapshot. This reads the whole snapshot.
+async fn read_revision(mut snapshot: SnapshotFile) -> Result<(i64, SnapshotFile), StoreError> {
     let read = move || -> Result<(i64, SnapshotFile), ImportError> {
         let compacted = read_compaction(&mut snapshot.database)?.unwrap_or(0);
         let own = summarize(&mut snapshot.database)?.revision.max(compacted);
         Ok((own, snapshot))
     };
     spawn_blocking(read).await.map_err(unusable)?.map_err(unusable)
-}
-
-/// The number to add to the revision `own` of a snapshot, so that it continues a sealed store.
-pub(super) fn bump_above(last: i64, own: i64) -> u64 {
-    last.saturating_sub(own).max(0).saturating_add(MARGIN).unsigned_abs()
 }
 
 fn silent(store: &Store) -> StoreError {
@@ -57,35 +68,126 @@ fn silent(store: &Store) -> StoreError {
 
 impl NodeStores {
     pub(super) async fn to_replace(&self, id: u64, name: &str) -> Result<Arc<Store>, StoreError> {
-        let entry = self.current_catalog().await?.and_then(|all| all.reader.store(GroupId(id)));
-        let entry = entry.filter(|store| store.name == name && !store.awaits_snapshot);
+        let (catalog, group) = (self.current_catalog().await?, GroupId(id));
+        let entry = catalog.and_then(|all| {
+            let is_replaced = all.reader.settings(group).is_some_and(|of| of.replaced_by != 0);
+            let store = all.reader.store(group).filter(|_| !is_replaced)?;
+            (store.name == name && !store.awaits_snapshot).then_some(store)
+        });
         entry.ok_or_else(|| StoreError::NotFound(id.to_string()))
     }
 
-    /// Deletes and seals a store, and returns its last revision. With `is_forced`, the result is
-    /// `None` if the store does not answer.
-    pub(super) async fn end_store(
+    /// The number to add to the revision of a snapshot, so that the snapshot continues `old`.
+    pub(super) async fn bump_above(
         &self,
-        store: &Store,
+        old: &Store,
+        snapshot: SnapshotFile,
         is_forced: bool,
-    ) -> Result<Option<i64>, StoreError> {
-        let mut store = store.clone();
-        if store.state() == State::Active {
-            if !is_forced && self.sealed_revision(&store).await.is_none() {
-                return Err(silent(&store));
-            }
-            let delete = Command::Delete { group: store.group, purge_at: purge_time(self) };
-            store = self.change_entry(&store.name, delete).await?;
+    ) -> Result<(u64, SnapshotFile), StoreError> {
+        let (own, snapshot) = read_revision(snapshot).await?;
+        let present = self.old_position(old, is_forced).await?.unwrap_or_default();
+        let opens_standby = present.is_following == Some(true);
+        #[cfg(feature = "mutants")]
+        let opens_standby =
+            opens_standby && !conclave_consensus::NodeMutant::RestoreOpensStandby.is_on();
+        if opens_standby {
+            return Err(unusable(format!(
+                "the store {0:?} is a standby, and the new data would open it for writes: first \
+                 run `conclave store promote {0}`",
+                old.name
+            )));
         }
-        match self.sealed_revision(&store).await {
-            None if !is_forced => Err(silent(&store)),
-            last => Ok(last),
-        }
+        let later = present.revision.saturating_sub(own).max(0);
+        Ok((later.saturating_add(DISTANCE).unsigned_abs(), snapshot))
     }
 
-    /// Lets a store that was active serve again, after its replacement has failed. The catalog
-    /// refuses this if the new store has become active after all.
-    pub(super) async fn put_back(&self, store: &Store) {
+    /// Adds the entry of a store that will replace `old`.
+    pub(super) async fn add_successor(
+        &self,
+        old: &Store,
+        create: Command,
+        settings: SettingsChange,
+    ) -> Result<Store, StoreError> {
+        let adding = async { Ok(self.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?) };
+        if old.state() == State::Deleted || self.catalog().await.reader.has_timelines() {
+            return adding.await;
+        }
+        // A catalog without timelines accepts a successor only for a deleted store. The three
+        // commands go out together, so the members usually apply them in one step.
+        let delete = self.change(Command::Delete { group: old.group, purge_at: purge_time(self) });
+        let undelete = self.change(Command::Undelete { group: old.group, name: old.name.clone() });
+        let (_, added, _) = join3(delete, adding, undelete).await;
+        self.put_back(old).await;
+        added
+    }
+
+    /// Lets the incomplete stores with these ids take the place of the stores that they replace.
+    /// With `is_forced`, this also replaces stores that do not answer.
+    pub(crate) async fn hand_over_names(
+        &self,
+        ids: &[u64],
+        is_forced: bool,
+    ) -> Result<Vec<Store>, StoreError> {
+        let pairs = try_join_all(ids.iter().map(|id| self.pair(*id, is_forced))).await?;
+        // All old stores end before a new one serves. Otherwise, a transaction could change a new
+        // store together with a store whose data is about to be replaced.
+        let ended = join_all(pairs.iter().map(|pair| self.end_store(pair, is_forced))).await;
+        let activated = match ended.into_iter().find_map(Result::err) {
+            Some(error) => vec![Err(error)],
+            None => join_all(pairs.iter().map(|pair| self.take_name(&pair.new))).await,
+        };
+        // The other failures leave it open whether the catalog has made the change.
+        let has_no_effect = |result: &Result<Store, StoreError>| match result {
+            Err(StoreError::Etcd(_)) => activated.len() == 1,
+            result => result.is_err(),
+        };
+        if activated.iter().all(has_no_effect) {
+            join_all(pairs.iter().map(|pair| self.put_back(&pair.old))).await;
+        }
+        let confirm = |store: Result<_, _>| async { self.confirm_active(store?, "created").await };
+        join_all(activated.into_iter().map(confirm)).await.into_iter().collect()
+    }
+
+    async fn pair(&self, id: u64, is_forced: bool) -> Result<Pair, StoreError> {
+        let (catalog, group) = (self.current_catalog().await?, GroupId(id));
+        let found = catalog.and_then(|all| {
+            let replaces = all.reader.settings(group)?.origin.as_ref()?.replaces;
+            Some((all.reader.store(group).filter(|new| new.awaits_snapshot)?, replaces))
+        });
+        let (new, replaces) = found.ok_or_else(|| StoreError::NotFound(id.to_string()))?;
+        let old = self.to_replace(replaces, &new.name).await?;
+        // The replicas of a store start only after its import.
+        let start = self.position(&new).await;
+        let start = start.ok_or_else(|| StoreError::Incomplete { store: new.name.clone(), id })?;
+        let answers = self.old_position(&old, is_forced).await?.is_some();
+        Ok(Pair { old, new, start, answers })
+    }
+
+    /// Deletes and seals the old store, and checks its last revision.
+    async fn end_store(&self, pair: &Pair, is_forced: bool) -> Result<(), StoreError> {
+        let mut old = Store::clone(&pair.old);
+        if old.state() == State::Active {
+            let delete = Command::Delete { group: old.group, purge_at: purge_time(self) };
+            old = self.change(delete).await?.ok_or(Refusal::NotFound)?;
+        }
+        if !pair.answers {
+            return Ok(());
+        }
+        let last = self.old_position(&old, is_forced).await?.unwrap_or_default();
+        let is_standby = pair.start.is_following == Some(true);
+        let why = if is_standby && last.is_following == Some(false) {
+            "is no standby"
+        } else if !is_standby && pair.start.revision - MARGIN < last.revision {
+            "has reached the revision of the new store"
+        } else {
+            return Ok(());
+        };
+        Err(unusable(format!("the store {:?} {why}, so it stays", old.name)))
+    }
+
+    /// Lets a store that was active serve again. The catalog refuses this if another store has
+    /// taken the name.
+    async fn put_back(&self, store: &Store) {
         if store.state() == State::Active
             && let Ok(store) = self.activate(store, &store.name).await
         {
@@ -94,11 +196,27 @@ impl NodeStores {
         }
     }
 
-    /// Writes the state of the entry to the store's log, and returns the revision after that.
-    async fn sealed_revision(&self, store: &Store) -> Option<i64> {
+    /// The position of a store that is to be replaced. `None` if the store has lost all replicas,
+    /// or if it does not answer and `is_forced` is set.
+    async fn old_position(
+        &self,
+        old: &Store,
+        is_forced: bool,
+    ) -> Result<Option<Position>, StoreError> {
+        if is_lost(old, &self.catalog().await.reader.nodes()) {
+            return Ok(None);
+        }
+        match self.position(old).await {
+            None if !is_forced => Err(silent(old)),
+            position => Ok(position),
+        }
+    }
+
+    /// Writes the state of the entry to the store's log, and returns the position after that.
+    async fn position(&self, store: &Store) -> Option<Position> {
         let seal = Seal { version: store.version, deleted: store.state() == State::Deleted };
         let ask = |member| {
-            timeout(ATTEMPT_MAX, self.revision_after(NodeId(member), GroupId(store.group), seal))
+            timeout(ATTEMPT_MAX, self.position_after(NodeId(member), GroupId(store.group), seal))
         };
         let asking = async {
             loop {
@@ -107,8 +225,8 @@ impl NodeStores {
                     answers.push(ask(replica.node));
                 }
                 while let Some(answer) = answers.next().await {
-                    if let Ok(Some(revision)) = answer {
-                        return revision;
+                    if let Ok(Some(position)) = answer {
+                        return position;
                     }
                 }
                 sleep(PAUSE).await;

@@ -109,13 +109,27 @@ impl<'a> Survey<'a> {
                 0 => self.stores.node.config.quota,
                 bytes => Quota::Bytes(bytes),
             };
-            add_data(&mut facts, group, quota, store.place_count);
+            // A move to a silent node does not begin, so `place_count` can be too low.
+            let usable = self.nodes.iter().filter(|node| node.is_usable()).count();
+            let possible = store.wanted_replicas().min(usable) as u32;
+            add_data(&mut facts, group, quota, store.place_count.max(possible));
         }
         facts.awaits_snapshot = store.awaits_snapshot;
         let settings = self.stores.catalog.get().and_then(|catalog| catalog.reader.settings(id));
         let authorities = settings.iter().flat_map(|settings| &settings.authorities);
         facts.credentials_expire_at = authorities.map(|authority| authority.expires_at).min();
         facts
+    }
+
+    /// The catalog's leader deletes a store that has lost all replicas. It remains a problem until
+    /// an operator replaces or purges it.
+    pub(super) fn of_lost(&self, store: &Store) -> Option<StoreFacts> {
+        let (catalog, id) = (&self.stores.catalog.get()?.reader, GroupId(store.group));
+        let is_replaced = catalog.named(&store.name).is_some()
+            || catalog.settings(id).is_some_and(|settings| settings.replaced_by != 0);
+        let mut facts = StoreFacts::default();
+        (facts.id, facts.name, facts.is_lost) = (id.0, store.name.clone(), true);
+        (conclave_tasks::is_lost(store, &self.nodes) && !is_replaced).then_some(facts)
     }
 
     fn of_group<R>(&self, id: GroupId, name: &str, group: Option<&Group<R>>) -> StoreFacts {

@@ -140,3 +140,38 @@ async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
     assert!(error.ends_with("it was purged during the import"), "{error}");
     cluster.wait_until_destroyed(GroupId(group)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_store_serves_until_its_successor_is_complete_and_takes_over() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "a").await;
+    let old = cluster.stores(0).id("a").unwrap();
+    let a = cluster.open(0, "a").await;
+    put(&a, "k", "1").await;
+    let mut successor = named("a");
+    successor.settings.origin.get_or_insert_default().replaces = old;
+    successor.is_held = true;
+    let hold = async |cluster: &Cluster, at: usize, file| {
+        let holding = cluster.stores(at).create_from(successor.clone(), file, 0);
+        within("a held store", holding).await.unwrap()
+    };
+
+    // The member with the first replica stops. Its restart removes the store.
+    let lost = hold(&cluster, 1, cluster.save(&a)).await;
+    assert!(lost.awaits_snapshot && lost.voting().count() == 3, "{lost:?}");
+    cluster.stop(1).await;
+    cluster.start_member(1).await;
+    cluster.wait_until_destroyed(GroupId(lost.group)).await;
+    assert!(cluster.stores(2).replace(vec![lost.group], false).await.is_err());
+
+    let new = hold(&cluster, 0, cluster.save(&a)).await.group;
+    let last = put(&a, "k", "2").await;
+    assert!(cluster.stores(2).replace(vec![new, old], false).await.is_err(), "one is no successor");
+    assert_eq!(get(&a, "k").await.as_deref(), Some("2"));
+    within("the new store", cluster.stores(2).replace(vec![new], false)).await.unwrap();
+    let replaced = cluster.open(0, "a").await;
+    assert_eq!(get(&replaced, "k").await.as_deref(), Some("1"));
+    assert!(put(&replaced, "k", "3").await > last + 1_000_000);
+    assert_ne!(replaced.shown_cluster_id(), a.shown_cluster_id());
+    assert_eq!(replaced.identity(), a.identity());
+}

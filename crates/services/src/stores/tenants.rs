@@ -8,7 +8,8 @@ use conclave_api::conclave::v1::tenants_server::Tenants;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::Member;
 use conclave_backend::StoreError;
-use conclave_catalog::{AUTHORITIES_MAX, AmendError, DEFAULT_NAME, Reader, Store};
+use conclave_catalog::{AUTHORITIES_MAX, AmendError, DEFAULT_NAME, Reader, STORES_MAX, Store};
+use conclave_consensus::GroupId;
 use futures::TryStreamExt as _;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -28,6 +29,13 @@ impl StoresService {
         tenant.own_quota_bytes = store.quota_bytes;
         tenant.own_replica_count = store.replica_count;
         tenant.settings = Some(settings);
+        let arriving = store.replicas.iter().filter(|of| store.arriving.contains(&of.id));
+        tenant.arriving_nodes = arriving.map(|replica| replica.node).collect();
+        if let Some(catalog) = self.stores.catalog_reader() {
+            tenant.has_own_cluster_id = catalog.timeline(GroupId(store.group)) != 0;
+            let possible = store.wanted_replicas().min(catalog.usable_nodes());
+            tenant.missing_replicas = possible.saturating_sub(store.voting().count()) as u32;
+        }
         tenant.store = Some(self.shown_among(members, store));
         tenant
     }
@@ -93,9 +101,33 @@ impl Tenants for StoresService {
         let mut piece = first.piece.unwrap_or_default();
         let mut store = new_store(piece.store.take().unwrap_or_default(), &extensions)?;
         store.settings = self.checked(first.settings).await?;
-        store.source = first.source;
+        (store.source, store.is_held) = (first.source, first.hold);
         let rest = pieces.map_ok(|next| next.piece.unwrap_or_default());
         Ok(self.answer(self.create_filled(actor, store, piece, rest).await?))
+    }
+
+    async fn replace(
+        &self,
+        request: Request<pb::ReplaceRequest>,
+    ) -> Result<Response<pb::ReplaceResponse>, Status> {
+        let actor = Actor::of(&self.context, &request);
+        let pb::ReplaceRequest { mut ids, force, .. } = request.into_inner();
+        let mut answer = pb::ReplaceResponse::default();
+        ids.sort_unstable();
+        ids.dedup();
+        if ids.len() > STORES_MAX {
+            return Err(Status::invalid_argument("a cluster cannot have so many stores"));
+        }
+        // With an empty request, a command finds out whether the member has this method.
+        if !ids.is_empty() {
+            let stores = Arc::clone(&self.stores);
+            let details = Details::default().with("id", &ids).with("force", [force]);
+            let work = async move { stores.replace(ids, force).await };
+            let stores = actor.record("store replace", String::new(), details.0, work).await?;
+            let members = self.context.backend.members();
+            answer.tenants = stores.into_iter().map(|store| self.tenant(&members, store)).collect();
+        }
+        Ok(Response::new(answer))
     }
 
     async fn list(
@@ -113,6 +145,7 @@ impl Tenants for StoresService {
         if name.is_empty() || name == DEFAULT_NAME {
             let mut default = pb::Tenant::default();
             default.store = Some(self.default());
+            default.has_own_cluster_id = self.context.backend.reader().timeline() != 0;
             list.tenants.push(default);
         }
         list.tombstones = self.stores.catalog_reader().map(Reader::tombstones).unwrap_or_default();

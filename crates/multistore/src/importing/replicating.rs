@@ -1,0 +1,80 @@
+//! Gives an imported store its other replicas before it serves. Otherwise one node alone would
+//! acknowledge the first writes.
+
+use std::time::Duration;
+
+use conclave_catalog::{Command, Place, Reader, Replica, Store};
+use conclave_consensus::{GroupId, NodeId};
+use conclave_kv::feature::Feature;
+use tokio::time::{Instant, sleep};
+
+use crate::{NodeStores, PAUSE};
+
+/// The replicas get this time, plus the time to copy the data at [`BYTES_PER_SECOND_MIN`].
+const WAIT_MIN: Duration = Duration::from_secs(30);
+const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
+/// The command that sends the snapshot waits for an hour in all.
+const WAIT_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// The places for a store that has its data at `own`. `is_able` says which nodes can take part.
+fn places(
+    catalog: &Reader,
+    store: &Store,
+    own: Place,
+    is_able: impl Fn(u64) -> bool,
+) -> Vec<Place> {
+    let mut nodes = catalog.nodes();
+    let own_zone = nodes.iter().find(|node| node.place() == own).map(|node| node.zone.clone());
+    nodes.retain(|node| node.is_usable());
+    let count = store.wanted_replicas().min(nodes.len());
+    let best = catalog.place(&store.name, count).unwrap_or_default();
+    nodes.retain(|node| node.id != own.node && is_able(node.id));
+    let (mut places, mut zones) = (vec![own], Vec::from_iter(own_zone));
+    while places.len() < count {
+        let rank = |at: &usize| {
+            let zone = &nodes[*at].zone;
+            let neighbours = zones.iter().filter(|of| !zone.is_empty() && *of == zone).count();
+            (neighbours, !best.contains(&nodes[*at].place()))
+        };
+        let Some(at) = (0..nodes.len()).min_by_key(rank) else { break };
+        let node = nodes.swap_remove(at);
+        places.push(node.place());
+        zones.push(node.zone);
+    }
+    places
+}
+
+impl NodeStores {
+    /// Waits until an incomplete store has voting replicas on all nodes that it can get, but only
+    /// for a limited time. The catalog's leader adds the rest when the store is active.
+    pub(super) async fn add_replicas(&self, store: &Store, size_bytes: u64) {
+        #[cfg(feature = "mutants")]
+        if conclave_consensus::NodeMutant::RewoundWithOneReplica.is_on() {
+            return;
+        }
+        if store.wanted_replicas() == 1 {
+            return;
+        }
+        // An older member would take the store for an interrupted import of its own, and purge it.
+        let able = self.node.features.supporters(Feature::Timelines).await;
+        let catalog = &self.catalog().await.reader;
+        let mut places = places(catalog, store, self.place, |node| able.contains(&NodeId(node)));
+        let patience = WAIT_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
+        let deadline = Instant::now() + patience.min(WAIT_MAX);
+        while let Some(store) = catalog.store(GroupId(store.group))
+            && Instant::now() < deadline
+        {
+            // The group promotes all new replicas together, so a silent one would block the others.
+            let reachable = self.reachable();
+            places.retain(|place| reachable.contains(&place.node));
+            if !store.replicas.iter().map(Replica::place).eq(places.iter().copied()) {
+                let (group, version, places) = (store.group, store.version, places.clone());
+                // After a failure, the next round tries again.
+                let _ = self.change(Command::Move { group, version, places }).await;
+            } else if !store.is_moving() {
+                return;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
