@@ -10,7 +10,7 @@ COPY . .
 # The program is linked statically, because an empty image has no shared libraries.
 RUN cargo rustc --locked --release --package conclave-node --bin conclave -- \
     -C target-feature=+crt-static -C strip=debuginfo
-RUN mkdir /data
+RUN mkdir -p /data /skeleton/tmp && chmod 1777 /skeleton/tmp
 
 FROM scratch
 COPY --from=build /src/target/release/conclave /conclave
@@ -18,6 +18,9 @@ COPY --from=build /src/target/release/conclave /conclave
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # A new volume gets the owner of this folder.
 COPY --from=build --chown=1001:1001 /data /var/lib/conclave
+# `conclave archive` and `conclave store create --from` need /tmp. COPY keeps the mode of a folder
+# only if it copies the parent.
+COPY --from=build /skeleton/ /
 USER 1001:1001
 # Flags and CONCLAVE_… variables override these values.
 ENV ETCD_DATA_DIR=/var/lib/conclave/data \

@@ -79,7 +79,8 @@ impl Archive {
             }
         }
         let folders = bucket.folders(&format!("{history}/stores/")).await?;
-        let listed = folders.iter().filter_map(|folder| folder.parse().ok().map(GroupId));
+        let id = |folder: &String| folder.parse().ok().filter(|id: &u64| id.to_string() == *folder);
+        let listed = folders.iter().filter_map(id).map(GroupId);
         let groups = listed.chain(claims.iter().map(|claim| claim.group)).collect();
         let (progress, timelines) = (Box::new(|_, _, _| {}), Mutex::default());
         Ok(Self { bucket, history, scratch, progress, time, groups, claims, problems, timelines })
@@ -120,7 +121,7 @@ impl Archive {
     /// Fails if no such object can be read.
     pub async fn name(&self, group: GroupId) -> Result<String, Error> {
         let stream = Stream::new(self.history, group);
-        let listing = self.bucket.list(&format!("{}bases/", stream.prefix())).await?;
+        let listing = self.bucket.list(&stream.folder("bases")).await?;
         for base in Timeline::of(stream, listing).bases.into_iter().rev() {
             let object = self.read(stream, Name::Base(base)).await;
             match object.and_then(|object| object.message::<Head>()) {

@@ -21,6 +21,19 @@ pub trait Bucket: Send + Sync + fmt::Debug {
     /// Lists all objects below `prefix`, which ends with `/`, in any order.
     async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError>;
 
+    /// Whether an object exists. The default reads the object.
+    async fn exists(&self, name: &str) -> Result<bool, BucketError> {
+        Ok(self.read(name).await?.is_some())
+    }
+
+    /// Like [`list`](Self::list), but only the objects whose full names sort after `start`. The
+    /// default lists all objects, and drops the others.
+    async fn list_after(&self, prefix: &str, start: &str) -> Result<Vec<Listed>, BucketError> {
+        let mut found = self.list(prefix).await?;
+        found.retain(|listed| *listed.name > *start);
+        Ok(found)
+    }
+
     /// Lists the folders directly below `prefix`, which is empty or ends with `/`. The results
     /// contain neither the prefix nor a `/`.
     async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError>;
@@ -51,14 +64,18 @@ impl Listed {
 
 /// A request to a bucket has failed. It may still have taken effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct BucketError(String);
+#[error("{why}")]
+pub struct BucketError {
+    why: String,
+    /// The obsolete object that the request should have deleted.
+    pub(crate) undeleted: Option<String>,
+}
 
 impl BucketError {
     /// Creates an error. Operators read the text, so it must contain no secret.
     #[must_use]
     pub fn new(why: impl fmt::Display) -> Self {
-        Self(why.to_string())
+        Self { why: why.to_string(), undeleted: None }
     }
 }
 

@@ -95,6 +95,7 @@ pub(crate) async fn list(bucket: &dyn Bucket, of: HistoryId) -> Result<Vec<Found
     let mut all = Vec::new();
     for listed in bucket.list(&prefix).await? {
         if let Some(&[time, node]) = listed.name.strip_prefix(&prefix).and_then(numbers).as_deref()
+            && listed.name == format!("{prefix}{time}-{node}")
         {
             all.push((Time(time), node, listed.name, listed.created));
         }

@@ -78,6 +78,16 @@ impl Stream {
         format!("{}/stores/{}/", self.history, self.group.0)
     }
 
+    /// The prefix of one kind of objects, such as `bases`.
+    pub(crate) fn folder(self, kind: &str) -> String {
+        format!("{}{kind}/", self.prefix())
+    }
+
+    /// The common start of the names of the objects that begin at `slot`.
+    pub(crate) fn stem(self, kind: &str, slot: Slot) -> String {
+        format!("{}{:012}", self.folder(kind), slot.0)
+    }
+
     pub(crate) fn name(self, name: Name) -> String {
         let prefix = self.prefix();
         match name {
@@ -100,7 +110,7 @@ impl Stream {
 
     /// The pattern for the name of a missing object that begins at `slot`.
     pub(crate) fn pattern(self, folder: &str, slot: Slot) -> String {
-        format!("{}{folder}/{:012}-*", self.prefix(), slot.0)
+        self.stem(folder, slot) + "-*"
     }
 
     /// Returns `None` for a name that [`name`](Self::name) cannot produce.

@@ -40,7 +40,7 @@ pub async fn prune(
 ) -> Result<usize, BucketError> {
     // A cut over several stores can fall back behind the requested moment.
     let oldest = oldest - Tolerance::default().fallback.min(now.since(oldest));
-    let folder = |name: &str| format!("{}{name}/", stream.prefix());
+    let folder = |name| stream.folder(name);
     let mut listing = bucket.list(&folder("bases")).await?;
     listing.extend(bucket.list(&folder("parts")).await?);
     // The list of segments has many pages, and a segment becomes obsolete only with its base.
@@ -52,10 +52,9 @@ pub async fn prune(
     if plan(&bases, oldest, now, &young).1.is_empty() {
         return Ok(0);
     }
-    listing.extend(bucket.list(&folder("segments")).await?);
     listing.extend(bucket.list(&folder("floors")).await?);
-    let timeline = Timeline::of(stream, listing);
-    let (floor, obsolete) = plan(&timeline, oldest, now, &young);
+    let timeline = Timeline::of(stream, listing.clone());
+    let (floor, _) = plan(&timeline, oldest, now, &young);
     if floor > timeline.floor {
         let Object { name, bytes } = Object::seal(stream.name(Name::Floor(floor)), &[]);
         match bucket.create(&name, bytes).await {
@@ -65,6 +64,8 @@ pub async fn prune(
             Err(_) => {}
         }
     }
+    listing.extend(bucket.list(&folder("segments")).await?);
+    let (_, obsolete) = plan(&Timeline::of(stream, listing), oldest, now, &young);
     // The heads go last, so that the next run notices an interruption.
     let (heads, others): (Vec<_>, _) =
         obsolete.into_iter().partition(|name| matches!(name, Name::Base(_)));
@@ -139,7 +140,12 @@ fn obsolete_manifests(manifests: Vec<manifest::Found>, oldest: Time, now: Time) 
 
 pub(crate) async fn delete(bucket: &dyn Bucket, names: Vec<String>) -> Result<usize, BucketError> {
     let count = names.len();
-    let delete = |name: String| async move { bucket.delete(&name).await };
+    let delete = |name: String| async move {
+        bucket.delete(&name).await.map_err(|mut error| {
+            error.undeleted = Some(name);
+            error
+        })
+    };
     let mut deletions = stream::iter(names).map(delete).buffered(REQUESTS_MAX).boxed();
     while deletions.next().await.transpose()?.is_some() {}
     Ok(count)

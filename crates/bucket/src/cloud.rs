@@ -1,21 +1,31 @@
 //! Keeps objects in S3, Google Cloud Storage or Azure Blob Storage.
 
-use std::{error::Error, fmt, iter::successors, str::FromStr, time::Duration};
+mod http;
+mod listing;
+mod reason;
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::{error::Error, fmt, str::FromStr, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use conclave_archive::{Bucket, BucketError, Listed, Time};
-use futures::TryStreamExt as _;
+use futures::{TryStreamExt as _, stream::BoxStream};
 use object_store::{
-    ClientOptions, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, aws::AmazonS3Builder,
-    azure::MicrosoftAzureBuilder, gcp::GoogleCloudStorageBuilder, path::Path, prefix::PrefixStore,
+    ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig,
+    aws::{AmazonS3Builder, Checksum},
+    azure::MicrosoftAzureBuilder,
+    gcp::GoogleCloudStorageBuilder,
+    path::Path,
+    prefix::PrefixStore,
 };
 
-use crate::OpenError;
+use self::http::{Connector, is_true};
+use crate::{OpenError, Patience};
 
 /// The time for one request with its body, unless a variable such as `AWS_TIMEOUT` sets another.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The callers try again by themselves, so a failure should reach them soon.
+/// The members try again by themselves, so a failure should reach them soon.
 const RETRIES_MAX: usize = 3;
 /// The variables that name the server, each with the variable that allows plain HTTP.
 const ENDPOINTS: [(&str, &str); 5] = [
@@ -26,7 +36,18 @@ const ENDPOINTS: [(&str, &str); 5] = [
     ("AZURE_STORAGE_ENDPOINT", "AZURE_ALLOW_HTTP"),
 ];
 
-pub(crate) struct Cloud(PrefixStore<Box<dyn ObjectStore>>);
+type Store = PrefixStore<Box<dyn ObjectStore>>;
+
+pub(crate) struct Cloud {
+    store: Store,
+    /// For S3, a client that sends no checksums. Object Lock needs them, but some servers of other
+    /// makers refuse them.
+    without_checksums: Option<Store>,
+    /// Whether this client has made the last upload that the other one could not make.
+    omits_checksums: AtomicBool,
+    /// The values that no error may show.
+    secrets: Vec<String>,
+}
 
 /// Leaves out the client, which holds credentials.
 impl fmt::Debug for Cloud {
@@ -41,6 +62,7 @@ impl Cloud {
         scheme: &str,
         place: &str,
         variables: &[(String, String)],
+        patience: Option<Patience>,
     ) -> Result<Self, OpenError> {
         let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
         if !is_word(name) || prefix.contains(['?', '@']) {
@@ -50,26 +72,65 @@ impl Cloud {
         // The HTTP client takes the provider of the process. An error means that there is one.
         #[allow(deprecated, reason = "the other provider needs minutes to compile")]
         let _ = rustls::crypto::ring::default_provider().install_default();
+        let mut connector = Connector { trusted: Vec::new(), patience };
+        let mut secrets = Vec::new();
+        for (name, value) in variables.iter().map(|(name, value)| (name, value.trim())) {
+            if name == "AWS_CA_BUNDLE" && scheme == "s3" && !value.is_empty() {
+                connector.trusted = conclave_tls::read_authorities(value.as_ref())
+                    .map_err(|error| OpenError::Settings(format!("{name}: {error}")))?;
+            }
+            if ["_KEY", "_TOKEN", "_SECRET"].iter().any(|end| name.ends_with(end))
+                && ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|start| name.starts_with(start))
+            {
+                secrets.push(value.to_owned());
+            }
+        }
+        let max_retries = if patience.is_some() { 0 } else { RETRIES_MAX };
         // The three builders have the same methods, but no common trait.
         macro_rules! build {
             ($builder:expr, $prefixes:expr) => {{
                 let mut builder = $builder
-                    .with_retry(RetryConfig { max_retries: RETRIES_MAX, ..RetryConfig::default() })
+                    .with_retry(RetryConfig { max_retries, ..RetryConfig::default() })
+                    .with_http_connector(connector.clone())
                     .with_client_options(ClientOptions::new().with_timeout(TIMEOUT));
                 for (key, value) in settings(variables, $prefixes)? {
                     builder = builder.with_config(key, value);
                 }
                 let built = builder.with_url(format!("{scheme}://{name}")).build();
-                Box::new(built.map_err(|error| OpenError::Settings(reason(&error)))?)
+                let built = built.map_err(|error| OpenError::Settings(reason::of(&error, &[])))?;
+                Store::new(Box::new(built), prefix.clone())
             }};
         }
-        let store: Box<dyn ObjectStore> = match scheme {
-            "s3" => build!(AmazonS3Builder::new().with_disable_bulk_delete(true), &["AWS_"]),
+        let s3 = || AmazonS3Builder::new().with_disable_bulk_delete(true);
+        let store = match scheme {
+            "s3" => build!(s3().with_checksum_algorithm(Checksum::SHA256), &["AWS_"]),
             "gs" => build!(GoogleCloudStorageBuilder::new(), &["GOOGLE_"]),
             "az" => build!(MicrosoftAzureBuilder::new(), &["AZURE_", "IDENTITY_ENDPOINT"]),
             _ => return Err(OpenError::Url),
         };
-        Ok(Self(PrefixStore::new(store, prefix)))
+        let without_checksums = if scheme == "s3" { Some(build!(s3(), &["AWS_"])) } else { None };
+        Ok(Self { store, without_checksums, omits_checksums: false.into(), secrets })
+    }
+
+    /// Leaves the name of the object out, so that equal causes look equal.
+    fn failed(&self, name: &str, error: &(dyn Error + 'static)) -> BucketError {
+        let name = Some(name).filter(|name| name.contains('/'));
+        let hidden: Vec<&str> = self.secrets.iter().map(String::as_str).chain(name).collect();
+        BucketError::new(reason::of(error, &hidden))
+    }
+
+    async fn collect(
+        &self,
+        prefix: &str,
+        found: BoxStream<'_, object_store::Result<ObjectMeta>>,
+    ) -> Result<Vec<Listed>, BucketError> {
+        let found = found.map_ok(|object| {
+            let millis = u64::try_from(object.last_modified.timestamp_millis());
+            let mut listed = Listed::new(String::from(object.location), object.size);
+            listed.created = millis.ok().map(Time);
+            listed
+        });
+        found.try_collect().await.map_err(|error| self.failed(prefix, &error))
     }
 }
 
@@ -94,8 +155,7 @@ fn settings<'a, Key: FromStr>(
         let refuse = |why: &str| Err(OpenError::Settings(format!("{name} {why}")));
         if let Some((_, switch)) = ENDPOINTS.iter().find(|(known, _)| known == name) {
             let is_plain = value.split([':', '/', '[', ']']).all(|of| of.is_empty() || is_word(of));
-            let is_on = |text: &str| !matches!(text.trim(), "" | "false" | "0" | "off" | "no");
-            let allows_http = variables.iter().any(|(name, text)| name == switch && is_on(text));
+            let allows_http = variables.iter().any(|(name, text)| name == switch && is_true(text));
             let is_url = is_plain && reqwest::Url::parse(value).is_ok();
             match value.split_once("://").filter(|_| is_url) {
                 Some(("https", _)) => {}
@@ -115,73 +175,81 @@ fn settings<'a, Key: FromStr>(
     Ok(found)
 }
 
-/// The cause of an error in one line. The library's text has the URL and the server's answer, and
-/// both can contain tokens. They also differ for each object, but equal causes should look equal.
-fn reason(error: &(dyn Error + 'static)) -> String {
-    let text = successors(Some(error), |&error| error.source()).last().unwrap_or(error).to_string();
-    let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split('<').next());
-    let code = code.filter(|code| code.len() < 64 && is_word(code));
-    let start = match text.split_once("status code: ") {
-        Some((_, rest)) => &format!("the server answers {}", rest.split(':').next().unwrap_or("")),
-        None => text.split(['?', '<', '{', '\n']).next().unwrap_or(""),
-    };
-    code.map_or_else(|| start.to_owned(), |code| format!("{start} ({code})"))
+fn path(name: &str) -> Result<Path, BucketError> {
+    Path::parse(name).map_err(BucketError::new)
 }
 
-fn failed(error: impl Error + 'static) -> BucketError {
-    BucketError::new(reason(&error))
+fn if_present<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
+    match result {
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+async fn create(store: &Store, path: &Path, bytes: Bytes) -> object_store::Result<()> {
+    match store.put_opts(path, bytes.clone().into(), PutMode::Create.into()).await {
+        // S3 also gives this answer while another upload is running, which can still fail.
+        Err(object_store::Error::AlreadyExists { .. }) => store.head(path).await.map(drop),
+        // The operator has said that the server has no conditional writes.
+        Err(object_store::Error::NotImplemented { .. }) => {
+            if if_present(store.head(path).await)?.is_none() {
+                store.put(path, bytes.into()).await?;
+            }
+            Ok(())
+        }
+        other => other.map(drop),
+    }
 }
 
 #[async_trait]
 impl Bucket for Cloud {
     async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
-        let path = Path::parse(name).map_err(failed)?;
-        let created =
-            match self.0.put_opts(&path, bytes.clone().into(), PutMode::Create.into()).await {
-                // S3 also gives this answer while another upload is running, which can still fail.
-                Err(object_store::Error::AlreadyExists { .. }) => {
-                    self.0.head(&path).await.map(drop)
-                }
-                // The operator has said that the server has no conditional writes.
-                Err(object_store::Error::NotImplemented { .. }) => match self.0.head(&path).await {
-                    Err(object_store::Error::NotFound { .. }) => {
-                        self.0.put(&path, bytes.into()).await.map(drop)
-                    }
-                    found => found.map(drop),
-                },
-                other => other.map(drop),
-            };
-        created.map_err(failed)
+        let (path, omits) = (path(name)?, self.omits_checksums.load(Relaxed));
+        let store =
+            |omits| self.without_checksums.as_ref().filter(|_| omits).unwrap_or(&self.store);
+        let Err(error) = create(store(omits), &path, bytes.clone()).await else { return Ok(()) };
+        let (status, _) = reason::answer(&error).unwrap_or_default();
+        if self.without_checksums.is_some()
+            && (status.starts_with("400") || status.starts_with("501"))
+            && create(store(!omits), &path, bytes).await.is_ok()
+        {
+            self.omits_checksums.store(!omits, Relaxed);
+            return Ok(());
+        }
+        Err(self.failed(name, &error))
     }
 
     async fn read(&self, name: &str) -> Result<Option<Bytes>, BucketError> {
-        match self.0.get(&Path::parse(name).map_err(failed)?).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            found => found.map_err(failed)?.bytes().await.map(Some).map_err(failed),
+        let path = path(name)?;
+        let read = async { self.store.get(&path).await?.bytes().await };
+        if_present(read.await).map_err(|error| self.failed(name, &error))
+    }
+
+    async fn exists(&self, name: &str) -> Result<bool, BucketError> {
+        match if_present(self.store.head(&path(name)?).await) {
+            Ok(found) => Ok(found.is_some()),
+            // The answer to `HEAD` has no body, and so no explanation.
+            Err(error) if reason::answer(&error).is_some() => Ok(self.read(name).await?.is_some()),
+            Err(error) => Err(self.failed(name, &error)),
         }
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
-        let found = self.0.list(Some(&Path::parse(prefix).map_err(failed)?));
-        let found = found.map_ok(|object| {
-            let millis = u64::try_from(object.last_modified.timestamp_millis());
-            let mut listed = Listed::new(String::from(object.location), object.size);
-            listed.created = millis.ok().map(Time);
-            listed
-        });
-        found.try_collect().await.map_err(failed)
+        self.collect(prefix, self.store.list(Some(&path(prefix)?))).await
+    }
+
+    async fn list_after(&self, prefix: &str, start: &str) -> Result<Vec<Listed>, BucketError> {
+        self.collect(prefix, self.store.list_with_offset(Some(&path(prefix)?), &path(start)?)).await
     }
 
     async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError> {
-        let prefix = Path::parse(prefix).map_err(failed)?;
-        let found = self.0.list_with_delimiter(Some(&prefix)).await.map_err(failed)?;
-        Ok(found.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
+        let found = self.store.list_with_delimiter(Some(&path(prefix)?)).await;
+        let folders = found.map_err(|error| self.failed(prefix, &error))?.common_prefixes;
+        Ok(folders.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
     async fn delete(&self, name: &str) -> Result<(), BucketError> {
-        match self.0.delete(&Path::parse(name).map_err(failed)?).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(()),
-            deleted => deleted.map_err(failed),
-        }
+        let deleted = if_present(self.store.delete(&path(name)?).await);
+        deleted.map(drop).map_err(|error| self.failed(name, &error))
     }
 }

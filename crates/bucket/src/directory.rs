@@ -103,10 +103,18 @@ fn create(root: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     }
 }
 
-fn list(root: &Path, prefix: String) -> io::Result<Vec<Listed>> {
-    let (mut found, mut folders) = (Vec::new(), vec![prefix]);
+fn list(root: &Path, prefix: &str) -> io::Result<Vec<Listed>> {
+    let (mut found, mut folders) = (Vec::new(), vec![prefix.to_owned()]);
     while let Some(folder) = folders.pop() {
-        for (name, file) in contents(&root.join(&folder))? {
+        // The folders of an archive have only letters and digits. Others, such as `lost+found` or
+        // `.snapshot`, are often closed to Conclave's user.
+        let is_foreign =
+            folder[prefix.len()..].contains(|c: char| !c.is_alphanumeric() && c != '/');
+        let files = match contents(&root.join(&folder)) {
+            Err(_) if is_foreign => continue,
+            files => files?,
+        };
+        for (name, file) in files {
             if file.is_dir() {
                 folders.push(format!("{folder}{name}/"));
             } else {
@@ -143,9 +151,13 @@ impl Bucket for Directory {
         self.at(name, |_, path| if_present(fs::read(path).map(Bytes::from))).await
     }
 
+    async fn exists(&self, name: &str) -> Result<bool, BucketError> {
+        self.at(name, |_, path| path.try_exists()).await
+    }
+
     async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
         let owned = prefix.to_owned();
-        self.at(prefix, |root, _| list(root, owned)).await
+        self.at(prefix, move |root, _| list(root, &owned)).await
     }
 
     async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError> {

@@ -7,7 +7,7 @@ mod probe;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use conclave_archive::Bucket;
 
@@ -36,9 +36,31 @@ pub enum OpenError {
 /// # Errors
 /// If the URL or a variable is invalid.
 pub fn open(url: &str) -> Result<Arc<dyn Bucket>, OpenError> {
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    open_with(url, &variables.collect::<Vec<_>>())
+    open_with(url, &environment())
+}
+
+/// How a command waits for a cloud that fails.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct Patience {
+    /// A request is repeated for this long. It must be below 15 minutes, when signatures expire.
+    pub limit: Duration,
+    /// Gets one line for each outage.
+    pub report: fn(&str),
+}
+
+/// Like [`open`], for a caller that does not repeat its requests.
+///
+/// # Errors
+/// If the URL or a variable is invalid.
+#[doc(hidden)]
+pub fn open_patiently(url: &str, patience: Patience) -> Result<Arc<dyn Bucket>, OpenError> {
+    open_any(url, &environment(), Some(patience))
+}
+
+fn environment() -> Vec<(String, String)> {
+    let all = std::env::vars_os();
+    all.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())).collect()
 }
 
 /// Like [`open`], with `variables` in place of the environment.
@@ -46,10 +68,20 @@ pub fn open(url: &str) -> Result<Arc<dyn Bucket>, OpenError> {
 /// # Errors
 /// If the URL or a variable is invalid.
 pub fn open_with(url: &str, variables: &[(String, String)]) -> Result<Arc<dyn Bucket>, OpenError> {
+    open_any(url, variables, None)
+}
+
+fn open_any(
+    url: &str,
+    variables: &[(String, String)],
+    patience: Option<Patience>,
+) -> Result<Arc<dyn Bucket>, OpenError> {
     let path = match url.split_once("://") {
         None => url,
         Some(("file", path)) if path.starts_with('/') => path,
-        Some((scheme, rest)) => return Ok(Arc::new(Cloud::open(scheme, rest, variables)?)),
+        Some((scheme, rest)) => {
+            return Ok(Arc::new(Cloud::open(scheme, rest, variables, patience)?));
+        }
     };
     Ok(Arc::new(Directory::new(std::path::absolute(path).map_err(|_| OpenError::Url)?)))
 }

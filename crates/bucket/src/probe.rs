@@ -50,8 +50,8 @@ impl Probe {
         running: impl Fn() -> I,
     ) {
         let folder = format!("members/{cluster:016x}/");
-        let mut check =
-            Check { bucket, folder, member, renew_at: Instant::now(), others: BTreeMap::new() };
+        let (renew_at, others) = (Instant::now(), BTreeMap::new());
+        let mut check = Check { bucket, folder, member, renew_at, others, undeleted: None };
         loop {
             let ids: Vec<u64> = running().into_iter().filter(|id| *id != member).collect();
             check.others.retain(|id, _| ids.contains(id));
@@ -78,6 +78,8 @@ struct Check<'a> {
     renew_at: Instant,
     /// The newest serial of each other member, and the deadline for its next one.
     others: BTreeMap<u64, (Option<u64>, Instant)>,
+    /// The marker that the bucket has refused to delete. The member adds no others meanwhile.
+    undeleted: Option<String>,
 }
 
 impl Check<'_> {
@@ -92,6 +94,10 @@ impl Check<'_> {
     }
 
     async fn look(&mut self) -> Result<(), BucketError> {
+        if let Some(name) = &self.undeleted {
+            self.bucket.delete(name).await?;
+            self.undeleted = None;
+        }
         let (listed, folder) = (self.bucket.list(&self.folder).await?, &self.folder);
         let stem = |member: u64| format!("{folder}{member:016x}-");
         let serials = |member| -> Vec<u64> {
@@ -116,7 +122,8 @@ impl Check<'_> {
             old.pop();
         }
         for serial in old {
-            self.bucket.delete(&format!("{stem}{serial}")).await?;
+            let name = format!("{stem}{serial}");
+            self.bucket.delete(&name).await.inspect_err(|_| self.undeleted = Some(name.clone()))?;
         }
         Ok(())
     }

@@ -36,14 +36,24 @@ async fn files_are_private_and_never_replaced() {
     assert!(bucket.folders("").await.unwrap().is_empty() && root.exists());
 }
 
-fn s3(url: &str, more: &[(&str, &str)]) -> Result<Arc<dyn Bucket>, OpenError> {
+fn variables(more: &[(&str, &str)]) -> Vec<(String, String)> {
     let keys = [("AWS_ACCESS_KEY_ID", "id\n"), ("AWS_SECRET_ACCESS_KEY", "hunter2")];
-    let all = keys.iter().chain(more).map(|&(name, value)| (name.to_owned(), value.to_owned()));
-    open_with(url, &all.collect::<Vec<_>>())
+    keys.iter().chain(more).map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// Each step has words of the expected request, and the status and the body of the answer.
-fn scripted(steps: Vec<(&'static str, u16, String)>) -> Arc<dyn Bucket> {
+fn s3(url: &str, more: &[(&str, &str)]) -> Result<Arc<dyn Bucket>, OpenError> {
+    open_with(url, &variables(more))
+}
+
+/// Each step has words of the expected request, and the status and the body of the answer. The
+/// request must lack words that begin with `!`. With the status 0, the body breaks off.
+type Steps = Vec<(&'static str, u16, String)>;
+
+fn scripted(steps: Steps) -> Arc<dyn Bucket> {
+    scripted_with(steps, None)
+}
+
+fn scripted_with(steps: Steps, patience: Option<Patience>) -> Arc<dyn Bucket> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
@@ -51,12 +61,93 @@ fn scripted(steps: Vec<(&'static str, u16, String)>) -> Arc<dyn Bucket> {
             let (mut stream, _) = listener.accept().unwrap();
             let lines = BufReader::new(&stream).lines().map(Result::unwrap);
             let request: String = lines.take_while(|line| !line.is_empty()).collect();
-            assert!(request.contains(words), "{request}");
-            let headers = format!("connection: close\r\ncontent-length: {}", body.len());
+            let is_present = request.contains(words.trim_start_matches('!'));
+            assert_ne!(is_present, words.starts_with('!'), "{request}");
+            let (status, length) = if status == 0 { (200, 99) } else { (status, body.len()) };
+            let headers = format!("connection: close\r\netag: 1\r\ncontent-length: {length}");
             write!(stream, "HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{body}").unwrap();
         }
     });
-    s3("s3://b/p/", &[("AWS_ENDPOINT_URL", &endpoint), ("AWS_ALLOW_HTTP", "true")]).unwrap()
+    let variables = variables(&[("AWS_ENDPOINT_URL", &endpoint), ("AWS_ALLOW_HTTP", "true")]);
+    open_any("s3://b/p/", &variables, patience).unwrap()
+}
+
+#[tokio::test]
+async fn no_name_of_another_program_fails_a_listing() {
+    let entries = |name| {
+        format!(
+            "<Contents><Key>p/a/{name}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z\
+             </LastModified></Contents><CommonPrefixes><Prefix>p/a/{name}/</Prefix></CommonPrefixes>"
+        )
+    };
+    let names = ["1", "x//y", "../1", ".", "\u{1}", "&#x0;", "a&#xA;b", "&", "1/", "", "&amp;"];
+    let page = format!("<ListBucketResult>{}</ListBucketResult>", names.map(entries).concat());
+    let bucket = scripted(vec![("start-after=p%2Fa%2F%21", 200, page.clone()), ("", 200, page)]);
+    let listed = bucket.list_after("a/", "a/!").await.unwrap().into_iter().map(|it| it.name);
+    assert_eq!(listed.collect::<Vec<_>>(), ["a/1", "a/&"]);
+    assert_eq!(bucket.folders("a/").await.unwrap(), ["&", "1"]);
+}
+
+#[tokio::test]
+async fn an_error_has_the_explanation_of_the_server() {
+    for (body, end) in [
+        ("<Code>Denied</Code><Message>no &quot;b/p/a/1&quot;.</Message>", "(Denied): no \"b/p/…\""),
+        ("<Message>the key hunter2\u{1b} is old\nRequestId:7</Message>", ": the key … is old"),
+        (r#"{"error_description": "no such tenant"}"#, ": no such tenant"),
+        ("the proxy says no", "Forbidden: the proxy says no"),
+        ("<html>hunter2</html>", "403 Forbidden"),
+    ] {
+        let bucket = scripted(vec![("HEAD", 403, String::new()), ("GET", 403, body.to_owned())]);
+        let error = bucket.exists("a/1").await.unwrap_err().to_string();
+        assert!(error.ends_with(end), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_has_a_checksum_unless_the_server_refuses_it() {
+    let (with, without) = ("x-amz-checksum-sha256: 47DEQ", "!x-amz-checksum");
+    let steps = [(with, 200), (with, 400), (without, 200), (without, 200)];
+    let after_object_lock = [(without, 400), (with, 200), (with, 200)];
+    let all = steps.iter().chain(&after_object_lock);
+    let bucket = scripted(all.map(|&(words, code)| (words, code, String::new())).collect());
+    for _ in 0..5 {
+        bucket.create("a", Bytes::new()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_command_outlasts_a_burst_of_failures_but_not_a_refusal() {
+    let steps = |codes: &[u16]| codes.iter().map(|code| ("GET", *code, "x".to_owned())).collect();
+    let patience = |limit| Some(Patience { limit, report: |_| {} });
+    let bucket = scripted_with(steps(&[503, 0, 429, 503, 200, 403]), patience(Duration::MAX));
+    assert_eq!(bucket.read("a").await.unwrap().unwrap(), "x");
+    assert!(bucket.read("a").await.unwrap_err().to_string().contains("403"));
+    let bucket = scripted_with(steps(&[503, 200]), patience(Duration::ZERO));
+    assert!(bucket.read("a").await.unwrap_err().to_string().contains("503"));
+}
+
+#[tokio::test]
+async fn the_bundle_names_a_trusted_certificate_that_has_signed_itself() {
+    use conclave_tls::{KeyPair, Protocol, Server, ServerSettings};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let bundle = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/server.pem");
+    let key_pair = KeyPair::Files { certificate: bundle.into(), key: bundle.into() };
+    let settings = ServerSettings { key_pair, clients: None, protocol: Protocol::default() };
+    let server = Server::new(settings, &[]).unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = ("AWS_ENDPOINT_URL", &*format!("https://{}", listener.local_addr().unwrap()));
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let Ok(mut stream) = server.accept(stream).await else { continue };
+            stream.read_buf(&mut Vec::with_capacity(4096)).await.unwrap();
+            stream.write_all(b"HTTP/1.1 404 X\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        }
+    });
+    let error = s3("s3://b", &[endpoint]).unwrap().read("a").await.unwrap_err().to_string();
+    assert!(error.contains("AWS_CA_BUNDLE"), "{error}");
+    let bucket = s3("s3://b", &[endpoint, ("AWS_CA_BUNDLE", bundle)]).unwrap();
+    assert_eq!(bucket.read("a").await, Ok(None));
 }
 
 #[tokio::test]
@@ -103,6 +194,7 @@ fn wrong_urls_and_variables_are_refused_without_their_values() {
         ("AWS_ENDPOINT", "http://127.0.0.1:1"),
         ("AWS_ENDPOINT", "https://id:hunter2@127.0.0.1:1"),
         ("AWS_REGION", "a b"),
+        ("AWS_CA_BUNDLE", "no such file"),
         ("AWS_SESSION_TOKEN", "hunter2\nb"),
     ] {
         let error = s3("s3://b", &[("AWS_ENDPOINT", local), wrong]).unwrap_err().to_string();

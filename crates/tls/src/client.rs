@@ -12,7 +12,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::files::Contents;
 use crate::reload::Reloading;
-use crate::{ClientSettings, Failure, TlsError, verify};
+use crate::{ClientSettings, Failure, Protocol, TlsError, verify};
 
 /// Secures outgoing connections with TLS. Reloads the certificate files when they change.
 #[derive(Debug)]
@@ -53,6 +53,25 @@ impl Client {
         let config = self.config.current().await;
         Ok(TlsConnector::from(config).connect(name, stream).await?)
     }
+}
+
+/// The settings for a library that opens its own connections. It trusts the certificates `own`, in
+/// DER form, and with `trusts_system` also those of the operating system. Without any certificate,
+/// only the handshakes fail.
+///
+/// # Errors
+/// Fails if `rustls` refuses the default protocol.
+#[doc(hidden)]
+pub fn library_config(own: Vec<Vec<u8>>, trusts_system: bool) -> Result<ClientConfig, TlsError> {
+    let mut trusted: Vec<_> = own.into_iter().map(Into::into).collect();
+    if trusts_system {
+        trusted.extend(rustls_native_certs::load_native_certs().certs);
+    }
+    Ok(ClientConfig::builder_with_provider(Protocol::default().provider())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(verify::of_listed(trusted))
+        .with_no_client_auth())
 }
 
 fn configure(

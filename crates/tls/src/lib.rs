@@ -32,6 +32,8 @@ mod verify;
 
 pub use certificate::{Certificate, KeyId};
 pub use client::Client;
+#[doc(hidden)]
+pub use client::library_config;
 pub use error::TlsError;
 pub use failure::Failure;
 pub use files::{open_key_warning, read_authorities};

@@ -67,11 +67,7 @@ impl Checks {
             }
         }
         for bytes in &listed {
-            // A malformed certificate also counts as an authority here, so that `rustls` sees it.
-            // `rustls` refuses it with an error that explains what is wrong.
-            let is_authority = Certificate::parse(bytes)
-                .map_or(true, |found| found.may_sign() && found.why_not_now().is_none());
-            if is_authority {
+            if is_authority(bytes) {
                 roots.add(bytes.clone()).map_err(|error| contents.broken_authority(&error))?;
             } else {
                 others.add_parsable_certificates([bytes.clone()]);
@@ -158,6 +154,13 @@ impl Checks {
     }
 }
 
+/// A malformed certificate also counts as an authority, so that `rustls` sees it. `rustls` refuses
+/// it with an error that explains what is wrong.
+fn is_authority(bytes: &CertificateDer<'_>) -> bool {
+    Certificate::parse(bytes)
+        .map_or(true, |found| found.may_sign() && found.why_not_now().is_none())
+}
+
 fn unsupported_form(certificate: &Certificate) -> Option<CertificateError> {
     let error = Unsupported { why: certificate.why_unsupported()?, subject: certificate.subject() };
     Some(CertificateError::Other(OtherError(Arc::new(error))))
@@ -223,6 +226,14 @@ pub(crate) fn of_servers(
     trust: Option<&Trust>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
     Ok(Arc::new(Servers(trust.map(|trust| Checks::new(contents, trust)).transpose()?)))
+}
+
+/// The verifier for a client that trusts these certificates.
+pub(crate) fn of_listed(listed: Vec<CertificateDer<'static>>) -> Arc<dyn ServerCertVerifier> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(listed.iter().filter(|it| is_authority(it)).cloned());
+    let (hints, revoked, names) = Default::default();
+    Arc::new(Servers(Some(Checks { listed, roots, hints, revoked, names })))
 }
 
 impl ServerCertVerifier for Servers {

@@ -7,10 +7,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use conclave_api::conclave::v1::StoreSettings;
 use conclave_archive::{Archive, At, Bucket, Cut, Error, HistoryId, Restored};
+use conclave_bucket::Patience;
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Listing, Reader};
 use conclave_consensus::{GroupId, Slot};
 use conclave_datadir::snapshot_file::{self, Bounded};
@@ -31,6 +32,8 @@ use crate::output::{bytes, notice};
 const PROGRESS_SECONDS: u64 = 2;
 /// Maximum number of stores that are replayed at the same time.
 const REPLAYS_MAX: usize = 4;
+/// A failure of the bucket would waste the replay, so the commands wait for it.
+const PATIENCE: Patience = Patience { limit: Duration::from_secs(180), report: notice };
 
 /// An archive, and the means to replay it.
 pub(super) struct Source {
@@ -53,7 +56,7 @@ impl Source {
     pub(super) fn open(arguments: &Arguments) -> Result<Self, Failure> {
         let chosen: Option<HistoryId> = arguments.value(HISTORY.name)?;
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let bucket = conclave_bucket::open(&arguments.operands()[0])?;
+        let bucket = conclave_bucket::open_patiently(&arguments.operands()[0], PATIENCE)?;
         let mut ids = runtime.block_on(Archive::histories(&*bucket))?;
         if ids.is_empty() {
             return Err("this URL has no archive: use the --archive-url of the members".into());
@@ -110,13 +113,16 @@ impl Source {
         Ok(History { source: self, id, archive, newest: OnceLock::new(), then: OnceLock::new() })
     }
 
-    /// All histories, the newest last. Erased ones are left out, unless there is no other.
+    /// All histories, the newest last. Empty ones are left out, unless there is no other.
     pub(super) fn histories(&self) -> Result<Vec<History<'_>>, Failure> {
         let mut all = self.ids.iter().map(|id| self.history(*id)).collect::<Result<Vec<_>, _>>()?;
-        let is_erased =
-            |of: &History<'_>| matches!(self.wait(of.archive.name(CATALOG)), Err(Error::Erased));
-        if all.len() > 1 && !all.iter().all(is_erased) {
-            all.retain(|history| !is_erased(history));
+        // The folder of another program can have a name like that of a history.
+        let is_empty = |of: &History<'_>| {
+            of.archive.groups().is_empty()
+                || matches!(self.wait(of.archive.name(CATALOG)), Err(Error::Erased))
+        };
+        if all.len() > 1 && !all.iter().all(is_empty) {
+            all.retain(|history| !is_empty(history));
         }
         all.sort_by_key(|history| history.archive.time());
         Ok(all)

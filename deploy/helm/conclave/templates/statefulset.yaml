@@ -148,6 +148,15 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/conclave
+            {{- $hasTmp := false }}
+            {{- range .Values.extraVolumeMounts }}
+            {{- $hasTmp = or $hasTmp (eq (clean .mountPath) "/tmp") }}
+            {{- end }}
+            {{- if not $hasTmp }}
+            # For the commands that an operator runs in the pod, such as `conclave archive`.
+            - name: conclave-tmp
+              mountPath: /tmp
+            {{- end }}
             {{- if .Values.backup.enabled }}
             - name: backup
               mountPath: /var/lib/conclave-backup
@@ -176,6 +185,8 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       volumes:
+        - name: conclave-tmp
+          emptyDir: {}
         {{- range $port := list "client" "peer" }}
         {{- with include "conclave.certificates" (list $ $port) }}
         - name: {{ $port }}-certificates
