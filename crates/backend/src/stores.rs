@@ -143,6 +143,12 @@ pub trait Stores: Send + Sync + fmt::Debug {
         Box::pin(std::future::ready(None))
     }
 
+    /// The time that the archive gives to a change of this moment, in milliseconds since 1970.
+    #[doc(hidden)]
+    fn archive_time_ms(&self) -> Option<u64> {
+        None
+    }
+
     /// Whether this node may report that it is ready. After a start, the node waits until every
     /// store has all its replicas, but only for a limited time. Once the result is true, it stays
     /// true, even if replicas move later. By default, the result is always true.

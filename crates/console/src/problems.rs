@@ -227,7 +227,7 @@ fn of_data(
     }
 }
 
-/// Checks the disk, the clock, the certificates and the back-ups of a member.
+/// Checks the disk, the certificates and the back-ups of a member.
 fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut Findings) {
     if state.sync_p99_us > SYNC_US_MAX {
         findings.add(
@@ -237,16 +237,6 @@ fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut F
                 state.sync_p99_us / 1_000
             ),
             "Check what else uses the disk, or use a faster one. `conclave check` measures a disk.",
-        );
-    }
-    let ahead = Duration::from_millis(state.clock_ahead_ms.unsigned_abs());
-    if ahead > CLOCK_DIFFERENCE_MAX {
-        let direction = if state.clock_ahead_ms > 0 { "ahead" } else { "behind" };
-        findings.add(
-            WARNING,
-            format!("{name} has a clock that is {:.1} s {direction}.", ahead.as_secs_f64()),
-            "Synchronize the clocks of all members, for example with chrony. Tokens and \
-             certificates depend on them.",
         );
     }
     let expires = state.certificate_expires_ms;
@@ -296,17 +286,36 @@ fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
     }
 }
 
+/// Checks a clock that is `ahead_ms` ahead of the median of all clocks.
+fn of_clock(name: &str, ahead_ms: i64, findings: &mut Findings) {
+    let difference = Duration::from_millis(ahead_ms.unsigned_abs());
+    if difference > CLOCK_DIFFERENCE_MAX {
+        let direction = if ahead_ms > 0 { "ahead" } else { "behind" };
+        findings.add(
+            WARNING,
+            format!("{name} has a clock that is {:.1} s {direction}.", difference.as_secs_f64()),
+            "Synchronize the clocks of all members, for example with chrony. Tokens, certificates \
+             and the times in the archive depend on them.",
+        );
+    }
+}
+
 /// The problems that only Conclave's members report. `now_ms` counts from 1970.
 pub(crate) fn of_machines(members: &[pb::MemberNow], now_ms: u64) -> Vec<pb::Problem> {
     let mut findings = Findings { found: Vec::new(), member_id: 0 };
+    let states = || members.iter().filter_map(|member| member.state.as_ref());
+    // The states compare each clock with the clock of this member, which can be the wrong one.
+    let mut clocks: Vec<i64> = states().map(|state| state.clock_ahead_ms).collect();
+    clocks.sort_unstable();
+    let median_ms = clocks.get(clocks.len() / 2).copied().unwrap_or_default();
     for member in members {
         if let Some(state) = &member.state {
             findings.member_id = member.id;
             of_machine(&shown(member), state, now_ms, &mut findings);
+            of_clock(&shown(member), state.clock_ahead_ms.saturating_sub(median_ms), &mut findings);
         }
     }
     findings.member_id = 0;
-    let states = || members.iter().filter_map(|member| member.state.as_ref());
     let oldest = states().map(|state| state.oldest_prepared_ms).max().unwrap_or_default();
     if oldest > millis(PREPARED_MAX) {
         let parts: u32 = states().map(|state| state.prepared_parts).sum();
@@ -459,6 +468,12 @@ mod tests {
             assert_only(&found, &[words]);
             assert_eq!(is_slow_disk(MACHINE, &found[0]), words.starts_with("syncs"));
         }
+        let seen_by_the_slow_member = after(|members| {
+            for other in &mut members[1..] {
+                other.state.as_mut().unwrap().clock_ahead_ms = 600_000;
+            }
+        });
+        assert_only(&seen_by_the_slow_member, &["Member n1 has a clock that is 600.0 s behind"]);
     }
 
     #[test]

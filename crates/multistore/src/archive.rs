@@ -132,11 +132,13 @@ impl NodeStores {
                 pause = PAUSE_MAX.min(2 * pause);
             }
             *archive.start_error.lock() = None;
+            archive.archiver.compare_clocks(&*self).await;
             archive.is_current.store(true, Ordering::Release);
         };
         let (bucket, cluster) = (&*archive.bucket, self.node.members.identity().cluster_id);
         let probe = archive.probe.run(bucket, cluster, self.place.node, || self.reachable());
-        futures::join!(begin, probe, archive.archiver.run(&*self, bucket));
+        let clocks = archive.archiver.watch_clocks(&*self);
+        futures::join!(begin, probe, clocks, archive.archiver.run(&*self, bucket));
     }
 
     /// Brings this node's catalog up to date, and makes sure that it has a history.

@@ -387,6 +387,10 @@ impl Stores for NodeStores {
         Box::pin(self.upload_now(ids))
     }
 
+    fn archive_time_ms(&self) -> Option<u64> {
+        Some(self.archive()?.archiver.now().0)
+    }
+
     fn is_ready(&self) -> bool {
         Self::is_ready(self, Instant::now())
     }

@@ -17,6 +17,10 @@ pub struct UploadResponse {
     /// The stores whose upload was not confirmed.
     #[prost(message, repeated, tag = "2")]
     pub unconfirmed: ::prost::alloc::vec::Vec<UnconfirmedUpload>,
+    /// The median of the members' clocks at the end of the call, in milliseconds since 1970. The
+    /// archive dates changes by this clock.
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
 }
 /// A store whose last changes may be missing in the archive.
 #[non_exhaustive]

@@ -1,20 +1,24 @@
 //! Uploads a replica's last checkpoint as a base, one part at a time.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use conclave_consensus::Slot;
 use conclave_fair::Memory;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Policy, Uploads, node::compute, schedule::Lane, segments::about, tail::Replica};
+use super::{
+    Policy, Uploads, losses::LastObject, node::compute, schedule::Lane, segments::about,
+    tail::Replica,
+};
 use crate::{BaseWriter, BucketError, Object};
 
-/// A base fails if one of its objects fails this often.
-const ATTEMPTS: u32 = 4;
-/// The pause between these attempts.
+/// The pause between two looks at the replica.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Maximum time for which a base waits for the segments before it.
-const SEGMENTS_LIMIT: Duration = Duration::from_secs(60);
+/// A base that has uploaded a part waits this long for a failing bucket, and for the segments
+/// before it. After this time, the base begins again.
+const PATIENCE: Duration = Duration::from_secs(300);
+/// Maximum pause between two bases.
+const REST_MAX: Duration = Duration::from_secs(60);
 
 impl Uploads<'_> {
     /// Uploads a base, and returns its size.
@@ -39,6 +43,7 @@ impl Uploads<'_> {
         let is_over = || replica.duty.lock().listing.is_none();
         let part_bytes = self.archiver.limits.object_bytes;
         let (mut writer, mut bytes) = (BaseWriter::new(self.stream(replica), slot, time), 0);
+        let mut parts = BTreeSet::new();
         while let Some(mut pieces) = source.take() {
             if is_over() {
                 return Ok(bytes);
@@ -59,11 +64,13 @@ impl Uploads<'_> {
                         sleep(PAUSE).await;
                     }
                 };
+                let creation = self.create_patiently(replica, policy, &object, bytes);
                 tokio::select! {
                     biased;
-                    created = self.create_patiently(object) => bytes += created?,
+                    created = creation => bytes += created?,
                     () = abandoned => return Ok(bytes),
                 }
+                parts.insert(object.name);
                 source = Some(pieces);
             }
         }
@@ -73,8 +80,8 @@ impl Uploads<'_> {
             duty.wanted = duty.wanted.max(Some(slot));
             duty.archived >= Some(slot) || duty.listing.as_ref().is_none_or(|of| of.needs_base)
         };
-        if !self.archiver.wait_until(SEGMENTS_LIMIT, is_next).await {
-            rest(SEGMENTS_LIMIT);
+        if !self.archiver.wait_until(PATIENCE, is_next).await {
+            rest(REST_MAX);
             return Ok(bytes);
         }
         if is_over() {
@@ -86,12 +93,23 @@ impl Uploads<'_> {
             replica.first_level,
             archived.unwrap_or_default(),
         );
-        bytes += self.create_patiently(head).await?;
+        bytes += self.create_patiently(replica, policy, &head, bytes).await?;
+        // A failed listing must not cost the base. The next regular listing checks the parts too.
+        if !parts.is_empty()
+            && let Ok(listed) = self.list_from(self.stream(replica), "parts", slot).await
+            && listed.iter().filter(|part| parts.contains(&part.name)).count() < parts.len()
+        {
+            return Err(BucketError::new("the bucket has lost a part of a base during its upload"));
+        }
         // If the bucket is too slow for a store, one gap follows the other. This limits the cost.
-        rest(policy.interval.min(SEGMENTS_LIMIT));
+        rest(policy.interval.min(REST_MAX));
         let mut duty = replica.duty.lock();
         duty.archived = duty.archived.max(Some(slot));
+        let is_last = duty.archived == Some(slot);
         if let Some(listing) = &mut duty.listing {
+            if is_last {
+                listing.last = Some(LastObject::new(head.name));
+            }
             (listing.base, listing.bytes_after_base, listing.needs_base) =
                 (Some((slot, time, bytes)), 0, false);
         }
@@ -107,14 +125,28 @@ impl Uploads<'_> {
         Ok(bytes)
     }
 
-    async fn create_patiently(&self, Object { name, bytes }: Object) -> Result<u64, BucketError> {
-        let size_bytes = bytes.len() as u64;
-        for _ in 1..ATTEMPTS {
-            if self.bucket.create(&name, bytes.clone()).await.is_ok() {
-                return Ok(size_bytes);
+    /// Creates an object, and returns its size. `earlier_bytes` is the size of the parts that a
+    /// failure would waste. Without such parts, the base leaves its turn to the other stores.
+    async fn create_patiently(
+        &self,
+        replica: &Replica,
+        policy: &Policy,
+        object: &Object,
+        earlier_bytes: u64,
+    ) -> Result<u64, BucketError> {
+        let began = Instant::now();
+        loop {
+            let created = self.bucket.create(&object.name, object.bytes.clone()).await;
+            if created.is_err() && (earlier_bytes == 0 || began.elapsed() >= PATIENCE) {
+                return created.map(|()| 0);
             }
-            sleep(PAUSE).await;
+            let next = {
+                let attempts = &mut replica.duty.lock().lanes[Lane::Bases as usize];
+                attempts.note(&policy.name, created.as_ref().err(), policy.interval / 2);
+                attempts.rests_until.filter(|_| created.is_err())
+            };
+            let Some(next) = next else { return Ok(object.bytes.len() as u64) };
+            sleep_until(next).await;
         }
-        self.bucket.create(&name, bytes).await.map(|()| size_bytes)
     }
 }

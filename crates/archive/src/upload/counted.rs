@@ -36,6 +36,14 @@ impl Bucket for Counted<'_> {
         self.count(0, self.0.list(prefix).await)
     }
 
+    async fn exists(&self, name: &str) -> Result<bool, BucketError> {
+        self.count(0, self.0.exists(name).await)
+    }
+
+    async fn list_after(&self, prefix: &str, start: &str) -> Result<Vec<Listed>, BucketError> {
+        self.count(0, self.0.list_after(prefix, start).await)
+    }
+
     async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError> {
         self.count(0, self.0.folders(prefix).await)
     }

@@ -7,19 +7,24 @@
 //!
 //! # Rules
 //! 1. Apply never waits for the bucket. Past the [`Limits`], a tail loses its oldest entries.
-//! 2. A segment continues a base or a segment that is in the bucket. A new leader lists the bucket.
+//! 2. A segment continues a base or a segment that is in the bucket. The leader checks this,
+//!    because a bucket can lose objects.
 //! 3. A leader that has not seen the next entries arrive first asks the other members to upload
 //!    them. Next, it reads them from its log, without their times. Only then does it leave a gap,
 //!    and upload a new base.
 //! 4. A manifest calls a group complete only after a quorum has confirmed the leader.
 //! 5. If the bucket has entries that the group has never committed, the cluster begins a new
 //!    history. This happens if all disks return to an earlier state.
+//! 6. A change of the catalog, or of the users of `default`, does not wait for its time. Otherwise
+//!    a restore would bring revoked credentials back.
 //!
 //! The code uses tokio's timers, but starts no task and has no randomness.
 
 mod bases;
+mod clocks;
 mod counted;
 mod demands;
+mod losses;
 mod node;
 mod notices;
 mod schedule;
@@ -41,7 +46,7 @@ use std::{
 
 use conclave_consensus::GroupId;
 use conclave_fair::Budget;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -92,7 +97,7 @@ pub struct Progress {
     pub interval: Duration,
     /// The size of the entries that the replica keeps for the archive.
     pub kept_bytes: u64,
-    /// The number of gaps that this replica has left since its start.
+    /// The number of gaps that this replica has left or found since its start.
     pub gaps: u64,
     /// The time since the last of these gaps.
     pub gap_age: Option<Duration>,
@@ -116,6 +121,7 @@ pub struct Counts {
 pub struct Archiver {
     budget: Budget,
     clock: Arc<dyn Fn() -> Duration + Send + Sync>,
+    clocks: RwLock<clocks::Clocks>,
     limits: Limits,
     replicas: Mutex<BTreeMap<GroupId, Arc<Replica>>>,
     /// The length of `replicas`, which apply reads without the lock.
@@ -150,6 +156,7 @@ impl Archiver {
         Arc::new(Self {
             budget,
             clock,
+            clocks: RwLock::default(),
             limits,
             replicas,
             replica_count,
@@ -209,7 +216,14 @@ impl Archiver {
         is_met()
     }
 
-    fn now(&self) -> Time {
+    /// The time that the archive gives to a change of this moment.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn now(&self) -> Time {
+        self.clocks.read().median(self.own_time())
+    }
+
+    fn own_time(&self) -> Time {
         Time((self.clock)().as_millis() as u64)
     }
 

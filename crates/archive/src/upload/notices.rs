@@ -78,6 +78,9 @@ pub struct Answer {
     /// The results for those of the demanded groups that the receiver leads.
     #[prost(message, repeated, tag = "34")]
     pub(super) outcomes: Vec<Outcome>,
+    /// The time on the receiver's own clock. Only an empty notice asks for it.
+    #[prost(uint64, optional, tag = "35")]
+    pub(super) clock: Option<u64>,
 }
 
 /// A claim, and the number of the last demand before it.
@@ -92,6 +95,8 @@ pub(super) struct Reports {
     claims: Claims,
     /// The claims in the last manifest.
     published: Claims,
+    /// The name of this manifest.
+    last_manifest: Option<String>,
     has_new_claims: bool,
     /// The attempts to upload a manifest.
     pub(super) attempts: Attempts,
@@ -144,6 +149,9 @@ async fn ask_for_upload(node: &dyn Node, members: Vec<NodeId>, notice: &Notice) 
 impl Archiver {
     /// Handles the notice of another member.
     pub async fn answer(&self, node: &dyn Node, from: NodeId, notice: Notice) -> Answer {
+        if notice == Notice::default() {
+            return Answer { clock: Some(self.own_time().0), ..Answer::default() };
+        }
         let groups = notice.reached.iter().map(|position| position.group);
         let followed = groups.filter(|group| node.leader(GroupId(*group)) == Some(from)).collect();
         if *self.history.lock() != Some(HistoryId(notice.history)) {
@@ -171,7 +179,7 @@ impl Archiver {
             (_, Some(group)) => self.finish_here(node, GroupId(group)).await,
             _ => false,
         };
-        Answer { followed, has_uploaded, outcomes: Vec::new() }
+        Answer { followed, has_uploaded, ..Answer::default() }
     }
 
     /// Uploads the entries after `end`, if this node has them with their times.
@@ -311,12 +319,24 @@ impl Uploads<'_> {
         let claims = written.values().map(|(claim, _)| *claim).collect();
         let object = Manifest { node: self.node.id(), time: self.archiver.now(), claims }
             .encode(self.history);
-        let error = self.bucket.create(&object.name, object.bytes).await.err();
-        let mut reports = self.archiver.reports.lock();
-        match error {
-            Some(_) => reports.has_new_claims = true,
-            None => reports.published = written,
+        let previous = self.archiver.reports.lock().last_manifest.clone();
+        // In this order, the check also notices a loss just before the upload.
+        let upload = async {
+            self.bucket.create(&object.name, object.bytes).await?;
+            let Some(previous) = previous else { return Ok(false) };
+            self.is_lost(&previous).await
+        };
+        let has_lost = upload.await;
+        if has_lost == Ok(true) {
+            self.drop_listings();
         }
+        let mut reports = self.archiver.reports.lock();
+        match has_lost {
+            Ok(false) => (reports.published, reports.last_manifest) = (written, Some(object.name)),
+            Ok(true) => reports.last_manifest = Some(object.name),
+            Err(_) => reports.has_new_claims = true,
+        }
+        let error = has_lost.err();
         reports.attempts.end("(manifests)", error.as_ref(), PATIENCE);
         // The last segment of a purged store records its end.
         reports.claims.retain(|group, _| error.is_some() || self.node.policy(*group).is_some());
@@ -324,7 +344,11 @@ impl Uploads<'_> {
 
     async fn prune_manifests(&self, keep: Duration) {
         let now = self.archiver.now();
-        let pruned = retention::prune_manifests(self.bucket, self.history, now - keep, now).await;
+        let undeleted = self.archiver.reports.lock().pruning.undeleted.clone();
+        let pruned = match retention::delete(self.bucket, Vec::from_iter(undeleted)).await {
+            Ok(_) => retention::prune_manifests(self.bucket, self.history, now - keep, now).await,
+            refused => refused,
+        };
         let pruning = &mut self.archiver.reports.lock().pruning;
         pruning.rests_until = Some(Instant::now() + keep.min(PRUNE_PERIOD));
         pruning.end("(manifests)", pruned.err().as_ref(), PATIENCE);

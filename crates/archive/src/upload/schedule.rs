@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{
     Archiver, Node, Policy, Uploads,
     counted::Counted,
+    losses::{Audit, LastObject, list_period},
     tail::{Replica, Tail},
 };
 use crate::{Bucket, BucketError, Stream, Time, retention};
@@ -26,8 +27,8 @@ const TICK: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 /// Maximum time between two removals of old objects.
 pub(super) const PRUNE_PERIOD: Duration = Duration::from_secs(3600);
-/// A leader lists its objects again after this time, to notice if somebody has deleted them.
-const LIST_PERIOD: Duration = Duration::from_secs(6 * 3600);
+/// Maximum time between two attempts to delete an object that the bucket has refused to delete.
+const REFUSED_PERIOD: Duration = Duration::from_secs(300);
 /// The cost of a job in the fair queues, in addition to its bytes.
 const JOB_BYTES: u64 = 64 << 10;
 
@@ -47,6 +48,9 @@ pub(super) struct Attempts {
     pub(super) is_busy: bool,
     pub(super) error: Option<String>,
     pub(super) rests_until: Option<Instant>,
+    /// The object that the last attempt could not delete. The next attempt lists nothing until this
+    /// object is gone, because the listings of a bucket that refuses deletions grow forever.
+    pub(super) undeleted: Option<String>,
     pause: Duration,
 }
 
@@ -55,8 +59,14 @@ impl Attempts {
         !self.is_busy && self.rests_until.is_none_or(|until| until <= now)
     }
 
-    /// Records the end of an attempt. Only the first of several failures is logged.
+    /// Records the result of a job.
     pub(super) fn end(&mut self, of: &str, error: Option<&BucketError>, pause_max: Duration) {
+        self.note(of, error, pause_max);
+        self.is_busy = false;
+    }
+
+    /// Records the result of an attempt. Only the first of several failures is logged.
+    pub(super) fn note(&mut self, of: &str, error: Option<&BucketError>, pause_max: Duration) {
         if let Some(error) = error {
             if self.error.is_none() {
                 tracing::warn!(
@@ -69,7 +79,8 @@ impl Attempts {
             self.pause = (2 * self.pause).min(pause_max).min(PAUSE_MAX);
             self.rests_until = self.rests_until.max(Some(Instant::now() + self.pause));
         }
-        (self.is_busy, self.error) = (false, error.map(ToString::to_string));
+        self.undeleted = error.and_then(|error| error.undeleted.clone());
+        self.error = error.map(ToString::to_string);
     }
 }
 
@@ -80,6 +91,7 @@ pub(super) struct Listing {
     /// The slot, the time and the size of the newest base.
     pub(super) base: Option<(Slot, Time, u64)>,
     pub(super) bytes_after_base: u64,
+    pub(super) last: Option<LastObject>,
     /// Whether no segment can follow until there is a new base.
     pub(super) needs_base: bool,
 }
@@ -106,6 +118,7 @@ pub(super) struct Duty {
     pub(super) ticket: u64,
     /// The request of a purge that waits for the last upload.
     pub(super) ending: Weak<()>,
+    pub(super) audit: Audit,
     pub(super) gaps: u64,
     pub(super) gap_at: Time,
     pub(super) lanes: [Attempts; LANES.len()],
@@ -256,9 +269,10 @@ impl Uploads<'_> {
         // An idle store must give up memory too, when other stores grow to their shares.
         self.archiver.enforce_limits(&mut tail);
         duty.leads = leader == Some(self.node.id()) && !tail.is_off && !tail.has_ended;
+        let period = policy.as_ref().map_or(Duration::ZERO, list_period);
         duty.policy = policy;
         let (leads, is_busy) = (duty.leads, duty.lanes.iter().any(|lane| lane.is_busy));
-        duty.listing.take_if(|listing| !leads || (!is_busy && listing.at.elapsed() >= LIST_PERIOD));
+        duty.listing.take_if(|listing| !leads || (!is_busy && listing.at.elapsed() >= period));
         if tail.has_ended && !duty.can_help(&tail) {
             let mut replicas = self.archiver.replicas.lock();
             replicas.retain(|_, other| !Arc::ptr_eq(other, replica));
@@ -273,7 +287,7 @@ impl Uploads<'_> {
             (Lane::Segments, _) if !duty.leads => duty.can_help(&tail),
             (Lane::Segments, _) => {
                 duty.is_round_due(policy, now)
-                    || duty.wanted > duty.archived
+                    || duty.wanted.max(tail.urgent) > duty.archived
                     || self.archiver.is_pressing(tail.bytes())
             }
             (
@@ -306,12 +320,23 @@ impl Uploads<'_> {
     }
 
     async fn prune(&self, replica: &Replica, policy: &Policy) -> Result<u64, BucketError> {
-        let now = self.archiver.now();
-        let (stream, refusals) = (self.stream(replica), &replica.refused_floors);
-        retention::prune(self.bucket, stream, now - policy.keep, now, refusals).await?;
-        let rest = (policy.keep / 4).clamp(TICK, PRUNE_PERIOD);
+        self.audit(replica, policy).await?;
+        let undeleted = replica.duty.lock().lanes[Lane::Pruning as usize].undeleted.clone();
+        let pruning = async {
+            retention::delete(self.bucket, Vec::from_iter(undeleted)).await?;
+            let now = self.archiver.now();
+            let (stream, refusals) = (self.stream(replica), &replica.refused_floors);
+            retention::prune(self.bucket, stream, now - policy.keep, now, refusals).await
+        };
+        let pruned = pruning.await;
+        let rest_max = match &pruned {
+            Ok(_) => PRUNE_PERIOD.min(6 * list_period(policy)),
+            Err(error) if error.undeleted.is_some() => REFUSED_PERIOD,
+            Err(_) => Duration::ZERO,
+        };
+        let rest = (policy.keep / 4).max(TICK).min(rest_max);
         replica.duty.lock().lanes[Lane::Pruning as usize].rests_until = Some(Instant::now() + rest);
-        Ok(0)
+        pruned.map(|_| 0)
     }
 
     pub(super) fn stream(&self, replica: &Replica) -> Stream {

@@ -6,6 +6,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     Policy, Uploads,
+    losses::LastObject,
     node::compute,
     notices::PATIENCE,
     schedule::Listing,
@@ -28,12 +29,13 @@ impl Uploads<'_> {
         replica: &Replica,
         policy: &Policy,
     ) -> Result<u64, BucketError> {
+        self.check_last_object(replica).await?;
         let must_list = {
             let duty = replica.duty.lock();
             duty.leads && duty.listing.is_none()
         };
         if must_list {
-            self.find_end(replica).await?;
+            self.find_end(replica, policy).await?;
         }
         let (is_due, ticket) = {
             let duty = replica.duty.lock();
@@ -56,7 +58,7 @@ impl Uploads<'_> {
                 (entries, vec![mark], None)
             }
         };
-        let (last, mut bytes) = (marks.last().copied(), 0);
+        let (last, mut bytes, mut created) = (marks.last().copied(), 0, None);
         if last.is_some() {
             let _memory = replica.account.count(Memory::Archive, 2 * size_bytes(&entries));
             let is_final = claim.is_some_and(|claim| claim.is_final);
@@ -67,6 +69,7 @@ impl Uploads<'_> {
             let object = compute(self.node, replica.group, move || segment.encode(stream)).await?;
             bytes = object.bytes.len() as u64;
             self.bucket.create(&object.name, object.bytes).await?;
+            created = Some(LastObject::new(object.name));
         }
         let mut duty = replica.duty.lock();
         if let Some(last) = last {
@@ -78,6 +81,7 @@ impl Uploads<'_> {
         let claim = claim.filter(|_| duty.listing.is_some());
         if let Some(listing) = &mut duty.listing {
             listing.bytes_after_base += bytes;
+            listing.last = created.or(listing.last.take());
         }
         if let Some(claim) = claim {
             duty.complete_at = claim.time;
@@ -125,8 +129,9 @@ impl Uploads<'_> {
     }
 
     /// Reads from the bucket where the group's archive ends.
-    async fn find_end(&self, replica: &Replica) -> Result<(), BucketError> {
-        let mut timeline = Timeline::list(self.bucket, self.stream(replica)).await?;
+    async fn find_end(&self, replica: &Replica, policy: &Policy) -> Result<(), BucketError> {
+        let (stream, known) = (self.stream(replica), replica.duty.lock().archived);
+        let mut timeline = self.list_end(stream, known).await?;
         let has_forked = self.has_forked(replica, &timeline).await;
         if has_forked != Ok(false) && replica.tail.lock().has_ended {
             // The group has gone on without this replica, so the comparison says nothing.
@@ -153,14 +158,20 @@ impl Uploads<'_> {
             && let Some(helpers) = helpers(end)
         {
             self.ask_for_help(helpers, replica, end).await;
-            timeline = Timeline::list(self.bucket, self.stream(replica)).await?;
+            timeline = self.list_end(stream, known).await?;
         }
         let mut duty = replica.duty.lock();
+        if timeline.end() < known {
+            self.report_loss(&mut duty, policy);
+            duty.complete_at = timeline.end().map_or(Time(0), |end| timeline.complete_at(end));
+            duty.is_hurried = true;
+        }
         (duty.archived, duty.uploader) = (timeline.end(), None);
         duty.listing = duty.leads.then(|| Listing {
             at: Instant::now(),
             base: timeline.newest_base(),
             bytes_after_base: timeline.bytes_after_base(),
+            last: LastObject::of(&timeline),
             needs_base: timeline.end().is_none(),
         });
         Ok(())

@@ -66,6 +66,10 @@ pub(super) struct Tail {
     pub(super) last: Option<Entry>,
     /// The last completed checkpoint, and a time by which its slot was applied.
     pub(super) checkpoint: (Slot, Time),
+    /// The same for the running checkpoint.
+    pub(super) frozen: Option<(Slot, Time)>,
+    /// The slot of the last change of access.
+    pub(super) urgent: Option<Slot>,
     pub(super) about: About,
     /// Whether the store has no archive.
     pub(super) is_off: bool,
@@ -97,6 +101,8 @@ impl Tail {
             start,
             last: None,
             checkpoint: start,
+            frozen: None,
+            urgent: None,
             about,
             is_off: false,
             has_ended: false,
@@ -114,6 +120,13 @@ impl Tail {
     /// The last applied slot, and its time.
     pub(super) fn end(&self) -> (Slot, Time) {
         self.spans.back().map_or(self.start, |span| (span.mark.slot, span.mark.time))
+    }
+
+    /// All times that a later upload can use.
+    pub(super) fn times(&mut self) -> impl Iterator<Item = &mut Time> {
+        let positions = [&mut self.start, &mut self.checkpoint].into_iter().chain(&mut self.frozen);
+        let marks = self.spans.iter_mut().map(|span| &mut span.mark.time);
+        positions.map(|(_, time)| time).chain(marks)
     }
 
     pub(super) fn has_commands(&self) -> bool {

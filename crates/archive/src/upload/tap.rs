@@ -17,7 +17,7 @@ use super::{
     schedule::Duty,
     tail::{Replica, Tail, has_commands},
 };
-use crate::{About, Check, Mark, Time};
+use crate::{About, Check, Mark};
 
 /// A state machine that the archive can replay.
 pub trait Archived: StateMachine {
@@ -27,6 +27,12 @@ pub trait Archived: StateMachine {
     /// Describes the state, and the effects of the entries since the last call.
     fn take_effects(&mut self) -> (About, Check);
 
+    /// A number that changes whenever this group may have changed who has access to the cluster.
+    #[doc(hidden)]
+    fn access_version(&self, _group: GroupId) -> u64 {
+        0
+    }
+
     /// The snapshot of a checkpoint.
     fn snapshot_of(view: Arc<dyn StateView>) -> Option<Box<dyn SnapshotSource>>;
 }
@@ -34,6 +40,15 @@ pub trait Archived: StateMachine {
 impl Archived for conclave_kv::Machine {
     fn begin(&mut self) {
         self.begin_trace();
+    }
+
+    fn access_version(&self, group: GroupId) -> u64 {
+        // The users of a named store are its data.
+        if group != conclave_catalog::DEFAULT {
+            return 0;
+        }
+        let users = self.reader().auth_status();
+        users.revision << 1 | u64::from(users.enabled)
     }
 
     fn take_effects(&mut self) -> (About, Check) {
@@ -47,6 +62,10 @@ impl Archived for conclave_kv::Machine {
 }
 
 impl Archived for conclave_catalog::Machine {
+    fn access_version(&self, _: GroupId) -> u64 {
+        self.reader().version()
+    }
+
     fn take_effects(&mut self) -> (About, Check) {
         let (reader, mut about) = (self.reader(), About::of_catalog());
         if reader.has_timelines() {
@@ -67,8 +86,7 @@ pub struct Tap<M> {
     /// `None` if the node has no archive.
     to: Option<(Arc<Archiver>, Arc<Replica>)>,
     replayed: Slot,
-    /// The position of the running checkpoint.
-    frozen: Option<(Slot, Time)>,
+    access_version: u64,
 }
 
 impl Archiver {
@@ -98,14 +116,15 @@ impl Archiver {
         let mut replicas = self.replicas.lock();
         replicas.insert(group, Arc::clone(&replica));
         self.replica_count.store(replicas.len(), Relaxed);
-        Tap { machine, to: Some((Arc::clone(self), replica)), replayed: Slot(0), frozen: None }
+        let access_version = machine.access_version(group);
+        Tap { machine, to: Some((Arc::clone(self), replica)), replayed: Slot(0), access_version }
     }
 }
 
 impl<M: Archived> Tap<M> {
     /// A tap that copies nothing, for a node without an archive.
     pub fn closed(machine: M) -> Self {
-        Self { machine, to: None, replayed: Slot(0), frozen: None }
+        Self { machine, to: None, replayed: Slot(0), access_version: 0 }
     }
 
     /// Says that the entries up to `last` come from an earlier run, so their times are unknown.
@@ -118,6 +137,10 @@ impl<M: Archived> Tap<M> {
     fn copy(&mut self, entries: &[Entry]) {
         let (Some((archiver, replica)), Some(last)) = (&self.to, entries.last()) else { return };
         let (about, check) = self.machine.take_effects();
+        let version = self.machine.access_version(replica.group);
+        let is_urgent = std::mem::replace(&mut self.access_version, version) != version;
+        #[cfg(feature = "mutants")]
+        let is_urgent = is_urgent && !conclave_consensus::NodeMutant::RevocationWaits.is_on();
         // A payload can be a part of a much larger buffer.
         let own =
             |entry: &Entry| Entry { payload: Bytes::copy_from_slice(&entry.payload), ..*entry };
@@ -135,7 +158,8 @@ impl<M: Archived> Tap<M> {
             has_commands(&entries[..entries.partition_point(|of| of.slot <= self.replayed)]);
         let was_pressing = archiver.is_pressing(tail.bytes());
         tail.push(copies, Mark { slot: last.slot, time, is_late, check: Some(check) });
-        if !was_pressing && archiver.is_pressing(tail.bytes()) {
+        let becomes_urgent = is_urgent && tail.urgent.replace(last.slot) <= Some(tail.start.0);
+        if becomes_urgent || !was_pressing && archiver.is_pressing(tail.bytes()) {
             archiver.wake.notify_one();
         }
         archiver.enforce_limits(&mut tail);
@@ -165,13 +189,17 @@ impl<M: Archived> StateMachine for Tap<M> {
 
     fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>> {
         let job = self.machine.checkpoint(meta)?;
-        self.frozen = self.to.as_ref().map(|(_, replica)| replica.tail.lock().close());
+        if let Some((_, replica)) = &self.to {
+            let mut tail = replica.tail.lock();
+            tail.frozen = Some(tail.close());
+        }
         Some(job)
     }
 
     fn checkpointed(&mut self) {
-        if let (Some((_, replica)), Some(frozen)) = (&self.to, self.frozen.take()) {
-            replica.tail.lock().checkpoint = frozen;
+        if let Some((_, replica)) = &self.to {
+            let mut tail = replica.tail.lock();
+            tail.checkpoint = tail.frozen.take().unwrap_or(tail.checkpoint);
         }
         self.machine.checkpointed();
     }
@@ -182,7 +210,7 @@ impl<M: Archived> StateMachine for Tap<M> {
             let ((about, _), start) = (self.machine.take_effects(), (meta.slot, archiver.now()));
             let mut tail = replica.tail.lock();
             tail.restart(start);
-            (tail.about, tail.checkpoint, self.frozen) = (about, start, None);
+            (tail.about, tail.checkpoint, tail.frozen) = (about, start, None);
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ impl Archive for StoresService {
         let failed = self.stores.upload(request.into_inner().ids).await;
         let mut response = pb::UploadResponse::default();
         response.has_archive = failed.is_some();
+        response.time_ms = self.stores.archive_time_ms().unwrap_or_default();
         for (id, reason) in failed.unwrap_or_default() {
             let mut upload = pb::UnconfirmedUpload::default();
             (upload.id, upload.reason) = (id, reason);

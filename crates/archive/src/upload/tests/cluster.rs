@@ -27,7 +27,8 @@ use tokio::{
 };
 
 use crate::{
-    Archive, At, Bucket, BucketError, Error, HistoryId, Listed, MemoryBucket, Time, Tolerance,
+    About, Archive, At, BaseWriter, Bucket, BucketError, Error, HistoryId, Listed, MemoryBucket,
+    Object, Stream, Time, Tolerance,
     upload::{Answer, Archiver, Limits, Node, Notice, Policy, Tap},
 };
 
@@ -45,7 +46,13 @@ pub(super) struct Facts {
     pub(super) isolated: BTreeSet<u64>,
     pub(super) history: u64,
     pub(super) is_off: bool,
+    /// Replaces [`KEEP`].
+    pub(super) keep: Option<Duration>,
+    pub(super) created_parts: usize,
     pub(super) refuses: bool,
+    pub(super) refuses_deletions: bool,
+    /// The number of segments in all listings so far.
+    pub(super) listed_segments: usize,
     /// The creation of an object never ends if its name contains this text.
     pub(super) hangs: Option<&'static str>,
     /// The listings of this member wait.
@@ -82,7 +89,8 @@ impl Node for Member {
     }
 
     fn policy(&self, _: GroupId) -> Option<Policy> {
-        (!self.facts.lock().is_off).then(|| Policy::new("a", INTERVAL, KEEP))
+        let facts = self.facts.lock();
+        (!facts.is_off).then(|| Policy::new("a", INTERVAL, facts.keep.unwrap_or(KEEP)))
     }
 
     fn leader(&self, _: GroupId) -> Option<NodeId> {
@@ -127,6 +135,7 @@ impl Bucket for Member {
         if self.facts.lock().refuses {
             return Err(BucketError::new("access denied"));
         }
+        self.facts.lock().created_parts += usize::from(name.contains("/parts/"));
         self.bucket.create(name, bytes).await
     }
 
@@ -135,10 +144,17 @@ impl Bucket for Member {
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Listed>, BucketError> {
+        self.list_after(prefix, "").await
+    }
+
+    async fn list_after(&self, prefix: &str, start: &str) -> Result<Vec<Listed>, BucketError> {
         while self.facts.lock().stalled == Some(self.id) {
             sleep(Duration::from_secs(1)).await;
         }
-        self.bucket.list(prefix).await
+        let found = self.bucket.list_after(prefix, start).await?;
+        let segments = found.iter().filter(|listed| listed.name.contains("/segments/"));
+        self.facts.lock().listed_segments += segments.count();
+        Ok(found)
     }
 
     async fn folders(&self, prefix: &str) -> Result<Vec<String>, BucketError> {
@@ -146,6 +162,9 @@ impl Bucket for Member {
     }
 
     async fn delete(&self, name: &str) -> Result<(), BucketError> {
+        if self.facts.lock().refuses_deletions {
+            return Err(BucketError::new("the object is locked"));
+        }
         self.bucket.delete(name).await
     }
 }
@@ -159,16 +178,23 @@ pub(super) struct Cluster {
     tasks: BTreeMap<u64, JoinHandle<()>>,
     limits: Limits,
     clock: Arc<dyn Fn() -> Duration + Send + Sync>,
+    /// The seconds by which the clock of each member is ahead.
+    pub(super) skews: Arc<Mutex<[i64; 3]>>,
 }
 
 impl Cluster {
     /// Returns half a second after the first upload.
     pub(super) async fn start(limits: Limits) -> Self {
+        Self::with_skews(limits, [0; 3]).await
+    }
+
+    pub(super) async fn with_skews(limits: Limits, skews: [i64; 3]) -> Self {
+        let skews = Arc::new(Mutex::new(skews));
         let began = Instant::now();
         let clock = Arc::new(move || Duration::from_secs(1_800_000_000) + began.elapsed());
         let states = (0..3).map(|_| MemoryEngine::default().store(GROUP, 0).unwrap()).collect();
         let (world, budget, taps, tasks) = Default::default();
-        let mut cluster = Self { world, budget, taps, states, tasks, limits, clock };
+        let mut cluster = Self { world, budget, taps, states, tasks, limits, clock, skews };
         (0..3).for_each(|id| cluster.restart(id));
         sleep(Duration::from_millis(500)).await;
         cluster
@@ -183,7 +209,7 @@ impl Cluster {
     }
 
     pub(super) fn now(&self) -> Time {
-        self.archiver(0).now()
+        Time(0) + (self.clock)()
     }
 
     pub(super) fn kill(&mut self, id: u64) {
@@ -193,10 +219,18 @@ impl Cluster {
 
     /// Kills a member, and starts it from its checkpoint and its log.
     pub(super) fn restart(&mut self, id: u64) {
-        let archiver = Archiver::new(self.budget.clone(), Arc::clone(&self.clock), self.limits);
+        let (exact, skews) = (Arc::clone(&self.clock), Arc::clone(&self.skews));
+        let clock = move || {
+            let seconds = exact().as_secs().saturating_add_signed(skews.lock()[id as usize]);
+            Duration::new(seconds, exact().subsec_nanos())
+        };
+        let archiver = Archiver::new(self.budget.clone(), Arc::new(clock), self.limits);
         self.facts().archivers.insert(id, Arc::clone(&archiver));
         let member = Member { id, ..self.world.clone() };
-        let task = tokio::spawn(async move { archiver.run(&member, &member).await });
+        let task = tokio::spawn(async move {
+            archiver.compare_clocks(&member).await;
+            tokio::join!(archiver.run(&member, &member), archiver.watch_clocks(&member));
+        });
         self.tasks.insert(id, task).inspect(JoinHandle::abort);
         self.replace_replica(id);
     }
@@ -282,8 +316,32 @@ impl Cluster {
         }
     }
 
+    /// Puts a base into the bucket, although the segments do not outweigh the last one.
+    pub(super) fn add_base(&mut self) {
+        self.checkpoint(true);
+        let mut pieces = self.taps[&0].snapshot().unwrap();
+        let (stream, slot) = (Stream::new(HistoryId(0), GROUP), pieces.meta().slot);
+        let mut writer = BaseWriter::new(stream, slot, self.now());
+        let create = |object: Object| self.world.bucket.set(&object.name, Some(object.bytes));
+        while let Some(piece) = pieces.next(1 << 20).unwrap() {
+            create(writer.part(&piece));
+        }
+        create(writer.finish(About::default(), 0, slot));
+    }
+
     pub(super) fn count(&self, folder: &str) -> usize {
         self.world.bucket.names().iter().filter(|name| name.contains(folder)).count()
+    }
+
+    /// Removes the objects whose names contain a text from the bucket, and returns them.
+    pub(super) fn lose(&self, text: &str) -> Vec<(String, Option<Bytes>)> {
+        let bucket = &self.world.bucket;
+        let take = |name: String| {
+            let bytes = bucket.object(&name);
+            bucket.set(&name, None);
+            (name, bytes)
+        };
+        bucket.names().into_iter().filter(|name| name.contains(text)).map(take).collect()
     }
 
     pub(super) async fn archive(&self) -> Archive {

@@ -1,5 +1,7 @@
 //! Runs a schedule for each rule of the uploads, in virtual time.
 
+mod buckets;
+mod clocks;
 mod cluster;
 
 use std::time::Duration;
@@ -22,12 +24,13 @@ async fn an_idle_store_uploads_nothing_but_stays_complete() {
         (2, 1, 0)
     );
     cluster.elect(1);
-    sleep(INTERVAL).await;
+    sleep(2 * INTERVAL).await;
     let (requests, now) = (cluster.archiver(1).counts().requests, cluster.now());
     cluster.check(&[(now, 27)]).await;
     assert_eq!(
         (cluster.count("/segments/"), cluster.archiver(1).counts().requests),
-        (2, requests + 2)
+        (2, requests + 4),
+        "each interval costs one manifest, and the check of the previous one"
     );
     assert!(cluster.archiver(2).progress(GROUP).unwrap().lag < INTERVAL);
 }

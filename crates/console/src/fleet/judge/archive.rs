@@ -50,7 +50,8 @@ impl Case<'_> {
             self.add(
                 Kind::ArchiveGap,
                 "The archive got a gap in the last hour, so some moments cannot be restored.",
-                "The archive continues by itself. \"conclave archive list URL\" shows the gap.",
+                "The archive continues by itself. \"conclave archive list URL\" shows the gap. \
+                 If the members' logs report lost objects, find out what has removed them.",
             );
         }
         if self.store.id == DEFAULT.0 {
