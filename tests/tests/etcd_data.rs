@@ -19,6 +19,8 @@ mod following;
 mod importing;
 #[path = "etcd_data/long_keys.rs"]
 mod long_keys;
+#[path = "etcd_data/mishaps.rs"]
+mod mishaps;
 #[path = "etcd_data/restoring.rs"]
 mod restoring;
 #[path = "etcd_data/timelines.rs"]

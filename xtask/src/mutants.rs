@@ -8,6 +8,8 @@
 //! Each engine runs with all mutants that apply to it. The mutants in the storage, the transport
 //! and the state machine run on both engines, because each engine uses these parts differently.
 //! The mutants of transactions across stores run once, because each store has a random engine.
+//!
+//! The simulator does not run the operators' commands. Tests with real processes detect their bugs.
 
 use std::path::Path;
 use std::process::Command;
@@ -70,6 +72,22 @@ const SHOWN_BY_THE_SUITE: &[(Option<Engine>, &str, &str, &str)] = &[
     (None, "expiry-waits", "conclave-kv", "kv"),
 ];
 
+/// The bugs of restores, standbys and the archive, each with a part of the name of the test in
+/// `tests/tests/etcd_data` that must fail.
+const OF_THE_NODE: &[(&str, &str)] = &[
+    ("restore-into-service", "a_restore_spares_a_cluster_in_service"),
+    ("restore-opens-standby", "a_restore_spares_a_cluster_in_service"),
+    ("timeline-keeps-id", "a_rewind_begins_a_timeline"),
+    ("rewind-without-upload", "a_rewind_begins_a_timeline"),
+    ("rewind-tears-transactions", "a_rewind_begins_a_timeline"),
+    ("rewound-with-one-replica", "a_rewind_begins_a_timeline"),
+    ("former-credentials-reused", "only_a_flag_admits_a_former_tenant"),
+    ("upload-continues-lost-object", "an_emptied_archive_is_reported"),
+    ("revocation-waits", "access_that_has_just_ended"),
+    ("own-clock-trusted", "a_slow_clock_does_not_let"),
+    ("standby-ignores-timeline", "a_standby_keeps_its_data"),
+];
+
 /// A violation that a checker has reported for a mutant.
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
@@ -91,6 +109,48 @@ impl Default for Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
+    let (mut caught, mut survived) = of_the_node(args)?;
+    if args.only.is_none() || caught + survived == 0 {
+        let (seen, not_seen) = of_the_simulators(args)?;
+        (caught, survived) = (caught + seen, survived + not_seen);
+    }
+    ensure!(
+        caught + survived > 0,
+        "there is no such mutant; `conclave-sim --engine NAME --mutants` lists them"
+    );
+    println!("mutants: {caught} caught, {survived} survived");
+    if survived > 0 {
+        bail!("{survived} mutants survived");
+    }
+    Ok(())
+}
+
+/// Returns the numbers of detected and undetected mutants in [`OF_THE_NODE`].
+fn of_the_node(args: &Args) -> Result<(u32, u32)> {
+    let is_wanted = |name| args.only.as_ref().map_or(args.engine.is_none(), |only| only == name);
+    let (mut caught, mut survived) = (0, 0);
+    for (name, test) in OF_THE_NODE.iter().filter(|(name, _)| is_wanted(*name)) {
+        // Without etcd, a test would be skipped.
+        workspace::peer("etcd")?;
+        let mut tests = command::cargo(["test", "--workspace", "--test=etcd_data", test]);
+        ensure!(tests.output()?.status.success(), "{test} fails without a mutant");
+        let output = tests.env("CONCLAVE_MUTANT", name).output()?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        match said.lines().find_map(|line| line.strip_prefix("Error: ")) {
+            Some(error) if !output.status.success() => {
+                caught += 1;
+                println!("node  {name:<46} caught by {test}\n{:<52} {error:.150}", "");
+            }
+            _ => {
+                survived += 1;
+                println!("node  {name:<46} SURVIVED {test}");
+            }
+        }
+    }
+    Ok((caught, survived))
+}
+
+fn of_the_simulators(args: &Args) -> Result<(u32, u32)> {
     command::run(&mut command::cargo([
         "build",
         "--release",
@@ -116,15 +176,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             survived += not_seen;
         }
     }
-    ensure!(
-        caught + survived > 0,
-        "there is no such mutant; `conclave-sim --engine NAME --mutants` lists them"
-    );
-    println!("mutants: {caught} caught, {survived} survived");
-    if survived > 0 {
-        bail!("{survived} mutants survived");
-    }
-    Ok(())
+    Ok((caught, survived))
 }
 
 /// Runs a simulator on one engine, and tests whether the simulator detects each mutant. Returns the

@@ -175,6 +175,11 @@ impl Server {
         self.command.arg(flag);
     }
 
+    /// Sets an environment variable for later starts.
+    pub fn add_variable(&mut self, name: &str, value: &Path) {
+        self.command.env(name, value);
+    }
+
     /// Restarts an ended process with the same flags and data.
     ///
     /// # Errors

@@ -26,7 +26,7 @@ use self::upload::Upload;
 use super::arguments::{Arguments, Flag, UsageError};
 use super::connection::{Connection, block_on};
 use super::output::{Format, notice, print};
-use super::{Command, Failure, Run, import};
+use super::{Command, Failure, Run, import, top};
 
 /// Maximum time to wait for the answer to a change. Creating the first store of a cluster takes
 /// longest, because it needs an answer from every member.
@@ -58,12 +58,14 @@ pub(super) const CREATE: Command = Command {
         ARCHIVE_INTERVAL,
         ARCHIVE_KEEP,
         credentials::DIR_FLAG,
+        credentials::REUSE_FLAG,
         credentials::CA_FLAG,
         credentials::DAYS_FLAG,
         credentials::NAME_FLAG,
         credentials::URLS_FLAG,
         Flag::new(SNAPSHOT, "FILE", "Fill the store from this snapshot of etcd or Conclave."),
         BUMP_FLAG,
+        import::NEW_TIMELINE,
     ],
     run: Run::Plain(create),
 };
@@ -238,6 +240,9 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             send(Some(Upload { file: file.into(), bump_revision, source })).map(drop)
         });
     }
+    if arguments.is_on(import::NEW_TIMELINE.name) {
+        return Err(UsageError::Contradiction("--accept-new-timeline needs --from").into());
+    }
     match arguments.text(SNAPSHOT) {
         Some(file) => send(Some(Upload::open(file.as_ref(), bump_revision)?)),
         None if bump_revision > 0 => {
@@ -252,8 +257,7 @@ fn show(arguments: &Arguments) -> Result<ExitCode, Failure> {
     if name.is_empty() {
         return Err(UsageError::Operands(SHOW.usage()).into());
     }
-    let found = block_on(async { calls::list(&client(arguments).await?, &name).await })?;
-    shown::print_only(found, format)
+    shown::print_only(&find(arguments, &name)?, format)
 }
 
 fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -293,8 +297,21 @@ fn purge(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    let found = block_on(async { calls::list(&client(arguments).await?, "").await })?;
-    shown::print_all(found, format)
+    shown::print_all(&find(arguments, "")?, format)
+}
+
+/// The store with this name or id, or all stores if `name` is empty.
+fn find(arguments: &Arguments, name: &str) -> Result<shown::List, Failure> {
+    block_on(async {
+        let client = client(arguments).await?;
+        let found = calls::list(&client, name).await?;
+        // Only the replicas of a store know whether it is a standby.
+        let fleet = top::fleet(&client, false).await.unwrap_or_else(|error| {
+            notice(&format!("standbys are not marked: {}", error.reason()));
+            None
+        });
+        Ok(shown::List::new(found, &fleet.unwrap_or_default().stores))
+    })
 }
 
 fn close_default(arguments: &Arguments, closed: bool) -> Result<ExitCode, Failure> {

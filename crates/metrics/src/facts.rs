@@ -75,6 +75,10 @@ pub struct ReplicaFacts {
     /// For how many seconds the disk of the log has not answered.
     #[prost(uint64, tag = "9")]
     pub disk_stall_seconds: u64,
+    /// Whether the store follows a source that now has another past.
+    #[doc(hidden)]
+    #[prost(bool, tag = "10")]
+    pub has_diverged: bool,
 }
 
 /// What a replica knows about the archive of its store.

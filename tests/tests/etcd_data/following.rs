@@ -9,11 +9,13 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleListRequest, auth_client::AuthClient,
+    AuthRoleAddRequest, AuthRoleListRequest, StatusRequest, auth_client::AuthClient,
+    maintenance_client::MaintenanceClient,
 };
 use conclave_client::{Client, Delete, Get, Keys, LeaseId, Put, Revision, Watch, WatchError};
 use conclave_tests::{
     access::{PASSWORD, STORE, USER},
+    archive::Operator,
     solo::Solo,
     trial::{Setup, Trial, program},
 };
@@ -21,6 +23,7 @@ use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
 use xtask::server::{Ports, Server};
 
+use super::archive::{SHOP, fails};
 use super::importing::{change, everything};
 use super::{peer, start_etcd};
 
@@ -229,4 +232,114 @@ async fn a_standby_of_another_cluster_opens_far_above_its_lost_source() -> Resul
     ensure!(matches!(ended, Err(WatchError::Compacted { .. })), "{ended:?}");
     ensure!(store.get("k").await?.context("no key")?.value == "second");
     Ok(store.put("k", "third").await.map(drop)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_keeps_its_data_when_its_source_is_restored() -> Result<()> {
+    let (Some(program), Some(etcdutl)) = (peer("etcd"), peer("etcdutl")) else { return Ok(()) };
+    let (operator, ports) = (Operator::new()?, Ports::free(2));
+    let path = |name: &str| operator.path(name).display().to_string();
+    let url = |at: usize| format!("http://127.0.0.1:{}", ports[at].client);
+    let connect = |at| anyhow::Ok(Client::connect([url(at)])?.with_timeout(PATIENCE));
+    let (source, elsewhere) = (connect(0)?, connect(1)?);
+    let trial = Trial::start(&Setup { nodes: Some(3), ..Setup::default() }).await?;
+    let (run, target) =
+        (|words: &str| operator.run(&trial, words), flags(&trial, "endpoints", "")?);
+    let create = |more: &str| {
+        let words = format!("store create shop --credentials={} --from={}", path(SHOP), url(0));
+        Running::start(&(words + more), &target)
+    };
+    let mut etcd = start_etcd(&program, &path("first"), ports[0])?;
+    source.put("old", "").await?;
+    super::conclave(&["snapshot", "save", &path("old.db"), "--endpoints", &url(0)])?;
+    source.put("newer", "").await?;
+    source.put("same", "").await?;
+    let mut following = create("")?;
+    following.catches_up(&source).await?;
+    trial.certificates()?.adopt(SHOP, &operator.path(SHOP))?;
+    let store = trial.client_of(trial.endpoints(), SHOP)?.with_timeout(PATIENCE);
+    ensure!(run("store list")?.contains(" standby "));
+    ensure!(run("store show shop --json")?.replace(' ', "").contains("\"standby\":true"));
+
+    // A restart is no other past, and the follower adds nothing to the log of the source.
+    drop(etcd);
+    etcd = start_etcd(&program, &path("first"), ports[0])?;
+    source.put("same", "").await?;
+    following.catches_up(&source).await?;
+    let status = |way, request| async { MaintenanceClient::new(way).status(request).await };
+    let index = source.ask(StatusRequest {}, status).await?.raft_index;
+    for _ in 0..3 {
+        source.put("same", "").await?;
+        following.catches_up(&source).await?;
+    }
+    // One request can still follow from the restart.
+    ensure!(source.ask(StatusRequest {}, status).await?.raft_index <= index + 4);
+
+    // The restored source has the same id. In the first round, it also has the same last change.
+    for bump in [&[][..], &["--bump-revision=1000000", "--mark-compacted"]] {
+        let (directory, peer) = (path(&bump.len().to_string()), super::peer_url(ports[0]));
+        let mut restore = Command::new(&etcdutl);
+        restore.args(["snapshot", "restore", &path("old.db"), "--data-dir", &directory]);
+        restore.args(["--initial-advertise-peer-urls", &peer]).args(bump);
+        ensure!(
+            restore.arg(format!("--initial-cluster=default={peer}")).output()?.status.success()
+        );
+        let hidden = start_etcd(&program, &directory, ports[1])?;
+        elsewhere.put("other", "").await?;
+        for _ in 0..6 {
+            elsewhere.put("same", "").await?;
+        }
+        let before = everything(&store).await?;
+        drop((hidden, etcd));
+        etcd = start_etcd(&program, &directory, ports[0])?;
+        let proof = if bump.is_empty() { "the key \"newer\" differs" } else { "has jumped" };
+        following.ends(1, proof).await?;
+        fails(run("store promote shop"), "no copy of this source")?;
+        // The store remembers the other past, even when the source can no longer show it.
+        source.compact(revision(&source).await?).await?;
+        create("")?.ends(1, "an earlier comparison").await?;
+        fails(run("status"), "--accept-new-timeline")?;
+        ensure!(everything(&store).await? == before, "the standby has lost the newer writes");
+
+        following = create(" --accept-new-timeline")?;
+        following.catches_up(&source).await?;
+        ensure!(everything(&store).await? == everything(&source).await?);
+        fails(store.put("k", "v").await.map_err(Into::into), "read-only")?;
+        let status = run("status").unwrap_or_else(|error| error.to_string());
+        ensure!(!status.contains("another past"), "{status}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_goes_on_after_a_rewind_of_either_side() -> Result<()> {
+    let operator = Operator::new()?;
+    let trial = Trial::start(&operator.setup(Setup::default())).await?;
+    let root = trial.client()?.with_timeout(PATIENCE);
+    let (source, store) = (root.in_store(STORE)?, root.in_store("spare")?);
+    let both = [flags(&trial, "endpoints", "")?, flags(&trial, "from", "from-")?].concat();
+    let create =
+        |more| Running::start(&format!("store create spare --from-store={STORE}{more}"), &both);
+    let rewind =
+        |name| operator.run(&trial, &format!("archive rewind URL --store={name} --revision=2"));
+    source.put("k", "first").await?;
+    let mut following = create("")?;
+    following.catches_up(&source).await?;
+    operator.archived(&trial, "spare").await?;
+    source.put("k", "second").await?;
+    following.catches_up(&source).await?;
+    rewind("spare")?;
+    following.prints("has gone back").await?;
+    source.put("k", "third").await?;
+    following.catches_up(&source).await?;
+    check_equal(&source, &store, Revision(3)).await?;
+
+    rewind(STORE)?;
+    following.ends(1, "the source had the id").await?;
+    ensure!(store.get("k").await?.context("no key")?.value == "third");
+    let mut following = create(" --accept-new-timeline")?;
+    following.catches_up(&source).await?;
+    ensure!(store.get("k").await?.context("no key")?.value == "first");
+    operator.run(&trial, "store promote spare --idle=0s")?;
+    following.ends(0, "promoted").await
 }

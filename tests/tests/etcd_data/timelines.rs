@@ -78,7 +78,7 @@ async fn while_reading<T>(store: &Client, other: impl Future<Output = Result<T>>
 }
 
 /// A moment between the earlier writes and the later ones.
-async fn moment() -> conclave_archive::Time {
+pub(super) async fn moment() -> conclave_archive::Time {
     sleep(Duration::from_millis(400)).await;
     let time = Operator::now();
     sleep(Duration::from_millis(100)).await;

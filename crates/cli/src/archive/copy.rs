@@ -15,7 +15,7 @@ use super::transfer::{Job, Target, Transfer, for_each, has_failure};
 use super::{BUMP, CA_FLAG, DIR_FLAG, required, split};
 use crate::Failure;
 use crate::arguments::{Arguments, UsageError};
-use crate::output::{Format, print};
+use crate::output::{Format, notice, print};
 use crate::store::credentials::Credentials;
 use crate::store::settings;
 
@@ -42,7 +42,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let named =
         target.listed.tenants.iter().filter(|tenant| tenant.store.as_ref().is_some_and(is_named));
     // The report says if the archive lacks the last seconds.
-    target.upload(&source, &named.collect::<Vec<_>>())?;
+    let uploaded = target.upload(&source, &named.collect::<Vec<_>>())?;
+    moment.doubt(uploaded.ahead_ms).inspect(|doubt| notice(&format!("warning: {doubt}")));
     let history = source.prefer(target.history())?;
     let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
     let mut jobs = Vec::new();

@@ -14,7 +14,7 @@ mod source;
 mod transfer;
 
 use crate::arguments::{Arguments, Flag, UsageError};
-use crate::store::credentials::{CA_FLAG, DAYS_FLAG, DIR_FLAG, NAME_FLAG, URLS_FLAG};
+use crate::store::credentials::{CA_FLAG, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG};
 use crate::store::settings::{ARCHIVE, CLIENTS, QUOTA, REPLICAS};
 use crate::{Command, Run};
 
@@ -43,6 +43,7 @@ const DRY_RUN: Flag = Flag::switch("dry-run", "Show what would happen, and chang
 const BUMP: &str = "bump-revision";
 const FORCE: &str = "force";
 const AGAIN: &str = "again";
+const CLOCKS: &str = "members-clock";
 const TEAR: &str = "tear-transactions";
 const USERS: &str = "replace-users";
 
@@ -97,6 +98,7 @@ pub(crate) const COPY: Command = Command {
         REPLICAS,
         ARCHIVE,
         DIR_FLAG,
+        REUSE_FLAG,
         CA_FLAG,
         DAYS_FLAG,
         NAME_FLAG,
@@ -123,6 +125,7 @@ pub(crate) const REWIND: Command = Command {
             TEAR,
             "Rewind a store although other stores keep their parts of its transactions.",
         ),
+        Flag::switch(CLOCKS, "--at is a time by the members' clocks, which differ from yours."),
         crate::store::replace::FORCE,
     ],
     run: Run::Plain(rewind::run),

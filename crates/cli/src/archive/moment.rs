@@ -8,7 +8,7 @@ use conclave_archive::{At, Time, Tolerance};
 use conclave_config::{PERIOD_EXPECTED, parse_period};
 use conclave_runtime::utc;
 
-use super::{AT, REVISION, TOLERANCE, selected};
+use super::{AT, CLOCKS, REVISION, TOLERANCE, selected};
 use crate::arguments::{Arguments, UsageError};
 
 pub(super) const LATEST: &str = "latest";
@@ -35,7 +35,7 @@ impl Moment {
         let (time, revision) = (arguments.text(AT.name), arguments.text(REVISION.name));
         let (at, request) = match (time.or(default), revision) {
             (Some(text), None) => {
-                let at = parse(text, Time(utc::now_ms()));
+                let at = parse(text, Time(utc::now_ms()), arguments.is_on(CLOCKS));
                 (at.map_err(|expected| invalid(AT.name, text, expected))?, text.to_owned())
             }
             (None, Some(_)) if selected(arguments)?.len() > 1 => {
@@ -76,6 +76,20 @@ impl Moment {
         self.at == At::Latest || self.time().is_some_and(|time| time > end)
     }
 
+    /// Explains that this moment is ambiguous, if the members' clocks are `ahead_ms` ahead of the
+    /// clock of this machine. Nobody can tell which side is right.
+    pub(super) fn doubt(&self, ahead_ms: i64) -> Option<String> {
+        let difference = Duration::from_millis(ahead_ms.unsigned_abs());
+        let time = self.time().filter(|_| difference > utc::CLOCK_DIFFERENCE_MAX)?;
+        Some(format!(
+            "the clocks of the members are {:.1} s {} this machine, so they have called this moment \
+             {}",
+            difference.as_secs_f64(),
+            if ahead_ms > 0 { "ahead of" } else { "behind" },
+            Time(time.0.saturating_add_signed(ahead_ms))
+        ))
+    }
+
     /// Lets words such as `10m ago` keep the meaning that they had in an earlier attempt, if this
     /// attempt was at most `age_max` ago. `origins` are those of the stores that exist already.
     pub(super) fn resume<'a>(
@@ -97,7 +111,7 @@ impl Moment {
     }
 }
 
-fn parse(text: &str, now: Time) -> Result<At, &'static str> {
+fn parse(text: &str, now: Time, may_be_ahead: bool) -> Result<At, &'static str> {
     const EXPECTED: &str = "expected a time such as 2026-05-04T14:05:00Z, \"10m ago\", or latest";
     if text == LATEST {
         return Ok(At::Latest);
@@ -112,7 +126,7 @@ fn parse(text: &str, now: Time) -> Result<At, &'static str> {
         }
         Err(_) => return Err(EXPECTED),
     };
-    if time > now + AHEAD_MAX {
+    if time > now + AHEAD_MAX && !may_be_ahead {
         return Err("this time is in the future: check its zone");
     }
     Ok(At::Time(time))
@@ -124,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_time_needs_a_zone_and_must_have_passed() {
-        let now = Time(2 * 86_400_000);
+        let (now, parse) = (Time(2 * 86_400_000), |text, now| parse(text, now, false));
         for (text, ms) in [
             ("1970-01-01T00:00:01.5Z", 1_500),
             ("1970-01-01 02:00:01+02:00", 1_000),

@@ -18,11 +18,12 @@ use tonic::Code;
 use super::moment::Moment;
 use super::source::{History, Source, bump_past, lineage};
 use super::transfer::{Job, Target, Transfer, for_each, has_failure};
-use super::{AGAIN, FAR, FORCE, HISTORY, TOLERANCE, required};
+use super::{AGAIN, CLOCKS, FAR, FORCE, HISTORY, TOLERANCE, required};
 use crate::Failure;
 use crate::arguments::Arguments;
 use crate::store::upload::warnings;
 use crate::store::{calls, replace};
+use crate::uploads::Uploaded;
 
 /// For this time, a command with the same relative time can be a repetition.
 const REPETITION_MAX: Duration = Duration::from_secs(3600);
@@ -50,7 +51,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let is_rewind = |origin: &pb::Origin| origin.replaces != 0 && !is_again;
     let origins = names.iter().filter_map(|name| target.origin(name));
     moment.resume(origins.filter(|origin| is_rewind(origin)), REPETITION_MAX);
-    let stale = target.upload(&source, &tenants)?;
+    let uploaded = target.upload(&source, &tenants)?;
+    if let Some(doubt) = moment.doubt(uploaded.ahead_ms).filter(|_| !arguments.is_on(CLOCKS)) {
+        let remedy = format!("give --at by their clocks and add --{CLOCKS}, or use --revision");
+        return Err(format!("{doubt}: {remedy}").into());
+    }
     let history = history_with(&source, &target, &tenants)?;
     let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
     let is_unfinished = names.iter().any(|name| target.active(name).is_none());
@@ -96,7 +101,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         return Err("a rewind needs new replicas: first run `conclave node resume-moves`".into());
     }
     transfer.plan(&mut jobs);
-    check_uploads(&transfer, &mut jobs, &stale);
+    check_uploads(&transfer, &mut jobs, &uploaded.unconfirmed);
     partners::check(&transfer, &mut jobs);
     if !transfer.is_dry() && !has_failure(&jobs) {
         for_each(&mut jobs, |job| transfer.prepare(job));
@@ -203,9 +208,9 @@ fn send_all(transfer: &Transfer<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
         return Ok(());
     }
     // A loss of the cluster must not find a store that the archive has never seen.
-    let stale = match source.ids.contains(&target.history()) {
+    let Uploaded { unconfirmed: stale, .. } = match source.ids.contains(&target.history()) {
         true => source.wait(crate::uploads::upload(target.client(), &ids)).unwrap_or_default(),
-        false => Vec::new(),
+        false => Uploaded::default(),
     };
     let finished = source.wait(replace::finish(target.client(), ids, arguments.is_on(FORCE)));
     // After an error, the catalog shows which stores have taken over.

@@ -30,6 +30,7 @@ use crate::connection::Connection;
 use crate::output::{Format, bytes, notice};
 use crate::store::upload::{Upload, still_standby, warnings};
 use crate::store::{CHANGE_TIMEOUT, calls, replace};
+use crate::uploads::Uploaded;
 
 /// Maximum number of stores in progress. Most of them wait for their replicas.
 const WORKERS_MAX: usize = 12;
@@ -96,19 +97,18 @@ impl Target {
         Ok(!answers.contains(&false))
     }
 
-    /// Lets the cluster upload what these stores and their ancestors have not uploaded yet. Returns
-    /// the stores that have failed, with the reasons.
+    /// Lets the cluster upload what these stores and their ancestors have not uploaded yet.
     pub(super) fn upload(
         &self,
         source: &Source,
         tenants: &[&pb::Tenant],
-    ) -> Result<Vec<(u64, String)>, Failure> {
+    ) -> Result<Uploaded, Failure> {
         #[cfg(feature = "mutants")]
         if conclave_consensus::NodeMutant::RewindWithoutUpload.is_on() {
-            return Ok(Vec::new());
+            return Ok(Uploaded::default());
         }
         if !source.ids.contains(&self.history()) {
-            return Ok(Vec::new());
+            return Ok(Uploaded::default());
         }
         let of_tenant = |of: &&pb::Tenant| lineage(replace::id(of), of.settings.as_ref());
         let mut ids: Vec<u64> = tenants.iter().flat_map(of_tenant).map(|group| group.0).collect();

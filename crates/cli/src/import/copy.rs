@@ -31,7 +31,7 @@ impl Import {
     pub(super) async fn copy(&self) -> Result<Following, Stop> {
         self.expect_keys().await?;
         let mut position = self.source_revision().await?;
-        let mut events = Events::after(&self.source, position, Some(&self.options.prefix));
+        let mut events = Events::after(&self.source, position, &self.options.prefix);
         // Clear the source revision in the import's position record. During the copy, the target
         // mixes keys from different revisions, so it matches no single revision of the source.
         self.target.commit(&Changes::default(), None).await?;

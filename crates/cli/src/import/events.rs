@@ -3,15 +3,22 @@
 //! that the source compacts in the meantime.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use conclave_api::mvccpb::KeyValue;
-use conclave_client::{Batch, Client, Event, EventKind, Keys, Revision, Watch, WatchError};
+use conclave_client::{
+    Batch, Client, Event, EventKind, Keys, Revision, Watch, WatchError, Watcher,
+};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
+use super::REQUEST_TIMEOUT;
 use super::pages::is_copied;
 use super::spool::{Parcel, Spool};
+use super::stop::Stop;
 
 /// Maximum number of batches that wait for the command. At this limit, the command reads no further
 /// changes from the source until it has applied a batch.
@@ -36,20 +43,58 @@ pub(super) struct Events {
     /// The task that reads the watch. Dropping this field stops the task.
     _reading: JoinSet<()>,
     prefix: Option<String>,
+    pub(super) link: Link,
+}
+
+/// Tells whether the stream of [`Events::until_broken`] has broken. The caller may not have taken
+/// all earlier changes yet.
+#[derive(Clone, Default)]
+pub(super) struct Link(Arc<AtomicBool>);
+
+impl Link {
+    pub(super) fn check(&self) -> Result<(), Stop> {
+        match self.0.load(Relaxed) {
+            true => Err(Stop::Again("the connection to the source has ended".to_owned())),
+            false => Ok(()),
+        }
+    }
 }
 
 impl Events {
-    /// Watches all keys, so that every revision of the source arrives. With a `prefix`, the reader
+    /// Watches all keys, so that every revision of the source arrives. The reader
     /// skips the keys that an import of this prefix does not copy.
-    pub(super) fn after(source: &Client, revision: Revision, prefix: Option<&str>) -> Self {
-        let mut watcher = source.watch(Watch::new(Keys::all()).after(revision));
+    pub(super) fn after(source: &Client, revision: Revision, prefix: &str) -> Self {
+        let watcher = source.watch(Watch::new(Keys::all()).after(revision));
+        Self { prefix: Some(prefix.to_owned()), ..Self::read(watcher, true) }
+    }
+
+    /// Opens one stream with all changes. They all belong to the past that the source has now.
+    pub(super) async fn until_broken(source: &Client, after: Revision) -> Result<Self, Stop> {
+        let mut watcher = source.watch(Watch::new(Keys::all()).after(after));
+        let opened = timeout(REQUEST_TIMEOUT, watcher.established()).await;
+        let opened = opened.map_err(|_| Stop::Again("the source does not answer".to_owned()))?;
+        opened.map_err(|error| Stop::of_watch(&error))?;
+        Ok(Self::read(watcher, false))
+    }
+
+    fn read(mut watcher: Watcher, reconnects: bool) -> Self {
+        #[cfg(feature = "mutants")]
+        let reconnects =
+            reconnects || conclave_consensus::NodeMutant::StandbyIgnoresTimeline.is_on();
+        let link = Link::default();
+        let is_broken = Arc::clone(&link.0);
         let (sender, batches) = mpsc::channel(BATCHES_MAX);
         let mut reading = JoinSet::new();
         reading.spawn(async move {
             let mut spool = Spool::new(MEMORY_BYTES);
             let error = loop {
-                let Batch { revision, events } = match watcher.next().await {
-                    Ok(batch) => batch,
+                let next = match reconnects {
+                    true => watcher.next().await.map(Some),
+                    false => watcher.next_unless_broken().await,
+                };
+                let Batch { revision, events } = match next {
+                    Ok(Some(batch)) => batch,
+                    Ok(None) => return is_broken.store(true, Relaxed),
                     Err(error) => break error,
                 };
                 let changes = events.into_iter().map(change).collect();
@@ -60,7 +105,7 @@ impl Events {
             };
             let _ = sender.send(Err(error)).await;
         });
-        Self { batches, _reading: reading, prefix: prefix.map(str::to_owned) }
+        Self { batches, _reading: reading, prefix: None, link }
     }
 
     /// Waits for changes. Joins changes that have arrived into one batch.

@@ -26,7 +26,7 @@ impl Import {
     pub(super) async fn follow_from(&self, position: Revision) -> Result<Following, Stop> {
         // Without `--follow`, the import ends with the changes that the source has now.
         let until = if self.options.follows { position } else { self.source_revision().await? };
-        let events = Events::after(&self.source, position, Some(&self.options.prefix));
+        let events = Events::after(&self.source, position, &self.options.prefix);
         Ok(Following { events, position, consistent_at: position, until })
     }
 
@@ -72,8 +72,7 @@ impl Import {
                     self.progress.succeeded();
                 }
                 () = self.interrupt.clone(), if end.is_none() => {
-                    end = Some(self.source_revision().await.map_err(|stop| {
-                        let (Stop::Again(why) | Stop::Final(why)) = stop;
+                    end = Some(self.source_revision().await.map_err(|why| {
                         Stop::Final(
                             format!("interrupted, but changes may be missing: {why}; {CONTINUE}")
                         )

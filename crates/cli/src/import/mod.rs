@@ -55,7 +55,7 @@ use tokio::time::sleep;
 
 use self::leases::Leases;
 use self::progress::Progress;
-pub(super) use self::standby::{PROMOTE, create_store};
+pub(super) use self::standby::{NEW_TIMELINE, PROMOTE, create_store};
 use self::start::Start;
 use self::stop::{SOURCE, Stop, TARGET};
 use self::target::Target;
@@ -252,7 +252,7 @@ impl Import {
                     self.progress.failed(&why);
                     sleep(PAUSE).await;
                 }
-                Err(Stop::Again(why) | Stop::Final(why)) => return Err(why.into()),
+                Err(stop) => return Err(stop.into()),
             }
         }
     }
@@ -322,7 +322,7 @@ async fn cluster_id(client: &Client, name: &str, flag: &str) -> Result<u64, Fail
     });
     let list = list.await.map_err(|error| match Stop::of(name, &error) {
         Stop::Again(why) => format!("{why}: check {flag}, and whether it needs https"),
-        Stop::Final(why) => why,
+        stop => stop.to_string(),
     })?;
     Ok(list.header.unwrap_or_default().cluster_id)
 }

@@ -209,8 +209,8 @@ impl Import {
 impl Line {
     fn text(&self, silence: Option<&Stop>) -> String {
         let Self { changed_keys, remaining_keys, target_revision, leases, .. } = self;
-        if let Some(Stop::Again(why) | Stop::Final(why)) = silence {
-            return why.clone();
+        if let Some(stop) = silence {
+            return stop.to_string();
         }
         match (self.state, self.source_revision, self.lag) {
             (State::Following, Some(source), Some(lag)) => format!(

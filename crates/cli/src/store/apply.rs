@@ -13,7 +13,7 @@ use conclave_api::conclave::v1::{self as pb, stores_client::StoresClient};
 use conclave_client::Client;
 
 use self::plan::{Request, Step};
-use super::credentials::{DAYS_FLAG, Issuer, NAME_FLAG, URLS_FLAG};
+use super::credentials::{DAYS_FLAG, Issuer, NAME_FLAG, REUSE_FLAG, URLS_FLAG};
 use super::{calls, client};
 use crate::arguments::{Arguments, Flag, UsageError};
 use crate::connection::block_on;
@@ -22,6 +22,7 @@ use crate::{Command, Failure, Run};
 
 /// Maximum size of the file. This is enough for 10,000 stores with their authorities.
 const FILE_BYTES_MAX: u64 = 32 << 20;
+const EMPTY: &str = "allow-empty";
 
 pub(crate) const COMMAND: Command = Command {
     name: "store apply",
@@ -35,6 +36,8 @@ pub(crate) const COMMAND: Command = Command {
             "prune",
             "Also delete the stores, and revoke the authorities, that the file lacks.",
         ),
+        Flag::switch(EMPTY, "With --prune: accept a file without stores, and delete all stores."),
+        REUSE_FLAG,
         DAYS_FLAG,
         NAME_FLAG,
         URLS_FLAG,
@@ -68,6 +71,15 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let client = client(arguments).await?;
         let all = calls::list(&client, "").await?;
         let steps = plan::steps(&file, &all, arguments.is_on("prune"))?;
+        // A template that has failed often gives such a file.
+        let deletes = steps.iter().any(|step| matches!(step.request, Request::Delete));
+        if deletes && file.stores.is_empty() && !arguments.is_on(EMPTY) {
+            return Err(format!(
+                "{path}: the file has no stores, so --prune would delete all stores: check the \
+                 file, or add --{EMPTY}"
+            )
+            .into());
+        }
         let issuer = match steps.iter().any(|step| step.credentials.is_some()) {
             true => Some(Issuer::new(arguments, &client).await?),
             false => None,
@@ -98,6 +110,10 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
                     step.details.join(", ")
                 ))?;
             }
+        }
+        let can_revoke = |step: &Step| !matches!(step.request, Request::None | Request::Create(_));
+        if !is_dry && steps.iter().any(can_revoke) {
+            crate::uploads::archive_access(&client).await;
         }
         Ok(steps)
     })?;

@@ -18,6 +18,7 @@ use super::{calls, client};
 use crate::Failure;
 use crate::arguments::{Arguments, Flag, UsageError};
 use crate::connection::{Connection, block_on};
+use crate::output::notice;
 
 pub(crate) const DIR_FLAG: Flag = Flag::new(
     "credentials",
@@ -29,6 +30,10 @@ pub(crate) const CA_FLAG: Flag = Flag::new(
     "client-ca",
     "FILE",
     "The certificate of the tenant's own authority. All its clients then belong to this store.",
+);
+pub(crate) const REUSE_FLAG: Flag = Flag::switch(
+    "reuse-credentials",
+    "Accept a directory with the credentials of a deleted store. Its clients can then use this one.",
 );
 pub(crate) const DAYS_FLAG: Flag =
     Flag::new("days", "NUMBER", "For how long new credentials are valid. Default: 365.");
@@ -119,6 +124,8 @@ pub(super) struct Issuer {
     servers: Vec<Vec<u8>>,
     endpoints: String,
     subject: Subject,
+    /// Whether the clients of a deleted store may get into another store.
+    may_reuse: bool,
 }
 
 /// A directory that can get the credentials of a store, or has them from an earlier attempt.
@@ -149,6 +156,7 @@ impl Issuer {
             servers: read_authorities(servers.as_ref())?,
             endpoints: urls.join(","),
             subject,
+            may_reuse: arguments.is_on(REUSE_FLAG.name),
         })
     }
 
@@ -171,13 +179,36 @@ impl Issuer {
                 format!("the credentials in {dir:?} are revoked: choose a new directory").into()
             );
         }
+        let has_them = |tenant: &&pb::Tenant| {
+            found.as_ref().is_some_and(|found| has_key(authorities_of(tenant), found))
+        };
+        let mut owners = all.tenants.iter().filter(has_them).flat_map(|tenant| &tenant.store);
+        let former = owners.clone().next_back().filter(|_| owners.all(|it| it.state == "deleted"));
+        #[cfg(feature = "mutants")]
+        let former =
+            former.filter(|_| !conclave_consensus::NodeMutant::FormerCredentialsReused.is_on());
+        if let Some(pb::Store { name, id, .. }) = former.filter(|_| !self.may_reuse) {
+            return Err(format!(
+                "the credentials in {dir:?} belong to the deleted store {name} (id {id}), and its \
+                 clients still have them: choose a new directory, or admit these clients with --{}",
+                REUSE_FLAG.name
+            )
+            .into());
+        }
         Ok(Order { folder, found })
     }
 
     /// Writes the files if they are missing, and returns the authority to register.
     pub(super) fn issue(&self, order: &Order) -> Result<pb::Authority, Failure> {
         match &order.found {
-            Some(found) => Ok(found.clone()),
+            Some(found) => {
+                // An interrupted command leaves such files, but so does another cluster.
+                let Folder { path, store, .. } = &order.folder;
+                notice(&format!(
+                    "{path:?} has credentials already: all their owners can use {store}"
+                ));
+                Ok(found.clone())
+            }
             None => authority(order.folder.write(&self.servers, &self.subject)?),
         }
     }

@@ -94,26 +94,38 @@ pub(crate) fn undo_note(old: u64) -> String {
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, name) = (Format::of(arguments)?, arguments.operands()[0].as_str());
     let upload = Upload::open(arguments.operands()[1].as_ref(), 0)?;
-    let (old, tenant) = block_on(async {
-        let client = client(arguments).await?;
-        let old = holder(&calls::list(&client, "").await?, name).map(id).ok_or_else(|| {
-            format!("the cluster has no store {name:?}: use `conclave store create --snapshot`")
-        })?;
-        if !can_hold(&client).await? {
-            return Err(calls::TOO_OLD.into());
-        }
-        give_up(&client, &[name]).await?;
-        let mut request = pb::CreateTenantRequest::default();
-        request.store.get_or_insert_default().name = name.to_owned();
-        request.settings.get_or_insert_default().origin.get_or_insert_default().replaces = old;
-        let held = upload.hold(&client, request).await?;
-        let finished = finish(&client, vec![id(&held)], arguments.is_on(FORCE.name)).await;
-        if finished.is_err() {
-            // After a failure, the next attempt removes the store.
-            let _ = give_up(&client, &[name]).await;
-        }
-        Ok((old, finished?.pop().unwrap_or(held)))
-    })?;
-    warnings(&tenant).iter().chain([&undo_note(old)]).for_each(|text| notice(text));
+    let force = arguments.is_on(FORCE.name);
+    let tenant = block_on(async { with(&client(arguments).await?, name, upload, force).await })?;
     shown::print(tenant, format)
+}
+
+/// Replaces the data of one store, and tells the operator what to know about it.
+pub(crate) async fn with(
+    client: &Client,
+    name: &str,
+    upload: Upload,
+    force: bool,
+) -> Result<pb::Tenant, Failure> {
+    let old = holder(&calls::list(client, "").await?, name).map(id).ok_or_else(|| {
+        format!("the cluster has no store {name:?}: use `conclave store create --snapshot`")
+    })?;
+    if !can_hold(client).await? {
+        return Err(calls::TOO_OLD.into());
+    }
+    give_up(client, &[name]).await?;
+    let mut request = pb::CreateTenantRequest::default();
+    request.store.get_or_insert_default().name = name.to_owned();
+    request.settings.get_or_insert_default().origin.get_or_insert_default().replaces = old;
+    let held = upload.hold(client, request).await?;
+    // A loss of the cluster must not find a store that the archive has never seen. `conclave
+    // status` reports a failed upload.
+    let _ = crate::uploads::upload(client, &[id(&held)]).await;
+    let finished = finish(client, vec![id(&held)], force).await;
+    if finished.is_err() {
+        // After a failure, the next attempt removes the store.
+        let _ = give_up(client, &[name]).await;
+    }
+    let tenant = finished?.pop().unwrap_or(held);
+    warnings(&tenant).iter().chain([&undo_note(old)]).for_each(|text| notice(text));
+    Ok(tenant)
 }

@@ -18,6 +18,9 @@ struct Store {
     name: String,
     id: u64,
     state: String,
+    /// Whether the store follows a source. Only `list` and `show` ask the replicas for this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    standby: Option<bool>,
     engine: String,
     /// The maximum size of the store in bytes. `None` if there is no maximum.
     quota_bytes: Option<u64>,
@@ -59,10 +62,13 @@ struct Replica {
     node: String,
     /// The node's id in hexadecimal form.
     node_id: String,
+    /// Whether the replica still receives its data, and does not vote yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    arriving: bool,
 }
 
 #[derive(Serialize)]
-struct List {
+pub(super) struct List {
     stores: Vec<Store>,
     /// The DNS domain under which each store has a host name. Empty if no domain is set.
     domain: String,
@@ -81,11 +87,13 @@ impl From<pb::Tenant> for Store {
         let replica = |replica: pb::Replica| Replica {
             node: replica.node_name,
             node_id: format!("{:x}", replica.node_id),
+            arriving: tenant.arriving_nodes.contains(&replica.node_id),
         };
         Self {
             name: store.name,
             id: store.id,
             state: store.state,
+            standby: None,
             engine: store.engine,
             quota_bytes: u64::try_from(store.quota_bytes).ok(),
             replica_count: store.replica_count,
@@ -109,11 +117,12 @@ impl Store {
     fn row(&self) -> [String; 9] {
         let state = match &self.removal {
             Some(time) => format!("{} until {}", self.state, time.replace(".000000", "")),
+            None if self.standby == Some(true) => "standby".to_owned(),
             None => self.state.clone(),
         };
-        let nodes = self.replicas.iter().map(|replica| match &*replica.node {
-            "" => &*replica.node_id,
-            name => name,
+        let nodes = self.replicas.iter().map(|Replica { node, node_id, arriving }| {
+            let name = if node.is_empty() { node_id } else { node };
+            if *arriving { format!("({name})") } else { name.clone() }
         });
         [
             self.name.clone(),
@@ -168,12 +177,20 @@ fn text(stores: &[Store]) -> String {
     table(&rows)
 }
 
-impl From<pb::ListTenantsResponse> for List {
-    fn from(found: pb::ListTenantsResponse) -> Self {
+impl List {
+    /// `reports` are ordered by id.
+    pub(super) fn new(found: pb::ListTenantsResponse, reports: &[pb::FleetStore]) -> Self {
         let default_closed = found.cluster.is_some_and(|cluster| cluster.default_closed);
         let mut stores: Vec<Store> = found.tenants.into_iter().map(Store::from).collect();
         for store in stores.iter_mut().filter(|store| store.name == DEFAULT_NAME) {
             store.closed = default_closed;
+        }
+        for store in stores.iter_mut().filter(|store| store.state == "active") {
+            let at = reports.binary_search_by_key(&store.id, |report| report.id);
+            let report = at.ok().map(|at| &reports[at]);
+            // Without a leader, there may be no replica that has answered.
+            let known = report.filter(|report| report.is_following || !report.leader.is_empty());
+            store.standby = known.map(|report| report.is_following);
         }
         Self { stores, domain: found.domain, default_closed }
     }
@@ -187,21 +204,13 @@ pub(crate) fn print(tenant: pb::Tenant, format: Format) -> Result<ExitCode, Fail
 }
 
 /// Prints the answer to a request for one store.
-pub(super) fn print_only(
-    found: pb::ListTenantsResponse,
-    format: Format,
-) -> Result<ExitCode, Failure> {
-    let stores = List::from(found).stores;
-    format.print(&stores.first(), || text(&stores))?;
+pub(super) fn print_only(list: &List, format: Format) -> Result<ExitCode, Failure> {
+    format.print(&list.stores.first(), || text(&list.stores))?;
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn print_all(
-    found: pb::ListTenantsResponse,
-    format: Format,
-) -> Result<ExitCode, Failure> {
-    let list = List::from(found);
-    format.print(&list, || {
+pub(super) fn print_all(list: &List, format: Format) -> Result<ExitCode, Failure> {
+    format.print(list, || {
         let domain = match &*list.domain {
             "" => String::new(),
             domain => format!("\nClients can also choose a store by the host NAME.{domain}\n"),

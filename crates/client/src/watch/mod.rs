@@ -258,6 +258,21 @@ impl Watcher {
         }
     }
 
+    /// Like [`next`](Self::next) for an established watch, but returns `None` if the stream has
+    /// broken. The next stream could reach a cluster that was restored in the meantime.
+    ///
+    /// # Errors
+    /// See [`WatchError`].
+    #[doc(hidden)]
+    pub async fn next_unless_broken(&mut self) -> Result<Option<Batch>, WatchError> {
+        while self.open.is_some() || self.ended.is_some() {
+            if let Some(batch) = self.advance().await? {
+                return Ok(Some(batch));
+            }
+        }
+        Ok(None)
+    }
+
     /// Converts the watch into a stream, which ends after an error.
     pub fn into_stream(self) -> impl Stream<Item = Result<Batch, WatchError>> + Send {
         stream::unfold(Some(self), |watcher| async move {

@@ -337,9 +337,21 @@ impl Case<'_> {
     }
 
     fn following(&mut self, now: u64) {
+        let name = &self.store.name;
+        if self.views.iter().filter_map(|view| view.facts.replica).any(|it| it.has_diverged) {
+            return self.add(
+                Kind::FollowingStopped,
+                "The source now has another past. The standby has stopped, and it may have the \
+                 only copy of newer writes.",
+                format!(
+                    "To copy the source again: `conclave store create {name} --from=ENDPOINTS \
+                     --accept-new-timeline`. To use the standby's data instead: `conclave store \
+                     promote {name} --force`"
+                ),
+            );
+        }
         let last = self.views.iter().filter_map(|view| view.facts.replica?.followed_at).max();
         if let Some(at) = last.filter(|at| now.saturating_sub(*at) > CONTACT_SECONDS_MAX) {
-            let name = &self.store.name;
             self.add(
                 Kind::FollowingStopped,
                 format!(

@@ -43,6 +43,13 @@ pub struct Source {
     pub flags: BTreeMap<String, String>,
 }
 
+impl Source {
+    /// This key in `flags` says that the source has another past than the store. Replicas of older
+    /// versions would drop a new field, and their states would then differ.
+    #[doc(hidden)]
+    pub const DIVERGED: &str = "diverged";
+}
+
 /// All users and roles of a source.
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]

@@ -6,6 +6,7 @@ use conclave_api::etcdserverpb::AlarmType;
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Node, Store};
 use conclave_config::Quota;
 use conclave_consensus::GroupId;
+use conclave_kv::following::{Following, Source};
 use conclave_membership::group::Group;
 use conclave_metrics::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts};
 
@@ -163,7 +164,11 @@ fn add_data(facts: &mut StoreFacts, group: &Group, quota: Quota, wanted: u32) {
     replica.size_bytes = stats.engine_bytes + stats.pending_bytes as u64;
     replica.quota_bytes = quota.bytes();
     (replica.is_full, replica.is_corrupt) = (has(AlarmType::Nospace), has(AlarmType::Corrupt));
-    replica.followed_at = group.reader.following().map(|following| following.contact_seconds);
+    if let Some(Following { source: Some(source), contact_seconds, .. }) = group.reader.following()
+    {
+        replica.followed_at = Some(contact_seconds);
+        replica.has_diverged = source.flags.contains_key(Source::DIVERGED);
+    }
     if group.role().serving {
         let present = u64::from(facts.voters) - facts.unreachable.len() as u64;
         replica.missing_replicas = u64::from(wanted).saturating_sub(present);

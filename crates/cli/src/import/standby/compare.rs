@@ -5,7 +5,7 @@ use std::vec;
 use bytes::Bytes;
 use conclave_client::{Client, KeyValue, Revision};
 
-use super::{Standby, diverged};
+use super::Standby;
 use crate::import::pages::Pages;
 use crate::import::stop::{SOURCE, Stop, TARGET};
 
@@ -65,7 +65,9 @@ impl Standby {
                 (Some(only), None) | (None, Some(only)) => only.key,
             };
             let key = key[..key.len().min(200)].escape_ascii();
-            return Err(diverged(&format!("the key \"{key}\" differs at revision {revision}")));
+            return Err(Stop::Diverged(format!(
+                "the key \"{key}\" differs at revision {revision}"
+            )));
         }
     }
 

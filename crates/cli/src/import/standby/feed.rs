@@ -5,8 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use conclave_api::etcdserverpb::AuthStatusRequest;
-use conclave_api::etcdserverpb::auth_client::AuthClient;
 use conclave_api::mvccpb::KeyValue;
 use conclave_client::{Error, EtcdError, Get, Keys, LeaseId, Revision, Watch, WatchError};
 use conclave_kv::following::Batch;
@@ -14,10 +12,9 @@ use conclave_runtime::utc;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Code;
 
 use super::Standby;
-use crate::import::events::{Events, change};
+use crate::import::events::{Events, Link, change};
 use crate::import::leases::REQUESTS_MAX;
 use crate::import::progress::INTERVAL;
 use crate::import::stop::{SOURCE, Stop, TARGET};
@@ -31,13 +28,16 @@ impl Standby {
     /// `is_alone` is true.
     pub(super) async fn feed(&self, events: Events, is_alone: bool) -> Stop {
         self.leases.borrow_mut().clear();
-        let Err(stop) = tokio::try_join!(self.feed_changes(events), self.poll(is_alone));
+        let link = events.link.clone();
+        let Err(stop) = tokio::try_join!(self.feed_changes(events), self.poll(&link, is_alone));
         stop
     }
 
     async fn feed_changes(&self, mut events: Events) -> Result<Infallible, Stop> {
         loop {
-            let batch = events.next().await.map_err(|error| Stop::of_watch(&error))?;
+            let batch = events.next().await;
+            let batch =
+                batch.or_else(|error| events.link.check().and(Err(Stop::of_watch(&error))))?;
             self.send(batch.events.into_iter().map(change).map(Ok)).await?;
         }
     }
@@ -95,7 +95,7 @@ impl Standby {
         Ok(ttls.into_iter().flatten().collect())
     }
 
-    async fn poll(&self, is_alone: bool) -> Result<Infallible, Stop> {
+    async fn poll(&self, link: &Link, is_alone: bool) -> Result<Infallible, Stop> {
         let mut contact: Option<Instant> = None;
         let mut advanced = (self.store.revision(), Instant::now());
         loop {
@@ -104,7 +104,8 @@ impl Standby {
             }
             let polled = self.news(is_alone).await;
             let own = self.store.revision();
-            let newest = match polled {
+            // After the end of the watch, these answers can come from another past.
+            let newest = match link.check().and(polled) {
                 Ok(batch) => {
                     if !(batch.leases.is_empty() && batch.ended_leases.is_empty())
                         || batch.compact_revision > 0
@@ -117,7 +118,9 @@ impl Standby {
                     Ok(Revision(batch.source_revision))
                 }
                 // Keep the watch, because its spool can have the last changes of a lost source.
-                Err(stop @ Stop::Again(_)) if !self.needs_copy.get() => Err(stop),
+                Err(stop @ Stop::Again(_)) if !self.needs_copy.get() || link.check().is_err() => {
+                    Err(stop)
+                }
                 Err(stop) => return Err(stop),
             };
             if own > advanced.0 || !newest.as_ref().is_ok_and(|newest| *newest > own) {
@@ -138,7 +141,7 @@ impl Standby {
         let mut batch = self.batch();
         batch.source_revision = self.source_revision().await?.0;
         batch.contact_seconds = utc::now().as_secs();
-        if checks_users && self.has_same_users().await? == Some(false) {
+        if checks_users && self.has_same_users(true).await? == Some(false) {
             self.needs_copy.set(true);
             return Err(Stop::Again("the users of the source have changed".to_owned()));
         }
@@ -183,21 +186,5 @@ impl Standby {
             Err(Error::Refused(EtcdError::Compacted)) => Ok(true),
             Err(error) => Err(Stop::of(SOURCE, &error)),
         }
-    }
-
-    /// Whether the store has the users of the source. `None` for etcd 3.4, which does not tell.
-    pub(super) async fn has_same_users(&self) -> Result<Option<bool>, Stop> {
-        let call =
-            |channel, request| async move { AuthClient::new(channel).auth_status(request).await };
-        match self.source.ask(AuthStatusRequest {}, call).await {
-            Ok(status) => Ok(Some(self.has_users(status.enabled, status.auth_revision))),
-            Err(Error::Answered { code: Code::Unimplemented, .. }) => Ok(None),
-            Err(error) => Err(Stop::of(SOURCE, &error)),
-        }
-    }
-
-    pub(super) fn has_users(&self, enabled: bool, revision: u64) -> bool {
-        let own = self.store.position();
-        (own.auth_enabled, own.auth_revision) == (enabled, revision.max(1))
     }
 }

@@ -3,8 +3,8 @@
 //! store is a *standby*.
 //!
 //! The store's replicas [enforce the rules](conclave_kv::following) and keep the position. So the
-//! commands keep no state, can be killed at any time, and can run side by side. They only read the
-//! source.
+//! commands keep no state, can be killed at any time, and can run side by side. They change no data
+//! of the source.
 
 mod compare;
 mod feed;
@@ -12,6 +12,8 @@ mod promote;
 mod quiet;
 mod snapshot;
 mod store;
+mod timeline;
+mod users;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,10 +31,12 @@ use tokio::time::{Duration, Instant, sleep};
 
 pub(crate) use self::promote::PROMOTE;
 use self::store::Store;
+pub(crate) use self::timeline::NEW_TIMELINE;
+use self::users::{HAS_AUTH_STATUS, UserChecks};
 use super::events::Events;
 use super::progress::Progress;
 use super::stop::{SOURCE, Stop};
-use super::{PAUSE, REQUEST_TIMEOUT, SOURCE_FLAGS, cluster_id, newest_revision};
+use super::{PAUSE, REQUEST_TIMEOUT, SOURCE_FLAGS, cluster_id};
 use crate::Failure;
 use crate::arguments::{Arguments, UsageError};
 use crate::connection::Connection;
@@ -56,6 +60,7 @@ struct Standby {
     leases: RefCell<BTreeSet<LeaseId>>,
     /// Whether the store lacks something that no watch can deliver.
     needs_copy: Cell<bool>,
+    users: UserChecks,
 }
 
 /// Runs `conclave store create --from` until the store is promoted. Calls `create` unless the store
@@ -80,7 +85,7 @@ pub(crate) fn create_store(
     if !existed {
         let (events, file) = runtime.block_on(standby.watch_and_download())?;
         standby.progress.show("copying: creating the store from the snapshot")?;
-        if let Err(error) = create(file, standby.description.encode_to_vec().into()) {
+        if let Err(error) = create(file, standby.record().encode_to_vec().into()) {
             // The cluster completes the creation that a killed command has begun.
             let is_created = runtime.block_on(async {
                 exists(arguments, IMPORT_WAIT).await.unwrap_or(false)
@@ -94,11 +99,11 @@ pub(crate) fn create_store(
         }
     }
     if spooled.is_none() {
-        notice("the store exists: it keeps its settings, and continues to follow");
+        notice("the store exists: it keeps its settings");
     }
-    let ended = runtime.block_on(standby.run(spooled));
+    let ended = runtime.block_on(standby.run(arguments, spooled));
     runtime.shutdown_background();
-    Ok(ended.map(|()| ExitCode::SUCCESS)?)
+    ended.map(|()| ExitCode::SUCCESS)
 }
 
 /// Whether the store is active. Waits up to `patience` while the cluster imports its snapshot.
@@ -122,6 +127,13 @@ fn runtime() -> std::io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(1).enable_all().build()
 }
 
+fn source_id(cluster_id: u64, flags: &BTreeMap<String, String>) -> String {
+    match flags.get("from-store").filter(|name| *name != conclave_catalog::DEFAULT_NAME) {
+        Some(name) => format!("{cluster_id:x}/{name}"),
+        None => format!("{cluster_id:x}"),
+    }
+}
+
 impl Standby {
     /// Connects to the source. The command line overrides the stored `flags`.
     async fn connect(
@@ -129,6 +141,7 @@ impl Standby {
         arguments: &Arguments,
         mut flags: BTreeMap<String, String>,
     ) -> Result<Self, Failure> {
+        flags.retain(|name, _| SOURCE_FLAGS.iter().any(|flag| flag.name == name));
         for flag in SOURCE_FLAGS {
             let Some(value) = arguments.text(flag.name) else { continue };
             let value = match flag.name {
@@ -148,12 +161,7 @@ impl Standby {
         }
         let source = connection.client_of(connection.endpoints().to_vec(), REQUEST_TIMEOUT).await?;
         let mut description = Source::default();
-        description.id = format!("{:x}", cluster_id(&source, SOURCE, "--from").await?);
-        if let Some(name) =
-            text("from-store").filter(|name| *name != conclave_catalog::DEFAULT_NAME)
-        {
-            description.id = format!("{}/{name}", description.id);
-        }
+        description.id = source_id(cluster_id(&source, SOURCE, "--from").await?, &flags);
         if flags.remove("from-password").is_none()
             && let Some(user) = flags.get_mut("from-user")
         {
@@ -161,20 +169,27 @@ impl Standby {
         }
         description.flags = flags;
         let progress = Progress::new(Format::of(arguments)?);
-        let (leases, needs_copy) = Default::default();
-        Ok(Self { store, source, description, progress, leases, needs_copy })
+        let (leases, needs_copy, users) = Default::default();
+        Ok(Self { store, source, description, progress, leases, needs_copy, users })
     }
 
     /// Follows the source until the store is promoted. There is no limit on the attempts, because a
     /// standby must outlast an outage of either cluster.
-    async fn run(&self, mut spooled: Option<(Revision, Events)>) -> Result<(), Stop> {
+    async fn run(
+        &self,
+        arguments: &Arguments,
+        mut spooled: Option<(Revision, Events)>,
+    ) -> Result<(), Failure> {
         let mut is_verified = spooled.is_some();
         let mut pause = PAUSE;
         loop {
             let began = Instant::now();
             let stop = match self.follows().await {
-                Ok(true) => match self.prepare(spooled.take(), &mut is_verified).await {
-                    Ok(events) => self.feed(events, true).await,
+                Ok(true) => match self.prepare(spooled.take(), is_verified).await {
+                    Ok(events) => {
+                        is_verified = true;
+                        self.feed(events, true).await
+                    }
                     Err(stop) => stop,
                 },
                 Ok(false) => break,
@@ -183,86 +198,86 @@ impl Standby {
             match stop {
                 _ if matches!(self.follows().await, Ok(false)) => break,
                 Stop::Again(why) => self.progress.failed(&why),
-                Stop::Final(_) => return Err(stop),
+                // The operator has accepted the past that the source has now, but no later one.
+                Stop::Diverged(proof) if !is_verified && arguments.is_on(NEW_TIMELINE.name) => {
+                    notice(&format!("the source has another past ({proof}): copying it again"));
+                    (spooled, is_verified) = (Some(self.accept_timeline(arguments).await?), true);
+                }
+                Stop::Diverged(_) => {
+                    self.record_divergence().await;
+                    return Err(stop.into());
+                }
+                Stop::Final(_) => return Err(stop.into()),
             }
             pause =
                 if began.elapsed() > 4 * PAUSE_MAX { PAUSE } else { PAUSE_MAX.min(pause * 3 / 2) };
             sleep(pause).await;
         }
-        self.progress.promoted(&self.store.name, self.store.revision())
+        Ok(self.progress.promoted(&self.store.name, self.store.revision())?)
     }
 
     /// Makes sure that a watch can deliver all that the store lacks, and returns this watch.
+    /// `is_verified` says whether this command has found the store equal to its source before.
     async fn prepare(
         &self,
         mut spooled: Option<(Revision, Events)>,
-        is_verified: &mut bool,
+        mut is_verified: bool,
     ) -> Result<Events, Stop> {
-        self.source_revision().await?;
-        // Only a snapshot shows whether the users of etcd 3.4 have changed.
-        if spooled.is_none()
-            && (self.needs_copy.get()
+        if spooled.is_none() {
+            let newest = self.source_revision().await?;
+            // Only a snapshot shows whether the users of etcd 3.4 have changed.
+            if self.needs_copy.get()
                 || self.has_gap().await?
-                || !self.has_same_users().await?.unwrap_or(*is_verified))
-        {
-            let (events, file) = self.watch_and_download().await?;
-            self.copy_again(file, *is_verified).await?;
-            self.needs_copy.set(false);
-            (spooled, *is_verified) = (Some(events), true);
+                || !self.has_same_users(is_verified).await?.unwrap_or(is_verified)
+            {
+                let events = Events::until_broken(&self.source, newest).await?;
+                let is_compared = self.check_past(!is_verified).await?;
+                self.progress.copying();
+                let file = self.download().await?;
+                events.link.check()?;
+                self.copy_again(file, is_compared).await?;
+                self.needs_copy.set(false);
+                (spooled, is_verified) = (Some((newest, events)), true);
+            }
         }
-        let events = match spooled {
-            Some((after, events)) if after <= self.store.revision() => events,
-            // The snapshot of a lagging member can be older than the start of the watch.
-            _ => Events::after(&self.source, self.store.revision(), None),
-        };
-        // Two clusters can have the same id, and a restore changes the history of a cluster.
-        if !*is_verified {
-            self.progress.show("comparing the store with its source")?;
-            self.compare().await?;
-            *is_verified = true;
+        // The snapshot of a lagging member can be older than the start of the watch.
+        if let Some((_, events)) = spooled.filter(|(after, _)| *after <= self.store.revision()) {
+            return Ok(events);
         }
-        Ok(events)
+        let events = Events::until_broken(&self.source, self.store.revision()).await?;
+        match self.check_past(!is_verified).await? {
+            true => Ok(events),
+            false => Err(Stop::Again("the source has just compacted its history".to_owned())),
+        }
     }
 
     /// Whether the store still follows. Fails if it follows another source.
     async fn follows(&self) -> Result<bool, Stop> {
-        match self.store.refresh().await? {
-            Some(other) if other.id != self.description.id => Err(Stop::Final(format!(
-                "the store follows the cluster {} at {:?}, but this source is {}: check --from and \
-                 --from-store",
-                other.id,
-                other.flags.get("from").map_or("", String::as_str),
+        let Some(Source { id, flags, .. }) = self.store.refresh().await? else { return Ok(false) };
+        if id != self.description.id {
+            return Err(Stop::Diverged(format!(
+                "the store follows the cluster {id} at {:?}, but this source is {}",
+                flags.get("from").map_or("", String::as_str),
                 self.description.id
-            ))),
-            source => Ok(source.is_some()),
-        }
-    }
-
-    /// The newest revision of the source. Fails if the source has lost revisions.
-    async fn source_revision(&self) -> Result<Revision, Stop> {
-        let own = self.store.revision();
-        let newest = newest_revision(&self.source).await?;
-        if newest < own {
-            return Err(diverged(&format!(
-                "the source has revision {newest}, and the store {own}"
             )));
         }
-        Ok(newest)
+        self.users.is_supported.update(|known| known || flags.contains_key(HAS_AUTH_STATUS));
+        Ok(true)
+    }
+
+    /// What the store keeps about its source.
+    fn record(&self) -> Source {
+        let mut source = self.description.clone();
+        if self.users.is_supported.get() {
+            source.flags.insert(HAS_AUTH_STATUS.to_owned(), String::new());
+        }
+        source
     }
 
     /// An empty batch that continues the store.
     fn batch(&self) -> Batch {
         let mut batch = Batch::default();
-        (batch.source, batch.after) = (Some(self.description.clone()), self.store.revision().0);
+        (batch.source, batch.after) = (Some(self.record()), self.store.revision().0);
         batch
     }
-}
-
-/// The error for a source that has another history than the store.
-fn diverged(proof: &str) -> Stop {
-    Stop::Final(format!(
-        "the store is no copy of this source ({proof}): check --from; if the source was restored, \
-         delete the store and create it again, or keep its data with `conclave store promote \
-         --force`"
-    ))
 }

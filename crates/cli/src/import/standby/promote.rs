@@ -110,14 +110,15 @@ async fn open(store: &Store, mut batch: Batch) -> Result<(), Stop> {
 
 impl Standby {
     async fn promote(&self, wait: Option<Duration>, idle: Duration) -> Result<(), Stop> {
-        self.source_revision().await?;
-        if self.has_gap().await? {
+        // The source may have compacted the start of this watch. The check then explains more.
+        let events = Events::until_broken(&self.source, self.store.revision()).await;
+        if !self.check_past(false).await? {
             // Another attempt can succeed, because another command can have these changes.
             return Err(Stop::Again(
                 self.outdated("the source has compacted changes that the store lacks"),
             ));
         }
-        let events = Events::after(&self.source, self.store.revision(), None);
+        let events = events?;
         let mut observer = tokio::select! {
             stop = self.feed(events, false) => return Err(stop),
             checked = self.check(wait, idle) => checked?,

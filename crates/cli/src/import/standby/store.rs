@@ -41,15 +41,28 @@ impl Store {
         Revision(self.position.borrow().revision)
     }
 
+    /// The source in the last answer. `None` if the store does not follow.
+    pub(super) fn source(&self) -> Option<Source> {
+        Source::decode(self.position().source).ok().filter(|source| !source.id.is_empty())
+    }
+
+    pub(super) fn forget_position(&self) {
+        self.position.take();
+    }
+
     /// Asks for the position. Returns the source, or `None` if the store does not follow.
     pub(super) async fn refresh(&self) -> Result<Option<Source>, Stop> {
         let call =
             |channel, request| async move { FollowingClient::new(channel).position(request).await };
+        let known = self.revision().0;
         let position = self.client.ask(FollowPositionRequest::default(), call).await;
         let position = position.map_err(|error| Stop::of(TARGET, &error))?;
-        let source = Source::decode(position.source.clone()).ok();
+        if position.revision < known {
+            self.position.replace(position);
+            return Err(Stop::Again("the store has gone back to an earlier revision".to_owned()));
+        }
         self.note(position);
-        Ok(source.filter(|source| !source.id.is_empty()))
+        Ok(self.source())
     }
 
     pub(super) async fn apply(&self, batch: &Batch) -> Result<(), Stop> {

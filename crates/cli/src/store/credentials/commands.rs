@@ -8,8 +8,8 @@ use conclave_runtime::utc;
 use serde::Serialize;
 
 use super::{
-    CA_FLAG, Credentials, DAYS_FLAG, DIR_FLAG, NAME_FLAG, URLS_FLAG, authorities_of, has_key, id,
-    in_file,
+    CA_FLAG, Credentials, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG, authorities_of,
+    has_key, id, in_file,
 };
 use crate::advice::with_connection;
 use crate::arguments::{Arguments, Flag, UsageError};
@@ -32,7 +32,7 @@ pub(crate) const ROTATE: Command = Command {
     operands: &["NAME"],
     summary: "Give a store new credentials. Its old credentials work until you revoke them.",
     connects: true,
-    flags: &[DIR_FLAG, CA_FLAG, DAYS_FLAG, NAME_FLAG, URLS_FLAG],
+    flags: &[DIR_FLAG, REUSE_FLAG, CA_FLAG, DAYS_FLAG, NAME_FLAG, URLS_FLAG],
     run: Run::Plain(rotate),
 };
 
