@@ -90,6 +90,24 @@ impl Archive {
         .await
     }
 
+    /// How far the clock had gone back when it dated the last change of a cut, if that is more than
+    /// `tolerance`. A cut for a time can then contain later changes.
+    ///
+    /// # Errors
+    /// Fails if the segment with this change cannot be read.
+    #[doc(hidden)]
+    pub async fn setback(&self, cut: &Cut, tolerance: Duration) -> Result<Option<Duration>, Error> {
+        let timeline = self.timeline(cut.group).await?;
+        let chain = timeline.chain_before(cut.slot).ok_or(Error::NotArchived)?;
+        let mut path = timeline.path(chain.base.slot, cut.slot);
+        let Some(last) = path.pop() else { return Ok(None) };
+        let mut marks = self.segment(timeline.stream, last).await?.marks;
+        marks.retain(|mark| mark.slot <= cut.slot && !mark.is_late);
+        let earlier = path.iter().filter(|it| it.late.is_none()).map(|it| it.time);
+        let highest = earlier.chain(marks.iter().map(|mark| mark.time)).max().unwrap_or_default();
+        Ok(marks.last().map(|last| highest.since(last.time)).filter(|back| *back > tolerance))
+    }
+
     /// The revision that a base or a mark records for a slot.
     async fn revision_at(&self, timeline: &Timeline, slot: Slot) -> Result<Option<i64>, Error> {
         if let Some(base) = timeline.bases.iter().copied().find(|base| base.slot == slot) {

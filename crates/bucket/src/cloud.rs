@@ -74,8 +74,12 @@ impl Cloud {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut connector = Connector { trusted: Vec::new(), patience };
         let mut secrets = Vec::new();
+        let is_plain = |(name, url): &(String, String)| {
+            name.starts_with("AWS_ENDPOINT") && url.starts_with("http://")
+        };
+        let needs_bundle = scheme == "s3" && !variables.iter().any(is_plain);
         for (name, value) in variables.iter().map(|(name, value)| (name, value.trim())) {
-            if name == "AWS_CA_BUNDLE" && scheme == "s3" && !value.is_empty() {
+            if name == "AWS_CA_BUNDLE" && needs_bundle && !value.is_empty() {
                 connector.trusted = conclave_tls::read_authorities(value.as_ref())
                     .map_err(|error| OpenError::Settings(format!("{name}: {error}")))?;
             }
@@ -228,8 +232,13 @@ impl Bucket for Cloud {
     async fn exists(&self, name: &str) -> Result<bool, BucketError> {
         match if_present(self.store.head(&path(name)?).await) {
             Ok(found) => Ok(found.is_some()),
-            // The answer to `HEAD` has no body, and so no explanation.
-            Err(error) if reason::answer(&error).is_some() => Ok(self.read(name).await?.is_some()),
+            // Under some policies, S3 answers 403 for a missing object. And the answer to `HEAD`
+            // has no body that could explain an error.
+            Err(error) if reason::answer(&error).is_some() => {
+                let (folder, mut before) = (name.trim_end_matches(|c| c != '/'), name.to_owned());
+                before.pop();
+                Ok(self.list_after(folder, &before).await?.iter().any(|found| found.name == name))
+            }
             Err(error) => Err(self.failed(name, &error)),
         }
     }

@@ -77,7 +77,8 @@ async fn no_name_of_another_program_fails_a_listing() {
     let entries = |name| {
         format!(
             "<Contents><Key>p/a/{name}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z\
-             </LastModified></Contents><CommonPrefixes><Prefix>p/a/{name}/</Prefix></CommonPrefixes>"
+             </LastModified></Contents>\
+             <CommonPrefixes><Prefix>p/a/{name}/</Prefix></CommonPrefixes>"
         )
     };
     let names = ["1", "x//y", "../1", ".", "\u{1}", "&#x0;", "a&#xA;b", "&", "1/", "", "&amp;"];
@@ -97,10 +98,17 @@ async fn an_error_has_the_explanation_of_the_server() {
         ("the proxy says no", "Forbidden: the proxy says no"),
         ("<html>hunter2</html>", "403 Forbidden"),
     ] {
-        let bucket = scripted(vec![("HEAD", 403, String::new()), ("GET", 403, body.to_owned())]);
-        let error = bucket.exists("a/1").await.unwrap_err().to_string();
+        let bucket = scripted(vec![("GET", 403, body.to_owned())]);
+        let error = bucket.read("a/1").await.unwrap_err().to_string();
         assert!(error.ends_with(end), "{error}");
     }
+}
+
+#[tokio::test]
+async fn a_listing_decides_if_the_server_hides_whether_an_object_exists() {
+    let empty = "<ListBucketResult></ListBucketResult>".to_owned();
+    let bucket = scripted(vec![("HEAD", 403, String::new()), ("after=p%2Fa%2F1", 200, empty)]);
+    assert_eq!(bucket.exists("a/12").await, Ok(false));
 }
 
 #[tokio::test]
@@ -119,7 +127,7 @@ async fn an_upload_has_a_checksum_unless_the_server_refuses_it() {
 async fn a_command_outlasts_a_burst_of_failures_but_not_a_refusal() {
     let steps = |codes: &[u16]| codes.iter().map(|code| ("GET", *code, "x".to_owned())).collect();
     let patience = |limit| Some(Patience { limit, report: |_| {} });
-    let bucket = scripted_with(steps(&[503, 0, 429, 503, 200, 403]), patience(Duration::MAX));
+    let bucket = scripted_with(steps(&[503, 0, 429, 520, 200, 403]), patience(Duration::MAX));
     assert_eq!(bucket.read("a").await.unwrap().unwrap(), "x");
     assert!(bucket.read("a").await.unwrap_err().to_string().contains("403"));
     let bucket = scripted_with(steps(&[503, 200]), patience(Duration::ZERO));

@@ -307,12 +307,16 @@ pub(crate) fn of_machines(members: &[pb::MemberNow], now_ms: u64) -> Vec<pb::Pro
     // The states compare each clock with the clock of this member, which can be the wrong one.
     let mut clocks: Vec<i64> = states().map(|state| state.clock_ahead_ms).collect();
     clocks.sort_unstable();
-    let median_ms = clocks.get(clocks.len() / 2).copied().unwrap_or_default();
+    // If half of the clocks disagree with the other half, all are suspect.
+    let ahead_ms = |own: i64| {
+        let middle = [clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]];
+        own.saturating_sub(middle[usize::from(own < middle[1])])
+    };
     for member in members {
         if let Some(state) = &member.state {
             findings.member_id = member.id;
             of_machine(&shown(member), state, now_ms, &mut findings);
-            of_clock(&shown(member), state.clock_ahead_ms.saturating_sub(median_ms), &mut findings);
+            of_clock(&shown(member), ahead_ms(state.clock_ahead_ms), &mut findings);
         }
     }
     findings.member_id = 0;

@@ -2,8 +2,8 @@
 //!
 //! A member asks the others for their times, and advances the answers with its monotonic clock. If
 //! its own wall clock jumps, the answers therefore outvote it at once. Of two middle clocks, the
-//! later one counts. A restore can then lack a change from before its time, but it gets no change
-//! from after it.
+//! later one counts, so that a restore gets no change from after its time. If these two differ
+//! much, the changes count as undated, and a restore says what it may lack.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,6 +20,8 @@ const PERIOD: Duration = Duration::from_secs(30);
 const SHORT_PERIOD: Duration = Duration::from_secs(1);
 /// Two clocks agree if they differ by at most this time.
 const SLACK: Duration = Duration::from_millis(20);
+/// If the two middle clocks differ by more than this time, nobody knows the right time.
+const DOUBT_MAX: Duration = Duration::from_secs(1);
 /// Two clocks drift apart by at most one part in this number.
 const DRIFT: u32 = 10_000;
 
@@ -58,12 +60,17 @@ pub(super) struct Clocks {
 impl Clocks {
     /// The median of all clocks, if the clock of this member shows `own`.
     pub(super) fn median(&self, own: Time) -> Time {
+        self.middle(own)[1]
+    }
+
+    /// The two middle clocks. They are the same one if the number of clocks is odd.
+    fn middle(&self, own: Time) -> [Time; 2] {
         #[cfg(feature = "mutants")]
         if conclave_consensus::NodeMutant::OwnClockTrusted.is_on() {
-            return own;
+            return [own; 2];
         }
         if self.readings.is_empty() {
-            return own;
+            return [own; 2];
         }
         let now = Instant::now();
         let time_of = |reading: &Reading| {
@@ -72,11 +79,17 @@ impl Clocks {
         };
         let mut times: Vec<Time> = self.readings.values().map(time_of).chain([own]).collect();
         times.sort_unstable();
-        times[times.len() / 2]
+        [times[(times.len() - 1) / 2], times[times.len() / 2]]
     }
 }
 
 impl Archiver {
+    /// The present time, and by how much it can be too late because no majority agrees on it.
+    pub(super) fn now_with_doubt(&self) -> (Time, Option<Duration>) {
+        let [earlier, later] = self.clocks.read().middle(self.own_time());
+        (later, Some(later.since(earlier)).filter(|doubt| *doubt > DOUBT_MAX))
+    }
+
     /// Asks the other members for their times. Call this before the first upload.
     #[doc(hidden)]
     pub async fn compare_clocks(&self, node: &dyn Node) {
@@ -115,7 +128,7 @@ impl Archiver {
         let is_settled = || {
             let count = node.members().len();
             let (clocks, own) = (self.clocks.read(), self.own_time());
-            clocks.readings.len() + 1 >= count && clocks.median(own) == own
+            clocks.readings.len() + 1 >= count && clocks.middle(own) == [own; 2]
         };
         loop {
             self.compare_clocks(node).await;

@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::{Archiver, Node, Notice, notices::PATIENCE, tail::Replica};
+use super::{Archiver, Node, Notice, notices::PATIENCE, schedule::Lane, tail::Replica};
 
 /// The pause before a member is asked again. It may have become a leader in the meantime.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -113,6 +113,11 @@ impl Archiver {
         for (replica, _) in &led {
             let mut duty = replica.duty.lock();
             duty.ticket = duty.ticket.max(ticket);
+            // The answer promises a restore, so the leader looks for all necessary objects. This
+            // would end the upload of a base.
+            if !duty.lanes[Lane::Bases as usize].is_busy {
+                duty.listing = None;
+            }
             duty.hurry();
         }
         // A busy group may never be complete. The time of a later entry then shows enough.

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | the object that the next segment continues | before each upload | a loss at the end |
 //! | the previous manifest | after each manifest | an emptied bucket, also with idle stores |
-//! | the objects from the newest base on | every 60 intervals | all that prevents a restore |
+//! | the objects from the newest base on | every 60 intervals; on demand | what a restore lacks |
 //! | all objects | every 360 intervals | lost moments of the past |
 //!
 //! The first three checks make the leader find the end of the archive again. It continues there

@@ -172,8 +172,7 @@ impl Archiver {
     /// The state of a group's archive. `None` if the group has no archive, or no replica here.
     #[must_use]
     pub fn progress(&self, group: GroupId) -> Option<Progress> {
-        let (replica, of_manifest) =
-            (self.replica(group)?, self.reports.lock().attempts.error.clone());
+        let (replica, of_manifest) = (self.replica(group)?, self.reports.lock().error(group));
         let (now, kept_bytes) = (self.now(), replica.tail.lock().bytes() as u64);
         let duty = replica.duty.lock();
         let error = duty.lanes.iter().find_map(|lane| lane.error.clone());

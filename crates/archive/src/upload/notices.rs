@@ -99,7 +99,7 @@ pub(super) struct Reports {
     last_manifest: Option<String>,
     has_new_claims: bool,
     /// The attempts to upload a manifest.
-    pub(super) attempts: Attempts,
+    attempts: Attempts,
     pruning: Attempts,
 }
 
@@ -109,6 +109,12 @@ impl Reports {
         self.reached
             .insert(group, Position { group: group.0, slot, complete_at: duty.complete_at.0 });
         self.unconfirmed.extend(claim.map(|claim| (group, claim)));
+    }
+
+    /// Why the work on the manifests fails. Only the leader of the catalog deletes them.
+    pub(super) fn error(&self, group: GroupId) -> Option<String> {
+        let of_pruning = self.pruning.error.as_ref().filter(|_| group == conclave_catalog::CATALOG);
+        self.attempts.error.as_ref().or(of_pruning).cloned()
     }
 
     /// Whether a manifest has a claim from after the demand with this number.
@@ -350,7 +356,7 @@ impl Uploads<'_> {
             refused => refused,
         };
         let pruning = &mut self.archiver.reports.lock().pruning;
-        pruning.rests_until = Some(Instant::now() + keep.min(PRUNE_PERIOD));
-        pruning.end("(manifests)", pruned.err().as_ref(), PATIENCE);
+        pruning.rests_until = pruned.is_ok().then(|| Instant::now() + keep.min(PRUNE_PERIOD));
+        pruning.end("(manifests)", pruned.err().as_ref(), PRUNE_PERIOD);
     }
 }

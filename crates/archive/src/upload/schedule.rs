@@ -76,7 +76,9 @@ impl Attempts {
                 );
                 self.pause = TICK / 4;
             }
-            self.pause = (2 * self.pause).min(pause_max).min(PAUSE_MAX);
+            let is_deletion = error.undeleted.is_some();
+            let pause_max = if is_deletion { REFUSED_PERIOD } else { pause_max.min(PAUSE_MAX) };
+            self.pause = (2 * self.pause).min(pause_max);
             self.rests_until = self.rests_until.max(Some(Instant::now() + self.pause));
         }
         self.undeleted = error.and_then(|error| error.undeleted.clone());
@@ -322,21 +324,13 @@ impl Uploads<'_> {
     async fn prune(&self, replica: &Replica, policy: &Policy) -> Result<u64, BucketError> {
         self.audit(replica, policy).await?;
         let undeleted = replica.duty.lock().lanes[Lane::Pruning as usize].undeleted.clone();
-        let pruning = async {
-            retention::delete(self.bucket, Vec::from_iter(undeleted)).await?;
-            let now = self.archiver.now();
-            let (stream, refusals) = (self.stream(replica), &replica.refused_floors);
-            retention::prune(self.bucket, stream, now - policy.keep, now, refusals).await
-        };
-        let pruned = pruning.await;
-        let rest_max = match &pruned {
-            Ok(_) => PRUNE_PERIOD.min(6 * list_period(policy)),
-            Err(error) if error.undeleted.is_some() => REFUSED_PERIOD,
-            Err(_) => Duration::ZERO,
-        };
-        let rest = (policy.keep / 4).max(TICK).min(rest_max);
+        retention::delete(self.bucket, Vec::from_iter(undeleted)).await?;
+        let now = self.archiver.now();
+        let (stream, refusals) = (self.stream(replica), &replica.refused_floors);
+        retention::prune(self.bucket, stream, now - policy.keep, now, refusals).await?;
+        let rest = (policy.keep / 4).min(6 * list_period(policy)).clamp(TICK, PRUNE_PERIOD);
         replica.duty.lock().lanes[Lane::Pruning as usize].rests_until = Some(Instant::now() + rest);
-        pruned.map(|_| 0)
+        Ok(0)
     }
 
     pub(super) fn stream(&self, replica: &Replica) -> Stream {

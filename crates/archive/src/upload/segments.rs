@@ -9,7 +9,7 @@ use super::{
     losses::LastObject,
     node::compute,
     notices::PATIENCE,
-    schedule::Listing,
+    schedule::{Lane, Listing},
     tail::{Replica, has_commands, size_bytes},
 };
 use crate::{About, BucketError, Claim, Mark, Object, Segment, Time, Timeline, names::Name};
@@ -41,6 +41,7 @@ impl Uploads<'_> {
             let duty = replica.duty.lock();
             (duty.is_round_due(policy, self.archiver.now()), duty.ticket)
         };
+        let doubt = self.archiver.now_with_doubt().1.unwrap_or_default();
         let (entries, marks, claim) = match self.next(replica) {
             None => return Ok(0),
             Some(Next::Kept(entries, marks, claim)) => (entries, marks, claim),
@@ -93,7 +94,8 @@ impl Uploads<'_> {
             // A group that never catches up still makes progress. The round stays due.
             (duty.complete_at, duty.is_hurried) = (last.time, duty.is_hurried || is_due);
         }
-        let claim = claim.filter(|_| is_due).map(|claim| (claim, ticket));
+        let surely = |claim: Claim| (Claim { time: claim.time - doubt, ..claim }, ticket);
+        let claim = claim.filter(|_| is_due).map(surely);
         self.archiver.reports.lock().add(replica.group, &duty, claim);
         Ok(bytes)
     }
@@ -165,6 +167,7 @@ impl Uploads<'_> {
             self.report_loss(&mut duty, policy);
             duty.complete_at = timeline.end().map_or(Time(0), |end| timeline.complete_at(end));
             duty.is_hurried = true;
+            duty.lanes[Lane::Bases as usize].rests_until = None;
         }
         (duty.archived, duty.uploader) = (timeline.end(), None);
         duty.listing = duty.leads.then(|| Listing {

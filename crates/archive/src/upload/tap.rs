@@ -149,13 +149,13 @@ impl<M: Archived> Tap<M> {
         let copies = is_on.then(|| entries.iter().map(own).collect::<Vec<_>>());
         let mut tail = replica.tail.lock();
         // Read the clock under the lock. Then no entry is older than a claim that excludes it.
-        let time = archiver.now();
+        let (time, doubt) = archiver.now_with_doubt();
         tail.about = about;
         let Some(copies) = copies.filter(|_| !tail.is_off) else {
             return tail.restart((last.slot, time));
         };
-        let is_late =
-            has_commands(&entries[..entries.partition_point(|of| of.slot <= self.replayed)]);
+        let undated = entries.partition_point(|of| of.slot <= self.replayed || doubt.is_some());
+        let is_late = has_commands(&entries[..undated]);
         let was_pressing = archiver.is_pressing(tail.bytes());
         tail.push(copies, Mark { slot: last.slot, time, is_late, check: Some(check) });
         let becomes_urgent = is_urgent && tail.urgent.replace(last.slot) <= Some(tail.start.0);

@@ -6,7 +6,9 @@ use std::{error::Error, time::Duration};
 use async_trait::async_trait;
 use object_store::{
     ClientConfigKey as Key, ClientOptions,
-    client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService},
+    client::{
+        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    },
 };
 use parking_lot::Mutex;
 use reqwest::{NoProxy, Proxy};
@@ -18,8 +20,6 @@ use crate::Patience;
 
 /// The pause after a failure begins with the first time, and doubles up to the second one.
 const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
-/// The statuses of a server that can work again soon.
-const PASSING: [u16; 6] = [408, 429, 500, 502, 503, 504];
 
 /// Makes the clients for the bucket, and for the servers that issue credentials.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ struct Service {
 /// What earlier requests have shown about the server.
 #[derive(Debug, Default)]
 struct Server {
-    /// If the server has never answered, its address is probably wrong, and waiting is useless.
+    /// If the server has never accepted a connection, its address is probably wrong.
     has_answered: bool,
     /// All requests share this time, so that a restore does not wait anew for each store.
     fails_since: Option<Instant>,
@@ -106,8 +106,12 @@ impl Service {
     /// Also reads the body, because a connection can break in the middle of it.
     async fn attempt(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_listing = listing::is_request(request.uri().query().unwrap_or_default());
-        let (head, body) = self.client.call(request).await?.into_parts();
-        self.server.lock().has_answered = true;
+        let answer = self.client.call(request).await;
+        let is_there = |error: &HttpError| {
+            matches!(error.kind(), HttpErrorKind::Request | HttpErrorKind::Interrupted)
+        };
+        self.server.lock().has_answered |= answer.as_ref().err().is_none_or(is_there);
+        let (head, body) = answer?.into_parts();
         let mut body = body.bytes().await?;
         if is_listing && head.status.is_success() {
             body = listing::without_unusable_names(&body).into();
@@ -127,7 +131,7 @@ impl HttpService for Service {
             let result = self.attempt(request.clone()).await;
             let why = match &result {
                 Err(error) => reason::of(error, &[]),
-                Ok(answer) if PASSING.contains(&answer.status().as_u16()) => {
+                Ok(answer) if matches!(answer.status().as_u16(), 408 | 429 | 500 | 502..) => {
                     format!("the server answers {}", answer.status())
                 }
                 Ok(_) => {

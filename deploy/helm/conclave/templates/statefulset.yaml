@@ -149,8 +149,8 @@ spec:
             - name: data
               mountPath: /var/lib/conclave
             {{- $hasTmp := false }}
-            {{- range .Values.extraVolumeMounts }}
-            {{- $hasTmp = or $hasTmp (eq (clean .mountPath) "/tmp") }}
+            {{- range $mount := .Values.extraVolumeMounts }}
+            {{- $hasTmp = or $hasTmp (eq (clean (get $mount "mountPath")) "/tmp") }}
             {{- end }}
             {{- if not $hasTmp }}
             # For the commands that an operator runs in the pod, such as `conclave archive`.

@@ -137,3 +137,16 @@ async fn a_base_that_loses_parts_during_its_upload_does_not_count() {
     cluster.facts().hangs = None;
     cluster.check(&[(cluster.now(), 21)]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_demand_is_confirmed_only_when_the_store_can_be_restored() {
+    // In the first case, the first base is only one second old.
+    for (seconds, text) in [(1, ""), (25, "/segments/000000000001-")] {
+        let mut cluster = Cluster::start(Limits::default()).await;
+        let (_, revision) = cluster.write_for(seconds).await.pop().unwrap();
+        cluster.lose(text);
+        let archiver = cluster.archiver(0);
+        assert!(archiver.upload_now(&cluster.world, vec![GROUP], INTERVAL / 2).await.is_empty());
+        assert_eq!(cluster.restore(At::Latest).await.unwrap().1, revision);
+    }
+}

@@ -1,9 +1,9 @@
-//! Schedules in which the clock of one member is wrong.
+//! Schedules in which clocks are wrong.
 
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, GROUP, INTERVAL};
-use crate::upload::Limits;
+use crate::{At, Tolerance, upload::Limits};
 
 #[tokio::test(start_paused = true)]
 async fn one_wrong_clock_changes_no_restore() {
@@ -39,4 +39,32 @@ async fn a_slow_clock_does_not_date_the_changes_from_before_the_first_comparison
     (0..3).for_each(|id| cluster.restart(id));
     cluster.put();
     cluster.check(&moments).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_two_clocks_that_differ_a_restore_says_what_it_may_lack() {
+    for skews in [[0, 600, 0], [-600, 0, 0]] {
+        let mut cluster = Cluster::start(Limits::default()).await;
+        cluster.kill(2);
+        *cluster.skews.lock() = skews;
+        (0..2).for_each(|id| cluster.restart(id));
+        sleep(INTERVAL).await;
+        let (first, moments) = (cluster.now(), cluster.write_for(3).await);
+        sleep(2 * INTERVAL).await;
+        let (reached, revision) = cluster.restore(At::Time(moments[1].0)).await.unwrap();
+        assert!(revision == moments[1].1 || revision == 1 && reached <= first, "{skews:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_archive_shows_that_all_clocks_have_gone_back() {
+    let mut cluster = Cluster::start(Limits::default()).await;
+    let at = At::Time(cluster.write_for(3).await[2].0);
+    for (skew, is_shown) in [(0, false), (-600, true)] {
+        *cluster.skews.lock() = [skew; 3];
+        cluster.write_for(15).await;
+        let (archive, tolerance) = (cluster.archive().await, Tolerance::default());
+        let cut = archive.plan(&[GROUP], at, &tolerance).await.remove(0).1.unwrap();
+        assert_eq!(archive.setback(&cut, tolerance.clocks).await.unwrap().is_some(), is_shown);
+    }
 }
