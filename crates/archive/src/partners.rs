@@ -9,8 +9,8 @@ use crate::{Archive, Cut, Error, Timeline, join::anchor_of};
 
 impl Archive {
     /// The stores with which `group` has committed transactions that `cut` leaves out. Without a
-    /// cut, all archived transactions count. A part knows only its anchor, and an anchor knows all
-    /// parts.
+    /// cut, all archived transactions count. The search ends at the slot `until`. A part knows only
+    /// its anchor, and an anchor knows all parts.
     ///
     /// # Errors
     /// Fails if an object after the cut cannot be read.
@@ -19,9 +19,12 @@ impl Archive {
         &self,
         group: GroupId,
         cut: Option<&Cut>,
+        until: Option<Slot>,
     ) -> Result<BTreeSet<GroupId>, Error> {
-        let find =
-            |timeline: std::sync::Arc<_>| async move { self.find_partners(&timeline, cut).await };
+        let until = until.unwrap_or(Slot(u64::MAX));
+        let find = |timeline: std::sync::Arc<_>| async move {
+            self.find_partners(&timeline, cut, until).await
+        };
         let mut partners = self.avoiding_damage(group, find).await?;
         partners.remove(&group);
         Ok(partners)
@@ -31,19 +34,21 @@ impl Archive {
         &self,
         timeline: &Timeline,
         cut: Option<&Cut>,
+        until: Slot,
     ) -> Result<BTreeSet<GroupId>, Error> {
         let mut kept = cut.map_or(Slot(0), |cut| cut.from_max.unwrap_or(cut.slot));
         let (from, mut partners) = (kept, BTreeSet::new());
         for chain in timeline.chains().into_iter().filter(|chain| chain.end > from) {
+            let end = chain.end.min(until);
             let base = timeline.base_for(from).filter(|base| chain.contains(base.slot));
             let base = base.unwrap_or(chain.base);
-            let Some(last) = timeline.path(base.slot, chain.end).pop() else { continue };
+            let Some(last) = timeline.path(base.slot, end).pop() else { continue };
             if !self.segment(timeline.stream, last).await?.about.has_transactions {
                 continue;
             }
-            let mut replay = self.load(timeline, base, chain.end).await?;
+            let mut replay = self.load(timeline, base, end).await?;
             replay.journal = Some(Default::default());
-            self.advance(timeline, &mut replay, chain.end).await?;
+            self.advance(timeline, &mut replay, end).await?;
             let (steps, marks) = replay.journal.take().unwrap_or_default();
             // The cut of a revision has no exact slot. The marks narrow it down.
             if let Some(revision) =

@@ -187,8 +187,14 @@ where
         let client = client(arguments).await?;
         // The answer lacks the settings, and a purge removes them. So read them first.
         let before = calls::list(&client, "").await?.tenants;
+        let is_active = |id| {
+            before.iter().flat_map(|it| &it.store).any(|it| it.id == id && it.state == "active")
+        };
         let call = |channel, request| call(StoresClient::new(channel), request);
         let store = client.ask_once(request, call).await?;
+        if store.state == "deleted" && is_active(store.id) {
+            crate::uploads::archive_access(&client).await;
+        }
         let is_same = |of: &pb::Tenant| of.store.as_ref().is_some_and(|of| of.id == store.id);
         let mut tenant = before.into_iter().find(is_same).unwrap_or_default();
         tenant.store = Some(store);

@@ -38,7 +38,7 @@ pub struct StoreFacts {
     /// The archive of the store, if this member has a replica and archives it.
     #[prost(message, optional, tag = "20")]
     pub archive: Option<ArchiveFacts>,
-    /// Whether the store has lost all its replicas, and no other store has taken its name.
+    /// Whether the store has lost all its replicas, and no other store has replaced it.
     #[doc(hidden)]
     #[prost(bool, tag = "30")]
     pub is_lost: bool,

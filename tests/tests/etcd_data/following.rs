@@ -329,7 +329,9 @@ async fn a_standby_goes_on_after_a_rewind_of_either_side() -> Result<()> {
     source.put("k", "second").await?;
     following.catches_up(&source).await?;
     rewind("spare")?;
-    following.prints("has gone back").await?;
+    following.ends(1, "the store was rewound").await?;
+    ensure!(store.get("k").await?.context("no key")?.value == "first");
+    let mut following = create("")?;
     source.put("k", "third").await?;
     following.catches_up(&source).await?;
     check_equal(&source, &store, Revision(3)).await?;

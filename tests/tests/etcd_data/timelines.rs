@@ -143,6 +143,7 @@ async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -
     let part = || Txn::new().then(Put::new("n", "7"));
     MultiTxn::new().part(&tenant, part()).part(&bank, part()).run().await?;
     tenant.get("n").await?;
+    let later = moment().await;
     let rewind = |stores: &str| run(&format!("archive rewind URL --store={stores} --at={time}"));
     fails(rewind("bank"), "--store=bank,tenant")?;
     fails(rewind("tenant"), "--store=tenant,bank")?;
@@ -150,6 +151,34 @@ async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -
     ensure!(rewind("bank --tear-transactions")?.contains("transactions with tenant"));
     rewind("tenant")?;
     ensure!([number(&tenant).await?, number(&bank).await?] == [0, 1]);
+    let undo = |stores: &str| run(&format!("archive rewind URL --store={stores} --at={later}"));
+    fails(undo("bank"), "--store=bank,tenant")?;
+    undo("bank,tenant")?;
+    ensure!([number(&tenant).await?, number(&bank).await?] == [7, 7]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_store_names_its_last_partner_and_repeats_no_revision() -> Result<()> {
+    let operator = Operator::new()?;
+    let mut trial = Trial::start(&operator.setup(Setup::default())).await?;
+    operator.run(&trial, "store create bank --replicas=1 --archive-interval=24h")?;
+    let root = trial.client()?.with_timeout(PATIENCE);
+    let (tenant, bank) = (root.in_store(STORE)?, root.in_store("bank")?);
+    bank.put("n", "1").await?;
+    operator.run(&trial, "snapshot save bank.db --store=bank")?;
+    operator.run(&trial, "store replace bank bank.db")?;
+    trial.wait_for_moves().await?;
+    operator.run(&trial, "archive copy URL none --store=bank --at=latest --dry-run")?;
+    let part = || Txn::new().then(Put::new("n", "7"));
+    MultiTxn::new().part(&tenant, part()).part(&bank, part()).run().await?;
+    ensure!(number(&tenant).await? == 7);
+    let (last, node) = (bank.read(Get::new("n")).await?.revision, trial.replicas("bank").await?[0]);
+    trial.cluster.servers_mut()[node].kill()?;
+    let rewind = "archive rewind URL --store=bank --at=latest --force";
+    fails(operator.run(&trial, rewind), "--store=bank,tenant")?;
+    operator.run(&trial, "store replace bank bank.db --force")?;
+    ensure!(bank.read(Get::new("n")).await?.revision > last);
     Ok(())
 }
 
@@ -210,6 +239,11 @@ async fn a_restore_spares_a_cluster_in_service_and_keeps_a_standby_closed() -> R
     ensure!(roles.get_ref().roles.contains(&"own".to_owned()), "production has lost its users");
     fails(refused, "--replace-users")?;
     fails(operator.run(&production, "archive restore URL --force"), "--replace-users")?;
+    let histories = fs::read_dir(operator.path("archive"))?.flatten().map(|it| it.file_name());
+    let history = histories.max_by_key(|name| name.len()).context("a history")?;
+    let rewind =
+        format!("archive rewind URL --store=tenant --at=latest --history={}", history.display());
+    fails(operator.run(&production, &rewind), "--other-cluster")?;
     ensure!(operator.run(&production, "store list --json")? == listed);
     // A single store can move there. It brings no rule for the other clients.
     operator.run(&production, "archive restore URL --store=standby")?;
@@ -264,7 +298,13 @@ async fn a_store_that_a_forced_cluster_has_lost_is_reported_and_returns() -> Res
         ensure!(began.elapsed() < PATIENCE, "the store is not deleted");
         sleep(Duration::from_millis(200)).await;
     }
-    fails(run("status"), "All replicas are lost")?;
+    for step in ["store list", "store create shop", "store delete shop"] {
+        run(step)?;
+        fails(run("status"), "All replicas are lost")?;
+    }
+    while run("store purge 18").is_err() {
+        ensure!(began.elapsed() < PATIENCE, "the new store is not purged");
+    }
     while !histories().is_ok_and(|count| count == 2) {
         ensure!(began.elapsed() < PATIENCE, "the cluster begins no history");
         sleep(Duration::from_millis(200)).await;

@@ -94,7 +94,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let (mut rules, mut domain) = (rules(&history, catalog), domain.map(|of| of.to_string()));
         let is_used = has_users || position.revision > UNUSED_REVISION;
         let is_taken_over = batch.is_some() || position.restored_history == history.id.0;
-        if !is_taken_over && (!own.is_empty() || is_used && first.is_empty()) {
+        if !is_taken_over
+            && (!own.is_empty() || is_used && (first.is_empty() || has_failure(first)))
+        {
             let is_restored = |name: &str| named.iter().any(|job| job.name == name);
             keep_rules(&mut rules, &mut domain, &target.listed, is_restored);
         }

@@ -65,7 +65,9 @@ pub(super) fn prepare(
         };
         if let Some(why) = why {
             let why = format!("{why}, so it keeps its keys and users");
-            return Err(format!("{why}: restore into an empty cluster, or {OFFLINE}").into());
+            return Err(
+                format!("{why}: check --endpoints; use an empty cluster, or {OFFLINE}").into()
+            );
         }
         (job.cut, job.outcome) = (None, Outcome::new(DEFAULT_NAME, "unchanged"));
         return Ok(None);

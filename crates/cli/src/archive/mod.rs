@@ -44,6 +44,7 @@ const BUMP: &str = "bump-revision";
 const FORCE: &str = "force";
 const AGAIN: &str = "again";
 const CLOCKS: &str = "members-clock";
+const FOREIGN: &str = "other-cluster";
 const TEAR: &str = "tear-transactions";
 const USERS: &str = "replace-users";
 
@@ -125,7 +126,8 @@ pub(crate) const REWIND: Command = Command {
             TEAR,
             "Rewind a store although other stores keep their parts of its transactions.",
         ),
-        Flag::switch(CLOCKS, "--at is a time by the members' clocks, which differ from yours."),
+        Flag::switch(CLOCKS, "--at is a time by the members' clocks, even if these are wrong."),
+        Flag::switch(FOREIGN, "Accept a --history from which the store is not known to come."),
         crate::store::replace::FORCE,
     ],
     run: Run::Plain(rewind::run),

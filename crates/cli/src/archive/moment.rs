@@ -82,8 +82,8 @@ impl Moment {
         let difference = Duration::from_millis(ahead_ms.unsigned_abs());
         let time = self.time().filter(|_| difference > utc::CLOCK_DIFFERENCE_MAX)?;
         Some(format!(
-            "the clocks of the members are {:.1} s {} this machine, so they have called this moment \
-             {}",
+            "the clocks of the members are {:.1} s {} this machine, so they have called this \
+             moment {}",
             difference.as_secs_f64(),
             if ahead_ms > 0 { "ahead of" } else { "behind" },
             Time(time.0.saturating_add_signed(ahead_ms))

@@ -25,6 +25,9 @@ pub(super) struct Outcome {
     /// The revision that the archived store had then.
     pub(super) revision: Option<i64>,
     pub(super) notes: Vec<String>,
+    /// Why the data may not be that of the requested time. A note says it too.
+    #[serde(skip)]
+    pub(super) doubt: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
 }
@@ -47,6 +50,15 @@ impl Outcome {
         } else if early > 0 {
             notes.push(format!("the archive lacks the last {early} s before the requested time"));
         }
+        let setback = moment.time().and_then(|_| {
+            // The replay reports an unreadable segment.
+            history.source.wait(history.archive.setback(cut, moment.tolerance.clocks)).ok()?
+        });
+        let doubt = setback.map(|back| {
+            let seconds = back.as_secs();
+            format!("the members' clocks had gone back by {seconds} s, so it can have later writes")
+        });
+        notes.extend(doubt.iter().map(|doubt| format!("{doubt}: --revision is exact")));
         if cut.in_doubt > 0 {
             notes.push(format!(
                 "{} transactions are left out, because the archive of the store that decided them \
@@ -55,7 +67,14 @@ impl Outcome {
             ));
         }
         let (archived_id, reached) = (Some(cut.group.0), Some(cut.reached.to_string()));
-        Self { archived_id, reached, revision: cut.revision, notes, ..Self::new(name, "planned") }
+        Self {
+            archived_id,
+            reached,
+            revision: cut.revision,
+            notes,
+            doubt,
+            ..Self::new(name, "planned")
+        }
     }
 
     pub(super) fn with_note(mut self, note: impl Into<String>) -> Self {
@@ -75,7 +94,7 @@ pub(super) fn exit_code(is_good: bool) -> ExitCode {
 pub(super) fn print(arguments: &Arguments, outcomes: &[Outcome]) -> Result<ExitCode, Failure> {
     let mut rows = vec![["STORE", "RESULT", "AS OF", "REVISION", "ARCHIVED ID"].map(str::to_owned)];
     let mut lines = String::new();
-    for Outcome { name, result, archived_id, reached, revision, notes, error } in outcomes {
+    for Outcome { name, result, archived_id, reached, revision, notes, error, .. } in outcomes {
         let (result, reached) = ((*result).to_owned(), cell(reached.as_ref()));
         rows.push([name.clone(), result, reached, cell(*revision), cell(*archived_id)]);
         for text in error.iter().chain(notes) {

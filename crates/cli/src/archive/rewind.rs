@@ -17,8 +17,8 @@ use tonic::Code;
 
 use super::moment::Moment;
 use super::source::{History, Source, bump_past, lineage};
-use super::transfer::{Job, Target, Transfer, for_each, has_failure};
-use super::{AGAIN, CLOCKS, FAR, FORCE, HISTORY, TOLERANCE, required};
+use super::transfer::{Job, Target, Transfer, for_each, has_failure, origin};
+use super::{AGAIN, CLOCKS, FAR, FORCE, FOREIGN, HISTORY, TOLERANCE, required};
 use crate::Failure;
 use crate::arguments::Arguments;
 use crate::store::upload::warnings;
@@ -56,13 +56,19 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let remedy = format!("give --at by their clocks and add --{CLOCKS}, or use --revision");
         return Err(format!("{doubt}: {remedy}").into());
     }
+    if !uploaded.unconfirmed.is_empty() {
+        // Only the other stores can show the last transactions of a lost store.
+        let others = target.listed.tenants.iter().filter(|tenant| !tenants.contains(tenant));
+        target.upload(&source, &others.collect::<Vec<_>>())?;
+    }
     let history = history_with(&source, &target, &tenants)?;
     let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
     let is_unfinished = names.iter().any(|name| target.active(name).is_none());
     let mut jobs = Vec::new();
     for (name, tenant) in names.iter().zip(tenants) {
         let position = target.active(name).map(|_| transfer.position(name));
-        let is_silent = matches!(&position, Some(Err(error)) if !error.to_string().contains("permission denied"));
+        let error = position.as_ref().and_then(|answer| answer.as_ref().err());
+        let is_silent = error.is_some_and(|error| !error.to_string().contains("permission denied"));
         if is_silent && !arguments.is_on(FORCE) {
             return Err(format!(
                 "the store {name} does not answer: start the members with its replicas, or add \
@@ -102,7 +108,12 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     transfer.plan(&mut jobs);
     check_uploads(&transfer, &mut jobs, &uploaded.unconfirmed);
-    partners::check(&transfer, &mut jobs);
+    for job in jobs.iter_mut().filter(|_| !arguments.is_on(CLOCKS)) {
+        if let Some(doubt) = job.outcome.doubt.take() {
+            job.fail(format!("{doubt}: use --revision, or accept this with --{CLOCKS}"));
+        }
+    }
+    partners::check(&transfer, &mut jobs, &uploaded.unconfirmed);
     if !transfer.is_dry() && !has_failure(&jobs) {
         for_each(&mut jobs, |job| transfer.prepare(job));
     }
@@ -129,7 +140,6 @@ fn history_with<'a>(
         let archived = history.archive.groups();
         tenants.iter().all(|tenant| archived.contains(&GroupId(replace::id(tenant))))
     };
-    let catalog_of = |history: &History<'_>| history.newest().ok().map(|catalog| catalog.history());
     let own = source.prefer(target.history())?;
     let is_deleted = |of: &&pb::Tenant| of.store.as_ref().is_some_and(|of| of.state == "deleted");
     if has_all(&own) || !tenants.iter().all(is_deleted) || catalog_of(&own).is_none() {
@@ -137,6 +147,22 @@ fn history_with<'a>(
     }
     let mut earlier = source.histories()?.into_iter().rev();
     Ok(earlier.find(|other| has_all(other) && catalog_of(other) == catalog_of(&own)).unwrap_or(own))
+}
+
+/// The random id of a history's catalog. `--force-new-cluster` keeps it.
+fn catalog_of(history: &History<'_>) -> Option<u64> {
+    history.newest().ok().map(|catalog| catalog.history())
+}
+
+/// Whether a tenant continues the store `from` of another history. Two clusters that were set up in
+/// the same way have stores with the same names and ids.
+fn descends(transfer: &Transfer<'_>, tenant: &pb::Tenant, from: GroupId) -> Result<bool, Failure> {
+    let Transfer { history, target, .. } = *transfer;
+    let own = history.source.history(target.history())?;
+    let is_restored = origin(tenant).is_some_and(|origin| origin.history == history.id.0);
+    let is_older = from.0 != replace::id(tenant) && !own.archive.groups().contains(&from);
+    Ok(is_restored
+        || catalog_of(&own).is_some_and(|id| is_older || catalog_of(history) == Some(id)))
 }
 
 fn job(
@@ -158,6 +184,16 @@ fn job(
         }
         None => history.choose(&name, &stores, moment)?,
     };
+    if history.id != target.history()
+        && !arguments.is_on(FOREIGN)
+        && !descends(transfer, tenant, from)?
+    {
+        return Err(format!(
+            "this --history has a store {name} too, but it seems to be of another cluster: check \
+             --endpoints, or take its data with --{FOREIGN}"
+        )
+        .into());
+    }
     let mut job = Job::new(&name, from, pb::CreateTenantRequest::default());
     job.origin().replaces = id;
     if arguments.is_on(FORCE) {

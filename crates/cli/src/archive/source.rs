@@ -171,7 +171,7 @@ pub(super) fn missing(name: &str) -> Failure {
 }
 
 /// Whether the next attempt can succeed. Such a failure must not change which store a name means.
-fn is_passing(error: &Error) -> bool {
+pub(super) fn is_passing(error: &Error) -> bool {
     matches!(error, Error::Bucket(_) | Error::Scratch(_))
 }
 

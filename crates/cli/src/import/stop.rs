@@ -24,8 +24,8 @@ pub(super) enum Stop {
     /// The source of a standby has another past. The text is the proof.
     #[error(
         "the store is no copy of this source ({0}), and keeps its data: check --from and \
-         --from-store; if the source was restored, copy it again with `conclave store create --from \
-         --accept-new-timeline`, or open the store with `conclave store promote --force`"
+         --from-store; if the source was restored, copy it again with `conclave store create \
+         --from --accept-new-timeline`, or open the store with `conclave store promote --force`"
     )]
     Diverged(String),
 }

@@ -33,7 +33,7 @@ pub(crate) const CA_FLAG: Flag = Flag::new(
 );
 pub(crate) const REUSE_FLAG: Flag = Flag::switch(
     "reuse-credentials",
-    "Accept a directory with the credentials of a deleted store. Its clients can then use this one.",
+    "Accept a directory with the credentials of a deleted store. Its clients get access.",
 );
 pub(crate) const DAYS_FLAG: Flag =
     Flag::new("days", "NUMBER", "For how long new credentials are valid. Default: 365.");
@@ -68,6 +68,16 @@ impl Credentials {
     fn of(arguments: &Arguments, store: &str, is_new: bool) -> Result<Self, Failure> {
         let own = arguments.text(CA_FLAG.name).map(|file| in_file(file.as_ref())).transpose()?;
         let mut authorities = own.unwrap_or_default();
+        if !authorities.is_empty() {
+            // The operator has named these authorities, so a notice is enough.
+            let all = block_on(async { calls::list(&client(arguments).await?, "").await })?;
+            if let Some(former) = authorities.iter().find_map(|own| former_owner(&all, own)) {
+                let pb::Store { name, id, .. } = former;
+                notice(&format!(
+                    "--client-ca has the clients of the deleted store {name} (id {id})"
+                ));
+            }
+        }
         let Some(dir) = arguments.text(DIR_FLAG.name) else {
             if [DAYS_FLAG, NAME_FLAG, URLS_FLAG]
                 .iter()
@@ -179,11 +189,7 @@ impl Issuer {
                 format!("the credentials in {dir:?} are revoked: choose a new directory").into()
             );
         }
-        let has_them = |tenant: &&pb::Tenant| {
-            found.as_ref().is_some_and(|found| has_key(authorities_of(tenant), found))
-        };
-        let mut owners = all.tenants.iter().filter(has_them).flat_map(|tenant| &tenant.store);
-        let former = owners.clone().next_back().filter(|_| owners.all(|it| it.state == "deleted"));
+        let former = found.as_ref().and_then(|found| former_owner(all, found));
         #[cfg(feature = "mutants")]
         let former =
             former.filter(|_| !conclave_consensus::NodeMutant::FormerCredentialsReused.is_on());
@@ -212,6 +218,13 @@ impl Issuer {
             None => authority(order.folder.write(&self.servers, &self.subject)?),
         }
     }
+}
+
+/// The deleted store that has an authority, unless a newer store has it too.
+fn former_owner<'a>(all: &'a pb::ListTenantsResponse, of: &pb::Authority) -> Option<&'a pb::Store> {
+    let tenants = all.tenants.iter().filter(|tenant| has_key(authorities_of(tenant), of));
+    let mut owners = tenants.flat_map(|tenant| &tenant.store);
+    owners.clone().next_back().filter(|_| owners.all(|store| store.state == "deleted"))
 }
 
 async fn advertised_urls(client: &Client) -> Result<Vec<String>, Failure> {

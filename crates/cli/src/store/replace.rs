@@ -1,6 +1,7 @@
 //! `conclave store replace`: gives a store the data of a snapshot. `conclave archive rewind` ends
 //! with the same steps.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
@@ -8,8 +9,8 @@ use conclave_api::conclave::v1::tenants_client::TenantsClient;
 use conclave_client::{Client, Error};
 use tonic::Code;
 
-use super::upload::{Upload, warnings};
-use super::{calls, client, shown};
+use super::upload::{Upload, still_standby, warnings};
+use super::{calls, client, credentials, shown};
 use crate::arguments::{Arguments, Flag};
 use crate::connection::block_on;
 use crate::output::{Format, notice};
@@ -93,9 +94,23 @@ pub(crate) fn undo_note(old: u64) -> String {
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, name) = (Format::of(arguments)?, arguments.operands()[0].as_str());
-    let upload = Upload::open(arguments.operands()[1].as_ref(), 0)?;
-    let force = arguments.is_on(FORCE.name);
-    let tenant = block_on(async { with(&client(arguments).await?, name, upload, force).await })?;
+    let (file, force) = (Path::new(&arguments.operands()[1]), arguments.is_on(FORCE.name));
+    let mut upload = Upload::open(file, 0)?;
+    let tenant = block_on(async {
+        let client = client(arguments).await?;
+        // The member asks a running store whether it is a standby. A lost one cannot tell.
+        let may_be_lost = force
+            || credentials::find(&calls::list(&client, "").await?, name)
+                .is_none_or(|tenant| tenant.store.as_ref().is_some_and(|it| it.state != "active"));
+        let is_standby = may_be_lost && upload.keep_standby(file)?;
+        let tenant = with(&client, name, upload, force).await?;
+        if is_standby {
+            notice(&still_standby(name));
+        } else if may_be_lost {
+            notice("the store is open for writes: if it was a standby, stop its source");
+        }
+        Ok(tenant)
+    })?;
     shown::print(tenant, format)
 }
 

@@ -10,7 +10,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::stores_client::StoresClient;
 use conclave_catalog::DEFAULT_NAME;
 use conclave_client::Client;
-use conclave_datadir::{backup_list::Listed, backup_names::STANDBY};
+use conclave_datadir::backup_list::Listed;
 use futures::stream::{self, StreamExt as _};
 use serde::Serialize;
 
@@ -72,18 +72,7 @@ async fn create(
     let path = file.display().to_string();
     let created = async {
         let mut upload = Upload::open(&file, bump_revision)?;
-        let standby = file.with_file_name(STANDBY);
-        if standby.try_exists()? {
-            (upload.source, upload.bump_revision) = (std::fs::read(&standby)?.into(), 0);
-            if upload.source.is_empty() {
-                return Err(format!(
-                    "{} is damaged: to open the store for writes, remove this file",
-                    standby.display()
-                )
-                .into());
-            }
-        }
-        let is_standby = !upload.source.is_empty();
+        let is_standby = upload.keep_standby(&file)?;
         let tenant = upload.send(client, request).await?;
         let name = tenant.store.as_ref().map_or("", |store| &store.name);
         for text in warnings(&tenant)
@@ -132,7 +121,8 @@ pub(crate) fn keep_rules(
     let is_closed = present.cluster.is_some_and(|cluster| cluster.default_closed);
     if domain.take().is_some() | (saved.default_closed == Some(true) && !is_closed) {
         notice(
-            "this cluster has data of its own, so it keeps its domain, and default stays as open as it is",
+            "this cluster has data of its own, so it keeps its domain, and default stays as open \
+             as it is",
         );
     }
     saved.default_closed = saved.default_closed.map(|_| false);
@@ -176,7 +166,15 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         if known.tenants.iter().flat_map(|tenant| &tenant.store).any(is_foreign) {
             keep_rules(&mut cluster, &mut domain, &known, |name| stores.contains_key(name));
         }
+        let was_open = known.cluster.is_none_or(|cluster| !cluster.default_closed);
+        let closes = was_open && cluster.default_closed == Some(true);
         restore_cluster(&clients[0], cluster, domain).await?;
+        if closes {
+            notice(
+                "the store default is now closed, as in the saved cluster: if it has clients here, \
+                 run `conclave store open-default`",
+            );
+        }
         let exists = |name: &str| {
             let mut stores = known.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
             stores.any(|store| store.name == name && store.state == "active")

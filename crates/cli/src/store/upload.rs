@@ -11,6 +11,7 @@ use bytes::Bytes;
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::{stores_client::StoresClient, tenants_client::TenantsClient};
 use conclave_client::Client;
+use conclave_datadir::backup_names::STANDBY;
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use futures::stream::{self, Stream, StreamExt as _};
 use tonic::Request;
@@ -42,8 +43,9 @@ pub(crate) fn warnings(tenant: &pb::Tenant) -> Vec<String> {
 /// The note for a restored standby.
 pub(crate) fn still_standby(name: &str) -> String {
     format!(
-        "it is still a standby: continue with `conclave store create {name} --from=ENDPOINTS`, or \
-         open it with `conclave store promote {name}`"
+        "it is still a standby: `conclave store create {name} --from=ENDPOINTS` copies the later \
+         changes of its source; to keep this data instead, stop any service that runs this \
+         command, and run `conclave store promote {name} --force`"
     )
 }
 
@@ -61,6 +63,23 @@ impl Upload {
     pub(crate) fn open(path: &Path, bump_revision: u64) -> Result<Self, Failure> {
         SnapshotFile::open(path, HashCheck::Required)?;
         Ok(Self { file: Arc::new(File::open(path)?), bump_revision, source: Bytes::new() })
+    }
+
+    /// Keeps the store closed if `file` is the back-up of a standby. Returns whether it is.
+    ///
+    /// # Errors
+    /// Fails if the record beside the back-up cannot be read.
+    pub(super) fn keep_standby(&mut self, file: &Path) -> Result<bool, Failure> {
+        let record = file.with_file_name(STANDBY);
+        if !record.try_exists()? {
+            return Ok(false);
+        }
+        (self.source, self.bump_revision) = (std::fs::read(&record)?.into(), 0);
+        if self.source.is_empty() {
+            let remedy = "to open the store for writes, remove this file";
+            return Err(format!("{} is damaged: {remedy}", record.display()).into());
+        }
+        Ok(true)
     }
 
     /// Sends the snapshot, and waits until the store serves clients.

@@ -160,8 +160,9 @@ pub(super) fn judge(views: &[View], names: &Names, now: u64) -> Vec<Finding> {
             Kind::Lost,
             "All replicas are lost. The settings and credentials stay for 24 hours.",
             "From the archive: `conclave archive rewind URL --store=NAME --at=latest --force`. \
-             From a back-up: `conclave store replace NAME FILE`. To give the store up: `conclave \
-             store purge NAME --force`",
+             From a back-up: `conclave store replace NAME FILE`. If a new store has taken the \
+             name, first delete and purge it. To give the lost store up: `conclave store purge \
+             NAME --force`",
         );
         return case.found;
     }

@@ -85,7 +85,12 @@ impl NodeStores {
         is_forced: bool,
     ) -> Result<(u64, SnapshotFile), StoreError> {
         let (own, snapshot) = read_revision(snapshot).await?;
-        let present = self.old_position(old, is_forced).await?.unwrap_or_default();
+        let Some(present) = self.old_position(old, is_forced).await? else {
+            // Each earlier replacement can have skipped as many revisions since the snapshot.
+            let settings = self.catalog().await.reader.settings(GroupId(old.group));
+            let earlier = settings.and_then(|it| Some(it.origin.as_ref()?.ancestors.len()));
+            return Ok((DISTANCE.unsigned_abs() * (1 + earlier.unwrap_or(0) as u64), snapshot));
+        };
         let opens_standby = present.is_following == Some(true);
         #[cfg(feature = "mutants")]
         let opens_standby =

@@ -126,8 +126,7 @@ impl<'a> Survey<'a> {
     /// an operator replaces or purges it.
     pub(super) fn of_lost(&self, store: &Store) -> Option<StoreFacts> {
         let (catalog, id) = (&self.stores.catalog.get()?.reader, GroupId(store.group));
-        let is_replaced = catalog.named(&store.name).is_some()
-            || catalog.settings(id).is_some_and(|settings| settings.replaced_by != 0);
+        let is_replaced = catalog.settings(id).is_some_and(|settings| settings.replaced_by != 0);
         let mut facts = StoreFacts::default();
         (facts.id, facts.name, facts.is_lost) = (id.0, store.name.clone(), true);
         (conclave_tasks::is_lost(store, &self.nodes) && !is_replaced).then_some(facts)

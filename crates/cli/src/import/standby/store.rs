@@ -58,8 +58,11 @@ impl Store {
         let position = self.client.ask(FollowPositionRequest::default(), call).await;
         let position = position.map_err(|error| Stop::of(TARGET, &error))?;
         if position.revision < known {
-            self.position.replace(position);
-            return Err(Stop::Again("the store has gone back to an earlier revision".to_owned()));
+            return Err(Stop::Final(format!(
+                "the store was rewound: keep this data with `conclave store promote {} --force`, \
+                 or run the same command again to copy the later changes",
+                self.name
+            )));
         }
         self.note(position);
         Ok(self.source())

@@ -21,7 +21,7 @@ use crate::store::{replace, upload::Upload};
 
 pub(crate) const NEW_TIMELINE: Flag = Flag::switch(
     "accept-new-timeline",
-    "With --from: if the source has another past than the store, as after a restore, copy it again.",
+    "With --from: if the source was restored, and so has another past, copy it again.",
 );
 
 /// After a new connection, the command compares the changes of this many revisions. One is not

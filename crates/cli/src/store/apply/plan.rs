@@ -84,7 +84,7 @@ fn check(wanted: &Wanted, all: &pb::ListTenantsResponse) -> Result<(), String> {
     {
         return Err(format!(
             "is deleted: keep its data with `conclave store undelete {0}`, or start empty after \
-             `conclave store purge {0}`",
+             `conclave store purge {0}`; if its replicas are lost, see docs/operations/way-back.md",
             deleted.id
         ));
     }
