@@ -31,7 +31,7 @@ async fn an_emptied_archive_is_reported_and_filled_again() -> Result<()> {
     let operator = Operator::new()?;
     let (trial, [idle, bank]) = start(&operator).await?;
     let run = |words: &str| operator.run(&trial, words);
-    // Without the periodic listing, only the checks of single objects can notice the loss.
+    // This store has no further upload that could notice the loss.
     run("store set tenant --archive-interval=24h")?;
     idle.put("n", "1").await?;
     run("archive copy URL none --store=tenant --at=latest --dry-run")?;

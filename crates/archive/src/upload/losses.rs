@@ -25,6 +25,10 @@ use crate::{
 
 /// The time after which a leader lists the objects from its newest base on again.
 pub(super) fn list_period(policy: &Policy) -> Duration {
+    #[cfg(feature = "mutants")]
+    if conclave_consensus::NodeMutant::UploadContinuesLostObject.is_on() {
+        return Duration::from_secs(6 * 3600);
+    }
     60 * policy.interval.min(Duration::from_secs(60))
 }
 
