@@ -14,14 +14,14 @@ use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
 };
-use conclave_client::Tls;
+use conclave_client::{Tls, plain_channel};
+use conclave_platform::net::TcpStream;
 use conclave_tls::{
     Authority, Client as Dialer, ClientSettings, ClientStream, KeyPair, Protocol, Server,
     ServerSettings, Subject, Trust,
 };
 use hyper_util::rt::TokioIo;
 use tempfile::TempDir;
-use tokio::net::TcpStream;
 use tonic::{
     Code, Request, Status,
     client::Grpc,
@@ -157,7 +157,7 @@ impl Certificates {
 }
 
 async fn dial(dialer: &Dialer, host: &str, port: u16) -> Result<ClientStream<TcpStream>> {
-    let stream = TcpStream::connect((LOOPBACK, port)).await?;
+    let stream = TcpStream::connect(format!("{LOOPBACK}:{port}")).await?;
     stream.set_nodelay(true)?;
     Ok(dialer.connect(stream, host).await?)
 }
@@ -196,7 +196,7 @@ impl Target {
         let endpoint = Endpoint::from_shared(format!("http://{LOOPBACK}:{port}"))?;
         let endpoint = endpoint.connect_timeout(limit).timeout(limit);
         let Some(certificates) = &self.certificates else {
-            return Ok(endpoint.origin(format!("http://{host}:{port}").parse()?).connect_lazy());
+            return Ok(plain_channel(endpoint.origin(format!("http://{host}:{port}").parse()?)));
         };
         let endpoint = endpoint.origin(format!("https://{host}:{port}").parse()?);
         let dialer = Arc::new(certificates.dialer(certificate, &["h2"])?);

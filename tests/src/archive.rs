@@ -1,18 +1,18 @@
 //! Gives a trial an archive, and runs the commands that read it.
 
-use std::{
-    path::PathBuf,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
 use conclave_archive::Time;
 use conclave_runtime::utc;
 use tempfile::TempDir;
-use xtask::server::Process;
+use tokio::time::Instant;
+use xtask::server::system::{self, Child};
 
-use crate::trial::{Setup, Trial, program};
+use crate::{
+    processes,
+    trial::{Setup, Trial, program},
+};
 
 /// Maximum time until the members have uploaded a change.
 const UPLOAD_MAX: Duration = Duration::from_secs(90);
@@ -33,6 +33,7 @@ impl Operator {
     /// # Errors
     /// Errors of the file system.
     pub fn new() -> Result<Self> {
+        processes::prepare();
         let directory = tempfile::tempdir()?;
         std::fs::create_dir(directory.path().join("archive"))?;
         let url = format!("file://{}/archive", directory.path().display());
@@ -76,8 +77,9 @@ impl Operator {
     ///
     /// # Errors
     /// Fails if the command cannot start.
-    pub fn start(&self, trial: &Trial, words: &str) -> Result<Process> {
-        Process::spawn(&mut self.command(trial, words)?)
+    pub fn start(&self, trial: &Trial, words: &str) -> Result<Box<dyn Child>> {
+        let log = std::fs::File::create(self.path("started.log"))?;
+        system::current().spawn(processes::OPERATOR, &mut self.command(trial, words)?, log)
     }
 
     /// Runs `conclave` as `root`, and returns its output. The word `URL` stands for the archive.
@@ -85,8 +87,7 @@ impl Operator {
     /// # Errors
     /// Fails with the command's output if the command fails.
     pub fn run(&self, trial: &Trial, words: &str) -> Result<String> {
-        let mut command = self.command(trial, words)?;
-        let output = tokio::task::block_in_place(|| command.output())?;
+        let output = processes::output(&mut self.command(trial, words)?)?;
         let (said, errors) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
         ensure!(output.status.success(), "conclave {words}: {errors}{said}");
         if !words.starts_with("archive list") {

@@ -10,6 +10,7 @@ pub mod access;
 pub mod archive;
 pub mod decoders;
 pub mod load;
+pub mod processes;
 pub mod proxy;
 pub mod requests;
 pub mod solo;

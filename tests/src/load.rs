@@ -5,7 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -16,13 +16,14 @@ use conclave_api::{
     },
     mvccpb::KeyValue,
 };
+use conclave_client::plain_channel;
 use conclave_consensus::ProposalId;
 use conclave_sim::history::{
     Action, Answer, Ending, History, Key, Seen, key_bytes, key_of, value_bytes, value_of,
 };
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::{task::JoinHandle, time::Instant};
 use tonic::{
     Code, Status,
     transport::{Channel, Endpoint},
@@ -69,7 +70,7 @@ pub fn connect(endpoint: &str) -> Result<Client> {
     let endpoint = Endpoint::from_shared(endpoint.to_owned())?
         .connect_timeout(Duration::from_secs(1))
         .timeout(PATIENCE);
-    Ok(KvClient::new(endpoint.connect_lazy()))
+    Ok(KvClient::new(plain_channel(endpoint)))
 }
 
 impl Load {
@@ -107,7 +108,10 @@ impl Load {
     /// Number of acknowledged writes so far, in the store with the fewest.
     #[must_use]
     pub fn acknowledged(&self) -> u64 {
-        let counts = self.recorders.iter().map(|(_, of)| of.acknowledged.load(Ordering::Relaxed));
+        let counts = self
+            .recorders
+            .iter()
+            .map(|(_, recorder)| recorder.acknowledged.load(Ordering::Relaxed));
         counts.min().unwrap_or(0)
     }
 
@@ -137,7 +141,7 @@ impl Load {
     /// Fails if no such write is acknowledged within `limit`.
     pub async fn next_write(&self, limit: Duration) -> Result<Duration> {
         let began = Instant::now();
-        let times: Vec<u64> = self.recorders.iter().map(|(_, of)| of.now()).collect();
+        let times: Vec<u64> = self.recorders.iter().map(|(_, recorder)| recorder.now()).collect();
         for ((store, recorder), since) in self.recorders.iter().zip(times) {
             while !recorder.has_write(since) {
                 ensure!(began.elapsed() < limit, "{store} acknowledged no write within {limit:?}");
@@ -257,6 +261,11 @@ async fn work(recorder: Arc<Recorder>, client: u32, nodes: Vec<Channel>, seed: u
             };
         }
         recorder.end(operation, result);
+        if !conclave_platform::is_system() {
+            // Work takes no virtual time. Without a pause, one virtual second would take many real
+            // ones.
+            tokio::time::sleep(Duration::from_millis(random.below(160))).await;
+        }
         if failed {
             // After a failure, the client pauses and then uses the next node. Without this pause,
             // there would be too many operations with unknown results.

@@ -10,11 +10,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use conclave_platform::net::TcpStream;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
     sync::watch,
 };
 
@@ -51,7 +51,8 @@ impl Proxies {
         let seen = Arc::new(Mutex::new(BTreeSet::new()));
         let mut ports = Vec::new();
         for (index, target) in targets.iter().copied().enumerate() {
-            let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
+            let listener =
+                conclave_transport::Port::open(([127, 0, 0, 1], 0).into(), false)?.listener;
             ports.push(listener.local_addr()?.port());
             let (cut, seen) = (Arc::clone(&cut), Arc::clone(&seen));
             let certificates = certificates.clone();

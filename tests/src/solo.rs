@@ -4,17 +4,20 @@ use std::{
     fs,
     ops::{Deref, DerefMut},
     path::Path,
-    process::{Command, ExitStatus, Stdio},
-    thread,
-    time::{Duration, Instant},
+    process::{Command, ExitStatus},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_api::etcdserverpb::{PutRequest, RangeRequest};
+use conclave_client::plain_channel;
 use conclave_consensus::Random;
+use conclave_platform::thread;
 use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use xtask::engine::Engine;
+use xtask::server::system;
 use xtask::server::{Cluster, Launch, Ports, Server};
 
 use crate::{
@@ -72,6 +75,7 @@ impl Solo {
     /// # Errors
     /// Fails if the node cannot be started.
     pub fn launch_at(dir: &Path, ports: Ports, flags: &[String]) -> Result<Self> {
+        crate::processes::prepare();
         Ok(Self(Launch::at(&[ports]).dir(dir).flags(flags).spawn()?))
     }
 
@@ -132,7 +136,7 @@ impl Solo {
     /// Fails if the node's address is not a valid URL.
     pub fn channel(&self, limit: Duration) -> Result<Channel> {
         let endpoint = Endpoint::from_shared(self.endpoint())?;
-        Ok(endpoint.timeout(limit).connect_lazy())
+        Ok(plain_channel(endpoint.timeout(limit)))
     }
 
     /// Flags for a second process that uses this node's name and data directory, but listens on
@@ -257,23 +261,11 @@ pub fn refused(
     flags: &[String],
     environment: &[(&str, &str)],
 ) -> Result<Refusal> {
-    let mut child = Command::new(program()?)
-        .args(flags)
-        .env_clear()
-        .envs(environment.iter().copied())
-        .current_dir(directory)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()?;
-    // The test reads the output only after the process has ended. This is safe, because the output
-    // fits into the pipe's buffer.
-    let ended = within_patience(|| Ok(child.try_wait()?));
-    if ended.is_err() {
-        child.kill()?;
-    }
-    let output = child.wait_with_output()?;
-    let text = String::from_utf8_lossy(&output.stderr);
+    let (mut command, log) = (Command::new(program()?), tempfile::NamedTempFile::new()?);
+    command.args(flags).env_clear().envs(environment.iter().copied()).current_dir(directory);
+    let mut child = system::current().spawn("refused", &mut command, log.reopen()?)?;
+    let ended = within_patience(|| Ok(child.ended()));
+    let text = String::from_utf8_lossy(&fs::read(log)?).into_owned();
     let status = ended.with_context(|| format!("it started:\n{text}"))?;
     Refusal::new(status, &text)
 }

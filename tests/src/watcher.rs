@@ -5,11 +5,7 @@
 //! after an error other than `Unavailable` and `Internal`. That client also ends after "no leader".
 //! This client only counts that error, because a failure of nodes can justify it.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_api::errors::EtcdError;
@@ -19,7 +15,7 @@ use conclave_api::etcdserverpb::{
 };
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::{task::JoinHandle, time::Instant};
 use tonic::{Code, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::access::{Login, NAMELESS, Target, is_answer};

@@ -1,4 +1,4 @@
-//! Tests a cluster of real processes that fail under load. After each failure, the history must be
+//! Tests a cluster whose nodes fail under load. After each failure, the history must be
 //! linearizable, all acknowledged writes must still exist, and all members must have the same hash
 //! of their data. The clusters have the [production set-up](conclave_tests::trial), and clients use
 //! both `default` and the named store.
@@ -33,12 +33,7 @@ mod transfers;
 #[path = "cluster/upgrading.rs"]
 mod upgrading;
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::{
@@ -56,6 +51,8 @@ use conclave_tests::{
     watcher::{self, Seen, Watcher},
 };
 use futures::future::try_join_all;
+use testbed::{retry, until};
+use tokio::time::Instant;
 use tonic::{Status, transport::Channel};
 use xtask::{
     engine::Engine,
@@ -127,8 +124,8 @@ fn check_snapshots(trial: &Trial, log: &str) -> Result<()> {
 }
 
 /// Waits until `count` new members have become voters.
-async fn voting(trial: &Trial, count: usize) -> Result<()> {
-    until("the new member votes", || promotions(trial) >= count).await
+async fn voting(trial: &Trial, count: usize) {
+    until("the new member votes", async || promotions(trial) >= count).await
 }
 
 /// The number of learners that have become voters, according to the logs of all nodes.
@@ -150,8 +147,10 @@ fn failover_max(split_votes: u32) -> Duration {
     (3 + 2 * split_votes) * ELECTION
 }
 
-async fn kill_leader(setup: &Setup) -> Result<()> {
-    let mut trial = Trial::start(setup).await?;
+/// In the testbed, a kill also loses the unsynced writes of the log.
+#[testbed::test]
+async fn killed_leader() -> Result<()> {
+    let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let load = start_load(&trial, 1)?;
     pause(1.5).await;
     let leader = trial.leader().await?;
@@ -185,7 +184,7 @@ async fn kill_all(setup: &Setup) -> Result<()> {
         trial.restart_ended()?;
         load.next_write(10 * ELECTION).await?;
     }
-    pause(1.0).await;
+    more_writes(&load, 100).await?;
     trial.check(load).await
 }
 
@@ -238,18 +237,8 @@ fn manifests(state: &Path) -> Result<Vec<Vec<u8>>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_leader() -> Result<()> {
-    kill_leader(&Setup::default()).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn killed_all() -> Result<()> {
     kill_all(&Setup { flags: small_steps(), ..Setup::default() }).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn power_cut_at_the_leader() -> Result<()> {
-    kill_leader(&Setup { volatile: true, flags: small_steps(), ..Setup::default() }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -257,7 +246,7 @@ async fn power_cut_everywhere() -> Result<()> {
     kill_all(&Setup { volatile: true, flags: small_steps(), ..Setup::default() }).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_laggard_needs_a_snapshot() -> Result<()> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let load = start_load(&trial, 3)?;
@@ -272,7 +261,7 @@ async fn a_laggard_needs_a_snapshot() -> Result<()> {
     check_snapshots(&trial, &trial.log_text(away)[before..])
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_leader_paused_for_ten_seconds() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let load = start_load(&trial, 4)?;
@@ -286,7 +275,7 @@ async fn a_leader_paused_for_ten_seconds() -> Result<()> {
     trial.check(load).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn two_links_cut() -> Result<()> {
     let mut trial = Trial::start(&Setup { proxied: true, ..Setup::default() }).await?;
     let load = start_load(&trial, 5)?;
@@ -307,7 +296,7 @@ async fn two_links_cut() -> Result<()> {
 
 /// With the quorum sizes of this test, an election needs all three voters, and a write needs only
 /// one. These sizes apply only to the store `default`, so the clients use this store.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     let flags = ["--elect-quorum=3", "--commit-quorum=1"].map(str::to_owned).to_vec();
     let setup = Setup { engine: Some(Engine::Paxos), flags, nodes: Some(3), ..Setup::default() };
@@ -376,7 +365,7 @@ async fn undisturbed(load: &Load, watchers: &mut [Watcher]) -> Result<()> {
 
 /// Clients must not notice planned work. Some of them wait for the new member, and use it from its
 /// first moment.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_joins_leads_and_is_removed() -> Result<()> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let ports = Ports::free(1)[0];
@@ -403,7 +392,7 @@ async fn a_member_joins_leads_and_is_removed() -> Result<()> {
     let again = asked.member_add(request).await.unwrap_err();
     ensure!(again.message() == "etcdserver: Peer URLs already exists", "{again}");
     let mut joined = trial.join("n5", ports, &format!("{},n5={peer_url}", trial.members())).await?;
-    voting(&trial, 1).await?;
+    voting(&trial, 1).await;
     undisturbed(&load, &mut at_new).await.context("a member has joined")?;
     // The replica that leads the named store moves to the new member.
     trial.wait_for_moves().await?;
@@ -462,7 +451,7 @@ impl Grown {
             others.push(Solo(launch.joining(&name, &members).start()?));
             let voting =
                 || first.log_text().matches("a new member has caught up and votes").count();
-            until("the new member votes", || voting() == at).await?;
+            until("the new member votes", async || voting() == at).await;
             until_introduced(&first).await?;
         }
         let others: [Solo; 2] = others.try_into().expect("two members were added");
@@ -471,29 +460,15 @@ impl Grown {
     }
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
-    let limit = Instant::now() + 20 * ELECTION;
-    while !holds() {
-        ensure!(Instant::now() < limit, "timed out: {what}");
-        pause(0.05).await;
-    }
-    Ok(())
-}
-
 /// Waits until a node knows the names of all members. The node treats a member without a name as
 /// not started.
 async fn until_introduced(node: &Solo) -> Result<()> {
     let mut asked = ClusterClient::new(node.channel(10 * ELECTION)?);
-    let limit = Instant::now() + 20 * ELECTION;
-    loop {
-        let listed =
-            asked.member_list(MemberListRequest { linearizable: true }).await?.into_inner();
-        if listed.members.iter().all(|member| !member.name.is_empty()) {
-            return Ok(());
-        }
-        ensure!(Instant::now() < limit, "a member has no name: {listed:?}");
-        pause(0.05).await;
-    }
+    until("each member has a name", async || {
+        let listed = asked.member_list(MemberListRequest { linearizable: true }).await?;
+        Ok(listed.get_ref().members.iter().all(|member| !member.name.is_empty()))
+    })
+    .await
 }
 
 /// Whether the error is `MemberNotEnoughStarted`. A node refuses a membership change with this
@@ -504,13 +479,8 @@ fn is_not_started(refused: &Status) -> bool {
 
 /// Waits until a node can serve reads. Then checks that the node has all written keys.
 async fn keeps(client: &mut Client, written: &Written) -> Result<()> {
-    let limit = Instant::now() + 20 * ELECTION;
-    while let Err(status) =
-        client.range(RangeRequest { key: "any".into(), ..RangeRequest::default() }).await
-    {
-        ensure!(Instant::now() < limit, "the node does not serve: {status}");
-        pause(0.1).await;
-    }
+    let read = RangeRequest { key: "any".into(), ..RangeRequest::default() };
+    retry("the node serves", async || client.range(read.clone()).await).await;
     written.check(client).await
 }
 
@@ -531,7 +501,7 @@ async fn keeps_stores(trial: &Trial, at: Ports, written: &[Written]) -> Result<(
 
 const REPLACED: &str = "has another data directory than before";
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_lone_founder_that_lost_its_disk_does_not_begin_anew() -> Result<()> {
     let Grown { nodes: [mut first, second, third], _directories } = Grown::start().await?;
     let written = Written::keys(&mut first.client()?, 200).await?;
@@ -594,7 +564,7 @@ fn founding(ports: &[Ports]) -> String {
     ports.iter().enumerate().map(member).collect::<Vec<_>>().join(",")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn two_of_three_founders_begin_whenever_they_start() -> Result<()> {
     let engine = engine()?;
     for apart in [0.0, 0.3, 1.0] {
@@ -603,7 +573,7 @@ async fn two_of_three_founders_begin_whenever_they_start() -> Result<()> {
         // The first node does not run, and this listener takes its peer port. The listener accepts
         // connections, but never answers. So the other two nodes spend much time waiting for an
         // answer, and rarely ask each other.
-        let _silent = std::net::TcpListener::bind(("127.0.0.1", ports[0].peer))?;
+        let _silent = testbed::listen(ports[0].peer);
         let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
         let mut second = Solo::found(directories[0].path(), "n2", ports[1], &members, engine)?;
         pause(apart).await;
@@ -616,7 +586,7 @@ async fn two_of_three_founders_begin_whenever_they_start() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_was_away_while_all_others_changed_comes_back() -> Result<()> {
     let flags = vec!["--strict-reconfig-check=false".to_owned()];
     let mut trial = Trial::start(&Setup { flags, ..Setup::default() }).await?;
@@ -634,7 +604,7 @@ async fn a_member_that_was_away_while_all_others_changed_comes_back() -> Result<
         asked.member_add(request).await?;
         members = format!("{members},{name}={}", trial.peer_url(ports));
         joined.push(trial.join(name, ports, &members).await?);
-        voting(&trial, joined.len()).await?;
+        voting(&trial, joined.len()).await;
     }
     let new = joined[0].ports();
     let mut asked = ClusterClient::new(trial.target_at(new, DEFAULT).channel(10 * ELECTION)?);
@@ -647,8 +617,10 @@ async fn a_member_that_was_away_while_all_others_changed_comes_back() -> Result<
         }
     }
     for node in trial.nodes().filter(|node| *node != away) {
-        until("the removed member stops", || trial.cluster.servers_mut()[node].ended().is_some())
-            .await?;
+        until("the removed member stops", async || {
+            trial.cluster.servers_mut()[node].ended().is_some()
+        })
+        .await;
     }
     let written = fill_stores(&trial, new, 50).await?;
     trial.cluster.servers_mut()[away].restart()?;
@@ -698,7 +670,7 @@ fn start_watchers(trial: &Trial, store: &str) -> Result<Vec<Watcher>> {
     (0..targets.len()).map(from).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn watches_go_on_over_a_snapshot() -> Result<()> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let load = start_load(&trial, 9)?;

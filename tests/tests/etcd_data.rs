@@ -300,15 +300,7 @@ async fn etcd_continues_with_a_snapshot_of_conclave() -> Result<()> {
 /// Logs in as soon as the server answers.
 async fn login(ports: Ports) -> Result<Root> {
     let endpoint = format!("http://127.0.0.1:{}", ports.client);
-    let begun = std::time::Instant::now();
-    loop {
-        match Root::login(&endpoint).await {
-            Err(_) if begun.elapsed() < PATIENCE => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-            outcome => return outcome,
-        }
-    }
+    Ok(testbed::retry("a login", async || Root::login(&endpoint).await).await)
 }
 
 /// Starts etcd without waiting for it. The member has the name that `etcdutl` uses by default.

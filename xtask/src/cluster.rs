@@ -1,4 +1,4 @@
-//! `cargo xtask cluster`: runs fault scenarios on real processes. Also runs clients from other
+//! `cargo xtask cluster`: runs fault scenarios on whole clusters. Also runs clients from other
 //! projects.
 //!
 //! The fault scenarios are in the test target `cluster` of the package `tests`. The clients are in
@@ -43,7 +43,7 @@ pub(crate) fn run(args: &Args, node: &Path) -> Result<()> {
     let wanted = args.scenario.as_deref().unwrap_or_default();
     if wanted == CLIENT {
         let mut test = command::cargo(["test", "--workspace", "--test", "client", "--"]);
-        test.args(["--include-ignored", "--test-threads=1"]);
+        test.args(["--include-ignored", "--test-threads=1"]).env("CONCLAVE_REAL_TIME", "1");
         return command::run_within(test.env("CONCLAVE_BIN", node), LIMIT);
     }
     let is_wanted = |client: &&Client| {
@@ -79,7 +79,7 @@ fn run_faults(faults: &[String], node: &Path, wanted: Option<Engine>) -> Result<
     // measures time. The two engines can run in parallel, because together they need less than two
     // CPU cores.
     let mut scenarios = Engine::ALL.into_iter().filter_map(|engine| {
-        let its = faults.iter().zip(turns(wanted)).filter(|(_, of)| *of == engine);
+        let its = faults.iter().zip(turns(wanted)).filter(|(_, turn)| *turn == engine);
         let its: Vec<&String> = its.map(|(name, _)| name).collect();
         let mut test = test_target();
         test.args(["--", "--exact", "--test-threads=1", "--nocapture"]).args(&its);

@@ -34,6 +34,7 @@ mod tidy;
 mod transactions;
 mod up;
 mod upgrade;
+mod whole;
 
 use std::process::ExitCode;
 

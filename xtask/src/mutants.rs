@@ -9,7 +9,7 @@
 //! and the state machine run on both engines, because each engine uses these parts differently.
 //! The mutants of transactions across stores run once, because each store has a random engine.
 //!
-//! The simulator does not run the operators' commands. Tests with real processes detect their bugs.
+//! The bugs of the operators' commands each have a test that must fail.
 
 use std::path::Path;
 use std::process::Command;
@@ -136,7 +136,9 @@ fn of_the_node(args: &Args) -> Result<(u32, u32)> {
         ensure!(tests.output()?.status.success(), "{test} fails without a mutant");
         let output = tests.env("CONCLAVE_MUTANT", name).output()?;
         let said = String::from_utf8_lossy(&output.stdout);
-        match said.lines().find_map(|line| line.strip_prefix("Error: ")) {
+        let is_verdict =
+            |line: &&str| line.starts_with("Error: ") || line.starts_with("not within");
+        match said.lines().find(is_verdict) {
             Some(error) if !output.status.success() => {
                 caught += 1;
                 println!("node  {name:<46} caught by {test}\n{:<52} {error:.150}", "");

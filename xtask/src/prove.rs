@@ -3,6 +3,7 @@
 
 use std::num::NonZeroUsize;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use xtask::{command, engine::Engine, postgres};
@@ -28,6 +29,8 @@ const GUARDED_STORES: u64 = 25_000;
 const POWER_CUT_ROUNDS: u32 = 10;
 /// The duration of a full run of all scenarios together.
 const SOAK_MINUTES: u64 = 60;
+/// The duration of a full run of the random operator.
+const WHOLE_MINUTES: u32 = 60;
 
 /// Bounds for the explorer, which runs a few replicas and tries every order of events. Each line is
 /// a separate run. Without `--states-max`, the explorer visits every state within the bounds.
@@ -178,6 +181,14 @@ pub(crate) enum Proof {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
+    /// Run whole nodes and a random operator in virtual time, on all cores.
+    Whole {
+        /// Minutes to run.
+        #[arg(long, default_value_t = WHOLE_MINUTES)]
+        minutes: u32,
+        #[command(flatten)]
+        seeds: Seeds,
+    },
     /// Run etcd's Go client, kube-apiserver and Patroni through kills, restarts, drains and a new
     /// member, and run the pods of the Helm chart. Installs missing programs in the target folder.
     Real {
@@ -222,6 +233,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Users => users(),
         Proof::Upgrade => upgrade::run(),
         Proof::Soak { minutes, seed } => soak(*minutes, *seed),
+        Proof::Whole { minutes, seeds } => whole(*minutes, *seeds),
         Proof::Real { test, engine } => real::run(test.as_deref(), *engine),
         Proof::ReleasedPrograms => released::programs::run(),
         Proof::Semver => released::semver(),
@@ -243,6 +255,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
             }
             upgrade::run()?;
             soak(SOAK_MINUTES, seeds.first_seed)?;
+            whole(WHOLE_MINUTES, *seeds)?;
             real::run(None, Engine::Raft)?;
             mutants::run(&mutants::Args::default())?;
             stores(STORES_HOURS, *seeds)?;
@@ -263,7 +276,7 @@ fn simulate(hours: u64, engine: Engine, seeds: Seeds, args: &[String]) -> Result
     let wanted =
         ["--once", "--brief", "--hours", &hours, "--threads", &threads, "--engine", engine.name()];
     let args = wanted.into_iter().map(str::to_owned).chain(args.iter().cloned()).collect();
-    sim::run(&sim::Args { seeds: seeds.take(u64::MAX), args })
+    sim::run(&sim::Args { seeds: seeds.take(u64::MAX), args, whole: false, rounds: None })
 }
 
 fn stores(hours: u64, seeds: Seeds) -> Result<()> {
@@ -316,6 +329,10 @@ fn scenarios(rounds: u32, scenario: Option<&str>, engine: Option<Engine>) -> Res
 fn tests(proof: &str, variables: &[(&str, &str)]) -> Result<()> {
     let mut tests = proofs::tests(proof, "")?.into_iter();
     tests.try_for_each(|mut test| command::run(test.envs(variables.iter().copied())))
+}
+
+fn whole(minutes: u32, seeds: Seeds) -> Result<()> {
+    crate::whole::run(seeds.first_seed..u64::MAX, None, minutes * Duration::from_secs(60))
 }
 
 fn soak(minutes: u64, seed: u64) -> Result<()> {

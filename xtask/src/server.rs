@@ -6,16 +6,15 @@
 
 mod launch;
 mod ports;
+pub mod system;
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 pub use self::{launch::Launch, ports::Ports};
@@ -60,7 +59,7 @@ pub struct Server {
     endpoint: String,
     data_dir: PathBuf,
     command: Command,
-    child: Process,
+    child: Box<dyn system::Child>,
     ended: Option<ExitStatus>,
 }
 
@@ -72,7 +71,7 @@ impl Server {
 
     /// The process id.
     pub fn pid(&self) -> u32 {
-        self.child.0.id()
+        self.child.pid()
     }
 
     /// The ports.
@@ -110,7 +109,7 @@ impl Server {
     /// The exit status of the process, or `None` if the process still runs.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
-            self.ended = self.child.0.try_wait().ok().flatten();
+            self.ended = self.child.ended();
         }
         self.ended
     }
@@ -128,8 +127,7 @@ impl Server {
     /// If the system does not accept the signal.
     pub fn kill(&mut self) -> Result<()> {
         if self.ended().is_none() {
-            self.child.0.kill()?;
-            self.ended = Some(self.child.0.wait()?);
+            self.ended = Some(self.child.kill()?);
         }
         Ok(())
     }
@@ -137,7 +135,7 @@ impl Server {
     /// Asks the process to end (SIGTERM), without waiting for it.
     pub fn terminate(&self) {
         if self.ended.is_none() {
-            command::terminate(&self.child.0);
+            let _ = self.child.signal(Signal::TERM);
         }
     }
 
@@ -146,7 +144,7 @@ impl Server {
     /// # Errors
     /// If the system does not accept the signal.
     pub fn pause(&self) -> Result<()> {
-        command::pause(&self.child.0)
+        self.child.signal(Signal::STOP)
     }
 
     /// Resumes a paused process.
@@ -154,7 +152,7 @@ impl Server {
     /// # Errors
     /// If the system does not accept the signal.
     pub fn resume(&self) -> Result<()> {
-        command::signal(&self.child.0, rustix::process::Signal::CONT)
+        self.child.signal(Signal::CONT)
     }
 
     /// Changes the soft limit of open files while the process runs, and returns the previous limit.
@@ -164,7 +162,8 @@ impl Server {
     #[cfg(target_os = "linux")]
     pub fn limit_open_files(&self, soft: u64) -> Result<u64> {
         use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
-        let pid = rustix::process::Pid::from_child(&self.child.0);
+        let pid =
+            rustix::process::Pid::from_raw(self.pid().try_into()?).context("no process id")?;
         let maximum = getrlimit(Resource::Nofile).maximum;
         let before = prlimit(Some(pid), Resource::Nofile, Rlimit { current: Some(soft), maximum })?;
         before.current.context("there was no limit")
@@ -175,11 +174,6 @@ impl Server {
         self.command.arg(flag);
     }
 
-    /// Sets an environment variable for later starts.
-    pub fn add_variable(&mut self, name: &str, value: &Path) {
-        self.command.env(name, value);
-    }
-
     /// Restarts an ended process with the same flags and data.
     ///
     /// # Errors
@@ -188,10 +182,15 @@ impl Server {
         if self.ended().is_none() {
             bail!("{} still runs", self.name);
         }
-        self.child = Process::spawn(&mut self.command)?;
+        self.child = spawn(&self.name, &mut self.command, &self.data_dir)?;
         self.ended = None;
         Ok(())
     }
+}
+
+fn spawn(name: &str, command: &mut Command, data_dir: &Path) -> Result<Box<dyn system::Child>> {
+    let log = fs::File::options().create(true).append(true).open(data_dir.with_extension("log"))?;
+    system::current().spawn(name, command, log)
 }
 
 /// Servers that form one cluster.
@@ -241,7 +240,7 @@ impl Cluster {
     /// If a server ends, if the servers are not ready within `limit`, or if this process is
     /// interrupted. In the first case, the message contains the last lines of the server's log.
     pub fn wait_ready(&mut self, limit: Duration) -> Result<()> {
-        let started = Instant::now();
+        let started = system::current().now();
         loop {
             self.check_alive()?;
             let waiting: Vec<&str> =
@@ -249,13 +248,13 @@ impl Cluster {
             if waiting.is_empty() {
                 return Ok(());
             }
-            if started.elapsed() > limit {
+            if system::current().now() - started > limit {
                 bail!("not ready after {} s: {}", limit.as_secs(), waiting.join(", "));
             }
             if command::interrupted() {
                 bail!("interrupted");
             }
-            thread::sleep(POLL);
+            system::current().sleep(POLL);
         }
     }
 
@@ -298,12 +297,12 @@ impl Cluster {
     /// If a server had to be killed. The message names the server.
     pub fn stop(mut self) -> Result<()> {
         self.servers.iter().for_each(Server::terminate);
-        let started = Instant::now();
-        while started.elapsed() < GRACE {
+        let started = system::current().now();
+        while system::current().now() - started < GRACE {
             if self.servers.iter_mut().all(|s| s.ended().is_some()) {
                 return Ok(());
             }
-            thread::sleep(POLL);
+            system::current().sleep(POLL);
         }
         let late: Vec<String> =
             self.servers.iter_mut().filter(|s| s.ended.is_none()).map(|s| s.name.clone()).collect();
@@ -316,14 +315,9 @@ impl Cluster {
 /// # Errors
 /// If the server does not answer within a second, or if the status code is not 200.
 pub fn http_get(port: u16, path: &str) -> Result<String> {
-    let limit = Duration::from_secs(1);
-    let mut stream = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), limit)?;
-    stream.set_read_timeout(Some(limit))?;
-    stream.set_write_timeout(Some(limit))?;
     // The request uses HTTP/1.0, so that the server does not split the body into chunks.
-    write!(stream, "GET {path} HTTP/1.0\r\nHost: 127.0.0.1:{port}\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
+    let request = format!("GET {path} HTTP/1.0\r\nHost: 127.0.0.1:{port}\r\n\r\n");
+    let answer = system::current().exchange(port, &request, Duration::from_secs(1))?;
     ensure!(answer.split(' ').nth(1) == Some("200"), "{path} was answered with {answer}");
     Ok(answer.split_once("\r\n\r\n").context("no end of the head")?.1.to_owned())
 }

@@ -10,7 +10,7 @@
 //! - [`rules`]: the numbered rules of the protocols name existing tests;
 //! - [`sources`]: files have no unfinished code, no tests that are ignored without a stated reason,
 //!   no paths that exist only on one machine, and no comments that are too wide. The console never
-//!   interprets text as HTML. Only one crate has unsafe code;
+//!   interprets text as HTML. Only two crates have unsafe code;
 //! - [`test_features`]: `cargo build` enables no feature that is meant for tests;
 //! - [`twice`]: xtask and the node use the same features of each shared dependency, so that cargo
 //!   compiles this dependency only once.

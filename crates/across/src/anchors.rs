@@ -16,6 +16,7 @@ use conclave_commit::{
     twopc::{CoordinatorConfig, ParticipantId, Transaction, TxnId},
 };
 use conclave_kv::across::Branch;
+use conclave_platform::task::spawn;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::time::sleep;
@@ -93,7 +94,7 @@ impl Anchors {
     pub(crate) fn find_or_start(self: &Arc<Self>, id: u64) -> Arc<Anchor> {
         let mut running = self.running.lock();
         let anchor = running.entry(id).or_insert_with(|| {
-            tokio::spawn(end_when_idle(Arc::downgrade(self), id, self.route.config.idle_max));
+            spawn(end_when_idle(Arc::downgrade(self), id, self.route.config.idle_max));
             let log = Arc::new(self.store(id));
             let manager = TransactionManager::start_with(log, self.options(), Arc::new(Branch));
             Arc::new(Anchor {

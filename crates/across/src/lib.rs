@@ -17,6 +17,7 @@
 //! on chance. Each `select!` in this crate is `biased`, and no hash map has a random seed.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod anchors;
 mod answers;

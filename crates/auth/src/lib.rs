@@ -5,6 +5,7 @@
 //! randomness or much processor time.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod credentials;
 mod passwords;

@@ -173,7 +173,7 @@ mod tests {
         passwords.hash("u", "x".repeat(72)).await.unwrap();
     }
 
-    #[tokio::test]
+    #[testbed::test]
     async fn at_most_half_of_the_cores_hash_passwords() {
         let (passwords, running) = (Arc::new(Passwords::new(4)), Arc::new(AtomicUsize::new(0)));
         let limit = (cores() / 2).max(1);
@@ -181,7 +181,7 @@ mod tests {
             let running = running.clone();
             passwords.run(0, move || {
                 let now = running.fetch_add(1, SeqCst) + 1;
-                std::thread::sleep(Duration::from_millis(5));
+                conclave_platform::thread::sleep(Duration::from_millis(5));
                 running.fetch_sub(1, SeqCst);
                 now
             })

@@ -91,14 +91,14 @@ mod tests {
         SignedTokens::new(Arc::new(Jwt::new(settings).unwrap()), store)
     }
 
-    #[test]
-    fn a_cached_token_expires() {
+    #[testbed::test]
+    async fn a_cached_token_expires() {
         let tokens = tokens(Duration::from_secs(1));
         let token = tokens.issue("ann", 7).unwrap();
         assert!(tokens.claims(token.as_bytes()).is_some());
         assert_eq!(tokens.verified.lock().len(), 1);
         while tokens.claims(token.as_bytes()).is_some() {
-            std::thread::sleep(Duration::from_millis(20));
+            conclave_platform::thread::sleep(Duration::from_millis(20));
         }
         assert!(tokens.jwt.verify(token.as_bytes()).is_none(), "it is really over");
     }

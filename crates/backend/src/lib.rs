@@ -6,6 +6,7 @@
 //! without consensus.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod awaited;
 mod change;

@@ -4,12 +4,13 @@ use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
-use std::{sync::Arc, thread};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use conclave_archive::{Bucket, BucketError, Listed, Time};
+use conclave_platform::{clock, thread};
 use tempfile::NamedTempFile;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
@@ -48,7 +49,7 @@ impl Directory {
             let turn = Arc::clone(&self.threads).acquire_owned().await;
             let (done, result) = oneshot::channel();
             let run = move || drop((done.send(work(&root, &path)), turn));
-            thread::Builder::new().name("archive-file".to_owned()).spawn(run)?;
+            thread::spawn("archive-file", run)?;
             result.await.map_err(io::Error::other)?
         };
         let result = timeout(TIMEOUT, run).await.unwrap_or_else(|late| Err(late.into()));
@@ -71,6 +72,8 @@ fn contents(folder: &Path) -> io::Result<Vec<(String, Metadata)>> {
         let name = entry.file_name().into_string().ok().filter(|name| name != STAGING);
         found.extend(name.zip(if_present(entry.metadata())?));
     }
+    // A bucket lists by name. The order of a directory differs between file systems.
+    found.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
     Ok(found)
 }
 
@@ -88,13 +91,14 @@ fn create(root: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let (staging, folder) = (root.join(STAGING), path.parent().unwrap_or(root));
     make_folder(&staging)?;
     for (name, file) in contents(&staging)? {
-        if file.modified()?.elapsed().is_ok_and(|age| age > ABANDONED_AFTER) {
+        if clock::since(file.modified()?).is_some_and(|age| age > ABANDONED_AFTER) {
             let _ = fs::remove_file(staging.join(name));
         }
     }
     // The file has the mode 0600. The library's errors would name it, but its name is random.
     let file = NamedTempFile::new_in(staging).map_err(|error| error.kind())?;
     file.as_file().write_all(bytes)?;
+    clock::date_file(file.path())?;
     file.as_file().sync_all()?;
     make_folder(folder)?;
     match file.persist_noclobber(path) {

@@ -8,32 +8,28 @@
 //! line is wrong.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-mod advice;
-mod archive;
-mod arguments;
 mod check;
-mod connection;
-mod import;
-mod members;
 mod node;
-mod output;
 mod snapshot;
 mod status;
 mod store;
 mod top;
 mod txn;
-mod uploads;
 
 use std::error::Error;
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Run, advice,
+    arguments::{Arguments, UsageError},
+    output::{first_cause, notice, print},
+    store::credentials,
+};
 use conclave_datadir::restorer::Restorer;
-
-use arguments::{Arguments, Flag, UsageError};
-use output::{first_cause, notice, print};
 
 /// All commands, in the order of the help text.
 const COMMANDS: &[Command] = &[
@@ -43,33 +39,33 @@ const COMMANDS: &[Command] = &[
     snapshot::SAVE,
     snapshot::STATUS,
     snapshot::RESTORE,
-    import::COMMAND,
+    conclave_import::COMMAND,
     store::CREATE,
     store::LIST,
     top::STORES,
     store::SHOW,
     store::SET,
     store::apply::COMMAND,
-    store::credentials::LIST,
-    store::credentials::ROTATE,
-    store::credentials::REVOKE,
-    store::credentials::RELEASE,
-    import::PROMOTE,
+    credentials::LIST,
+    credentials::ROTATE,
+    credentials::REVOKE,
+    credentials::RELEASE,
+    conclave_import::PROMOTE,
     store::DELETE,
     store::UNDELETE,
     store::PURGE,
     store::DOMAIN,
     store::CLOSE_DEFAULT,
     store::OPEN_DEFAULT,
-    store::replace::COMMAND,
-    store::RESTORE,
-    archive::LIST,
-    archive::VERIFY,
-    archive::EXPORT,
-    archive::COPY,
-    archive::REWIND,
-    archive::RESTORE,
-    archive::ERASE,
+    conclave_admin::store::replace::COMMAND,
+    conclave_admin::store::restore::COMMAND,
+    conclave_restore::LIST,
+    conclave_restore::VERIFY,
+    conclave_restore::EXPORT,
+    conclave_restore::COPY,
+    conclave_restore::REWIND,
+    conclave_restore::RESTORE,
+    conclave_restore::ERASE,
     node::LIST,
     node::DRAIN,
     node::UNDRAIN,
@@ -79,30 +75,6 @@ const COMMANDS: &[Command] = &[
     node::RESUME,
     txn::LIST,
 ];
-
-struct Command {
-    /// The name of the command: one or two words, such as `status` or `snapshot save`.
-    name: &'static str,
-    /// The names of the command's operands, such as `FILE`. All of them are required.
-    operands: &'static [&'static str],
-    /// One line for the help text.
-    summary: &'static str,
-    /// Whether the command has the flags for a connection to a cluster.
-    connects: bool,
-    /// The flags that only this command has.
-    flags: &'static [Flag],
-    run: Run,
-}
-
-/// The function that runs a command.
-enum Run {
-    Plain(fn(&Arguments) -> Result<ExitCode, Failure>),
-    /// The command creates a data directory, so it needs the node's [`Restorer`].
-    WithRestorer(fn(&Arguments, &dyn Restorer) -> Result<ExitCode, Failure>),
-}
-
-/// Why a command failed. For a [`UsageError`], the exit code is 2.
-type Failure = Box<dyn Error + Send + Sync>;
 
 /// Runs a command if the first argument names one. Returns `None` if the arguments are for a node.
 pub fn run(
@@ -161,55 +133,6 @@ pub fn list() -> String {
         let _ = writeln!(text, "  {}\n    {}", command.usage(), command.summary);
     }
     text
-}
-
-impl Command {
-    /// The name and the operands.
-    fn usage(&self) -> String {
-        [&[self.name][..], self.operands].concat().join(" ")
-    }
-
-    /// The flags that several commands have, in groups with a title. Environment variables can also
-    /// set these flags.
-    fn common_flags(&self) -> [(&'static str, &'static [Flag]); 4] {
-        let connection = if self.connects { connection::FLAGS } else { &[] };
-        // These commands always connect to the store `default`, whose users administer the cluster.
-        let administers = ["store ", "node ", "txn ", "top", "archive "]
-            .iter()
-            .any(|group| self.name.starts_with(group));
-        let uses_store = self.connects && !administers;
-        let store = if uses_store { connection::STORE_FLAGS } else { &[] };
-        let copies = [import::COMMAND.name, import::PROMOTE.name, store::CREATE.name];
-        let source = if copies.contains(&self.name) { import::SOURCE_FLAGS } else { &[] };
-        [
-            ("Output", output::FLAGS),
-            ("Connection", connection),
-            ("Store", store),
-            ("Source", source),
-        ]
-    }
-
-    fn all_flags(&self) -> impl Iterator<Item = &'static Flag> {
-        self.flags.iter().chain(self.common_flags().into_iter().flat_map(|(_, flags)| flags))
-    }
-
-    fn help(&self) -> String {
-        let mut text = format!("{}\n\nUsage: conclave {} [flags]\n", self.summary, self.usage());
-        for (title, flags) in [("Flags", self.flags)].into_iter().chain(self.common_flags()) {
-            if flags.is_empty() {
-                continue;
-            }
-            let _ = write!(text, "\n{title}:\n");
-            for flag in flags {
-                let _ = writeln!(text, "  {}\n    {}", flag.usage(), flag.help);
-            }
-        }
-        text.push_str(
-            "\nAs for etcdctl, variables set the flags for output and connection: \
-             ETCDCTL_ENDPOINTS sets --endpoints.\n",
-        );
-        text
-    }
 }
 
 /// Shows an error and its first cause as one line on standard error.

@@ -2,17 +2,18 @@
 
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    advice::with_connection,
+    arguments::{Arguments, Flag, UsageError},
+    connection::block_on,
+    output::{Format, notice, table},
+    store::client,
+};
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::nodes_client::NodesClient;
 use conclave_catalog::WEIGHT_MAX;
 use serde::Serialize;
-
-use super::advice::with_connection;
-use super::arguments::{Arguments, Flag, UsageError};
-use super::connection::block_on;
-use super::output::{Format, notice, table};
-use super::store::client;
-use super::{Command, Failure, Run};
 
 const WEIGHT: &str = "weight";
 const ZONE: &str = "zone";

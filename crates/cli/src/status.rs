@@ -2,6 +2,14 @@
 
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    advice::with_connection,
+    arguments::Arguments,
+    connection::{Connection, block_on},
+    members::{self, MEMBER_TIMEOUT, Member},
+    output::{Format, bytes, table},
+};
 use conclave_api::conclave::v1 as pb;
 use conclave_api::grpc::health::v1::{HealthCheckRequest, health_client::HealthClient};
 use conclave_client::Error;
@@ -9,13 +17,7 @@ use conclave_console::problems::{CRITICAL, MEMBER, is_slow_disk, problems, sente
 use futures::future::{join_all, try_join3};
 use serde::Serialize;
 
-use super::advice::with_connection;
-use super::arguments::Arguments;
-use super::connection::{Connection, block_on};
-use super::members::{self, MEMBER_TIMEOUT, Member};
-use super::output::{Format, bytes, table};
-use super::top::{fleet, shown};
-use super::{Command, Failure, Run};
+use crate::top::{fleet, shown};
 
 pub(super) const COMMAND: Command = Command {
     name: "status",
@@ -84,9 +86,9 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
     })?;
     let problems = problems(&found.members.iter().map(judged).collect::<Vec<_>>());
-    let problems = problems
-        .into_iter()
-        .map(|of| Problem::of_members(&of.severity, of.what, remedy(&of.remedy, arguments)));
+    let problems = problems.into_iter().map(|found| {
+        Problem::of_members(&found.severity, found.what, remedy(&found.remedy, arguments))
+    });
     let mut problems: Vec<_> = several_clusters(&clusters).into_iter().chain(problems).collect();
     let (mut checked_stores, mut unknown_stores) = (None, 0);
     let (mut archived_stores, mut archive_lag_seconds) = (0, 0);
@@ -97,17 +99,18 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             (checked_stores, unknown_stores) = (Some(fleet.checked_count), fleet.unknown_count);
             // A named store describes its problem better than the members do.
             for (kind, words) in SHOWN_BY_MEMBERS {
-                if fleet.checked_count == 1 && fleet.problems.iter().any(|of| of.kind == kind) {
-                    problems.retain(|of| !of.what.contains(words));
+                if fleet.checked_count == 1 && fleet.problems.iter().any(|found| found.kind == kind)
+                {
+                    problems.retain(|found| !found.what.contains(words));
                 }
             }
-            let new = fleet.problems.into_iter().filter(|of| of.kind != MEMBER);
-            problems.extend(new.map(|of| Problem {
-                what: sentence(&of, usize::MAX),
-                remedy: with_connection(&of.remedy, arguments),
-                kind: of.kind,
-                severity: of.severity,
-                stores: of.stores,
+            let new = fleet.problems.into_iter().filter(|found| found.kind != MEMBER);
+            problems.extend(new.map(|found| Problem {
+                what: sentence(&found, usize::MAX),
+                remedy: with_connection(&found.remedy, arguments),
+                kind: found.kind,
+                severity: found.severity,
+                stores: found.stores,
             }));
         }
         Err(error) if problems.is_empty() => problems.push(Problem::of_members(
@@ -119,7 +122,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     problems.sort_by_key(|problem| problem.severity != CRITICAL);
     let (notes, problems): (Vec<Problem>, Vec<Problem>) =
-        problems.into_iter().partition(|of| is_slow_disk(&of.kind, &of.what));
+        problems.into_iter().partition(|problem| is_slow_disk(&problem.kind, &problem.what));
     let report = Report {
         well: problems.is_empty(),
         problems,
@@ -237,8 +240,9 @@ impl Report {
             let filled = |cell: Cell| cell(member).filter(|text| !text.is_empty());
             COLUMNS.map(|(_, cell)| filled(cell).unwrap_or_else(|| "-".to_owned()))
         }));
-        let is_conclave =
-            |of: &Member| of.state.as_ref().is_some_and(|of| of.feature_level.is_some());
+        let is_conclave = |member: &Member| {
+            member.state.as_ref().is_some_and(|state| state.feature_level.is_some())
+        };
         let stores = match (self.checked_stores, self.unknown_stores) {
             (None, _) if self.members.iter().any(is_conclave) => {
                 "\nThe health of the stores was not checked: no member has reported it.\n"

@@ -1,45 +1,31 @@
 //! `conclave store`: creates, lists, changes and deletes the stores of a cluster.
 
 pub(crate) mod apply;
-pub(crate) mod calls;
-pub(crate) mod credentials;
-pub(crate) mod replace;
-pub(crate) mod restore;
-pub(crate) mod settings;
-pub(crate) mod shown;
-pub(crate) mod upload;
 
 use std::process::ExitCode;
-use std::time::Duration;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::{Arguments, Flag, UsageError},
+    connection::block_on,
+    output::{Format, notice, print},
+    store::{
+        BUMP, BUMP_FLAG, calls, client, credentials,
+        settings::{
+            self, ARCHIVE, ARCHIVE_INTERVAL, ARCHIVE_KEEP, CLIENTS, COMPACTION, CONNECTIONS, QUOTA,
+            REPLICAS, WATCHES, WEIGHT,
+        },
+        shown,
+        upload::{self, Upload},
+    },
+};
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::stores_client::StoresClient;
 use conclave_catalog::DEFAULT_NAME;
-use conclave_client::Client;
 
-pub(super) use self::restore::COMMAND as RESTORE;
-use self::settings::{
-    ARCHIVE, ARCHIVE_INTERVAL, ARCHIVE_KEEP, CLIENTS, COMPACTION, CONNECTIONS, QUOTA, REPLICAS,
-    WATCHES, WEIGHT,
-};
-use self::upload::Upload;
-use super::arguments::{Arguments, Flag, UsageError};
-use super::connection::{Connection, block_on};
-use super::output::{Format, notice, print};
-use super::{Command, Failure, Run, import, top};
-
-/// Maximum time to wait for the answer to a change. Creating the first store of a cluster takes
-/// longest, because it needs an answer from every member.
-pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::top;
 
 const SNAPSHOT: &str = "snapshot";
-const BUMP: &str = "bump-revision";
-const BUMP_FLAG: Flag = Flag::new(
-    BUMP,
-    "NUMBER",
-    "Increase the revision of the snapshot, and make all earlier revisions unreadable.",
-);
-
 pub(super) const CREATE: Command = Command {
     name: "store create",
     operands: &["NAME"],
@@ -65,7 +51,7 @@ pub(super) const CREATE: Command = Command {
         credentials::URLS_FLAG,
         Flag::new(SNAPSHOT, "FILE", "Fill the store from this snapshot of etcd or Conclave."),
         BUMP_FLAG,
-        import::NEW_TIMELINE,
+        conclave_import::NEW_TIMELINE,
     ],
     run: Run::Plain(create),
 };
@@ -167,12 +153,6 @@ pub(super) const OPEN_DEFAULT: Command = Command {
     run: Run::Plain(|arguments| close_default(arguments, false)),
 };
 
-/// A client for the store `default`, whose users administer the stores and nodes.
-pub(super) async fn client(arguments: &Arguments) -> Result<Client, Failure> {
-    let client = Connection::of(arguments)?.client().await?;
-    Ok(client.in_store(DEFAULT_NAME)?.with_timeout(CHANGE_TIMEOUT))
-}
-
 /// Sends a request that returns one store, and prints this store.
 fn change<Q: Clone, F>(
     arguments: &Arguments,
@@ -193,9 +173,10 @@ where
         let call = |channel, request| call(StoresClient::new(channel), request);
         let store = client.ask_once(request, call).await?;
         if store.state == "deleted" && is_active(store.id) {
-            crate::uploads::archive_access(&client).await;
+            conclave_admin::uploads::archive_access(&client).await;
         }
-        let is_same = |of: &pb::Tenant| of.store.as_ref().is_some_and(|of| of.id == store.id);
+        let is_same =
+            |tenant: &pb::Tenant| tenant.store.as_ref().is_some_and(|listed| listed.id == store.id);
         let mut tenant = before.into_iter().find(is_same).unwrap_or_default();
         tenant.store = Some(store);
         Ok(tenant)
@@ -227,7 +208,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             let warnings = upload::warnings(&tenant);
             warnings
                 .iter()
-                .filter(|of| !is_standby || *of != upload::SAME_ID)
+                .filter(|warning| !is_standby || *warning != upload::SAME_ID)
                 .for_each(|text| notice(text));
             Ok(tenant)
         })?;
@@ -242,11 +223,11 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             let why = "--from copies the source's revisions: remove --snapshot and --bump-revision";
             return Err(UsageError::Contradiction(why).into());
         }
-        return import::create_store(arguments, &|file, source| {
+        return conclave_import::create_store(arguments, &|file, source| {
             send(Some(Upload { file: file.into(), bump_revision, source })).map(drop)
         });
     }
-    if arguments.is_on(import::NEW_TIMELINE.name) {
+    if arguments.is_on(conclave_import::NEW_TIMELINE.name) {
         return Err(UsageError::Contradiction("--accept-new-timeline needs --from").into());
     }
     match arguments.text(SNAPSHOT) {
@@ -278,7 +259,7 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let client = client(arguments).await?;
         let tenant = calls::set(&client, request).await?;
         if arguments.text("client-cert-name").is_some() {
-            crate::uploads::archive_access(&client).await;
+            conclave_admin::uploads::archive_access(&client).await;
         }
         Ok(tenant)
     })?;
@@ -328,7 +309,7 @@ fn close_default(arguments: &Arguments, closed: bool) -> Result<ExitCode, Failur
         let client = client(arguments).await?;
         calls::set_cluster(&client, change).await?;
         if closed {
-            crate::uploads::archive_access(&client).await;
+            conclave_admin::uploads::archive_access(&client).await;
         }
         Ok(())
     })?;

@@ -3,15 +3,16 @@
 
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::Arguments,
+    connection::block_on,
+    output::{Format, table},
+    store::client,
+};
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::transactions_client::TransactionsClient;
 use serde::Serialize;
-
-use super::arguments::Arguments;
-use super::connection::block_on;
-use super::output::{Format, table};
-use super::store::client;
-use super::{Command, Failure, Run};
 
 pub(super) const LIST: Command = Command {
     name: "txn list",

@@ -108,7 +108,7 @@ impl Config {
         let dialer = needs_tls.then(|| Dialer::new(tls)).transpose()?;
         let channel = |(endpoint, text): (Endpoint, _)| match &dialer {
             Some(dialer) if is_secure(text) => dialer.channel(endpoint),
-            _ => endpoint.connect_lazy(),
+            _ => crate::plain_channel(endpoint),
         };
         Ok(endpoints.into_iter().zip(&self.endpoints).map(channel).collect())
     }

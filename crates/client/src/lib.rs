@@ -2,6 +2,7 @@
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 // The decision logic uses no clocks, sockets or tasks, so unit tests can cover it. This logic
 // chooses the endpoint, interprets errors, tracks watch positions, computes lease deadlines, and
@@ -12,6 +13,7 @@ mod call;
 mod client;
 mod config;
 mod consistency;
+mod dialing;
 mod election;
 mod endpoint;
 mod error;
@@ -36,6 +38,7 @@ pub use client::Client;
 pub use conclave_api::errors::EtcdError;
 pub use config::{Config, RequestIds};
 pub use consistency::Consistency;
+pub use dialing::plain_channel;
 pub use election::{Election, Leader, Leadership, ObserveError, Observer};
 pub use error::{ConfigError, Error};
 pub use kv::{By, Delete, Deleted, Found, Get, KeyValue, Keys, LeaseId, Put, Revision, Written};

@@ -14,22 +14,9 @@ pub struct Moment {
 
 impl Moment {
     /// Reads the clock.
-    #[cfg(any(target_os = "linux", target_os = "android"))]
     #[must_use]
     pub fn now() -> Self {
-        let at = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-        let seconds = u64::try_from(at.tv_sec).unwrap_or(0);
-        let rest = u64::try_from(at.tv_nsec).unwrap_or(0);
-        Self { nanoseconds: seconds.saturating_mul(1_000_000_000).saturating_add(rest) }
-    }
-
-    /// Reads the clock.
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    #[must_use]
-    pub fn now() -> Self {
-        use std::{sync::LazyLock, time::Instant};
-        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        Self::default() + ORIGIN.elapsed()
+        Self::default() + conclave_platform::clock::uptime()
     }
 
     /// The time from `earlier` to this moment. Zero if `earlier` is after this moment.

@@ -1,21 +1,11 @@
 //! Opens connections with TLS.
 
-use std::{
-    future::Future,
-    io,
-    path::PathBuf,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::{path::PathBuf, sync::Arc};
 
-use conclave_tls::{Client, ClientSettings, ClientStream, KeyPair, Protocol, Trust};
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint, Uri};
-use tower_service::Service;
+use conclave_tls::{Client, ClientSettings, KeyPair, Protocol, Trust};
+use tonic::transport::{Channel, Endpoint};
 
-use crate::error::ConfigError;
+use crate::{dialing, error::ConfigError};
 
 /// How a client and its servers prove their identity on `https://` endpoints. When one of the PEM
 /// files changes, the client reads it again.
@@ -56,28 +46,10 @@ impl Dialer {
 
     /// Creates a channel that opens its TLS connections on demand.
     pub(crate) fn channel(&self, endpoint: Endpoint) -> Channel {
-        endpoint.connect_with_connector_lazy(self.clone())
-    }
-}
-
-impl Service<Uri> for Dialer {
-    type Response = TokioIo<ClientStream<TcpStream>>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), io::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
         let client = Arc::clone(&self.0);
-        Box::pin(async move {
-            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-            // The port is always present, because the configuration accepts only endpoints with a
-            // port.
-            let stream = TcpStream::connect((host, uri.port_u16().unwrap_or_default())).await?;
-            stream.set_nodelay(true)?;
-            Ok(TokioIo::new(client.connect(stream, host).await?))
+        dialing::channel(endpoint, move |stream, host| {
+            let client = Arc::clone(&client);
+            async move { Ok(client.connect(stream, &host).await?) }
         })
     }
 }

@@ -20,6 +20,7 @@ use std::{
     task::{Poll, Waker},
 };
 
+use conclave_platform::task::spawn;
 use conclave_twopc::{
     Answer, Coordinator, CoordinatorStatus, DecisionLog, Participant, ParticipantId, Proposal,
     Rule, Transaction, TxnId,
@@ -405,7 +406,7 @@ impl Dispatcher {
         drop(state);
         woken.into_iter().for_each(Waker::wake);
         for txn in without_task {
-            tokio::spawn(Conversation::new(Arc::clone(self), txn, Vec::new()));
+            spawn(Conversation::new(Arc::clone(self), txn, Vec::new()));
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::{fmt, future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use conclave_platform::task::{spawn, spawn_in};
 use conclave_twopc::{
     AllPrepared, BeginError, Cause, Coordinator, CoordinatorStatus, DecisionLog, Participant,
     ParticipantId, Refusal, Rule, Transaction, TxnId,
@@ -103,12 +104,12 @@ impl TransactionManager {
         let core = Coordinator::new(Duration::ZERO, config, Arc::clone(&rule));
         let dispatcher = Dispatcher::new(core, log, rule, options, forget);
         let mut background = JoinSet::new();
-        background.spawn(background::run_clock(Arc::clone(&dispatcher)));
+        spawn_in(&mut background, background::run_clock(Arc::clone(&dispatcher)));
         if dispatcher.options.recovers {
-            background.spawn(recovery::adopt(Arc::clone(&dispatcher)));
+            spawn_in(&mut background, recovery::adopt(Arc::clone(&dispatcher)));
         }
-        tokio::spawn(background::open_epochs(Arc::clone(&dispatcher)));
-        let forgetting = tokio::spawn(background::forget(Arc::clone(&dispatcher), forgotten));
+        spawn(background::open_epochs(Arc::clone(&dispatcher)));
+        let forgetting = spawn(background::forget(Arc::clone(&dispatcher), forgotten));
         Self { dispatcher, forgetting, _background: background }
     }
 
@@ -120,7 +121,7 @@ impl TransactionManager {
         let recovery = self.dispatcher.options.recovers.then(|| {
             let (dispatcher, participant) =
                 (Arc::clone(&self.dispatcher), Arc::clone(&participant));
-            tokio::spawn(recovery::resolve_in_doubt(dispatcher, id, participant)).abort_handle()
+            spawn(recovery::resolve_in_doubt(dispatcher, id, participant)).abort_handle()
         });
         self.dispatcher.participants.write().insert(id, Registered { participant, recovery });
     }

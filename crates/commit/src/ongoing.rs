@@ -8,6 +8,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use conclave_platform::task::spawn_on;
 use conclave_twopc::{Answer, TxnId, coordinator::Input};
 use parking_lot::Mutex;
 use tokio::{
@@ -85,7 +86,7 @@ impl Ongoing {
     /// Lets the transaction continue in its own task.
     pub(crate) fn detach(&mut self) {
         if let Some(conversation) = self.conversation.get_mut().take() {
-            self.runtime.spawn(conversation);
+            spawn_on(&self.runtime, conversation);
         }
     }
 

@@ -34,10 +34,9 @@ pub struct System;
 
 impl Resolver for System {
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
-        Box::pin(async move {
-            let found = timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 0))).await??;
-            Ok(found.map(|address| address.ip()).collect())
-        })
+        Box::pin(
+            async move { timeout(LOOKUP_TIMEOUT, conclave_platform::net::resolve(host)).await? },
+        )
     }
 }
 

@@ -4,6 +4,7 @@
 //! embed a node fill a [`Config`] themselves and call [`Config::validate`].
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod addresses;
 mod archive;

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::time::Instant;
 
 use bytes::Bytes;
 use conclave_api::conclave::v1 as pb;
@@ -11,6 +10,7 @@ use conclave_api::etcdserverpb::Member;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_kv::auth::{Access, Caller};
 use conclave_load::Rates;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::peer_requests::Topic;
@@ -37,7 +37,7 @@ impl Console {
     /// Returns this member's load: the busiest prefixes and clients of the store `id`, and the
     /// total load of each store that is in use.
     pub(super) fn own_load(&self, id: u64) -> pb::BusyResponse {
-        let now = Instant::now();
+        let now = Instant::now().into_std();
         let found = self.serving(id).map(|context| context.busy.busiest(now));
         let found = found.unwrap_or_default();
         let name = |id| match id == DEFAULT.0 {
@@ -53,7 +53,7 @@ impl Console {
             clients: found
                 .clients
                 .into_iter()
-                .map(|(at, of)| client((at.to_string(), of)))
+                .map(|(at, rates)| client((at.to_string(), rates)))
                 .collect(),
             stores: stores.collect(),
             silent_members: Vec::new(),
@@ -100,21 +100,17 @@ impl ConsoleService {
         let is_default = id == DEFAULT.0;
         let rates = |reads, writes| Rates { reads, writes };
         let prefixes = answers.iter().flat_map(|answer| &answer.prefixes);
-        let prefixes = busiest(
-            prefixes
-                .map(|of| (of.prefix.clone(), rates(of.reads_per_second, of.writes_per_second))),
-        );
+        let prefixes = busiest(prefixes.map(|busy| {
+            (busy.prefix.clone(), rates(busy.reads_per_second, busy.writes_per_second))
+        }));
         let clients = answers.iter().flat_map(|answer| &answer.clients).filter(|_| sees_all);
-        let clients = busiest(
-            clients
-                .map(|of| (of.address.clone(), rates(of.reads_per_second, of.writes_per_second))),
-        );
+        let clients = busiest(clients.map(|busy| {
+            (busy.address.clone(), rates(busy.reads_per_second, busy.writes_per_second))
+        }));
         let stores = answers.iter().flat_map(|answer| &answer.stores);
-        let stores = busiest(
-            stores
-                .filter(|_| sees_all && is_default)
-                .map(|of| (of.store.clone(), rates(of.reads_per_second, of.writes_per_second))),
-        );
+        let stores = busiest(stores.filter(|_| sees_all && is_default).map(|busy| {
+            (busy.store.clone(), rates(busy.reads_per_second, busy.writes_per_second))
+        }));
         let readable = prefixes.into_iter().filter(|(prefix, _)| is_readable(prefix));
         Ok(pb::BusyResponse {
             prefixes: readable.take(ROWS_MAX).map(prefix).collect(),

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use conclave_config::{Config, layout};
+use conclave_platform::task::spawn_blocking;
 use conclave_tls::Certificate;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::millis;

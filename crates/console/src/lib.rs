@@ -15,6 +15,7 @@
 //! - Only `placement` needs a leader. All other requests also work in a cluster without a leader.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod busy;
 mod certificates;

@@ -15,6 +15,7 @@
 //! the process exits or is killed.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod backup_list;
 pub mod backup_names;
@@ -34,12 +35,13 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_kv::feature;
+use conclave_platform::thread;
 use conclave_storage::RealDisk;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 pub use self::contents::has_etcd_data;
 use self::contents::{refuse_etcd, refuse_foreign, refuse_near_data};

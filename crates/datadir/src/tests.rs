@@ -264,17 +264,17 @@ fn two_nodes_never_share_a_directory() {
     );
 }
 
-#[test]
-fn a_node_waits_until_a_stopping_node_has_released_the_directory() {
+#[testbed::test]
+async fn a_node_waits_until_a_stopping_node_has_released_the_directory() {
     let root = tempfile::tempdir().unwrap();
     let me = config("m1", "t");
     let held = open(root.path(), &me).unwrap();
-    let stopping = thread::spawn(move || {
+    let stopping = thread::spawn("stopping", move || {
         thread::sleep(Duration::from_millis(100));
         drop(held);
     });
     drop(open(root.path(), &me).unwrap());
-    stopping.join().unwrap();
+    stopping.unwrap().join();
 }
 
 #[test]

@@ -20,6 +20,7 @@
 //!   `max_concurrent_streams`. Further calls wait, but no longer than the timeout of a request.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod converter;
 mod failure;

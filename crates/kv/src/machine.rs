@@ -1,5 +1,6 @@
 //! Applies the commands of the log to the store. The apply thread owns this state machine.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, atomic::AtomicU64};
 use std::time::Duration;
 
@@ -371,6 +372,10 @@ impl StateMachine for Machine {
 
     fn cached_bytes(&self) -> usize {
         self.shared.state.peek().cached_bytes()
+    }
+
+    fn loaded_flag(&self) -> Option<Arc<AtomicBool>> {
+        Some(Arc::clone(&self.shared.state.is_loaded))
     }
 
     fn index_bytes(&self) -> usize {

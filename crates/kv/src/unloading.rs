@@ -35,7 +35,7 @@ use crate::{
 pub(crate) struct StateLock {
     state: RwLock<State>,
     store: Arc<dyn StateStore>,
-    is_loaded: AtomicBool,
+    pub(crate) is_loaded: Arc<AtomicBool>,
     /// Whether the keys or leases were used since the last attempt to unload them.
     is_used: AtomicBool,
     /// Held while a thread loads, unloads or replaces the state. [`peek`](Self::peek) does not wait
@@ -48,7 +48,7 @@ impl StateLock {
         Self {
             state: RwLock::new(state),
             store,
-            is_loaded: AtomicBool::new(true),
+            is_loaded: Arc::new(AtomicBool::new(true)),
             is_used: AtomicBool::new(false),
             moving: Mutex::default(),
         }

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
@@ -14,6 +14,7 @@ use conclave_api::etcdserverpb::RangeRequest;
 use conclave_kv::queue::keys_of;
 use conclave_kv::{KvError, Reader};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// The result of a search is cached only if the search has read at least this many leases and keys.
 /// A smaller search is cheap to repeat.

@@ -5,6 +5,7 @@
 //! node measures nothing.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod busy;
 mod known_locks;

@@ -569,7 +569,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[testbed::test]
     async fn a_change_is_applied_locally_before_it_is_acknowledged() {
         let timeout_error = || EtcdError::Timeout;
         let asked = Cell::new(0);

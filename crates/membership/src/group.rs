@@ -8,8 +8,9 @@ use conclave_consensus::{
     Ballot, GroupId, Membership, MembershipChange, NodeId, ReplicaId, Slot, Status, Time,
 };
 use conclave_kv::{KvError, Reader, Reply};
+use conclave_platform::task::spawn_blocking;
 use conclave_replica::{BarrierError, Handle, ProposeError, ReconfigureError, Role};
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 
 /// Whether this node is the only member. Pass the membership that is in effect. Do not pass the
 /// newest membership in the log, because under Multi-Paxos it may never take effect.

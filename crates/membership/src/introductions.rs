@@ -17,7 +17,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
     sync::atomic::{AtomicBool, Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use conclave_runtime::utc::{self, CLOCK_DIFFERENCE_MAX};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message as _;
+use tokio::time::Instant;
 
 use super::wire::{Introduction, PeerRequest};
 

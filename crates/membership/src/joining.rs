@@ -275,7 +275,7 @@ mod tests {
     use super::*;
     use crate::testing::FakeMember;
 
-    #[tokio::test]
+    #[testbed::test]
     async fn a_joining_member_does_not_rely_on_one_lagging_member() {
         let urls = |port| vec![Url::new("127.0.0.1", port)];
         let (own, late, absent) = (free_port(), free_port(), free_port());
@@ -311,7 +311,7 @@ mod tests {
         knew.shutdown().await;
     }
 
-    #[tokio::test]
+    #[testbed::test]
     async fn a_joining_member_may_list_addresses_in_another_spelling_and_order() {
         let urls = |text| Url::parse_list(text).unwrap();
         let config = Config {
@@ -348,7 +348,7 @@ mod tests {
         assert_eq!(found.unwrap().identity.member_id, 2);
     }
 
-    #[tokio::test]
+    #[testbed::test]
     async fn a_joining_member_must_use_the_engine_of_the_cluster() {
         let config = Config { engine: Engine::Paxos, ..Config::default() };
         let own = config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect();

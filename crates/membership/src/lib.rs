@@ -22,6 +22,7 @@
 //!    registry with the membership, and completes the steps that are missing.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod admission;
 mod background;
@@ -55,6 +56,7 @@ use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 use conclave_fair::Budget;
 use conclave_kv::StoreObserver;
+use conclave_platform::task::spawn;
 use conclave_replica::{Responder, Room};
 use conclave_transport::TcpTransport;
 use prost::Message as _;
@@ -195,10 +197,10 @@ impl Members {
     /// unfinished membership changes.
     pub fn begin(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
         vec![
-            tokio::spawn(Arc::clone(self).refresh_introductions()),
-            tokio::spawn(Arc::clone(self).follow_changes()),
-            tokio::spawn(Arc::clone(self).find_role()),
-            tokio::spawn(Arc::clone(self).run_background_work()),
+            spawn(Arc::clone(self).refresh_introductions()),
+            spawn(Arc::clone(self).follow_changes()),
+            spawn(Arc::clone(self).find_role()),
+            spawn(Arc::clone(self).run_background_work()),
         ]
     }
 

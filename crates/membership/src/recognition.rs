@@ -316,7 +316,7 @@ mod tests {
         assert!(!has_no_data(&log.state(GROUP)));
     }
 
-    #[tokio::test]
+    #[testbed::test]
     async fn a_blank_member_counts_for_a_first_start_only_if_it_never_had_data() {
         let free = free_port();
         let blank = ClusterInfo { blank: true, ..ClusterInfo::default() };
@@ -345,7 +345,7 @@ mod tests {
         other.shutdown().await;
     }
 
-    #[tokio::test]
+    #[testbed::test]
     async fn a_refusal_by_a_removed_member_is_ignored_while_the_cluster_has_a_leader() {
         for (has_leader, told) in [(true, None), (false, Some(Refusal::Removed(NodeId(1))))] {
             let this = MemberInfo { id: 1, replica: 1, ..MemberInfo::default() };

@@ -103,6 +103,10 @@ pub struct ArchiveFacts {
     /// Why this member cannot use the archive at all. Only for `default`.
     #[prost(string, optional, tag = "6")]
     pub probe_error: Option<String>,
+    /// Whether `lag_seconds` is only the time since the replica has started.
+    #[doc(hidden)]
+    #[prost(bool, tag = "7")]
+    pub is_lag_guessed: bool,
 }
 
 /// The work of a member for the archive, since the member started.

@@ -4,6 +4,7 @@
 //! The node creates [`BackendMetrics`] on request.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod exposition;
 mod facts;

@@ -20,6 +20,7 @@ use conclave_datadir::identity::new_incarnation;
 use conclave_fair::{Budget, Resource};
 use conclave_kv::feature::Feature;
 use conclave_membership::calls::{self, Call, Field};
+use conclave_platform::task::spawn;
 use conclave_runtime::{limiter::Limiter, utc};
 use conclave_storage::{LogStore as _, StateStore};
 use parking_lot::Mutex;
@@ -114,7 +115,7 @@ impl NodeStores {
     pub(super) async fn run_archive(self: Arc<Self>) {
         let Some(archive) = self.archive() else { return };
         self.peer_router.route(&self, |stores, Request { from, notice }, respond| {
-            tokio::spawn(async move {
+            spawn(async move {
                 let Some(Archive { archiver, .. }) = stores.archive() else { return };
                 calls::reply(respond, &archiver.answer(&*stores, NodeId(from), notice).await);
             });

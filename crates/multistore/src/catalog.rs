@@ -23,6 +23,7 @@ use conclave_catalog::{CATALOG, Changed, Command, Machine, catalog_replica, read
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 use conclave_kv::{feature::Feature, stores::CatalogFounder};
 use conclave_membership::{group::Group, has_no_data};
+use conclave_platform::task::spawn_blocking;
 use conclave_replica::{AddError, BarrierError, ProposeError};
 use conclave_storage::LogStore as _;
 use conclave_store::storage::OpenError;
@@ -114,7 +115,7 @@ impl NodeStores {
         let (node, observer) = (Arc::clone(&self.node), Arc::clone(&self.changes));
         let replica = catalog_replica(self.replica_of_default);
         let archive = self.archive.clone();
-        let opening = tokio::task::spawn_blocking(move || {
+        let opening = spawn_blocking(move || {
             let data = node.storage.group(CATALOG)?;
             let mut boot = data.boot_replica(replica, &initial)?;
             if leads_first {
@@ -157,8 +158,7 @@ impl NodeStores {
     }
 
     /// Waits until this node's catalog shows every change that was acknowledged before the call.
-    #[doc(hidden)]
-    pub async fn catalog_barrier(&self) -> Result<&CatalogGroup, EtcdError> {
+    pub(crate) async fn catalog_barrier(&self) -> Result<&CatalogGroup, EtcdError> {
         let barrier = async {
             let catalog = self.catalog().await;
             if catch_up(catalog).await { Ok(catalog) } else { Err(EtcdError::Stopped) }

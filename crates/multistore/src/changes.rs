@@ -44,7 +44,7 @@ impl Changes {
         self.count.send_modify(|count| *count += 1);
     }
 
-    fn add_all(&self) {
+    pub(super) fn add_all(&self) {
         self.pending.lock().is_all = true;
         self.add(&[]);
     }

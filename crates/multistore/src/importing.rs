@@ -29,10 +29,10 @@ use conclave_kv::{
     following::{self, Source},
     snapshot_file::import_at_level,
 };
+use conclave_platform::task::spawn_blocking;
 use conclave_runtime::utc;
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::task::spawn_blocking;
 
 use super::NodeStores;
 
@@ -226,8 +226,9 @@ impl NodeStores {
     #[doc(hidden)]
     pub async fn discard_interrupted(&self, group: GroupId) -> Result<(), StoreError> {
         let entry = self.catalog().await.reader.store(group);
-        let is_own =
-            |store: &Store| store.first_replicas().iter().any(|of| of.place() == self.place);
+        let is_own = |store: &Store| {
+            store.first_replicas().iter().any(|replica| replica.place() == self.place)
+        };
         let Some(store) = entry.filter(|store| store.awaits_snapshot && is_own(store)) else {
             self.imports.failed.lock().remove(&group);
             return Ok(());

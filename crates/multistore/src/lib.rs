@@ -5,12 +5,12 @@
 //!   of the catalog. The catalog's leader keeps the list up to date (`members`), and moves
 //!   replicas when the nodes change ([`conclave_tasks`]).
 //! - Each node has the `replicas` that the catalog lists for it. The node starts and destroys
-//!   them when the catalog changes (`reconcile`).
+//!   them when the catalog changes (`duties::reconcile`).
 //! - The leader of each store's group changes the membership of the group. A replica
 //!   stops serving clients before it is removed.
 //! - The client-facing server uses the stores through the trait [`Stores`] (`requests`).
 //! - Transactions across stores find the replicas of a store by its id (`across`).
-//! - Each node saves, compares and compacts its stores regularly (`maintenance`).
+//! - Each node saves, compares and compacts its stores regularly (`duties`).
 //! - Each node uploads the changes of the groups that it leads (`archive`).
 //!
 //! # Invariants
@@ -24,23 +24,18 @@
 //! [`Stores`]: conclave_backend::Stores
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod across;
 mod archive;
-mod backups;
 mod catalog;
-mod catalog_backups;
 mod changes;
-mod compaction;
-mod hash_checks;
+mod duties;
 mod importing;
-mod leader_balance;
-mod maintenance;
 mod members;
 mod nodes;
 mod peer_calls;
 mod readiness;
-mod reconcile;
 mod recovery;
 mod replicas;
 mod reports;
@@ -50,7 +45,7 @@ mod tasks;
 mod usage;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     fmt,
     sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
@@ -59,6 +54,7 @@ use std::{
 use conclave_across::InTransactions;
 use conclave_catalog::{Place, Steward};
 use conclave_consensus::{GroupId, NodeId, ReplicaId};
+use conclave_platform::task::spawn;
 use conclave_replica::{AddError, DestroyError, Handle};
 use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
@@ -71,19 +67,24 @@ use tokio::{
 // The tests of `conclave-node` run whole clusters. They need the hidden items of this crate.
 pub use self::{across::DefaultObserver, archive::Archive, recovery::continue_alone};
 #[doc(hidden)]
-pub use self::{backups::Saved, members::DEPARTURE_MAX, readiness::PATIENCE, tasks::RETENTION};
+pub use self::{members::DEPARTURE_MAX, readiness::PATIENCE, tasks::RETENTION};
 use conclave_backend::StoreError;
 use conclave_datadir::identity::Bootstrap;
 use conclave_membership::leadership;
 use conclave_store::{
+    hash_check::HashChecker,
     peer_router::PeerRouter,
     replicated::{NodeParts, ReplicatedBackend},
     storage::OpenError,
 };
 
 use self::{
-    catalog::CatalogGroup, changes::Changes, importing::Imports, maintenance::Maintenance,
-    readiness::Readiness, replicas::HostedReplica,
+    catalog::CatalogGroup,
+    changes::Changes,
+    duties::{Backups, HashChecks, Local},
+    importing::Imports,
+    readiness::Readiness,
+    replicas::HostedReplica,
 };
 
 /// Pause before the node repeats a request that a group has refused, or that has failed.
@@ -109,16 +110,21 @@ pub struct NodeStores {
     pub changes: Arc<Changes>,
     /// The group of the catalog. Empty until this node's replica of the catalog has started.
     #[doc(hidden)]
-    pub catalog: OnceLock<CatalogGroup>,
+    pub catalog: Arc<OnceLock<CatalogGroup>>,
     /// Whether this node knows the current DNS domain of the stores' host names. False from the
     /// node's start until its catalog is up to date.
     knows_domain: AtomicBool,
     steward: Mutex<Steward>,
     /// The replicas that have started.
     #[doc(hidden)]
-    pub hosted: RwLock<HashMap<GroupId, Arc<HostedReplica>>>,
+    pub hosted: Arc<RwLock<HashMap<GroupId, Arc<HostedReplica>>>>,
+    /// The replicas that may still wait for their first data.
+    unfilled: Mutex<BTreeSet<GroupId>>,
     readiness: Mutex<Readiness>,
-    maintenance: Maintenance,
+    usage: Mutex<usage::Usage>,
+    hash_checks: Arc<HashChecks>,
+    repairs: Arc<replicas::Repairs>,
+    backups: Option<Arc<Backups>>,
     imports: Imports,
     archive: Option<Arc<Archive>>,
     /// The cached result of `current_shares`, with the catalog version for which it was computed.
@@ -174,6 +180,16 @@ impl NodeStores {
     ) -> (Arc<Self>, Vec<JoinHandle<()>>) {
         let place =
             Place { node: bootstrap.identity.member_id, incarnation: bootstrap.incarnation };
+        let changes = Arc::new(Changes::new(in_transactions));
+        let local = Local {
+            node,
+            place,
+            default,
+            changes,
+            catalog: Arc::default(),
+            hosted: Arc::default(),
+        };
+        let Local { node, default, changes, catalog, hosted, .. } = local.clone();
         let stores = Arc::new(Self {
             node,
             handle,
@@ -181,13 +197,17 @@ impl NodeStores {
             place,
             replica_of_default: ReplicaId(bootstrap.replica),
             default,
-            changes: Arc::new(Changes::new(in_transactions)),
-            catalog: OnceLock::new(),
+            changes,
+            catalog,
             knows_domain: AtomicBool::new(false),
             steward: Mutex::new(Steward::new(place)),
-            hosted: RwLock::default(),
+            hosted,
+            unfilled: Mutex::default(),
             readiness: Mutex::new(Readiness::new(Instant::now())),
-            maintenance: Maintenance::default(),
+            usage: Mutex::default(),
+            hash_checks: Arc::new(HashChecks::new(local.clone())),
+            repairs: Arc::default(),
+            backups: Backups::new(local.clone()).map(Arc::new),
             imports: Imports::default(),
             archive,
             shares: Mutex::default(),
@@ -196,15 +216,22 @@ impl NodeStores {
         stores.node.members.set_departures(departures);
         stores.add_routes();
         let mut tasks = vec![
-            tokio::spawn(Arc::clone(&stores).open_catalog()),
-            tokio::spawn(Arc::clone(&stores).reconcile()),
-            tokio::spawn(Arc::clone(&stores).lead_catalog()),
-            tokio::spawn(Arc::clone(&stores).spread_leaders()),
-            tokio::spawn(Arc::clone(&stores).update_accounts()),
-            tokio::spawn(Arc::clone(&stores).run_archive()),
+            spawn(Arc::clone(&stores).open_catalog()),
+            spawn(duties::run(Arc::clone(&stores), local)),
+            spawn(Arc::clone(&stores).lead_catalog()),
+            spawn(Arc::clone(&stores).repair_stores()),
+            spawn(Arc::clone(&stores).update_accounts()),
+            spawn(Arc::clone(&stores).run_archive()),
         ];
-        tasks.extend(stores.begin_maintenance());
+        tasks.extend(stores.backups.clone().map(|backups| spawn(backups.save_lists())));
         (stores, tasks)
+    }
+
+    /// Adds the hash checks of `default` to the duties.
+    #[doc(hidden)]
+    pub fn compare_default_with(&self, checker: Arc<HashChecker>) {
+        assert!(self.hash_checks.of_default.set(checker).is_ok(), "`default` has one checker");
+        self.changes.add(&[conclave_catalog::DEFAULT]);
     }
 
     async fn open_catalog(self: Arc<Self>) {
@@ -217,9 +244,8 @@ impl NodeStores {
                 }
             }
         };
-        // `set` cannot fail, because only this task sets the catalog.
-        let _ = self.catalog.set(catalog.clone());
-        self.changes.add(&[]);
+        assert!(self.catalog.set(catalog.clone()).is_ok(), "only this task sets the catalog");
+        self.changes.add_all();
         self.confirm_catalog(&catalog).await;
         let end = self.handle.ended(conclave_catalog::CATALOG).await;
         tracing::warn!(

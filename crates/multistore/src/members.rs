@@ -20,7 +20,7 @@ use conclave_membership::Departures;
 use conclave_tasks::{self as tasks, Deletions, Moves};
 use tokio::time::{Instant, timeout};
 
-use super::{NodeStores, catalog::CatalogGroup};
+use super::{NodeStores, catalog::CatalogGroup, reports::ReportRequest};
 
 /// Interval at which the leader compares the catalog with the cluster.
 const TICK: Duration = Duration::from_millis(500);
@@ -86,9 +86,13 @@ impl NodeStores {
                 tracing::debug!(%error, "not all due moves have begun");
             }
             self.end_departures(catalog, &mut departures, Instant::now()).await;
+            let short = ReportRequest { is_short: true };
             let pause = timeout(TICK, changes.changed());
-            let (_, reports) = futures::join!(pause, self.ask_nodes(ids()));
-            moves.update(reports.iter().map(|(node, of)| (*node, of.receiving)), Instant::now());
+            let (_, reports) = futures::join!(pause, self.ask_nodes(ids(), short));
+            moves.update(
+                reports.iter().map(|(node, report)| (*node, report.receiving)),
+                Instant::now(),
+            );
         }
     }
 
@@ -289,7 +293,7 @@ mod tests {
         learners: &[u64],
         id: impl Fn(ReplicaId) -> ReplicaId,
     ) -> Membership {
-        let ids = |of: &[u64]| of.iter().map(|nth| id(ReplicaId(*nth))).collect();
+        let ids = |numbers: &[u64]| numbers.iter().map(|nth| id(ReplicaId(*nth))).collect();
         let nodes = voters.iter().chain(learners);
         let all = Membership::of_voters(nodes.map(|nth| (id(ReplicaId(*nth)), NodeId(nth * 10))));
         Membership { voters: ids(voters), learners: ids(learners), ..all }

@@ -9,7 +9,7 @@ use conclave_catalog::{Command, Node, Reader, Refusal, Share, reduced_by_drains,
 use conclave_kv::feature::Feature;
 use tokio::time::timeout;
 
-use super::{NodeStores, tasks::plan_moves};
+use super::{NodeStores, reports::ReportRequest, tasks::plan_moves};
 
 /// Maximum number of attempts to change a catalog entry that other clients are changing too. After
 /// that, the client gets an error, and must repeat the request.
@@ -29,7 +29,7 @@ impl NodeStores {
     /// an open console requests it every few seconds. The caller must read `version` before
     /// `nodes`.
     async fn current_shares(&self, catalog: &Reader, version: u64, nodes: &[Node]) -> Shares {
-        let known = self.shares.lock().clone().filter(|(of, _)| *of == version);
+        let known = self.shares.lock().clone().filter(|(cached, _)| *cached == version);
         if let Some((_, shares)) = known {
             return shares;
         }
@@ -40,8 +40,7 @@ impl NodeStores {
 
     /// Lists the nodes with their replicas, and the moves that are still necessary. If `preview`
     /// contains a change, the result shows the state after this change.
-    #[doc(hidden)]
-    pub async fn list_nodes(
+    pub(crate) async fn list_nodes(
         &self,
         preview: Option<(u64, NodeChange)>,
     ) -> Result<NodeList, StoreError> {
@@ -63,7 +62,8 @@ impl NodeStores {
                 false => self.current_shares(&catalog.reader, version, &nodes).await,
             }
         };
-        let (shares, reports) = futures::join!(planning, self.ask_nodes(ids));
+        let asking = self.ask_nodes(ids, ReportRequest { is_short: false });
+        let (shares, reports) = futures::join!(planning, asking);
         let state = |node: Node| NodeState {
             share: shares.get(&node.id).copied().unwrap_or_default(),
             leads: reports.get(&node.id).map(|report| report.leads),

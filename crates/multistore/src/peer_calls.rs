@@ -5,6 +5,7 @@ use std::sync::Arc;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Reader, stores::Seal};
 use conclave_membership::calls::{self, Call, Field};
+use conclave_platform::task::spawn;
 
 use super::{NodeStores, reports::ReportRequest};
 
@@ -106,19 +107,19 @@ impl NodeStores {
     /// Begins to answer the requests of other members about the stores of this node.
     pub(super) fn add_routes(self: &Arc<Self>) {
         self.peer_router.route(self, |stores, Removal { group }, respond| {
-            tokio::spawn(async move {
+            spawn(async move {
                 conclave_tasks::prepare_removal(&*stores, GroupId(group)).await;
                 calls::reply(respond, &());
             });
         });
         self.peer_router.route(self, |stores, request, respond| {
-            tokio::spawn(async move { calls::reply(respond, &stores.write_seal(request).await) });
+            spawn(async move { calls::reply(respond, &stores.write_seal(request).await) });
         });
-        self.peer_router.route(self, |stores, ReportRequest {}, respond| {
-            calls::reply(respond, &stores.report());
+        self.peer_router.route(self, |stores, request: ReportRequest, respond| {
+            calls::reply(respond, &stores.report(request));
         });
         self.peer_router.route(self, |stores, request, respond| {
-            tokio::spawn(async move { stores.answer_leader(request, respond) });
+            spawn(async move { stores.hash_checks.answer_leader(request, respond) });
         });
     }
 }

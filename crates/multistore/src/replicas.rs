@@ -28,13 +28,14 @@ use conclave_config::{Config, engine::Engine};
 use conclave_consensus::{Boot, GroupId, Membership, ReplicaId, Settings, Time};
 use conclave_kv::feature::Feature;
 use conclave_membership::group::Group;
+use conclave_platform::task::{spawn, spawn_blocking};
 use conclave_replica::{AddError, GroupEnd, Handle, Role};
 use conclave_storage::StateMachine as _;
 use conclave_store::{OpenStore, replicated::ReplicatedBackend, storage::OpenError};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch::Receiver,
-    task::{JoinHandle, spawn_blocking},
+    task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
 
@@ -194,7 +195,7 @@ impl NodeStores {
         let engine = Engine::from(store.engine());
         let node = Arc::clone(&self.node);
         let observer = SealObserver { group: id, changes: Arc::clone(&self.changes) };
-        let condition = self.maintenance.repairs.condition(id, replica.id);
+        let condition = self.repairs.condition(id, replica.id);
         let account = self.node.budget.account(id.0);
         account.set_name(&store.name);
         let archive = self.archive.clone();
@@ -236,13 +237,21 @@ impl NodeStores {
             has_ended: AtomicBool::new(false),
             service: Mutex::default(),
         });
-        self.hosted.write().insert(id, Arc::clone(&hosted));
+        let earlier = self.hosted.write().insert(id, Arc::clone(&hosted));
+        assert!(
+            earlier.is_none_or(|earlier| !earlier.runs()),
+            "a node runs one replica of a store"
+        );
+        if hosted.group.membership.borrow().nodes.is_empty() {
+            self.unfilled.lock().insert(id);
+        }
+        self.changes.add(&[id]);
         // Register the store for a check of unfinished transactions. If the replica reported such
         // transactions before it was added to `hosted`, that report may be lost.
         self.changes.in_transactions.add(id);
         let updates = (hosted.group.role.clone(), hosted.group.membership.clone());
         let changes = Arc::clone(&self.changes);
-        tokio::spawn(watch(Arc::downgrade(&hosted), id, self.handle.clone(), updates, changes));
+        spawn(watch(Arc::downgrade(&hosted), id, self.handle.clone(), updates, changes));
         tracing::debug!(store = store.name, group = id.0, "a replica has started");
         Ok(())
     }
@@ -269,7 +278,7 @@ impl NodeStores {
             (None, Some(entry)) if can_serve || votes && !hosted.condition.allows_clients() => {
                 let (group, quota) = (hosted.group.clone(), entry.quota_bytes);
                 let (backend, tasks) =
-                    hosted.open.serve(&self.node, &self.peer_router, group, quota);
+                    hosted.open.serve_without_duties(&self.node, &self.peer_router, group, quota);
                 backend.set_timeline(timeline);
                 *hosted.condition.backend.lock() = Arc::downgrade(&backend);
                 *service = Some(Service { backend, tasks });
@@ -300,6 +309,7 @@ impl NodeStores {
         let hosted = self.hosted.write().remove(&group);
         if let Some(hosted) = hosted {
             hosted.close();
+            self.changes.add(&[group]);
             self.handle.stop_group(group).await;
             let state = Arc::downgrade(&hosted.open.state);
             drop(hosted);
@@ -326,7 +336,7 @@ impl NodeStores {
         let node = Arc::clone(&self.node);
         let removing = spawn_blocking(move || node.storage.remove_state(group));
         removing.await?.map_err(OpenError::State)?;
-        self.maintenance.repairs.destroyed(group);
+        self.repairs.destroyed(group);
         Ok(())
     }
 }

@@ -14,7 +14,11 @@ use super::{NodeStores, readiness::is_receiving};
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(super) struct ReportRequest {}
+pub(super) struct ReportRequest {
+    /// Whether the caller does not need [`Report::leads`], which takes a look at each store.
+    #[prost(bool, tag = "1")]
+    pub(super) is_short: bool,
+}
 
 impl Call for ReportRequest {
     const FIELD: Field = Field::Report;
@@ -33,22 +37,30 @@ pub(super) struct Report {
 }
 
 impl NodeStores {
-    pub(super) fn report(&self) -> Report {
-        let mut report = Report::default();
-        for hosted in self.hosted.read().values() {
-            report.leads += u32::from(hosted.group.role().serving);
+    pub(super) fn report(&self, request: ReportRequest) -> Report {
+        let (mut report, all) = (Report::default(), self.hosted.read());
+        self.unfilled.lock().retain(|group| {
+            let Some(hosted) = all.get(group) else { return false };
             report.receiving += u32::from(is_receiving(hosted));
+            hosted.group.membership.borrow().nodes.is_empty()
+        });
+        if !request.is_short {
+            report.leads = all.values().map(|hosted| u32::from(hosted.group.role().serving)).sum();
         }
         report
     }
 
     /// Asks these nodes for their reports. Nodes that do not answer are missing in the result.
-    pub(super) async fn ask_nodes(&self, nodes: Vec<u64>) -> BTreeMap<u64, Report> {
+    pub(super) async fn ask_nodes(
+        &self,
+        nodes: Vec<u64>,
+        request: ReportRequest,
+    ) -> BTreeMap<u64, Report> {
         let ask = |node: u64| async move {
             if node == self.place.node {
-                return Some((node, self.report()));
+                return Some((node, self.report(request)));
             }
-            let answer = calls::ask(&self.handle, NodeId(node), &ReportRequest {});
+            let answer = calls::ask(&self.handle, NodeId(node), &request);
             Some((node, timeout(ANSWER_MAX, answer).await.ok()??))
         };
         join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect()

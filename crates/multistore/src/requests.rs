@@ -56,7 +56,7 @@ impl NodeStores {
         members.sort_by_cached_key(|member| self.handle.is_yielding(NodeId(*member)));
         // New replicas serve before the catalog shows this. If they are a quorum, they can be the
         // only ones that serve.
-        let arriving = store.replicas.iter().filter(|of| store.arriving.contains(&of.id));
+        let arriving = store.replicas.iter().filter(|replica| store.arriving.contains(&replica.id));
         if 2 * arriving.clone().count() > store.replicas.len() {
             for replica in arriving {
                 if replica.node != self.place.node && !members.contains(&replica.node) {
@@ -109,7 +109,9 @@ impl NodeStores {
         let entry = self.entry(name).await;
         if let (Err(StoreError::NotFound(_)), Some(catalog)) = (&entry, self.catalog.get()) {
             let stores = catalog.reader.stores();
-            if let Some(store) = stores.iter().find(|of| of.awaits_snapshot && of.name == name) {
+            if let Some(store) =
+                stores.iter().find(|store| store.awaits_snapshot && store.name == name)
+            {
                 return Err(StoreError::Incomplete { store: name.to_owned(), id: store.group });
             }
         }
@@ -125,7 +127,9 @@ impl NodeStores {
     ) -> Result<Store, StoreError> {
         match self.change(command).await {
             Ok(Some(store)) => {
-                self.save_list_before_answer().await;
+                if let Some(backups) = &self.backups {
+                    backups.save_list_before_answer().await;
+                }
                 Ok(store)
             }
             Ok(None) | Err(StoreError::Refused(Refusal::NotFound)) => {

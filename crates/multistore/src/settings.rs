@@ -26,7 +26,9 @@ impl NodeStores {
     async fn amend(&self, amendment: Amendment) -> Result<Changed, StoreError> {
         self.node.features.require(Feature::Tenants).await?;
         let changed = self.propose_change(amendment.encode()).await?;
-        self.save_list_before_answer().await;
+        if let Some(backups) = &self.backups {
+            backups.save_list_before_answer().await;
+        }
         Ok(changed)
     }
 

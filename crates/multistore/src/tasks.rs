@@ -10,13 +10,11 @@ use conclave_consensus::{
     ChangeError, GroupId, Membership, MembershipChange, NodeId, ReplicaId, Status,
 };
 use conclave_kv::{Reader, command, stores::Seal};
+use conclave_platform::task::{spawn, spawn_blocking};
 use conclave_replica::ReconfigureError;
 use conclave_runtime::utc;
 use conclave_tasks::{self as tasks, Config, Error, Reason, Replica};
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep_until},
-};
+use tokio::time::{Instant, sleep_until};
 
 use super::{NodeStores, catalog::propose, replicas::HostedReplica, requests::Purpose};
 
@@ -117,7 +115,7 @@ impl tasks::Node for NodeStores {
         Box::pin(async move {
             let Some(hosted) = self.hosted.read().get(&group).cloned() else { return };
             let changes = Arc::clone(&self.changes);
-            tokio::spawn(async move {
+            spawn(async move {
                 sleep_until(until).await;
                 changes.add(&[group]);
             });

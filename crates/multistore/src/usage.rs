@@ -6,9 +6,9 @@
 
 mod facts;
 
-use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::HashMap, time::Duration};
 
-use conclave_catalog::{State, Store};
+use conclave_catalog::State;
 use conclave_consensus::GroupId;
 use conclave_metrics::{StoreFacts, StoreMetrics, StoresMetrics};
 use tokio::{task::yield_now, time::Instant};
@@ -103,27 +103,14 @@ impl Usage {
 }
 
 impl NodeStores {
-    /// Returns the stores that are not deleted and have a replica on this node, ordered by the ids
-    /// of their groups.
-    pub(super) fn active(&self) -> Vec<(Arc<Store>, Arc<HostedReplica>)> {
-        let Some(catalog) = self.catalog.get() else { return Vec::new() };
-        let hosted = self.hosted.read();
-        let find = |store: Arc<Store>| {
-            let here = hosted.get(&GroupId(store.group)).filter(|_| store.state() == State::Active);
-            here.map(Arc::clone).map(|here| (store, here))
-        };
-        catalog.reader.stores().into_iter().filter_map(find).collect()
-    }
-
     /// Collects the metrics. With thousands of stores, this takes some milliseconds, so the
     /// function regularly yields to other tasks.
-    #[doc(hidden)]
-    pub async fn collect_metrics(&self) -> StoresMetrics {
+    pub(crate) async fn collect_metrics(&self) -> StoresMetrics {
         let survey = Survey::new(self);
         let mut facts = vec![survey.of_default()];
         facts.extend(survey.of_catalog());
         let mut all = Vec::new();
-        let stores = self.catalog.get().map(|of| of.reader.stores()).unwrap_or_default();
+        let stores = self.catalog.get().map(|catalog| catalog.reader.stores()).unwrap_or_default();
         for (at, store) in stores.into_iter().enumerate() {
             if at % STORES_PER_TURN == STORES_PER_TURN - 1 {
                 yield_now().await;
@@ -139,12 +126,11 @@ impl NodeStores {
                 facts.extend(survey.of_lost(&store));
             }
         }
-        let mut metrics = self.maintenance.usage.lock().collect(all, Instant::now());
+        let mut metrics = self.usage.lock().collect(all, Instant::now());
         metrics.archive = self.archive_metrics(&facts);
         metrics.facts = facts;
-        metrics.wrong_replicas = self.maintenance.hash_checks.wrong_replicas.value();
-        metrics.backups =
-            self.node.config.backup.as_ref().map(|_| self.maintenance.backups.metrics());
+        metrics.wrong_replicas = self.hash_checks.wrong_replicas.value();
+        metrics.backups = self.backups.as_ref().map(|backups| backups.metrics());
         metrics
     }
 }

@@ -25,7 +25,6 @@ use conclave_kv::{
 };
 use conclave_membership::features::PAUSE;
 use conclave_peers::{network::Network, peering::Peering};
-use conclave_ports::free_port;
 use conclave_store::replicated::ReplicatedBackend;
 use conclave_transport::{
     ClusterId, Inbound, Packet, TcpOptions, TcpTransport, Transport as _, VERSION_MAX, VERSION_MIN,
@@ -33,7 +32,8 @@ use conclave_transport::{
 use futures::future::join_all;
 use prost::Message as _;
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep, timeout};
+use testbed::{free_port, retry, until};
+use tokio::time::{Instant, timeout};
 
 use crate::start::{Running, start};
 
@@ -132,12 +132,7 @@ impl Member {
 
     /// Proposes a command repeatedly until it is applied.
     async fn apply(&self, command: Bytes) {
-        let applying = async {
-            while self.backend().propose(command.clone()).await.is_err() {
-                sleep(PAUSE).await;
-            }
-        };
-        timeout(PATIENCE, applying).await.expect("there is a leader");
+        retry("there is a leader", async || self.backend().propose(command.clone()).await).await;
     }
 
     async fn put(&self, key: &str) {
@@ -172,15 +167,10 @@ impl Member {
     /// Adds a learner with this peer port, and returns its id.
     async fn add_learner(&self, port: u16) -> u64 {
         let add = Add { peer_urls: vec![format!("http://127.0.0.1:{port}")], learner: true };
-        let adding = async {
-            loop {
-                match self.backend().change_members(Change::Add(add.clone())).await {
-                    Ok(id) => return id,
-                    Err(_) => sleep(PAUSE).await,
-                }
-            }
-        };
-        timeout(PATIENCE, adding).await.expect("there is a leader")
+        retry("there is a leader", async || {
+            self.backend().change_members(Change::Add(add.clone())).await
+        })
+        .await
     }
 }
 
@@ -201,7 +191,7 @@ async fn cluster_with(size: usize, version_max: u32) -> Vec<Member> {
 
 /// Waits until all members are connected and know the same leader.
 async fn until_connected(members: &[Member]) {
-    until("the members are connected", || {
+    until("the members are connected", async || {
         let leader = members[0].backend().raft().leader;
         leader.is_some()
             && members.iter().all(|member| {
@@ -210,15 +200,6 @@ async fn until_connected(members: &[Member]) {
             })
     })
     .await;
-}
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            sleep(PAUSE).await;
-        }
-    };
-    timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("{what}"));
 }
 
 /// Removes the leader from the list, and returns it.
@@ -272,7 +253,7 @@ impl FirstVersion {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_cluster_of_two_versions_works_and_uses_a_newer_feature_after_the_last_upgrade() {
     let mut members = cluster_with(3, VERSION_MIN).await;
     let mut written = Vec::new();
@@ -301,7 +282,7 @@ async fn a_cluster_of_two_versions_works_and_uses_a_newer_feature_after_the_last
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_feature_is_used_only_after_every_member_has_answered() {
     let members = cluster(1).await;
     let (first, port) = (&members[0], free_port());
@@ -310,7 +291,7 @@ async fn a_feature_is_used_only_after_every_member_has_answered() {
     let address = format!("http://127.0.0.1:{port}");
     assert_eq!(require().await, Err(FeatureError::NoAnswer(address)));
     let old = FirstVersion::start(id, port, first).await;
-    until("the old version is connected", || first.connections() == 1).await;
+    until("the old version is connected", async || first.connections() == 1).await;
     let refused = require().await;
     assert!(matches!(refused, Err(FeatureError::OlderVersion(_))), "{refused:?}");
     assert_eq!(first.levels(), (1, 1), "the member can still return to the old version");
@@ -322,7 +303,7 @@ async fn a_feature_is_used_only_after_every_member_has_answered() {
     let id = first.add_learner(port).await;
     let old = FirstVersion::start(id, port, first).await;
     let versions = format!("versions {}..={VERSION_MAX} of the peer protocol", VERSION_MIN + 1);
-    until("the old version is refused", || {
+    until("the old version is refused", async || {
         let mut failures = old.stats().peers.into_iter().filter_map(|p| p.consensus.last_failure);
         failures.any(|failure| failure.why.contains(&versions))
     })
@@ -330,7 +311,7 @@ async fn a_feature_is_used_only_after_every_member_has_answered() {
     old.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_first_use_at_any_member_raises_the_level_of_all() {
     let members = cluster(3).await;
     let used = members.iter().map(|member| member.backend().require(Feature::Users));
@@ -345,7 +326,7 @@ async fn a_first_use_at_any_member_raises_the_level_of_all() {
     assert!(members.iter().all(|member| !member.backend().is_downgrading()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_request_for_a_feature_goes_to_the_next_leader_if_the_leader_fails() {
     let mut members = cluster(3).await;
     take_leader(&mut members).crash();
@@ -355,7 +336,7 @@ async fn a_request_for_a_feature_goes_to_the_next_leader_if_the_leader_fails() {
     assert!(matches!(refused, Err(FeatureError::NoAnswer(_))), "{refused:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn many_requests_for_a_feature_leave_room_for_lease_renewals() {
     let mut members = cluster(3).await;
     let leader = take_leader(&mut members);
@@ -373,7 +354,7 @@ async fn many_requests_for_a_feature_leave_room_for_lease_renewals() {
     leader.crash();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_downgrade_needs_the_answer_of_every_member() {
     let mut members = cluster(3).await;
     members[0].backend().downgrade(Downgrade::Enable).await.unwrap();
@@ -390,7 +371,7 @@ async fn a_downgrade_needs_the_answer_of_every_member() {
     assert!(members.iter().all(|member| !member.backend().is_downgrading()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn no_feature_comes_into_use_while_a_downgrade_is_enabled() {
     let mut members = cluster(3).await;
     let step = async |member: &Member, step| member.backend().downgrade(step).await;
@@ -416,7 +397,7 @@ async fn no_feature_comes_into_use_while_a_downgrade_is_enabled() {
     members[1].backend().require(Feature::Users).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_growing_store_stays_readable_while_a_downgrade_is_enabled() {
     let members = cluster(1).await;
     let member = &members[0];
@@ -441,7 +422,7 @@ async fn a_growing_store_stays_readable_while_a_downgrade_is_enabled() {
 }
 
 /// An older member would skip the commands of stores, and would have no replicas.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn no_store_is_created_while_a_member_runs_the_first_release() {
     let mut members = cluster_with(3, VERSION_MIN).await;
     for step in 1..=3 {

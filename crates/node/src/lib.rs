@@ -7,6 +7,7 @@
 //! This crate starts, connects and stops the parts of a node. Each part is a crate of its own.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod commands;
 mod error;
@@ -16,6 +17,7 @@ mod journal;
 pub mod logging;
 mod node;
 pub mod notify;
+mod program;
 mod recovery;
 pub mod restore;
 mod run;
@@ -44,4 +46,5 @@ pub use conclave_tokens as tokens;
 pub use engine::Engine;
 pub use error::NodeError;
 pub use node::Node;
+pub use program::program;
 pub use run::{RunError, run};

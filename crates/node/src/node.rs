@@ -18,6 +18,7 @@ use conclave_peers::{
     network::{Network, TunnelServer},
     peering::Peering,
 };
+use conclave_platform::task::spawn_blocking;
 use conclave_server::{Forwarded, Listeners, Server};
 use conclave_store::hash_check;
 use conclave_transport::{Stream, TunnelFuture};
@@ -162,7 +163,7 @@ impl Node {
     pub async fn start(config: Config) -> Result<Self, NodeError> {
         config.validate()?;
         let config = discovery::resolve(config).await?;
-        let adopting = tokio::task::spawn_blocking(|| restore::adopt(&config).map(|()| config));
+        let adopting = spawn_blocking(|| restore::adopt(&config).map(|()| config));
         let config = adopting.await.map_err(|error| NodeError::Threads(error.into()))??;
         match Self::begin(&config).await {
             // It is safe to clear the directory, because `begin` returns `Dismissed` only for a
@@ -276,14 +277,14 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[testbed::test]
     async fn a_log_directory_in_use_is_refused_before_the_cluster_replaces_a_member() {
         let root = tempfile::tempdir().unwrap();
         let wal_dir = root.path().join("log");
         std::fs::create_dir(&wal_dir).unwrap();
         std::fs::write(wal_dir.join("00000001.wal"), "").unwrap();
         // The other member accepts connections but never answers.
-        let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let other = testbed::listen(0);
         let members =
             format!("default=http://127.0.0.1:1,other=http://{}", other.local_addr().unwrap());
         let config = Config {
@@ -300,7 +301,10 @@ mod tests {
         };
         let refused = Node::start(config).await.unwrap_err();
         assert!(refused.to_string().contains("give an empty --wal-dir"), "{refused}");
-        other.set_nonblocking(true).unwrap();
-        assert!(other.accept().is_err(), "the other member was asked");
+
+        assert!(
+            futures::FutureExt::now_or_never(other.accept()).is_none(),
+            "the other member was asked"
+        );
     }
 }

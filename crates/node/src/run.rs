@@ -4,10 +4,10 @@
 use std::io;
 
 use conclave_config::{API_VERSION, CONCLAVE_VERSION, Config, url};
+use conclave_platform::{process::Signals, task::Runtime};
 use conclave_runtime::open_files;
 use rustix::io::Errno;
 use thiserror::Error;
-use tokio::runtime::Builder;
 
 use crate::error::NodeError;
 use crate::logging::{self, LoggingError};
@@ -63,22 +63,17 @@ fn remedy(error: &NodeError) -> &'static str {
 /// The reason why the node did not start or had to halt. The last log line contains the same
 /// reason.
 pub fn run(config: Config, notices: &[String]) -> Result<(), RunError> {
-    conclave_storage::scheduling::limit_allocator();
-    logging::init_with_rotation(&config.log, config.log_rotation.as_ref())?;
+    // The nodes of a simulation share one process, which has its own log and limits.
+    if conclave_platform::is_system() {
+        conclave_storage::scheduling::limit_allocator();
+        logging::init_with_rotation(&config.log, config.log_rotation.as_ref())?;
+    }
     for notice in notices {
         tracing::warn!("{notice}");
     }
     raise_open_file_limit();
     // Clients and peers have separate threads. This runtime is only for the node's internal tasks.
-    let runtime = Builder::new_multi_thread()
-        .worker_threads(1)
-        .thread_name("conclave")
-        .enable_all()
-        .build()?;
-    let outcome = runtime.block_on(serve(config));
-    // Do not wait for the runtime's threads. If a disk hangs, one of them could keep the process
-    // from ending.
-    runtime.shutdown_background();
+    let outcome = Runtime::with_threads(1)?.block_on(serve(config));
     if let Err(error) = &outcome {
         tracing::error!(error = error as &dyn std::error::Error, "the node failed");
     }
@@ -159,29 +154,6 @@ fn notify_manager(state: &str) {
             state,
             "cannot notify the service manager"
         );
-    }
-}
-
-/// The signals that stop a node.
-struct Signals {
-    terminate: tokio::signal::unix::Signal,
-    interrupt: tokio::signal::unix::Signal,
-}
-
-impl Signals {
-    fn new() -> io::Result<Self> {
-        use tokio::signal::unix::{SignalKind, signal};
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-        })
-    }
-
-    async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-        }
     }
 }
 

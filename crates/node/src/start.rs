@@ -15,6 +15,7 @@ use conclave_membership::{
 };
 use conclave_multistore::{Archive, DefaultObserver, NodeStores};
 use conclave_peers::network::Network;
+use conclave_platform::task::{spawn, spawn_blocking};
 use conclave_replica::{CheckpointPolicy, GroupSetup, HostConfig, Prepared, Shell, ShellConfig};
 use conclave_storage::LogStore;
 use conclave_store::{
@@ -59,7 +60,7 @@ impl Running {
         let shell = self.shell;
         // `stop` must not run on a thread of the async runtime, because it waits for threads that
         // may be syncing the log.
-        let stopping = tokio::task::spawn_blocking(move || shell.stop());
+        let stopping = spawn_blocking(move || shell.stop());
         if tokio::time::timeout(STOP_LIMIT, stopping).await.is_err() {
             tracing::error!("a thread still waits for the disk; its writes were not acknowledged");
         }
@@ -248,12 +249,11 @@ fn begin_tasks(
         tokens,
         budget,
     });
-    let (backend, store_tasks) = store.serve(&node, &peer_router, group, 0);
+    let (backend, store_tasks) = store.serve_without_duties(&node, &peer_router, group, 0);
     accept_packets();
     let mut tasks = node.members.begin();
     tasks.extend(store_tasks);
-    tasks.push(tokio::spawn(hash_checker.run()));
-    tasks.push(tokio::spawn(peer_router.wait_for_lease_owners(node.budget.clone())));
+    tasks.push(spawn(peer_router.wait_for_lease_owners(node.budget.clone())));
     let default = Arc::clone(&backend);
     let (stores, store_tasks) = NodeStores::begin(
         bootstrap,
@@ -264,6 +264,7 @@ fn begin_tasks(
         in_transactions,
         archive,
     );
+    stores.compare_default_with(hash_checker);
     tasks.extend(store_tasks);
     Running { backend, stores, shell, admission, tasks }
 }

@@ -13,8 +13,8 @@ use conclave_config::{
     Config, ConfigError, layout,
     url::{self, Members, Url},
 };
+use conclave_platform::net::lookup_host;
 use thiserror::Error;
-use tokio::net::lookup_host;
 
 use crate::dns::NameServers;
 
@@ -120,7 +120,7 @@ async fn founders(
 
 /// The IP addresses and port of a URL. Empty if the host name does not resolve.
 async fn resolve_url(url: &Url) -> Vec<SocketAddr> {
-    lookup_host(url.authority()).await.map(Iterator::collect).unwrap_or_default()
+    lookup_host(&url.authority()).await.unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
 //! Finds the services of a domain in SRV records. Finds the names of an IP address in `/etc/hosts`,
 //! or else in PTR records. The standard library has no functions for these lookups.
 
+#![allow(clippy::disallowed_methods, reason = "name servers are outside the simulation")]
+
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use conclave_platform::task::spawn_blocking;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,7 +31,7 @@ pub(crate) struct NameServers(Vec<SocketAddr>);
 /// Returns the names of an IP address. Like the system's own resolver, this function queries name
 /// servers only if `/etc/hosts` does not list the address.
 pub(crate) async fn names_of(ip: IpAddr) -> Vec<String> {
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = spawn_blocking(move || {
         let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
         (names_in(&hosts, ip), NameServers::of_system())
     });

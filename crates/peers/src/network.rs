@@ -34,9 +34,19 @@ pub struct Network {
     pub since: Option<Instant>,
     /// The highest version of the peer protocol that this member uses.
     pub version_max: u32,
-    doorkeeper: Arc<DeferredDoorkeeper>,
+    doorkeeper: OwnedDoorkeeper,
     /// The transport has its own thread, so that a long read for a client never delays heartbeats.
     thread: Thread,
+}
+
+/// Releases the server for forwarded calls when it is dropped. This server refers to the transport,
+/// so the two would keep each other and the data directory forever.
+struct OwnedDoorkeeper(Arc<DeferredDoorkeeper>);
+
+impl Drop for OwnedDoorkeeper {
+    fn drop(&mut self) {
+        self.0.forwarded.lock().take();
+    }
 }
 
 /// A stand-in for the real [`Doorkeeper`], which decides which nodes can connect.
@@ -110,14 +120,14 @@ impl Network {
         let is_known = |url: &Url| url.port() != 0 || url.socket().is_some();
         let is_found = config.listen_peer_urls.iter().any(is_known);
         let since = is_found.then(Instant::now);
-        Ok(Self { transport, since, version_max, doorkeeper, thread })
+        Ok(Self { transport, since, version_max, doorkeeper: OwnedDoorkeeper(doorkeeper), thread })
     }
 
     /// Sets the doorkeeper, and starts to answer peers. The doorkeeper decides which nodes can
     /// connect.
     pub fn open(&self, doorkeeper: Arc<dyn Doorkeeper>) -> Arc<DeferredInbound> {
         // `set` cannot fail, because this function is called only once.
-        let _ = self.doorkeeper.real.set(doorkeeper);
+        let _ = self.doorkeeper.0.real.set(doorkeeper);
         let deferred_inbound = Arc::new(DeferredInbound::default());
         self.transport.start(Arc::clone(&deferred_inbound) as _);
         deferred_inbound
@@ -134,12 +144,12 @@ impl Network {
     /// Stops serving the calls that other members forward, and releases the references to the
     /// stores.
     pub fn end_forwarded(&self) {
-        self.doorkeeper.forwarded.lock().take();
+        self.doorkeeper.0.forwarded.lock().take();
     }
 
     /// Begins to serve the calls that other members forward.
     pub fn serve_forwarded(&self, forwarded: Arc<dyn TunnelServer>) {
-        *self.doorkeeper.forwarded.lock() = Some(forwarded);
+        *self.doorkeeper.0.forwarded.lock() = Some(forwarded);
     }
 
     /// The runtime of the transport's thread.

@@ -9,6 +9,7 @@
 //! the group's core returned them. [`Schedule`] shares a pool of threads between groups.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod applier;
 mod boot;

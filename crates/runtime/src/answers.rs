@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_fair::{Account, Limit, Memory, Reservation};
+use conclave_platform::task::spawn;
 use hyper::body::{Body as _, Frame, SizeHint};
 use hyper::{HeaderMap, Response};
 use parking_lot::Mutex;
@@ -350,7 +351,7 @@ impl hyper::body::Body for Sending {
         let is_large = rest.sent_bytes > UNWATCHED_BYTES || rest.window.is_some();
         if (*kind != Kind::Stream && is_large) || rest.lacks_window.is_some() {
             let rest = Arc::new(Mutex::new(std::mem::take(rest)));
-            tokio::spawn(drop_if_unread(Arc::downgrade(&rest), call.account().clone(), *kind));
+            spawn(drop_if_unread(Arc::downgrade(&rest), call.account().clone(), *kind));
             *place = Place::Watched(rest);
         }
         polled

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
 use conclave_fair::{Account, Queue, Resource};
+use conclave_platform::task::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 /// Maximum duration of short work.

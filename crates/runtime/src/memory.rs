@@ -1,11 +1,13 @@
 //! Creates the memory budget of this process, and tells it how much memory is resident.
 
+use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
-use std::{fs, thread};
+use std::time::Duration;
 
 use conclave_fair::Budget;
+use conclave_platform::thread;
 use conclave_storage::scheduling::release_memory;
+use tokio::time::Instant;
 
 /// Time between two measurements while much memory is free, and near the limit.
 const CALM_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,8 +35,11 @@ pub fn budget(limit_bytes: Option<u64>) -> Budget {
         );
     }
     let budget = Budget::new(given.or(available.map(|all| all / 10 * 9)).unwrap_or(usize::MAX));
-    let (measured, thread) = (budget.clone(), thread::Builder::new().name("memory".to_owned()));
-    if let Err(error) = thread.spawn(move || measure(&measured)) {
+    // The nodes of a simulation share one process, whose memory says nothing about one node.
+    let measured = conclave_platform::is_system().then(|| budget.clone());
+    if let Some(Err(error)) =
+        measured.map(|budget| thread::spawn("memory", move || measure(&budget)))
+    {
         tracing::warn!(%error, "cannot start the thread that measures the memory");
     }
     budget

@@ -2,11 +2,11 @@
 //! woken for another thread's work.
 
 use std::future::Future;
-use std::num::NonZeroUsize;
 use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
 
+use conclave_platform::task::spawn_on;
 use conclave_storage::scheduling;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
@@ -20,7 +20,7 @@ const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of CPU cores that this process can use, or 1 if the number is unknown.
 pub fn cores() -> usize {
-    thread::available_parallelism().map_or(1, NonZeroUsize::get)
+    conclave_platform::thread::cores()
 }
 
 /// A thread with its own runtime. Dropping this value ends the thread's tasks without waiting for
@@ -34,7 +34,12 @@ pub struct Thread {
 impl Thread {
     /// # Errors
     /// Fails if the operating system refuses to create the thread or its event queue.
+    #[allow(clippy::disallowed_methods, reason = "a platform runs the tasks on its own runtime")]
     pub fn start(name: &str) -> io::Result<Self> {
+        let (running, mut ended) = oneshot::channel::<()>();
+        if !conclave_platform::is_system() {
+            return Ok(Self { runtime: Handle::current(), _running: running });
+        }
         let mut builder = Builder::new_current_thread();
         builder.thread_name(name).enable_all();
         // Each runtime has its own threads for blocking work, so unused ones must end soon.
@@ -42,7 +47,6 @@ impl Thread {
         // The runtime starts extra threads for blocking work. `reset_policy` gives them the normal
         // scheduling policy.
         builder.on_thread_unpark(scheduling::on_wakeup).on_thread_start(scheduling::reset_policy);
-        let (running, mut ended) = oneshot::channel::<()>();
         // The new thread creates and also drops the runtime, because a runtime must not be dropped
         // inside another runtime.
         let (tell, told) = mpsc::channel();
@@ -75,6 +79,6 @@ impl Thread {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> T {
-        self.runtime.spawn(work).await.expect("the work does not panic, and no task aborts it")
+        spawn_on(&self.runtime, work).await.expect("the work does not panic, and no task aborts it")
     }
 }

@@ -1,6 +1,8 @@
 //! Reads the clock of this machine, and writes dates and times as text.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
+
+use conclave_platform::clock;
 
 /// Maximum difference between the clocks of two members. If the difference is larger, the members
 /// log a warning, as in etcd. Only tokens and certificates need clocks that agree.
@@ -8,28 +10,12 @@ pub const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
 
 /// The time since the beginning of 1970. This clock can jump, so do not measure intervals with it.
 pub fn now() -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    #[cfg(feature = "testing")]
-    let now = wrong(now);
-    now
+    clock::since(UNIX_EPOCH).unwrap_or_default()
 }
 
 /// The time in milliseconds since the beginning of 1970. See [`now`].
 pub fn now_ms() -> u64 {
     u64::try_from(now().as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Changes the time to simulate a wrong clock in tests. The environment variable
-/// `CONCLAVE_TEST_CLOCK` names a file with the number of seconds by which the clock is wrong. The
-/// file can change while the node runs.
-#[cfg(feature = "testing")]
-fn wrong(now: Duration) -> Duration {
-    let file = std::env::var_os("CONCLAVE_TEST_CLOCK");
-    let text = file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
-    match text.trim().parse::<i64>().unwrap_or_default() {
-        seconds @ 0.. => now + Duration::from_secs(seconds.unsigned_abs()),
-        seconds => now.saturating_sub(Duration::from_secs(seconds.unsigned_abs())),
-    }
 }
 
 /// Formats a time as in RFC 3339, in UTC and with microseconds.

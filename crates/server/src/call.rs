@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
 
 use bytes::Bytes;
 use conclave_fair::Account;
@@ -12,6 +11,7 @@ use conclave_load::Load;
 use conclave_services::methods::{Calls, METHODS};
 use http::Response;
 use hyper::body::{Frame, SizeHint};
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 

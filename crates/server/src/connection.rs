@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_config::Config;
+use conclave_platform::task::spawn_in_on;
 pub(super) use conclave_runtime::body_limits::STREAM_WINDOW_BYTES;
 use conclave_runtime::thread::{Thread, cores};
 use conclave_services::ServiceContext;
@@ -137,7 +138,7 @@ impl Connections {
                             stopping.clone(),
                             token
                         );
-                    client.set_task(open.spawn_on(connection, thread));
+                    client.set_task(spawn_in_on(&mut open, thread, connection));
                 },
                 Some(_) = open.join_next() => {}
                 () = stopped(&mut stopping) => break,

@@ -22,6 +22,7 @@ use conclave_console::{Console, page};
 use conclave_fair::Memory;
 use conclave_gateway::Gateway;
 use conclave_load::Connected;
+use conclave_platform::task::spawn;
 use conclave_runtime::body_limits::CallMemory;
 use conclave_services::{
     HealthService, NodesService, ServiceContext, StoresService, TransactionsService,
@@ -110,12 +111,12 @@ impl Dispatch {
             Arc::clone(&router),
         );
         let transactions = Arc::new(transactions);
-        tokio::spawn(Arc::clone(&transactions).recover(stopping.clone()));
+        spawn(Arc::clone(&transactions).recover(stopping.clone()));
         let console = {
             let (stores, transactions) = (Arc::clone(&stores), Arc::clone(&transactions));
             Console::new(config, context.clone(), stores, transactions, Arc::clone(&router) as _)
         };
-        tokio::spawn(Arc::clone(&console).measure(stopping.clone()));
+        spawn(Arc::clone(&console).measure(stopping.clone()));
         let administration = Arc::new(administration);
         let node = NodeServers {
             health: HealthServer::new(HealthService::new(stopping.clone())),

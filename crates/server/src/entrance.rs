@@ -68,7 +68,7 @@ impl Administrator {
 
     /// Gives a call the administrator's permissions. While a store moves in, it belongs to every
     /// administrator, although it already has the users of its source.
-    pub(super) fn empower<B>(self, request: &mut Request<B>, store: &dyn Backend) {
+    pub(super) fn grant_permissions<B>(self, request: &mut Request<B>, store: &dyn Backend) {
         let moves_in = request.uri().path().starts_with("/conclave.v1.Following/");
         if self == Self::Root || moves_in || store.reader().is_following() {
             request.extensions_mut().insert(Credentials::Member);

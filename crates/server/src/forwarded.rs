@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::{fmt, io};
 
+use conclave_platform::task::spawn_in_on;
 use conclave_transport::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
@@ -36,7 +37,7 @@ impl Forwarded {
         let (thread, token) = threads.least_loaded();
         let serving = connections.serve_member(Tunnel(stream), dispatch, stopping, token);
         let mut task = JoinSet::new();
-        task.spawn_on(serving, thread);
+        spawn_in_on(&mut task, thread, serving);
         task.join_next().await;
     }
 }

@@ -25,6 +25,7 @@ use conclave_auth::Secured;
 use conclave_backend::Stores;
 use conclave_catalog::STORES_MAX;
 use conclave_config::Config;
+use conclave_platform::task::{spawn, spawn_in};
 use conclave_runtime::answers::{Relayed, trailers};
 use conclave_services::StoreHost;
 use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
@@ -32,7 +33,7 @@ use http::uri::{Authority, Scheme, Uri};
 use http::{Request, Response};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
@@ -94,7 +95,7 @@ struct State {
 /// The connections for forwarded calls.
 pub(super) struct Forwarding {
     stores: Arc<dyn Stores>,
-    http: Builder<TokioExecutor>,
+    http: Builder<Executor>,
     connections: Mutex<HashMap<u64, Connection>>,
     /// The tasks that open connections. They continue if their calls give up. Otherwise, calls with
     /// a short time limit could never reach a member whose first address does not answer.
@@ -138,7 +139,7 @@ impl Failed {
 
 impl Forwarding {
     pub(super) fn new(stores: Arc<dyn Stores>, config: &Config) -> Self {
-        let mut http = Builder::new(TokioExecutor::new());
+        let mut http = Builder::new(Executor);
         http.initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(UNREAD_BYTES_MAX)
             // Late data for the dropped answers of one store must not close the connection.
@@ -218,7 +219,10 @@ impl Forwarding {
         {
             let mut opening = self.opening.lock();
             while opening.try_join_next().is_some() {}
-            opening.spawn(async move { open(&*stores, &http, member, state, opened).await });
+            spawn_in(
+                &mut opening,
+                async move { open(&*stores, &http, member, state, opened).await },
+            );
         }
         sender.await.ok()?
     }
@@ -228,7 +232,7 @@ impl Forwarding {
 /// the attempts continue during the pause, but no call waits for them.
 async fn open(
     stores: &dyn Stores,
-    http: &Builder<TokioExecutor>,
+    http: &Builder<Executor>,
     member: u64,
     mut state: OwnedMutexGuard<State>,
     opened: oneshot::Sender<Option<SendRequest<CallBody>>>,
@@ -253,7 +257,7 @@ async fn open(
 /// Makes one attempt to connect to a member.
 async fn dial(
     stores: &dyn Stores,
-    http: &Builder<TokioExecutor>,
+    http: &Builder<Executor>,
     member: u64,
 ) -> Option<SendRequest<CallBody>> {
     let connecting = async {
@@ -261,7 +265,7 @@ async fn dial(
         let (mut sender, connection) = http.handshake(TokioIo::new(stream)).await?;
         // This task ends when the other member closes the connection, or when all senders are
         // dropped and the last call has ended.
-        tokio::spawn(connection);
+        spawn(connection);
         // A member that starts or stops accepts a tunnel, and then closes it. The outcome of a call
         // on that tunnel would be unknown. So first wait for any answer to an empty request.
         let mut probe = Request::new(CallBody::Gateway(Body::empty()));
@@ -357,6 +361,16 @@ impl hyper::body::Body for Answer {
     }
 }
 
+/// Runs the tasks of HTTP/2 on the platform of their connection.
+#[derive(Clone, Copy, Debug)]
+struct Executor;
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, future: F) {
+        spawn(future);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::pending;
@@ -392,7 +406,7 @@ mod tests {
                     }
                     let answer =
                         service_fn(|_| async { Ok::<_, Status>(Response::new(Body::empty())) });
-                    let server = http2::Builder::new(TokioExecutor::new());
+                    let server = http2::Builder::new(Executor);
                     let _ = server.serve_connection(TokioIo::new(far), answer).await;
                 });
                 Ok(Box::new(near) as _)

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use conclave_auth::Secured;
+use conclave_platform::net::Detached;
 use conclave_runtime::refusals::Refusals;
 use conclave_tls::{Admitted, Certificate, Server, client_certificate};
 use conclave_transport::Stream;
@@ -72,15 +73,12 @@ impl ListenerSecurity {
 
     async fn open_tcp(
         &self,
-        stream: std::net::TcpStream,
+        stream: Detached,
         authorities: &StoreAuthorities,
     ) -> io::Result<Option<Opened>> {
-        let (stream, from) = sockets::register_tcp(stream)?;
-        let mut first = [0];
-        match stream.peek(&mut first).await? {
-            0 => Ok(None),
-            _ => Ok(self.admit(stream, first[0], Some(from), authorities).await),
-        }
+        let (mut stream, from) = sockets::register_tcp(stream)?;
+        let Some(first) = stream.first_byte().await? else { return Ok(None) };
+        Ok(self.admit(stream, first, Some(from), authorities).await)
     }
 
     #[cfg(unix)]

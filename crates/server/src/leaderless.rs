@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
 use conclave_backend::Backend;
+use conclave_platform::task::spawn;
 use http::{HeaderMap, Response};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -73,7 +74,7 @@ impl LeaderMonitor {
     fn leader_lost(self: &Arc<Self>) -> LeaderLost {
         let mut ends = self.ends.subscribe();
         if !self.is_watching.swap(true, SeqCst) {
-            tokio::spawn(watch_leader(Arc::downgrade(self), self.election_timeout));
+            spawn(watch_leader(Arc::downgrade(self), self.election_timeout));
         }
         Box::pin(async move {
             if ends.changed().await.is_err() {

@@ -15,6 +15,7 @@
 //! - A shutdown waits at most [`DRAIN_LIMIT`] for requests in progress.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod access;
 mod call;
@@ -54,6 +55,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_platform::task::spawn_in;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -143,12 +145,15 @@ impl Server {
                 Arc::clone(if offer == Offer::Metrics { &probes } else { &clients }),
             );
             let dispatch = dispatch.clone().with_offer(offer);
-            tasks.spawn(connections.clone().with_security(security).accept(
-                listener,
-                Arc::clone(&threads),
-                dispatch,
-                stops.clone(),
-            ));
+            spawn_in(
+                &mut tasks,
+                connections.clone().with_security(security).accept(
+                    listener,
+                    Arc::clone(&threads),
+                    dispatch,
+                    stops.clone(),
+                ),
+            );
         }
         Self { forwarded, client_addr, stopping, listeners: tasks, _sweeps: sweeps }
     }

@@ -11,7 +11,7 @@ use conclave_config::{
 use conclave_datadir::DataDirError;
 use conclave_runtime::refusals::Refusals;
 use conclave_tls::TlsError;
-use conclave_transport::Listening;
+use conclave_transport::Port;
 use thiserror::Error;
 
 use super::Offer;
@@ -172,7 +172,7 @@ impl Listeners {
                     if bound.iter().any(|other| other.covers(address, offer, is_secure)) {
                         continue;
                     }
-                    Listening::open(address, config.socket_reuse_port).map(Acceptor::Tcp)
+                    Port::open(address, config.socket_reuse_port).map(Acceptor::Tcp)
                 };
                 let socket = socket.map_err(failed)?;
                 bound.push(Bound { url: url.clone(), socket, offer, security });

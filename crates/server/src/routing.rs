@@ -288,7 +288,7 @@ impl OtherStores {
             request.extensions_mut().insert(StoreCertificate::default());
         }
         if let Some(&role) = request.extensions().get::<Administrator>() {
-            role.empower(&mut request, &*backend);
+            role.grant_permissions(&mut request, &*backend);
         }
         // The servers count as used as long as this variable exists.
         let servers = self.servers(backend);

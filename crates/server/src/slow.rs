@@ -1,10 +1,11 @@
 //! Logs calls that take too long.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_fair::Account;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Maximum number of log lines per second. If the whole node is slow, the log must not make it
 /// slower.

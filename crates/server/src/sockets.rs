@@ -3,15 +3,15 @@
 use std::io;
 use std::net::SocketAddr;
 
-use conclave_transport::Listening;
-use tokio::net::TcpStream;
+use conclave_platform::net::{Detached, TcpStream};
+use conclave_transport::Port;
 #[cfg(unix)]
 use tokio::net::UnixListener;
 
 /// A listening socket.
 #[derive(Debug)]
 pub(super) enum Acceptor {
-    Tcp(Listening),
+    Tcp(Port),
     #[cfg(unix)]
     Unix(UnixListener),
 }
@@ -22,7 +22,7 @@ impl Acceptor {
     pub(super) async fn accept(&self) -> io::Result<Accepted> {
         match self {
             Self::Tcp(listening) => {
-                listening.listener.accept().await?.0.into_std().map(Accepted::Tcp)
+                listening.listener.accept().await?.0.detach().map(Accepted::Tcp)
             }
             #[cfg(unix)]
             Self::Unix(listener) => listener.accept().await?.0.into_std().map(Accepted::Unix),
@@ -45,16 +45,17 @@ pub(super) fn listen_on_path(_: &std::path::Path) -> io::Result<Acceptor> {
 /// An accepted connection that is not registered with a tokio runtime yet.
 #[derive(Debug)]
 pub(super) enum Accepted {
-    Tcp(std::net::TcpStream),
+    Tcp(Detached),
     #[cfg(unix)]
     Unix(std::os::unix::net::UnixStream),
 }
 
 /// Registers a connection with the current runtime. Also returns the client's address.
-pub(super) fn register_tcp(stream: std::net::TcpStream) -> io::Result<(TcpStream, SocketAddr)> {
+pub(super) fn register_tcp(stream: Detached) -> io::Result<(TcpStream, SocketAddr)> {
+    let stream = stream.attach()?;
     // Without this option, a short answer can wait until the client has acknowledged the previous
     // answer.
     stream.set_nodelay(true)?;
     let from = stream.peer_addr()?;
-    Ok((TcpStream::from_std(stream)?, SocketAddr::new(from.ip().to_canonical(), from.port())))
+    Ok((stream, SocketAddr::new(from.ip().to_canonical(), from.port())))
 }

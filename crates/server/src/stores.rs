@@ -24,6 +24,7 @@ use conclave_backend::{Backend, Stores};
 use conclave_catalog::{DEFAULT_NAME, check_name};
 use conclave_config::Config;
 use conclave_kv::feature::Feature;
+use conclave_platform::task::spawn;
 use conclave_services::methods::{self, METHODS};
 use conclave_services::{ServiceContext, StoreHost, store_below};
 use http::header::{HOST, HeaderMap, HeaderName};
@@ -206,7 +207,7 @@ impl OtherStores {
             let context = self.default.of_store(&self.config, Arc::clone(&backend), ended);
             let context = Arc::new(context);
             let (all, of) = (Arc::downgrade(self), Arc::downgrade(&context));
-            tokio::spawn(end_with(all, Arc::clone(&backend), of, end, self.stopping.clone()));
+            spawn(end_with(all, Arc::clone(&backend), of, end, self.stopping.clone()));
             Servers::new(&self.config, context, self.node.clone())
         })
     }

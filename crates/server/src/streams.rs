@@ -15,12 +15,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::task::coop::has_budget_remaining;
+use tokio::{task::coop::has_budget_remaining, time::Instant};
 
 use super::clients::Client;
 
@@ -193,7 +193,7 @@ mod tests {
         for _ in 0..streams {
             let done = Arc::clone(&done);
             started.execute(async move {
-                std::thread::sleep(each_takes);
+                futures::FutureExt::now_or_never(tokio::time::advance(each_takes));
                 *done.lock() += 1;
             });
         }
@@ -212,7 +212,7 @@ mod tests {
         turns
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_stream_that_starts_with_the_end_of_its_connection_is_freed() {
         let (streams, call) = (Streams::default(), Arc::new(()));
         let held = (streams.clone(), Arc::clone(&call));
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(Arc::strong_count(&call), 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn large_answers_do_not_wait_for_each_other() {
         let turns = turns_of_the_connection(6, 2 * RUN_MAX).await;
         assert!(turns > 6, "the connection was polled {turns} times for six streams");
@@ -229,7 +229,7 @@ mod tests {
 
     /// Each stream behaves like the stream of a watch: it sends data and waits for more. HTTP/2
     /// wakes the stream as soon as there is room to send again.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn data_of_many_streams_is_sent_in_few_writes() {
         const STREAMS: usize = 100;
         let started = Streams::default();

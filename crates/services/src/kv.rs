@@ -1,7 +1,6 @@
 //! `etcdserverpb.KV`: reads from this member's store and writes through consensus.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use conclave_api::etcdserverpb::kv_server::Kv;
 use conclave_api::etcdserverpb::{
@@ -17,6 +16,7 @@ use conclave_kv::validate::{
 use conclave_kv::{Reply, only_reads};
 use conclave_load::{Kind, Sample};
 use futures::stream::{self, BoxStream, StreamExt};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
@@ -35,7 +35,7 @@ impl KvService {
     /// busiest keys and clients.
     fn examine<T>(&self, request: &Request<T>, kind: Kind, key: impl FnOnce(&T) -> &[u8]) {
         if let Some(sample) = request.extensions().get::<Sample>() {
-            self.0.busy.record(*sample, kind, key(request.get_ref()), Instant::now());
+            self.0.busy.record(*sample, kind, key(request.get_ref()), Instant::now().into_std());
         }
     }
 

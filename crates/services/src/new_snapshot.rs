@@ -9,8 +9,8 @@ use bytes::Bytes;
 use conclave_api::conclave::v1::SnapshotPiece;
 use conclave_api::errors::EtcdError;
 use conclave_datadir::snapshot_file::Bounded;
+use conclave_platform::task::spawn_blocking;
 use futures::{Stream, TryStreamExt as _};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::Status;
 

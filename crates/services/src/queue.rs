@@ -35,6 +35,7 @@ use conclave_kv::queue::{
 };
 use conclave_kv::validate::{validate_put, validate_txn};
 use conclave_kv::{KvError, Reader, Reply};
+use conclave_platform::task::spawn_on;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -92,7 +93,7 @@ impl Drop for Rollback {
             (None, None) => return,
         };
         let context = self.context.clone();
-        runtime.spawn(async move {
+        spawn_on(&runtime, async move {
             // The command uses the permissions of this member, because the sender may have lost its
             // own permissions in the meantime. If the deletion fails, the key stays until its lease
             // ends.

@@ -10,7 +10,7 @@
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use conclave_api::etcdserverpb::SnapshotResponse;
@@ -19,15 +19,18 @@ use conclave_datadir::snapshot_file::{self, Bounded};
 use conclave_fair::{Account, Limit, Memory, Resource};
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
+use conclave_platform::{
+    task::{spawn, spawn_blocking},
+    thread::block_on,
+};
 use conclave_runtime::limiter::{Limiter, WorkPermit};
 use conclave_runtime::limits::{refuse, refuse_with};
 use conclave_storage::DiskSpace;
 use futures::stream::{BoxStream, StreamExt as _, unfold};
-use tokio::runtime::Handle;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -82,7 +85,7 @@ impl Snapshots {
     pub(crate) fn send(&self, backend: &Arc<dyn Backend>) -> Parts {
         let (pieces, received) = channel(PIECES_WAITING_MAX);
         let (this, backend) = (self.clone(), Arc::clone(backend));
-        tokio::spawn(async move {
+        spawn(async move {
             let _ = timeout(CATCH_UP_MAX, backend.read_barrier(Duration::ZERO)).await;
             // Stop waiting for a turn if the client disconnects.
             let permit = tokio::select! {
@@ -242,7 +245,7 @@ impl Output<'_> {
         let Self { remaining_bytes, version, pieces, .. } = *self;
         if let Some((left, directory)) = self.patience.take_if(|_| pieces.capacity() == 0) {
             let began = Instant::now();
-            let _ = Handle::current().block_on(timeout(left, pieces.reserve()));
+            let _ = block_on(timeout(left, pieces.reserve()));
             self.patience = left.checked_sub(began.elapsed()).map(|left| (left, directory));
             // On a disk without room, the snapshot keeps its turn and waits for the client.
             let has_room =
@@ -257,7 +260,7 @@ impl Output<'_> {
             return spool.blobs.write_all(&blob);
         }
         let message = message(blob, remaining_bytes, version);
-        Handle::current().block_on(deliver(pieces, message, self.wait_max))
+        block_on(deliver(pieces, message, self.wait_max))
     }
 }
 

@@ -4,6 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use conclave_platform::task::spawn_on;
 use tokio::runtime::Handle;
 
 /// A future that runs its inner work in the caller's task. If this future is dropped before the
@@ -31,7 +32,7 @@ impl<T: Send + 'static> Future for Uncancellable<T> {
 impl<T: Send + 'static> Drop for Uncancellable<T> {
     fn drop(&mut self) {
         if let (Some(work), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
-            runtime.spawn(work);
+            spawn_on(&runtime, work);
         }
     }
 }

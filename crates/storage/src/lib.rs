@@ -15,6 +15,7 @@ mod machine;
 mod memory_log;
 mod pieces;
 pub mod scheduling;
+mod simulation;
 mod state_lsm;
 mod state_memory;
 mod state_record;
@@ -31,6 +32,8 @@ pub use log_store::{Appended, HOST_GROUP, LogError, LogStore};
 pub use machine::{Job, LateReplies, Replies, SnapshotSink, SnapshotSource, StateMachine};
 pub use memory_log::MemoryLog;
 pub use pieces::{HeaderCheck, PieceSink, PieceSource};
+#[doc(hidden)]
+pub use simulation::Simulation;
 pub use state_lsm::{LsmEngine, LsmOptions};
 pub use state_memory::{MemoryEngine, MemoryState};
 pub use state_store::{

@@ -81,6 +81,13 @@ pub trait StateMachine: Send + fmt::Debug {
         0
     }
 
+    /// A flag that is false while the data is unloaded. The memory of the machine cannot change
+    /// then, so nobody needs to count it.
+    #[doc(hidden)]
+    fn loaded_flag(&self) -> Option<std::sync::Arc<std::sync::atomic::AtomicBool>> {
+        None
+    }
+
     /// Frees cached data, because the process is short of memory. The default does nothing.
     fn shrink_cache(&mut self) {}
 

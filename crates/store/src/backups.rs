@@ -12,17 +12,17 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use conclave_consensus::GroupId;
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
+use conclave_platform::{clock, task::spawn_blocking};
 use conclave_storage::DiskSpace;
 use parking_lot::Mutex;
 use prost::Message;
 use thiserror::Error;
-use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 pub use self::room::Room;
 use conclave_config::{Backup, layout};
@@ -52,6 +52,8 @@ pub(crate) struct Backups {
     interval: Duration,
     files: Files,
     counts: BackupCounts,
+    /// The time of the next back-up. `None` until this member has looked at its files.
+    due: Mutex<Option<Instant>>,
 }
 
 /// The results of back-ups since this member started.
@@ -67,6 +69,28 @@ pub struct BackupCounts {
 }
 
 impl crate::Store {
+    /// Saves the store `default` if its back-up is due. Returns the time of the next one.
+    #[doc(hidden)]
+    pub async fn save_if_due(&self) -> Option<Instant> {
+        let backups = self.backups.as_ref()?;
+        let due = *backups.due.lock();
+        let pause_min = match due {
+            Some(due) if Instant::now() < due => return Some(due),
+            Some(_) if !backups.save_now(&self.group).await => {
+                backups.interval.min(RETRY_PAUSE_MAX)
+            }
+            // The file can seem old at once, if its time comes from the clock of a file server.
+            Some(_) => backups.interval,
+            None => Duration::ZERO,
+        };
+        // A failed back-up can have written its file, if only the removal of an old one has failed.
+        // If the directory cannot be read, the next back-up reports the error.
+        let own = Arc::clone(backups);
+        let pause =
+            spawn_blocking(move || own.pause().unwrap_or_default()).await.ok()?.max(pause_min);
+        Some(*backups.due.lock().insert(Instant::now().checked_add(pause)?))
+    }
+
     /// Why the last back-up has failed, for a store that saves itself.
     pub fn backup_error(&self) -> Option<String> {
         self.backups.as_ref()?.counts.errors.lock().get(&self.group.id()).cloned()
@@ -122,52 +146,50 @@ impl BackupError {
 impl Backups {
     pub(crate) fn new(settings: Backup, member_id: u64) -> Self {
         let files = Files::new(&settings, member_id, settings.dir.clone(), DATA);
-        Self { interval: settings.interval, files, counts: BackupCounts::default() }
+        Self {
+            interval: settings.interval,
+            files,
+            counts: BackupCounts::default(),
+            due: Mutex::default(),
+        }
     }
 
     pub(crate) fn metrics(&self) -> BackupMetrics {
         self.counts.metrics()
     }
 
-    /// Saves the store at regular intervals until the task is aborted.
-    pub(crate) async fn run(self: Arc<Self>, group: Group) {
-        loop {
-            let this = Arc::clone(&self);
-            // If the directory cannot be read, the back-up starts immediately and reports the
-            // error.
-            let pause = spawn_blocking(move || this.pause().unwrap_or_default()).await;
-            let Ok(pause) = pause else { return };
-            sleep(pause).await;
-            let (began, began_at) = (Instant::now(), utc::now().as_secs());
-            // Apply all acknowledged writes first. After a restart, this member's state can lack
-            // writes that its last back-up contains. Catching up can take too long, for example if
-            // there is no leader. In that case, save the current state anyway.
-            let caught_up = timeout(CATCH_UP_MAX, group.read_barrier()).await;
-            let mark = if matches!(caught_up, Ok(Ok(()))) { "" } else { UNCONFIRMED };
-            match save(Files { mark, ..self.files.clone() }, &group).await {
-                Ok((file, size_bytes)) => {
-                    self.counts.saved_at.store(began_at, Relaxed);
-                    self.counts.errors.lock().clear();
-                    let (file, took) = (file.display(), began.elapsed());
-                    tracing::info!(%file, size_bytes, ?took, "saved a back-up");
-                    let files = self.files.clone();
-                    let _ = spawn_blocking(move || {
-                        let space = DiskSpace::of(&files.directory);
-                        space.map(|space| files.room.leave_for_others(space.free_bytes))
-                    })
-                    .await;
-                }
-                Err(error) => {
-                    self.counts.failed.increment();
-                    self.counts.errors.lock().insert(group.id(), error.to_string());
-                    let retry_in = self.interval.min(RETRY_PAUSE_MAX);
-                    tracing::error!(
-                        error = &error as &dyn std::error::Error,
-                        ?retry_in,
-                        "cannot save a back-up"
-                    );
-                    sleep(retry_in).await;
-                }
+    /// Returns false after an error.
+    async fn save_now(&self, group: &Group) -> bool {
+        let (began, began_at) = (Instant::now(), utc::now().as_secs());
+        // Apply all acknowledged writes first. After a restart, this member's state can lack
+        // writes that its last back-up contains. Catching up can take too long, for example if
+        // there is no leader. In that case, save the current state anyway.
+        let caught_up = timeout(CATCH_UP_MAX, group.read_barrier()).await;
+        let mark = if matches!(caught_up, Ok(Ok(()))) { "" } else { UNCONFIRMED };
+        match save(Files { mark, ..self.files.clone() }, group).await {
+            Ok((file, size_bytes)) => {
+                self.counts.saved_at.store(began_at, Relaxed);
+                self.counts.errors.lock().clear();
+                let (file, took) = (file.display(), began.elapsed());
+                tracing::info!(%file, size_bytes, ?took, "saved a back-up");
+                let files = self.files.clone();
+                let _ = spawn_blocking(move || {
+                    let space = DiskSpace::of(&files.directory);
+                    space.map(|space| files.room.leave_for_others(space.free_bytes))
+                })
+                .await;
+                true
+            }
+            Err(error) => {
+                self.counts.failed.increment();
+                self.counts.errors.lock().insert(group.id(), error.to_string());
+                let retry_in = self.interval.min(RETRY_PAUSE_MAX);
+                tracing::error!(
+                    error = &error as &dyn std::error::Error,
+                    ?retry_in,
+                    "cannot save a back-up"
+                );
+                false
             }
         }
     }
@@ -177,7 +199,7 @@ impl Backups {
     /// is at most one interval.
     fn pause(&self) -> Result<Duration, BackupError> {
         let Some(saved_at) = self.files.newest()? else { return Ok(Duration::ZERO) };
-        Ok(self.interval.saturating_sub(saved_at.elapsed().unwrap_or_default()))
+        Ok(self.interval.saturating_sub(clock::since(saved_at).unwrap_or_default()))
     }
 }
 
@@ -233,7 +255,7 @@ impl Files {
     /// still up to date. Returns false if there is no file.
     pub fn renew(&self) -> Result<bool, BackupError> {
         let Some((_, path)) = self.find(self.ending)?.pop() else { return Ok(false) };
-        let renewed = File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
+        let renewed = File::open(&path).and_then(|file| file.set_modified(clock::wall()));
         renewed.map_err(|source| BackupError::Directory { path, source })?;
         Ok(true)
     }
@@ -331,6 +353,8 @@ impl Files {
             }
             write(&file)
         })?;
+        clock::date_file(&file)
+            .map_err(|source| BackupError::Directory { path: file.clone(), source })?;
         let mut older = self.find(self.ending)?;
         // Never delete the new file. If the clock was set back, the new file can seem to be the
         // oldest file.

@@ -1,5 +1,6 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod backups;
 pub mod boot;
@@ -20,13 +21,13 @@ use conclave_backend::awaited::AwaitedKeys;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Machine, OpenError, Reader, StoreObserver};
 use conclave_membership::group::Group;
+use conclave_platform::task::spawn;
 use conclave_replica::Handle;
 use conclave_storage::StateStore;
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
     backups::Backups,
-    compaction::compact_regularly,
     leader_contact::LeaderContact,
     lease::{Deadlines, Leases},
     peer_router::PeerRouter,
@@ -109,29 +110,49 @@ impl OpenStore {
         group: Group,
         quota_bytes: u64,
     ) -> (Arc<ReplicatedBackend>, Vec<JoinHandle<()>>) {
+        let (backend, mut tasks) =
+            self.serve_without_duties(node, peer_router, group.clone(), quota_bytes);
+        if let Some(retention) = node.config.auto_compaction.filter(|_| group.id() == DATA) {
+            tasks.push(spawn(compaction::compact_regularly(
+                group,
+                retention,
+                node.config.request_timeout(),
+            )));
+        }
+        let saved = Arc::clone(&backend);
+        tasks.push(spawn(async move {
+            while let Some(due) = saved.store.save_if_due().await {
+                tokio::time::sleep_until(due).await;
+            }
+        }));
+        (backend, tasks)
+    }
+
+    /// Like [`serve`](Self::serve), for a caller that compacts and saves `default` itself.
+    #[doc(hidden)]
+    pub fn serve_without_duties(
+        &self,
+        node: &Arc<NodeParts>,
+        peer_router: &PeerRouter,
+        group: Group,
+        quota_bytes: u64,
+    ) -> (Arc<ReplicatedBackend>, Vec<JoinHandle<()>>) {
         let (config, member) = (&node.config, NodeId(node.members.identity().member_id));
         let deadlines = Arc::clone(&self.deadlines);
         let (leases, tasks) = Leases::begin(config, member, group.clone(), deadlines);
         let (awaited, state) = (Arc::clone(&self.awaited), Arc::clone(&self.state));
         let (tokens, contact) = (Arc::clone(&self.tokens), Arc::<LeaderContact>::default());
         let mut tasks = Vec::from(tasks);
-        tasks.push(tokio::spawn(Arc::clone(&contact).follow(group.role.clone())));
+        tasks.push(spawn(Arc::clone(&contact).follow(group.role.clone())));
         peer_router.add_leases(group.id(), &leases);
         let (quota_bytes, updates) = watch::channel(quota_bytes);
         let (quota, features) = (config.quota, Arc::clone(&node.features));
         let account = node.budget.account(group.id().0);
         let enforcer =
             QuotaEnforcer { own: member, quota, group: group.clone(), features, account };
-        tasks.push(tokio::spawn(enforcer.follow(updates)));
-        // The stores in the catalog share one task for compactions and one for back-ups.
-        let is_default = group.id() == DATA;
-        if is_default && let Some(retention) = config.auto_compaction {
-            let compacting = compact_regularly(group.clone(), retention, config.request_timeout());
-            tasks.push(tokio::spawn(compacting));
-        }
-        let settings = config.backup.clone().filter(|_| is_default);
+        tasks.push(spawn(enforcer.follow(updates)));
+        let settings = config.backup.clone().filter(|_| group.id() == DATA);
         let backups = settings.map(|settings| Arc::new(Backups::new(settings, member.0)));
-        tasks.extend(backups.clone().map(|backups| tokio::spawn(backups.run(group.clone()))));
         let store = Store { group, leases, awaited, state, tokens, contact, backups };
         (Arc::new(ReplicatedBackend::new(Arc::clone(node), store, quota_bytes)), tasks)
     }

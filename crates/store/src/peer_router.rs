@@ -15,6 +15,7 @@ use conclave_membership::{
     calls::{self, Call},
     features::Features,
 };
+use conclave_platform::task::spawn;
 use conclave_replica::{Answerer, Responder};
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
@@ -94,18 +95,18 @@ impl PeerRouter {
             let group = if request.group == 0 { DATA } else { GroupId(request.group) };
             // A node that does not serve the store sends no answer. The other member asks again.
             if let Some(leases) = all.read().get(&group).and_then(Weak::upgrade) {
-                tokio::spawn(leases.answer(request, respond));
+                spawn(leases.answer(request, respond));
             }
         });
         self.route(&self.tokens, |tokens, request, respond| {
             calls::reply(respond, &tokens.answer(request));
         });
         self.route(features, |features, request, respond| {
-            tokio::spawn(features.answer(request, respond));
+            spawn(features.answer(request, respond));
         });
         let is_of_default = |request: &hash_check::PeerRequest| request.group().is_none();
         self.route_if(hash_checker, is_of_default, |checker, request, respond| {
-            tokio::spawn(async move { checker.answer(request, respond) });
+            spawn(async move { checker.answer(request, respond) });
         });
         // `set` cannot fail, because this function is called only once.
         let _ = self.members.set(Arc::downgrade(members));
@@ -138,7 +139,7 @@ impl Answerer for PeerRouter {
         if let Some(respond) = routes.iter().try_fold(respond, |to, route| route(&request, to))
             && let Some(members) = self.members.get().and_then(Weak::upgrade)
         {
-            tokio::spawn(members.answer(from, request, respond));
+            spawn(members.answer(from, request, respond));
         }
     }
 }

@@ -28,6 +28,7 @@ use conclave_metrics::{
     BackendMetrics, ConnectionMetrics, Counter, Histogram, NewerMetrics, PeerMetrics,
     SnapshotMetrics,
 };
+use conclave_platform::clock;
 use conclave_replica::ShellObserver;
 use conclave_storage::WalObserver;
 use conclave_transport::{PeerStats, TcpTransport};
@@ -225,8 +226,9 @@ impl ReplicatedBackend {
         let since = |peer: &PeerStats| peer.consensus.connected_since;
         // If the clock was set back, `since` can be in the future. Treat the connection as old
         // enough in this case.
-        let lasts =
-            |since: SystemTime| since.elapsed().map_or(true, |connected_for| connected_for >= span);
+        let lasts = |since: SystemTime| {
+            clock::since(since).is_none_or(|connected_for| connected_for >= span)
+        };
         let peers = self.node.transport.stats().peers;
         let mut connected =
             peers.iter().filter(|peer| since(peer).is_some_and(lasts)).map(|peer| peer.node);

@@ -248,6 +248,9 @@ fn open_disk(path: &Path, state: &Path) -> Result<Arc<dyn Disk>, OpenError> {
             None => tracing::error!(?name, "CONCLAVE_MUTANT contains no known mutant"),
         }
     }
+    if let Some(simulation) = conclave_storage::Simulation::current() {
+        return (simulation.open_log_disk)(path).map_err(failed);
+    }
     #[cfg(feature = "testing")]
     if std::env::var_os("CONCLAVE_TEST_DISK").is_some_and(|kind| kind == "volatile") {
         tracing::warn!(

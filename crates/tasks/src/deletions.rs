@@ -32,7 +32,13 @@ pub fn purge_time(node: &dyn Node) -> u64 {
 /// planned time of the removal. The key includes the time because a store can be restored and then
 /// deleted again.
 #[derive(Debug, Default)]
-pub struct Deletions(BTreeMap<(u64, u64), Known>);
+pub struct Deletions {
+    known: BTreeMap<(u64, u64), Known>,
+    /// The version of the catalog from which `candidates` were taken.
+    version: Option<u64>,
+    /// The stores that are deleted or lost.
+    candidates: Vec<Arc<Store>>,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Known {
@@ -48,7 +54,13 @@ impl Deletions {
     /// # Errors
     /// If a change of the catalog fails. The next call tries again.
     pub async fn purge_due(&mut self, node: &dyn Node, catalog: &Reader) -> Result<(), Error> {
-        let (config, nodes, stores) = (node.config(), catalog.nodes(), catalog.stores());
+        let (config, version, nodes) = (node.config(), catalog.version(), catalog.nodes());
+        if self.version.replace(version) != Some(version) {
+            self.candidates = catalog.stores();
+            self.candidates
+                .retain(|store| store.state() == State::Deleted || is_lost(store, &nodes));
+        }
+        let stores = self.candidates.clone();
         self.update(&stores, Instant::now());
         // A store that does not answer takes seconds. Leave the remaining stores to the next call,
         // so that the leader's other work does not wait.
@@ -90,13 +102,13 @@ impl Deletions {
     pub fn update(&mut self, stores: &[Arc<Store>], now: Instant) {
         let deleted = stores.iter().filter(|store| store.state() == State::Deleted);
         let new = Known { since: now, postponed_until: None };
-        let known = |key: &(u64, u64)| self.0.get(key).copied().unwrap_or(new);
-        self.0 = deleted.map(key).map(|key| (key, known(&key))).collect();
+        let known = |key: &(u64, u64)| self.known.get(key).copied().unwrap_or(new);
+        self.known = deleted.map(key).map(|key| (key, known(&key))).collect();
     }
 
     /// Delays the removal of a store's data.
     fn postpone(&mut self, store: &Store, until: Instant) {
-        if let Some(known) = self.0.get_mut(&(store.group, store.purge_at)) {
+        if let Some(known) = self.known.get_mut(&(store.group, store.purge_at)) {
             known.postponed_until = Some(until);
         }
     }
@@ -111,7 +123,7 @@ impl Deletions {
         unix_now: Duration,
         now: Instant,
     ) -> bool {
-        self.0.get(&(store.group, store.purge_at)).is_some_and(|known| {
+        self.known.get(&(store.group, store.purge_at)).is_some_and(|known| {
             unix_now.as_secs() >= store.purge_at
                 && now.duration_since(known.since) >= retention
                 && known.postponed_until.is_none_or(|until| now >= until)

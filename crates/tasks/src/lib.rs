@@ -7,6 +7,7 @@
 //! because such a channel wakes its receivers in a random order.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod deletions;
 mod leading;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use conclave_platform::clock;
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::{AlgorithmIdentifier, CertificateDer, CertificateRevocationListDer};
 use x509_cert::certificate::{CertificateInner, Raw, Version};
@@ -215,7 +216,7 @@ impl Certificate {
     /// Callers put the certificate's name before this text to form a message.
     #[must_use]
     pub fn why_not_now(&self) -> Option<String> {
-        let (now, validity) = (SystemTime::now(), &self.0.tbs_certificate.validity);
+        let (now, validity) = (clock::wall(), &self.0.tbs_certificate.validity);
         if now > validity.not_after.to_system_time() {
             Some(format!("expired at {}", validity.not_after))
         } else if now < validity.not_before.to_system_time() {

@@ -12,6 +12,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::files::Contents;
 use crate::reload::Reloading;
+use crate::wall_clock::WallClock;
 use crate::{ClientSettings, Failure, Protocol, TlsError, verify};
 
 /// Secures outgoing connections with TLS. Reloads the certificate files when they change.
@@ -81,7 +82,7 @@ fn configure(
 ) -> Result<ClientConfig, TlsError> {
     let provider = settings.protocol.provider();
     let verifier = verify::of_servers(contents, settings.servers.as_ref())?;
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+    let builder = ClientConfig::builder_with_details(Arc::clone(&provider), Arc::new(WallClock))
         .with_protocol_versions(&settings.protocol.versions())?
         .dangerous()
         .with_custom_certificate_verifier(verifier);

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use conclave_platform::clock;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -184,7 +185,7 @@ impl Contents {
 
     /// The next time at which one of the certificates becomes valid or expires.
     pub(crate) fn next_change(&self) -> Option<SystemTime> {
-        let now = SystemTime::now();
+        let now = clock::wall();
         let files = self.certificate.iter().chain(&self.authorities);
         let times = files.flat_map(parsed).flat_map(|certificate| certificate.validity());
         times.filter(|time| *time > now).min()

@@ -10,6 +10,7 @@
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod algorithms;
 mod certificate;
@@ -29,6 +30,7 @@ mod reload;
 mod server;
 mod settings;
 mod verify;
+mod wall_clock;
 
 pub use certificate::{Certificate, KeyId};
 pub use client::Client;

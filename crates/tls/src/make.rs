@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use conclave_platform::clock;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -49,7 +50,7 @@ impl Subject {
         if !self.common_name.is_empty() {
             params.distinguished_name.push(DnType::CommonName, &*self.common_name);
         }
-        let now = OffsetDateTime::now_utc();
+        let now = OffsetDateTime::from(clock::wall());
         params.not_before = now + Duration::days(self.days.start);
         params.not_after = now + Duration::days(self.days.end);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -181,7 +182,7 @@ impl Authority {
     /// # Errors
     /// Fails if an element of `revoked` is not a certificate.
     pub fn revoke(&self, revoked: &[&Made]) -> Result<String, TlsError> {
-        let now = OffsetDateTime::now_utc();
+        let now = OffsetDateTime::from(clock::wall());
         let entry = |made: &&Made| {
             Ok::<_, TlsError>(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(made.parse()?.serial()),

@@ -2,9 +2,10 @@
 //! so both would log the same problems.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Minimum time between two equal lines in the log.
 const QUIET: Duration = Duration::from_secs(60);

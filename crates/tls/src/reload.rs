@@ -11,9 +11,11 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
+use conclave_platform::{clock, task::spawn_blocking};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::files::Contents;
 use crate::{TlsError, notices};
@@ -87,7 +89,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         let this = Arc::clone(self);
         // Ignore an error. The task fails only when the runtime shuts down, which also ends this
         // connection.
-        let _ = tokio::task::spawn_blocking(move || this.check()).await;
+        let _ = spawn_blocking(move || this.check()).await;
         Arc::clone(&self.state.lock().in_use)
     }
 
@@ -95,7 +97,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         let found = (self.read)().and_then(|contents| {
             let (is_changed, is_due) = {
                 let state = self.state.lock();
-                let is_due = state.due.is_some_and(|due| due <= SystemTime::now());
+                let is_due = state.due.is_some_and(|due| due <= clock::wall());
                 (contents != state.contents, is_due)
             };
             if !is_changed && !is_due {

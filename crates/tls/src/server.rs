@@ -3,14 +3,14 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rustls::pki_types::{CertificateDer, UnixTime};
+use conclave_platform::task::spawn_blocking;
+use rustls::pki_types::CertificateDer;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoClientAuth, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ConfigBuilder, Error, ServerConfig, WantsVerifier};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -23,6 +23,7 @@ use crate::leaf::Leaf;
 use crate::reload::Reloading;
 use crate::verify::Checks;
 use crate::verify::of_issuers::{OfIssuers, Verdict};
+use crate::wall_clock::WallClock;
 use crate::{Failure, ServerSettings, TlsError, verify};
 
 /// Maximum duration of a handshake, the same as in etcd.
@@ -144,7 +145,7 @@ impl Server {
         let turn = Arc::clone(&self.searching).lock_owned().await;
         let found = spawn_blocking(move || {
             let (_turn, leaf) = (turn, Leaf::new(&chain[0]));
-            issuers.search(&Chain { leaf, issuers: &chain[1..], now: UnixTime::now() })
+            issuers.search(&Chain { leaf, issuers: &chain[1..], now: crate::wall_clock::now() })
         });
         found.await.map_err(|_| late())?.map_err(|why| Failure::because(certificate_text(&why)))
     }
@@ -167,7 +168,7 @@ fn configure(
 ) -> Result<Loaded, TlsError> {
     let provider = settings.protocol.provider();
     let key = contents.certified_key(&provider)?.ok_or(Error::NoCertificatesPresented)?;
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+    let builder = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::new(WallClock))
         .with_protocol_versions(&settings.protocol.versions())?;
     let checks = settings.clients.as_ref().map(|trust| verify::of_clients(contents, trust));
     let (key, protocols) = (Arc::new(SingleCertAndKey::from(key)), protocols.to_vec());

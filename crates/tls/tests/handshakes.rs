@@ -259,7 +259,11 @@ async fn changed_files_count_for_new_connections_and_broken_ones_do_not() {
     let server = Server::new(settings.clone(), &[]).unwrap();
     let client = Client::new(office.client(&office.issue("alice")), &[]).unwrap();
     assert!(shake(&server, &client).await.is_ok());
-    let pause = || tokio::time::sleep(CHECK_EVERY + Duration::from_millis(50));
+    let pause = async || {
+        tokio::time::pause();
+        tokio::time::advance(CHECK_EVERY + Duration::from_millis(50)).await;
+        tokio::time::resume();
+    };
 
     let KeyPair::Files { certificate, key } = &settings.key_pair else { panic!() };
     fs::write(key, "not a key").unwrap();

@@ -6,6 +6,7 @@
 //!   verify the token with [`Jwt`]. So no member has to remember the token.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod jwt;
 mod keys;

@@ -31,6 +31,7 @@
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod backlog;
 pub mod codec;
@@ -55,9 +56,9 @@ pub use handshake::{
     About, AnswerFuture, Doorkeeper, Enquiry, HandshakeError, OpenDoor, Refusal, TunnelFuture,
     VERSION_MAX, VERSION_MIN,
 };
-pub use listening::Listening;
 #[cfg(unix)]
 pub use listening::listen_on_path;
+pub use listening::{Listening, Port};
 pub use memory::{Link, MemoryNetwork, MemoryTransport};
 pub use packet::{Lane, Packet, SnapshotPrefix};
 pub use queue::QueueBounds;

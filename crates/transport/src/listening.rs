@@ -1,5 +1,7 @@
 //! Opens listening sockets. As in Go, a socket on `0.0.0.0` or `[::]` serves both IPv4 and IPv6.
 
+#![allow(clippy::disallowed_methods, reason = "`Port` calls this only without a platform")]
+
 #[cfg(unix)]
 use std::{fs, path::Path};
 use std::{
@@ -8,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_platform::net;
 use socket2::{SockRef, TcpKeepalive};
 #[cfg(unix)]
 use tokio::net::UnixListener;
@@ -60,10 +63,36 @@ impl Listening {
     /// dual-stack socket (IPv4 and IPv6) covers `0.0.0.0` and every IPv6 address on its port.
     #[must_use]
     pub fn covers(&self, address: SocketAddr) -> bool {
-        let serves_both =
-            self.listener.local_addr().is_ok_and(|local| local == any_ipv6(local.port()));
-        let is_served = address.is_ipv6() || address.ip().is_unspecified();
-        self.address.port() == address.port() && serves_both && is_served
+        self.listener.local_addr().is_ok_and(|local| covers(local, address))
+    }
+}
+
+fn covers(local: SocketAddr, address: SocketAddr) -> bool {
+    local == any_ipv6(address.port()) && (address.is_ipv6() || address.ip().is_unspecified())
+}
+
+/// Like [`Listening`], on the platform of the caller.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Port {
+    pub listener: net::TcpListener,
+    pub address: SocketAddr,
+}
+
+impl Port {
+    /// See [`Listening::open`].
+    pub fn open(address: SocketAddr, reuse_port: bool) -> io::Result<Self> {
+        let listener = match conclave_platform::current() {
+            None => net::TcpListener::System(Listening::open(address, reuse_port)?.listener),
+            Some(platform) => net::TcpListener::Platform(platform.listen(address)?),
+        };
+        Ok(Self { address: SocketAddr::new(address.ip(), listener.local_addr()?.port()), listener })
+    }
+
+    /// See [`Listening::covers`].
+    #[must_use]
+    pub fn covers(&self, address: SocketAddr) -> bool {
+        self.listener.local_addr().is_ok_and(|local| covers(local, address))
     }
 }
 

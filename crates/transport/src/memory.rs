@@ -8,13 +8,14 @@ use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     sync::Arc,
-    thread::JoinHandle,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use conclave_consensus::NodeId;
 use conclave_consensus::parts::pop_front_if;
-use parking_lot::{Condvar, Mutex};
+use conclave_platform::thread::{self, Condvar, JoinHandle};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::{
     Inbound, Lane, LaneStats, Packet, PeerStats, QueueBounds, Transport, TransportStats,
@@ -37,7 +38,7 @@ pub struct MemoryNetwork(Arc<Wire>);
 
 struct Wire {
     hub: Arc<Hub>,
-    carrier: Mutex<Option<JoinHandle<()>>>,
+    carrier: Mutex<Option<JoinHandle>>,
 }
 
 struct Hub {
@@ -84,13 +85,11 @@ impl MemoryNetwork {
     pub fn with_bounds(consensus: QueueBounds, bulk: QueueBounds) -> Self {
         let hub = Arc::new(Hub {
             state: Mutex::default(),
-            work: Condvar::new(),
+            work: Condvar::default(),
             bounds: [consensus, bulk],
         });
         let carried = Arc::clone(&hub);
-        let carrier = std::thread::Builder::new()
-            .name("memory-network".into())
-            .spawn(move || carried.carry())
+        let carrier = thread::spawn("memory-network", move || carried.carry())
             .expect("a thread can be started");
         Self(Arc::new(Wire { hub, carrier: Mutex::new(Some(carrier)) }))
     }
@@ -141,7 +140,7 @@ impl Drop for Wire {
     fn drop(&mut self) {
         self.hub.state.lock().stop = true;
         self.hub.work.notify_one();
-        if let Some(carrier) = self.carrier.lock().take()
+        if let Some(JoinHandle::System(carrier)) = self.carrier.lock().take()
             && carrier.thread().id() != std::thread::current().id()
         {
             // An error means that an `Inbound` panicked. The panic has already been printed.
@@ -165,7 +164,7 @@ impl Hub {
                         break;
                     }
                     match next {
-                        Some(at) => drop(self.work.wait_until(&mut state, at)),
+                        Some(at) => self.work.wait_until(&mut state, at),
                         None => self.work.wait(&mut state),
                     }
                 }

@@ -2,12 +2,10 @@
 //! appears at most once per interval. Each logged message says how many messages were omitted
 //! before it.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Minimum time between two log messages of the same kind.
 const QUIET: Duration = Duration::from_secs(10);

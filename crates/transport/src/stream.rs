@@ -3,6 +3,7 @@
 
 use std::{fmt, future::Future, io, pin::Pin, time::Duration};
 
+use conclave_platform::net;
 use socket2::{SockRef, TcpKeepalive};
 #[cfg(unix)]
 use tokio::net::UnixStream;
@@ -36,6 +37,17 @@ pub trait Acceptor: Send + Sync + fmt::Debug {
     /// Returns the stream of an accepted connection. An acceptor with encryption performs its
     /// handshake here. The caller applies a timeout.
     fn accept(&self, connection: TcpStream) -> StreamFuture<'_>;
+
+    /// Like [`accept`](Self::accept), but the connection can also be a simulated one.
+    #[doc(hidden)]
+    fn accept_on_platform(&self, connection: net::TcpStream) -> StreamFuture<'_> {
+        match connection {
+            net::TcpStream::System(connection) => self.accept(connection),
+            net::TcpStream::Platform(_) => {
+                Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+            }
+        }
+    }
 
     /// Returns the stream of a connection to a Unix socket. By default, such connections are
     /// refused.
@@ -81,13 +93,17 @@ impl Connector for Plain {
             if let Some(path) = address.strip_prefix(UNIX) {
                 return Ok(Box::new(UnixStream::connect(path).await?) as _);
             }
-            plain(TcpStream::connect(address).await?)
+            plain(net::TcpStream::connect(address).await?)
         })
     }
 }
 
 impl Acceptor for Plain {
     fn accept(&self, connection: TcpStream) -> StreamFuture<'_> {
+        self.accept_on_platform(net::TcpStream::System(connection))
+    }
+
+    fn accept_on_platform(&self, connection: net::TcpStream) -> StreamFuture<'_> {
         Box::pin(async move { plain(connection) })
     }
 
@@ -97,7 +113,7 @@ impl Acceptor for Plain {
     }
 }
 
-fn plain(connection: TcpStream) -> io::Result<Box<dyn Stream>> {
-    Plain::prepare(&connection)?;
+fn plain(connection: net::TcpStream) -> io::Result<Box<dyn Stream>> {
+    connection.set_options(Plain::prepare)?;
     Ok(Box::new(connection))
 }

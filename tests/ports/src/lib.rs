@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
@@ -18,18 +19,29 @@ use rustix::net;
 const PORTS: Range<u16> = 10_000..32_000;
 const BLOCK_PORTS: u16 = 16;
 
+thread_local!(static SIMULATED: Cell<Option<u16>> = const { Cell::new(None) });
+
+/// Declares that the calling thread has a simulated network. Its ports are the same in each run.
+pub fn simulate() {
+    SIMULATED.set(Some(PORTS.start));
+}
+
 /// Returns a free loopback port. No other call returns it, in any process, until this process ends.
 ///
 /// # Panics
 /// If no port is free.
 pub fn free_port() -> u16 {
+    if let Some(port) = SIMULATED.get() {
+        SIMULATED.set(Some(port + 1));
+        return port;
+    }
     static OWN: Mutex<Blocks> = Mutex::new(Blocks::NONE);
     OWN.lock().unwrap_or_else(PoisonError::into_inner).take().expect("a port is free")
 }
 
 /// Whether a server listens on this loopback port.
 pub fn is_in_use(port: u16) -> bool {
-    probe(port) == Err(Errno::ADDRINUSE)
+    SIMULATED.get().is_none() && probe(port) == Err(Errno::ADDRINUSE)
 }
 
 /// The blocks of one process.

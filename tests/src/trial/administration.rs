@@ -1,9 +1,6 @@
 //! Does the work of an operator in a trial: enables users, creates stores and moves replicas.
 
-use std::{
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::{
@@ -17,6 +14,7 @@ use conclave_api::{
     },
 };
 use conclave_client::{Client, Config};
+use tokio::time::Instant;
 
 use super::{READY, REPLICAS, Trial, program};
 use crate::access::{DEFAULT, DOMAIN, PASSWORD, ROOT, STORE, USER};
@@ -55,7 +53,7 @@ impl Trial {
                 command.arg(flag).arg(certificates.path(file));
             }
         }
-        let output = tokio::task::block_in_place(|| command.output())?;
+        let output = crate::processes::output(&mut command)?;
         let (said, errors) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
         ensure!(output.status.success(), "conclave {}: {errors}{said}", arguments.join(" "));
         Ok(said)
@@ -119,7 +117,9 @@ impl Trial {
         loop {
             let listed = client.ask(ListNodesRequest {}, list).await;
             let mut nodes = listed.context("listing the nodes")?.nodes;
-            nodes.retain(|of| of.arriving + of.leaving > 0 || (of.draining && of.replicas > 0));
+            nodes.retain(|node| {
+                node.arriving + node.leaving > 0 || (node.draining && node.replicas > 0)
+            });
             if nodes.is_empty() {
                 return Ok(());
             }
@@ -139,7 +139,10 @@ impl Trial {
         let show = |way, request| async move { StoresClient::new(way).show(request).await };
         let shown = self.client()?.ask(ShowRequest { name: store.to_owned() }, show).await?;
         let has_replica = |node: &usize| {
-            shown.replicas.iter().any(|of| of.node_name == self.cluster.servers()[*node].name())
+            shown
+                .replicas
+                .iter()
+                .any(|replica| replica.node_name == self.cluster.servers()[*node].name())
         };
         Ok(self.nodes().filter(has_replica).collect())
     }

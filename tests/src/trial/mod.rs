@@ -11,7 +11,7 @@ use std::{
     collections::{BTreeMap, btree_map::Entry},
     ops::Range,
     path::PathBuf,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -19,11 +19,12 @@ use conclave_api::etcdserverpb::{
     HashKvRequest, MoveLeaderRequest, StatusRequest, StatusResponse,
     maintenance_client::MaintenanceClient,
 };
+use conclave_platform::thread::block_on;
 use conclave_sim::check::{agree, check_dense_revisions, check_linearizability};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    runtime::Handle,
+    time::Instant,
 };
 use tonic::transport::Channel;
 use xtask::engine::Engine;
@@ -33,6 +34,7 @@ pub use xtask::workspace::tested_node as program;
 use crate::{
     access::{Certificates, DEFAULT, ROOT, STORE, Target},
     load::Load,
+    processes,
     proxy::Proxies,
     solo::Solo,
 };
@@ -122,6 +124,7 @@ impl Trial {
     /// # Errors
     /// Fails if the nodes do not become ready.
     pub async fn start(setup: &Setup) -> Result<Self> {
+        processes::prepare();
         let ports = Ports::free(setup.nodes.unwrap_or(REPLICAS + usize::from(!setup.plain)));
         let certificates = (!setup.plain).then(Certificates::create).transpose()?;
         let peers: Vec<u16> = ports.iter().map(|ports| ports.peer).collect();
@@ -168,7 +171,7 @@ impl Trial {
         // Check that the program was built with the test features that the setup needs: the
         // test-only disk, or the deliberate bugs. A build without these features ignores the
         // settings, so the test would prove nothing.
-        if setup.volatile {
+        if setup.volatile && conclave_platform::is_system() {
             ensure!(
                 trial.log_text(0).contains("test-only disk"),
                 "the program has no test-only disk; run `cargo xtask cluster`"
@@ -393,7 +396,7 @@ impl Trial {
             }
         }
         let ready = wait_ready(&mut self.cluster, self.certificates.as_ref(), READY + self.grace);
-        tokio::task::block_in_place(|| Handle::current().block_on(ready))
+        processes::blocking(|| block_on(ready))
     }
 
     /// The peer URL of the node with these ports.
@@ -461,7 +464,9 @@ impl Trial {
             let hash = loop {
                 let answer = client.hash_kv(HashKvRequest { revision }).await;
                 match answer.map(tonic::Response::into_inner) {
-                    Ok(own) if own.header.is_some_and(|of| of.member_id == id) => break own.hash,
+                    Ok(own) if own.header.is_some_and(|header| header.member_id == id) => {
+                        break own.hash;
+                    }
                     other => ensure!(began.elapsed() < READY, "{store} at node {node}: {other:?}"),
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -480,7 +485,7 @@ async fn wait_ready(
     limit: Duration,
 ) -> Result<()> {
     let Some(certificates) = certificates else {
-        return tokio::task::block_in_place(|| cluster.wait_ready(limit));
+        return processes::blocking(|| cluster.wait_ready(limit));
     };
     let began = Instant::now();
     for node in 0..cluster.servers().len() {

@@ -1,47 +1,18 @@
 //! Tests members whose clocks are wrong, and whose clocks jump.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_client::{Client, Get, Keys, LeaseId, Put, Revision};
-use conclave_tests::solo::Solo;
-use xtask::server::{Launch, Ports};
-
-use crate::until;
+use conclave_tests::processes::blocking;
+use testbed::{set_clock_error, until};
+use xtask::server::Launch;
 
 const DAY_SECONDS: i64 = 86_400;
 const HOUR: Duration = Duration::from_secs(3600);
 /// The number of keys that must survive, all attached to the lease [`LONG`].
 const KEYS: i64 = 20;
 const LONG: LeaseId = LeaseId(7);
-
-/// A member with its own clock.
-struct Member {
-    process: Solo,
-    clock: PathBuf,
-}
-
-impl Member {
-    /// Starts the member `name` without waiting for it. Its clock is wrong by `seconds`.
-    fn start(dir: &Path, name: &str, ports: Ports, members: &str, seconds: i64) -> Result<Self> {
-        let clock = dir.join(format!("{name}.clock"));
-        fs::write(&clock, seconds.to_string())?;
-        let flags = [
-            ("name", name.to_owned()),
-            ("initial-cluster", members.to_owned()),
-            ("auto-compaction-retention", "1h".to_owned()),
-            ("backup-dir", dir.join("saved").display().to_string()),
-            ("backup-interval", "1h".to_owned()),
-        ];
-        let flags = flags.map(|(flag, value)| format!("--{flag}={value}"));
-        let launch = Launch::at(&[ports]).flags(flags).env("CONCLAVE_TEST_CLOCK", clock.display());
-        Ok(Self { process: Solo(launch.spawn()?), clock })
-    }
-}
 
 /// Grants a short lease, and checks that only this lease expires. Also checks that the cluster
 /// still has all data.
@@ -58,21 +29,15 @@ async fn check(client: &Client, first: Revision) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn clocks_that_are_a_day_off_are_reported_and_lose_nothing() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let ports = Ports::free(3);
-    let named = [("m1", ports[0], DAY_SECONDS), ("m2", ports[1], 0), ("m3", ports[2], 0)];
-    let members = named.map(|(name, ports, _)| format!("{name}=http://127.0.0.1:{}", ports.peer));
-    let start = |(name, ports, seconds)| {
-        Member::start(dir.path(), name, ports, &members.join(","), seconds)
-    };
-    let mut running = named.into_iter().map(start).collect::<Result<Vec<_>>>()?;
-    for member in &mut running {
-        member.process.wait_ready()?;
-    }
-    let endpoints = running.iter().map(|member| member.process.endpoint());
-    let client = Client::connect(endpoints)?;
+    set_clock_error("n1", DAY_SECONDS);
+    let launch = Launch::nodes(3).flags(["--auto-compaction-retention=1h", "--backup-interval=1h"]);
+    let launch = launch.flags([format!("--backup-dir={}", dir.path().join("saved").display())]);
+    let mut cluster = blocking(|| launch.start())?;
+    let running = cluster.servers();
+    let client = Client::connect(cluster.endpoints())?;
     client.grant(LONG, HOUR).await?;
     let mut first = None;
     for key in 0..KEYS {
@@ -83,24 +48,21 @@ async fn clocks_that_are_a_day_off_are_reported_and_lose_nothing() -> Result<()>
     let first = first.context("no keys")?;
     check(&client, first).await?;
     until("a member reports the wrong clock", async || {
-        let told = running[1].process.log_text() + &running[2].process.log_text();
+        let told = running[1].log_text() + &running[2].log_text();
         Ok(told.contains("the clock of another member differs") && told.contains("86400s ahead"))
     })
     .await?;
     // Make the clock of every member jump forwards and backwards. This includes the leader's clock.
     for seconds in [DAY_SECONDS, -DAY_SECONDS] {
-        for member in &running {
-            fs::write(&member.clock, seconds.to_string())?;
+        for member in running {
+            set_clock_error(member.name(), seconds);
         }
         check(&client, first).await?;
     }
-    for member in &mut running {
-        ensure!(
-            !member.process.log_text().contains("lost leader"),
-            "a clock has caused an election"
-        );
-        member.process.check_alive()?;
+    for member in running {
+        ensure!(!member.log_text().contains("lost leader"), "a clock has caused an election");
     }
+    cluster.check_alive()?;
     until("each member has saved a back-up", async || {
         let mut saved = 0;
         for file in fs::read_dir(dir.path().join("saved"))? {

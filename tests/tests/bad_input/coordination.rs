@@ -23,14 +23,12 @@ use conclave_api::{
 };
 use conclave_tests::{load::Client, requests, solo::Solo};
 use futures::stream::{self, StreamExt};
+use testbed::until;
 use tokio::sync::mpsc;
 use tonic::{Streaming, transport::Channel};
 use xtask::server::{Launch, http_get};
 
-use super::{
-    requests::{Told, told},
-    until,
-};
+use super::requests::{Told, told};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const NO_LEASE: &str = "NotFound: etcdserver: requested lease not found";
@@ -60,7 +58,6 @@ struct Watches {
 impl Watches {
     /// Opens a stream with a first watch, because etcd sends nothing before the first request.
     async fn open(channel: &Channel, start_revision: i64, watch_id: i64) -> Result<Self> {
-        #[expect(clippy::disallowed_methods, reason = "a test sends few messages")]
         let (requests, asked) = mpsc::unbounded_channel();
         requests.send(create(start_revision, watch_id))?;
         let asked =

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use conclave_platform::net::TcpStream;
 use conclave_tests::{
     access::SERVER,
     solo::{Solo, Written},
@@ -13,7 +14,6 @@ use futures::future::try_join_all;
 use prost::bytes::{Buf, BufMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    net::TcpStream,
     time::{sleep, timeout},
 };
 use tonic::{
@@ -91,7 +91,8 @@ fn client_garbage() -> Vec<Vec<u8>> {
 /// Sends each input to a port twice: instead of a TLS handshake, and after one. Returns the
 /// connections that stay open.
 async fn throw(trial: &Trial, port: u16, all: &[Vec<u8>]) -> Result<impl Sized + use<>> {
-    let plain = throw_with(port, all, async || Ok(TcpStream::connect(("127.0.0.1", port)).await?));
+    let plain =
+        throw_with(port, all, async || Ok(TcpStream::connect(format!("127.0.0.1:{port}")).await?));
     let secure = throw_with(port, all, async || trial.certificates()?.connect(SERVER, port).await);
     tokio::try_join!(plain, secure)
 }
@@ -136,7 +137,7 @@ fn check_logs(trial: &Trial) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn garbage_on_the_peer_ports_disturbs_no_client() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let load = trial.load(CLIENTS, 11)?;
@@ -154,7 +155,7 @@ async fn garbage_on_the_peer_ports_disturbs_no_client() -> Result<()> {
     check_logs(&trial)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn garbage_on_the_client_ports_disturbs_no_client() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let load = trial.load(CLIENTS, 12)?;

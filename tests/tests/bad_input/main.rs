@@ -16,25 +16,11 @@ mod read_only;
 mod rejoining;
 mod requests;
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use conclave_tests::solo::Solo;
-use tokio::time::sleep;
-
-const PATIENCE: Duration = Duration::from_secs(30);
-
-async fn until(what: &str, holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let began = Instant::now();
-    while !holds().await? {
-        ensure!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
-        sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
-}
+use testbed::until;
 
 /// Starts a new node, and waits until its log has a second segment. The node prepares this segment
 /// in the background, which takes long on a busy machine.

@@ -1,12 +1,13 @@
 //! Tests the flag `--rejoin` on a member that cannot rejoin or does not need to rejoin.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use conclave_tests::{
     solo::{anywhere, refused},
     trial::{Setup, Trial},
 };
+use tokio::time::Instant;
 
 /// Starts a member with `--rejoin` on an empty directory and on free ports. The last line of the
 /// member's output must begin with `line`.
@@ -37,7 +38,7 @@ fn a_cluster_of_one_cannot_rejoin() -> Result<()> {
     )
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let leader = trial.leader().await?;
@@ -71,12 +72,9 @@ async fn only_a_lost_member_can_rejoin_and_only_with_a_quorum() -> Result<()> {
             ),
         ),
     ];
-    std::thread::scope(|scope| {
-        let checks = refusals.each_ref().map(|(name, url, members, line)| {
-            scope.spawn(|| check(name, url, members, &flags, line))
-        });
-        checks.into_iter().try_for_each(|check| check.join().ok().context("no panic")?)
-    })?;
+    for (name, url, members, line) in &refusals {
+        check(name, url, members, &flags, line)?;
+    }
     trial.cluster.check_alive()?;
     for node in trial.nodes().filter(|node| *node != leader) {
         trial.cluster.servers_mut()[node].kill()?;

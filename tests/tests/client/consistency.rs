@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::Consistency;
+use testbed::eventually;
 
-use crate::servers::{Servers, until};
+use crate::servers::Servers;
 
 /// A session reads its own writes at every member, even if a write went to another member.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_session_reads_its_own_writes_at_every_member() -> Result<()> {
     let servers = Servers::three()?;
     let members = [servers.client_of(0)?, servers.client_of(1)?, servers.client_of(2)?];
@@ -25,7 +26,7 @@ async fn a_session_reads_its_own_writes_at_every_member() -> Result<()> {
 
 /// A member without a majority still answers stale reads. It also answers session reads, unless the
 /// session has seen a newer revision than the member has.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn weaker_reads_need_no_leader() -> Result<()> {
     let servers = Servers::three()?;
     let alone = servers.impatient_client_of(0)?;
@@ -37,7 +38,7 @@ async fn weaker_reads_need_no_leader() -> Result<()> {
     }
     // A leader without a majority still answers linearizable reads for a moment. So wait until such
     // a read fails.
-    until(async || Ok(alone.get("k").await.is_err())).await?;
+    eventually(async || Ok(alone.get("k").await.is_err())).await?;
     let read = async |level| alone.with_consistency(level).get("k").await;
     let (of_session, stale) = (session.get("k").await, read(Consistency::Stale).await);
     let bounded = read(Consistency::Bounded(Duration::from_millis(1))).await;

@@ -13,7 +13,7 @@ use crate::servers::{PATIENCE, Servers, keys_below, until_keys};
 
 const TTL: Duration = Duration::from_secs(5);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_leader_can_proclaim_and_resign() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -56,7 +56,7 @@ async fn a_leader_can_proclaim_and_resign() -> Result<()> {
 
 /// The server's election service and the Rust client's elections use the same keys and the same
 /// leader values.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_election_service_and_the_client_compete() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;

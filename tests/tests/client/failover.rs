@@ -1,10 +1,11 @@
 //! Tests the Rust client while endpoints fail.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use conclave_client::{Client, Config, Error, RequestIds};
 use futures::future::try_join_all;
+use tokio::time::Instant;
 
 use crate::servers::Servers;
 
@@ -21,7 +22,7 @@ async fn put_for(client: Client, key: &'static str, span: Duration) -> Result<i6
 /// Each applied put increases the key's version. Request ids prevent the server from applying a
 /// repeated put twice. So the version must equal the number of acknowledged puts, even if answers
 /// were lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn every_put_is_applied_once_while_servers_are_killed() -> Result<()> {
     let mut servers = Servers::three()?;
     if !servers.is_conclave {
@@ -48,7 +49,7 @@ async fn every_put_is_applied_once_while_servers_are_killed() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn reads_continue_while_a_server_is_suspended() -> Result<()> {
     let servers = Servers::three()?;
     let config = Config { attempt_timeout: Duration::from_millis(500), ..servers.config() };
@@ -70,7 +71,7 @@ async fn reads_continue_while_a_server_is_suspended() -> Result<()> {
 
 /// A server without request ids could apply a repeated request twice. So if the result of a request
 /// is unknown, the client returns an error instead of repeating the request.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn without_request_ids_an_unknown_outcome_is_an_error() -> Result<()> {
     let servers = Servers::one()?;
     let config = Config { request_ids: RequestIds::Ignored, ..servers.config() };

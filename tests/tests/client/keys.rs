@@ -15,7 +15,7 @@ use tokio::sync::Barrier;
 
 use crate::servers::Servers;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn keys_are_put_read_and_deleted() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -51,7 +51,7 @@ async fn keys_are_put_read_and_deleted() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_transaction_runs_one_of_its_branches() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -95,7 +95,7 @@ fn number(value: Option<bytes::Bytes>) -> u32 {
     value.and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok()).unwrap_or(0)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn every_software_transaction_takes_effect_once() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -122,7 +122,7 @@ async fn every_software_transaction_takes_effect_once() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_task_can_run_transactions_whose_body_borrows() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -185,7 +185,7 @@ async fn both_go_off_duty(isolation: Isolation) -> Result<u32> {
     Ok(left.into_iter().map(|kv| number(kv.map(|kv| kv.value))).sum())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn anomaly_write_skew_under_snapshot_isolation() -> Result<()> {
     assert_eq!(
         both_go_off_duty(Isolation::Snapshot).await?,
@@ -195,13 +195,13 @@ async fn anomaly_write_skew_under_snapshot_isolation() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn no_write_skew_if_serializable() -> Result<()> {
     assert_eq!(both_go_off_duty(Isolation::Serializable).await?, 1);
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_software_transaction_reads_one_snapshot_and_can_abort() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -229,12 +229,12 @@ async fn a_software_transaction_reads_one_snapshot_and_can_abort() -> Result<()>
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_request_without_a_server_ends_in_time() -> Result<()> {
     let unused_port = xtask::server::Ports::free(1)[0].client;
     let client = conclave_client::Client::connect([format!("127.0.0.1:{unused_port}")])?;
     let client = client.with_timeout(std::time::Duration::from_millis(300));
-    let began = std::time::Instant::now();
+    let began = tokio::time::Instant::now();
     for outcome in [client.get("a").await.map(drop), client.put("a", "1").await.map(drop)] {
         let error = outcome.expect_err("no server is running");
         assert!(

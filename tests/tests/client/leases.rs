@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Client, EtcdError, LeaseId, Loss, Moment, Put};
+use testbed::eventually;
 use tokio::time::timeout;
 
-use crate::servers::{PATIENCE, Servers, until};
+use crate::servers::{PATIENCE, Servers};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_lease_renews_itself_and_its_end_deletes_its_keys() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -31,7 +32,7 @@ async fn a_lease_renews_itself_and_its_end_deletes_its_keys() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_holder_of_a_revoked_lease_is_notified() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -42,18 +43,18 @@ async fn the_holder_of_a_revoked_lease_is_notified() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_dropped_lease_is_revoked_and_an_abandoned_one_expires() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
     let lease = client.lease(Duration::from_secs(600)).await?;
     let dropped = lease.id();
     drop(lease);
-    until(async || Ok(client.lease_status(dropped, false).await?.is_none())).await?;
+    eventually(async || Ok(client.lease_status(dropped, false).await?.is_none())).await?;
 
     let left = client.lease(Duration::from_secs(2)).await?.leave();
     ensure!(client.lease_status(left, false).await?.is_some(), "the abandoned lease still exists");
-    until(async || Ok(client.lease_status(left, false).await?.is_none())).await?;
+    eventually(async || Ok(client.lease_status(left, false).await?.is_none())).await?;
 
     // The timeout cancels the call `client.lease` while the request is in progress. The server may
     // grant the lease anyway. The lease then has no owner, so the client must revoke it.
@@ -62,10 +63,10 @@ async fn a_dropped_lease_is_revoked_and_an_abandoned_one_expires() -> Result<()>
             timeout(Duration::from_micros(microseconds), client.lease(Duration::from_secs(600)))
                 .await;
     }
-    until(async || Ok(client.leases().await?.is_empty())).await
+    eventually(async || Ok(client.leases().await?.is_empty())).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_program_can_grant_and_renew_the_leases_of_others() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -77,14 +78,14 @@ async fn a_program_can_grant_and_renew_the_leases_of_others() -> Result<()> {
     let renewed = client.renew(&[long, missing, short]).await?;
     assert_eq!(renewed, [Some(Duration::from_secs(600)), None, Some(ttl)]);
     // No client renews the short lease any more.
-    until(async || Ok(client.leases().await? == [long])).await?;
+    eventually(async || Ok(client.leases().await? == [long])).await?;
     assert_eq!(client.renew(&[short]).await?, [None]);
     Ok(())
 }
 
 /// The lease's holder loses its connection. The holder must report the loss of the lease before the
 /// servers end the lease.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_disconnected_holder_knows_of_the_loss_before_the_servers() -> Result<()> {
     let servers = Servers::three()?;
     let leader_side = servers.client()?;

@@ -14,10 +14,11 @@ use conclave_client::{
     try_lock_all,
 };
 use futures::future::try_join_all;
+use testbed::eventually;
 use tokio::time::timeout;
 
 use crate::{
-    servers::{PATIENCE, Servers, until, until_keys},
+    servers::{PATIENCE, Servers, until_keys},
     stores::stores_of,
 };
 
@@ -32,14 +33,14 @@ fn mutex(store: &Client, name: &'static str) -> Mutex {
 async fn until_clean(stores: &[Client]) -> Result<()> {
     for store in stores {
         until_keys(store, "m/", 0).await?;
-        until(async || Ok(store.leases().await?.is_empty())).await?;
+        eventually(async || Ok(store.leases().await?.is_empty())).await?;
     }
     Ok(())
 }
 
 /// Clients acquire subsets of four locks from three stores, in different orders. No lock may have
 /// two holders at the same time, and every call must get its locks.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn calls_that_share_locks_exclude_each_other_without_a_deadlock() -> Result<()> {
     let servers = Servers::one()?;
     let stores = stores_of(&servers).await?;
@@ -79,7 +80,7 @@ async fn calls_that_share_locks_exclude_each_other_without_a_deadlock() -> Resul
     until_clean(&stores).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_waiting_call_keeps_its_places_in_all_queues() -> Result<()> {
     let servers = Servers::one()?;
     let stores = stores_of(&servers).await?;
@@ -105,7 +106,7 @@ async fn a_waiting_call_keeps_its_places_in_all_queues() -> Result<()> {
     Ok(third.unlock().await?)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn all_locks_of_a_store_have_the_same_token() -> Result<()> {
     let servers = Servers::one()?;
     let stores = stores_of(&servers).await?;
@@ -117,7 +118,7 @@ async fn all_locks_of_a_store_have_the_same_token() -> Result<()> {
     Ok(guard.unlock().await?)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_call_that_gives_up_leaves_no_key_in_any_store() -> Result<()> {
     let servers = Servers::one()?;
     let stores = stores_of(&servers).await?;
@@ -137,7 +138,7 @@ async fn a_call_that_gives_up_leaves_no_key_in_any_store() -> Result<()> {
     until_clean(&stores).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn all_locks_are_lost_with_the_first_lease() -> Result<()> {
     let servers = Servers::one()?;
     let stores = stores_of(&servers).await?;
@@ -159,7 +160,7 @@ async fn all_locks_are_lost_with_the_first_lease() -> Result<()> {
     until_clean(&stores).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_call_with_too_many_locks_is_refused_and_leaves_nothing() -> Result<()> {
     let servers = Servers::one()?;
     let stores = stores_of(&servers).await?;
@@ -174,7 +175,7 @@ async fn a_call_with_too_many_locks_is_refused_and_leaves_nothing() -> Result<()
 }
 
 /// Each server is killed once, so every store loses its leader.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_holder_and_a_waiting_call_keep_their_places_while_servers_fail() -> Result<()> {
     let mut servers = Servers::three()?;
     let stores = stores_of(&servers).await?;
@@ -186,12 +187,12 @@ async fn the_holder_and_a_waiting_call_keep_their_places_while_servers_fail() ->
     for server in 0..3 {
         servers.bounce(server)?;
         for store in &stores {
-            until(async || Ok(store.put("k", "0").await.is_ok())).await?;
+            eventually(async || Ok(store.put("k", "0").await.is_ok())).await?;
         }
         ensure!(!second.is_finished(), "the first call holds the locks");
     }
     let still_held = || MultiTxn::new().while_held(&first).run();
-    until(async || Ok(still_held().await.is_ok_and(|answer| answer.succeeded))).await?;
+    eventually(async || Ok(still_held().await.is_ok_and(|answer| answer.succeeded))).await?;
     let tokens = first.tokens().to_vec();
     first.unlock().await?;
     let second = timeout(PATIENCE, second).await???;

@@ -22,7 +22,7 @@ use crate::servers::{PATIENCE, Servers, keys_below, until_keys};
 const TTL: Duration = Duration::from_secs(5);
 const SOON: Duration = Duration::from_millis(300);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn clients_get_the_lock_in_order_with_increasing_tokens() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -58,7 +58,7 @@ async fn clients_get_the_lock_in_order_with_increasing_tokens() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_cancelled_wait_leaves_no_key() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -81,10 +81,10 @@ async fn a_cancelled_wait_leaves_no_key() -> Result<()> {
     until_keys(&client, "m/", 1).await?;
     drop(guard);
     until_keys(&client, "m/", 0).await?;
-    crate::servers::until(async || Ok(client.leases().await?.is_empty())).await
+    testbed::eventually(async || Ok(client.leases().await?.is_empty())).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_holder_that_lost_the_lock_cannot_write() -> Result<()> {
     let servers = Servers::one()?;
     let (client, other) = (servers.client()?, servers.client()?);
@@ -114,7 +114,7 @@ async fn a_holder_that_lost_the_lock_cannot_write() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn deleting_the_key_of_a_lock_ends_the_lock() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -126,7 +126,7 @@ async fn deleting_the_key_of_a_lock_ends_the_lock() -> Result<()> {
 
 /// As in etcd, any client can unlock any key through the lock service. The next client in the queue
 /// then gets the lock. The previous holder learns about the loss and can no longer write.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_holder_learns_that_another_client_unlocked_its_key() -> Result<()> {
     let servers = Servers::one()?;
     let (client, other) = (servers.client()?, servers.client()?);
@@ -147,7 +147,7 @@ async fn a_holder_learns_that_another_client_unlocked_its_key() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_waiter_without_its_lease_gets_an_error_and_not_the_lock() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -166,7 +166,7 @@ async fn a_waiter_without_its_lease_gets_an_error_and_not_the_lock() -> Result<(
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_holder_can_reenter_its_lock_a_limited_number_of_times() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -185,7 +185,7 @@ async fn a_holder_can_reenter_its_lock_a_limited_number_of_times() -> Result<()>
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn readers_share_the_lock_and_do_not_overtake_a_waiting_writer() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -218,7 +218,7 @@ async fn readers_share_the_lock_and_do_not_overtake_a_waiting_writer() -> Result
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_semaphore_never_gives_out_more_than_its_permits() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -245,7 +245,7 @@ async fn a_semaphore_never_gives_out_more_than_its_permits() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_cancelled_wait_for_a_reader_writer_lock_or_permit_leaves_no_key() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -275,7 +275,7 @@ async fn a_cancelled_wait_for_a_reader_writer_lock_or_permit_leaves_no_key() -> 
 
 /// Each client locks, reads a counter, writes the counter plus one, and unlocks. The clients are
 /// split evenly between two connections.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn no_update_is_lost_if_many_clients_use_the_lock() -> Result<()> {
     let servers = Servers::one()?;
     let clients = [servers.client()?, servers.client()?];
@@ -300,7 +300,7 @@ async fn no_update_is_lost_if_many_clients_use_the_lock() -> Result<()> {
 }
 
 /// The lock service and the client use the same keys, so their locks exclude each other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_lock_service_and_the_client_exclude_each_other() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -330,7 +330,7 @@ async fn the_lock_service_and_the_client_exclude_each_other() -> Result<()> {
 
 /// The test suspends the server to which the lock's holder is connected. Before another client gets
 /// the lock, the holder must notice that it has lost the lock.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_holder_knows_of_the_loss_before_another_client_gets_the_lock() -> Result<()> {
     let servers = Servers::three()?;
     let cut_off = servers.impatient_client_of(0)?;

@@ -1,8 +1,8 @@
 //! Tests the Rust client against real servers. Each test starts one server, or three servers if one
 //! of them must fail.
 //!
-//! `CONCLAVE_BIN` names the program. The default is the debug build of the node. etcd accepts the
-//! same flags and has the same API, so the tests also run against etcd.
+//! Most tests run in virtual time. `cargo xtask cluster conclave-client` runs all of them with real
+//! processes of the program that `CONCLAVE_BIN` names, which can also be etcd.
 
 mod consistency;
 mod elections;

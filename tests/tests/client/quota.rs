@@ -1,6 +1,6 @@
 //! Tests the quota: a full store refuses new data, and accepts new data again after a compaction.
 
-use std::{fs, time::Instant};
+use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::conclave::v1::{CreateRequest, SetRequest, stores_client::StoresClient};
@@ -10,8 +10,10 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_client::{Client, EtcdError, Revision};
 use conclave_kv::feature::Feature;
+use testbed::eventually;
+use tokio::time::Instant;
 
-use crate::servers::{PATIENCE, Servers, until};
+use crate::servers::{PATIENCE, Servers};
 
 const QUOTA_BYTES: i64 = 16 << 20;
 const VALUE_BYTES: usize = 1 << 20;
@@ -53,7 +55,7 @@ pub(crate) async fn status(servers: &Servers, server: usize) -> Result<StatusRes
 /// The total size of the client's writes is six times the quota. The client often compacts the
 /// history. After each compaction, the client stops writing until every member has freed the space.
 /// This shows that the members free space without a further command.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn overwriting_with_compactions_never_fills_the_store() -> Result<()> {
     let servers = Servers::with_flags(3, &quota())?;
@@ -65,13 +67,14 @@ async fn overwriting_with_compactions_never_fills_the_store() -> Result<()> {
         }
         client.compact(last).await?;
         for server in 0..3 {
-            until(async || Ok(status(&servers, server).await?.db_size < QUOTA_BYTES / 4)).await?;
+            eventually(async || Ok(status(&servers, server).await?.db_size < QUOTA_BYTES / 4))
+                .await?;
         }
     }
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_full_store_accepts_data_by_itself_after_a_compaction() -> Result<()> {
     let servers = Servers::with_flags(1, &quota())?;
     let client = servers.client()?;
@@ -81,7 +84,7 @@ async fn a_full_store_accepts_data_by_itself_after_a_compaction() -> Result<()> 
     assert!(refused.is(EtcdError::NoSpace), "{refused}");
     ensure!(client.delete("other").await?, "a full store takes deletions");
     client.compact(last).await?;
-    until(async || match client.put("small", "1").await {
+    eventually(async || match client.put("small", "1").await {
         Ok(_) => Ok(true),
         Err(error) if error.is(EtcdError::NoSpace) => Ok(false),
         Err(error) => Err(error.into()),
@@ -95,7 +98,7 @@ async fn a_full_store_accepts_data_by_itself_after_a_compaction() -> Result<()> 
 /// A store refuses data only after the leader has raised an alarm. Alarms need a higher feature
 /// level, and raising the level needs an answer from every member. A member may be down by the time
 /// the store is full. So the leader raises the level earlier, when the store is almost full.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -> Result<()> {
     let mut servers = Servers::with_flags(3, &quota())?;
     if !servers.is_conclave {
@@ -105,7 +108,7 @@ async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -
     for put in 0..14 {
         client.put("k", vec![put; VALUE_BYTES]).await?;
     }
-    until(async || {
+    eventually(async || {
         let mut maintenance = MaintenanceClient::new(servers.way(0)?);
         let status = maintenance.status(StatusRequest::default()).await?;
         let level = status.metadata().get("conclave-feature-level").context("no level")?;
@@ -154,7 +157,8 @@ async fn the_members_record_the_default_quota_when_the_store_is_almost_full() ->
         }
         for server in (0..3).filter(|&server| Some(server) != missing) {
             let identity = servers.data_dir(server).join("IDENTITY");
-            until(async || Ok(fs::read_to_string(&identity)?.contains("default_quota"))).await?;
+            eventually(async || Ok(fs::read_to_string(&identity)?.contains("default_quota")))
+                .await?;
         }
     }
     Ok(())
@@ -179,11 +183,11 @@ async fn another_store_is_never_exempt_from_the_default_quota() -> Result<()> {
     stores.set(SetRequest { name, quota_bytes: Some(0), ..SetRequest::default() }).await?;
     until_full(&client).await?;
     let names_store = |line: &str| line.contains("reached its quota") && line.contains("large");
-    until(async || Ok(servers.cluster.servers()[0].log_text().lines().any(names_store))).await
+    eventually(async || Ok(servers.cluster.servers()[0].log_text().lines().any(names_store))).await
 }
 
 async fn until_full(client: &Client) -> Result<()> {
-    until(async || match client.put("small", "1").await {
+    eventually(async || match client.put("small", "1").await {
         Ok(_) => Ok(false),
         Err(error) if error.is(EtcdError::NoSpace) => Ok(true),
         Err(error) => Err(error.into()),
@@ -232,7 +236,7 @@ async fn outgrow_the_default_quota_without(missing: Missing) -> Result<()> {
     for put in 0..28 {
         client.put("k", vec![put; VALUE_BYTES]).await?;
     }
-    until(async || Ok(servers.count_logged("the quota has no effect yet") > 0)).await?;
+    eventually(async || Ok(servers.count_logged("the quota has no effect yet") > 0)).await?;
     for server in others() {
         servers.cluster.servers_mut()[server].kill()?;
     }
@@ -245,7 +249,7 @@ async fn outgrow_the_default_quota_without(missing: Missing) -> Result<()> {
 }
 
 /// Follows the steps that etcd's documentation recommends to operators.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn an_operator_makes_room_as_with_etcd() -> Result<()> {
     let servers = Servers::with_flags(1, &quota())?;
     let client = servers.client()?;

@@ -2,18 +2,18 @@
 
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use anyhow::{Result, ensure};
-use conclave_client::{Client, Config, Keys};
+use anyhow::Result;
+use conclave_client::{Client, Config, Keys, plain_channel};
 use conclave_tests::trial::program;
+use testbed::eventually;
 use tonic::transport::{Channel, Endpoint};
 use xtask::server::{Cluster, Launch};
 
 /// Maximum time to wait for any condition, even on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(20);
 
 pub(crate) struct Servers {
     pub(crate) cluster: Cluster,
@@ -48,7 +48,7 @@ impl Servers {
 
     fn start(launch: Launch) -> Result<Self> {
         let is_conclave = program()?.file_stem().is_some_and(|name| name != "etcd");
-        Ok(Self { cluster: tokio::task::block_in_place(|| launch.start())?, is_conclave })
+        Ok(Self { cluster: conclave_tests::processes::blocking(|| launch.start())?, is_conclave })
     }
 
     pub(crate) fn config(&self) -> Config {
@@ -77,7 +77,7 @@ impl Servers {
 
     /// A connection to one server, for the generated gRPC clients.
     pub(crate) fn way(&self, server: usize) -> Result<Channel> {
-        Ok(Endpoint::from_shared(self.cluster.servers()[server].endpoint())?.connect_lazy())
+        Ok(plain_channel(Endpoint::from_shared(self.cluster.servers()[server].endpoint())?))
     }
 
     /// The data directory of a server.
@@ -113,14 +113,5 @@ pub(crate) async fn keys_below(client: &Client, prefix: &'static str) -> Result<
 
 /// Waits until exactly `count` keys have this prefix.
 pub(crate) async fn until_keys(client: &Client, prefix: &'static str, count: usize) -> Result<()> {
-    until(async || Ok(keys_below(client, prefix).await?.len() == count)).await
-}
-
-pub(crate) async fn until(holds: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let began = Instant::now();
-    while !holds().await? {
-        ensure!(began.elapsed() < PATIENCE, "the condition was not true within {PATIENCE:?}");
-        tokio::time::sleep(POLL).await;
-    }
-    Ok(())
+    eventually(async || Ok(keys_below(client, prefix).await?.len() == count)).await
 }

@@ -1,19 +1,17 @@
 //! Tests a store that frees space while clients use it: leases expire although the store is full,
 //! and clients read and write during a defragmentation.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{DefragmentRequest, maintenance_client::MaintenanceClient};
 use conclave_client::{EtcdError, Put, Txn};
+use testbed::eventually;
+use tokio::time::Instant;
 
 use crate::{
     quota::{fill, quota, status},
-    servers::{PATIENCE, Servers, until},
+    servers::{PATIENCE, Servers},
 };
 
 /// Number of transactions that write the data for the defragmentation.
@@ -26,7 +24,7 @@ const WRITTEN_BYTES: i64 = (PARTS * KEYS * VALUE_BYTES) as i64;
 /// A server that blocked its clients would answer none.
 const SERVED_MIN: usize = 5;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn leases_expire_in_a_full_store() -> Result<()> {
     let servers = Servers::with_flags(1, &quota())?;
     let client = servers.client()?;
@@ -37,7 +35,7 @@ async fn leases_expire_in_a_full_store() -> Result<()> {
     fill(&client).await?;
     ensure!(client.get("session").await?.is_some(), "the lease expired before the store was full");
     lease.leave();
-    until(async || Ok(client.leases().await?.is_empty())).await?;
+    eventually(async || Ok(client.leases().await?.is_empty())).await?;
     ensure!(client.get("session").await?.is_none(), "the lease has expired, but not its key");
     let refused = client.put("small", "1").await.expect_err("the store is still full");
     ensure!(refused.is(EtcdError::NoSpace), "{refused}");
@@ -63,7 +61,7 @@ fn tables(servers: &Servers) -> Result<BTreeSet<u64>> {
 /// In etcd, `Defragment` blocks all requests until it has rewritten all data. Conclave merges the
 /// data in the background instead. This test does not measure latency. It counts the requests that
 /// are answered during the merge.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "multi_thread")]
 async fn clients_read_and_write_during_a_defragmentation() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -72,7 +70,7 @@ async fn clients_read_and_write_during_a_defragmentation() -> Result<()> {
         client.txn((0..KEYS).fold(Txn::new(), put)).await?;
     }
     // Wait until most of the data is on the disk. The last changes stay in memory.
-    until(async || Ok(status(&servers, 0).await?.db_size > WRITTEN_BYTES / 4 * 3)).await?;
+    eventually(async || Ok(status(&servers, 0).await?.db_size > WRITTEN_BYTES / 4 * 3)).await?;
 
     let before = tables(&servers)?;
     MaintenanceClient::new(servers.way(0)?).defragment(DefragmentRequest::default()).await?;

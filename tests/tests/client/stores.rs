@@ -5,9 +5,10 @@ use conclave_api::conclave::v1::{CreateRequest, stores_client::StoresClient};
 use conclave_client::{
     Client, Compare, Error, Get, Is, MultiTxn, MultiTxnError, Put, Revision, Txn,
 };
+use testbed::eventually;
 use tonic::Code;
 
-use crate::servers::{Servers, until};
+use crate::servers::Servers;
 
 /// Returns a client for each of three stores. etcd has only one store, so for etcd the result has
 /// only one client.
@@ -22,14 +23,14 @@ pub(crate) async fn stores_of(servers: &Servers) -> Result<Vec<Client>> {
             });
             create.await?;
             let store = client.in_store(name)?;
-            until(async || Ok(store.get("k").await.is_ok())).await?;
+            eventually(async || Ok(store.get("k").await.is_ok())).await?;
             stores.push(store);
         }
     }
     Ok(stores)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_transaction_changes_all_stores_or_none() -> Result<()> {
     let servers = Servers::one()?;
     let stores = stores_of(&servers).await?;
@@ -61,7 +62,7 @@ async fn a_transaction_changes_all_stores_or_none() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn an_unknown_store_is_named() -> Result<()> {
     let servers = Servers::one()?;
     if !servers.is_conclave {

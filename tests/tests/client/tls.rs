@@ -4,13 +4,14 @@
 use std::{
     process::{Command, Output},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
 use conclave_client::{Client, Config, ConfigError, Tls};
+use conclave_platform::net::TcpStream;
 use conclave_tests::access::{Certificates, USER};
-use tokio::{net::TcpStream, time::sleep};
+use tokio::time::{Instant, sleep};
 use xtask::{server::Server, skipped, workspace};
 
 use crate::servers::Servers;
@@ -18,7 +19,7 @@ use crate::servers::Servers;
 /// Number of new connections. The test opens them within one second if the machine is fast enough.
 const CONNECTIONS: u32 = 1_000;
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_client_connects_with_its_certificate() -> Result<()> {
     let certificates = Certificates::create()?;
     let servers = Servers::with_certificates(1, certificates.dir())?;
@@ -94,7 +95,7 @@ async fn a_flood_of_new_connections_leaves_the_leader_alone() -> Result<()> {
     let ports = servers.cluster.servers().iter().map(Server::ports);
     let addresses: Vec<_> = ports
         .flat_map(|ports| [ports.client, ports.peer])
-        .map(|port| ("127.0.0.1", port))
+        .map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)))
         .collect();
     let began = Instant::now();
     let mut dialed = tokio::task::JoinSet::new();

@@ -48,7 +48,7 @@ fn by<T>(token: &str, message: T) -> Result<Request<T>> {
 }
 
 /// A server loses all simple tokens when it restarts.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_client_logs_in_again_when_its_token_has_ended() -> Result<()> {
     let mut servers = Servers::one()?;
     require_users(&servers).await?;
@@ -66,7 +66,7 @@ async fn a_client_logs_in_again_when_its_token_has_ended() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn each_refused_user_gets_one_clear_error() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -86,7 +86,7 @@ async fn each_refused_user_gets_one_clear_error() -> Result<()> {
 
 /// When a client changes a user through one member, the change must be visible at once on all other
 /// members.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn users_are_the_same_at_every_member_at_once() -> Result<()> {
     let servers = Servers::three()?;
     require_users(&servers).await?;

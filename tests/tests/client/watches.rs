@@ -26,7 +26,7 @@ async fn events(watcher: &mut Watcher, count: usize) -> Result<Vec<(i64, EventKi
     Ok(seen)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_watch_starts_now_or_at_an_earlier_revision() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -73,7 +73,7 @@ fn revision_and_value(event: &Event) -> (i64, String) {
 
 /// A watch that is interrupted repeatedly must see the same history as a watch without
 /// interruptions.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn an_interrupted_watch_continues_without_gaps() -> Result<()> {
     let mut servers = Servers::three()?;
@@ -111,7 +111,7 @@ async fn an_interrupted_watch_continues_without_gaps() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_watch_from_a_compacted_revision_returns_an_error_each_time() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -129,7 +129,7 @@ async fn a_watch_from_a_compacted_revision_returns_an_error_each_time() -> Resul
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_example_reads_the_state_again_after_a_compaction_of_missed_events() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -149,7 +149,7 @@ async fn the_example_reads_the_state_again_after_a_compaction_of_missed_events()
 
 /// The history is compacted while the watch is disconnected. The watch must report this instead of
 /// continuing without the missed events.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_disconnected_watch_reports_a_compaction_of_missed_events() -> Result<()> {
     let mut servers = Servers::one()?;
     let client = servers.client()?;
@@ -169,7 +169,7 @@ async fn a_disconnected_watch_reports_a_compaction_of_missed_events() -> Result<
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn events_larger_than_one_response_arrive_completely() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
@@ -184,4 +184,19 @@ async fn events_larger_than_one_response_arrive_completely() -> Result<()> {
     let mut watcher = Client::new(config)?.watch(Watch::new(Keys::prefix("big/")).after(start));
     assert_eq!(events(&mut watcher, 12).await?.len(), 12);
     Ok(())
+}
+
+#[testbed::test]
+async fn dropping_a_watcher_ends_its_watch_on_the_server() -> Result<()> {
+    let servers = Servers::one()?;
+    let (client, port) = (servers.client()?, servers.cluster.ports()[0].client);
+    let has_watches = |count: u32| -> Result<bool> {
+        let metrics = xtask::server::http_get(port, "/metrics")?;
+        Ok(metrics.contains(&format!("\netcd_debugging_mvcc_watcher_total {count}\n")))
+    };
+    let mut watcher = client.watch(Watch::new("quiet"));
+    watcher.established().await?;
+    testbed::until("the watch counts", async || has_watches(1)).await?;
+    drop(watcher);
+    testbed::until("the watch ends", async || has_watches(0)).await
 }

@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -28,12 +28,14 @@ use conclave_tests::{
     trial::{ELECTION, Setup, Trial},
     watcher::{Watcher, fenced_writes},
 };
+use testbed::until;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::{
     disconnect, finish_watchers,
     leases::{channels, insist},
-    pause, small_steps, start_watchers, until,
+    pause, small_steps, start_watchers,
 };
 
 /// Time to live of a session. If an owner loses its connection to the cluster, another client can
@@ -160,7 +162,7 @@ async fn disturb(trial: &mut Trial) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn only_owners_write_and_watchers_see_it_all_whatever_happens_to_members() -> Result<()> {
     let mut trial =
         Trial::start(&Setup { proxied: true, flags: small_steps(), ..Setup::default() }).await?;
@@ -179,7 +181,7 @@ async fn only_owners_write_and_watchers_see_it_all_whatever_happens_to_members()
     for watchers in &watchers {
         let lacks =
             |name| fenced_writes(&watchers[0].seen(), name).is_ok_and(|count| count <= WRITES_MIN);
-        until("the owners write", || !lacks("lock") && !lacks("office")).await?;
+        until("the owners write", async || !lacks("lock") && !lacks("office")).await;
     }
     stop.store(true, Ordering::Relaxed);
     for client in clients {

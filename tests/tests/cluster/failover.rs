@@ -26,7 +26,7 @@ int fdatasync(int file) {
 }
 "#;
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_killed_leader_is_replaced_before_any_election_timeout_ends() -> Result<()> {
     let flags = vec!["--election-timeout=6000".to_owned()];
     let mut trial = Trial::start(&Setup { flags, ..Setup::default() }).await?;
@@ -74,7 +74,7 @@ async fn a_node_with_a_slow_disk_loses_its_leaderships_and_forwarded_calls() -> 
     let mut client = KvClient::new(trial.target(3, DEFAULT).channel(20 * ELECTION)?);
     let began = Instant::now();
     while leads(&mut trial, slow).await? || !trial.log_text(slow).contains("disk is much slower") {
-        ensure!(began.elapsed() < 30 * ELECTION, "the slow node still leads, or has not warned");
+        ensure!(began.elapsed() < testbed::LIMIT, "the slow node still leads, or has not warned");
         client.put(put("key", "value")).await?;
         sleep(ELECTION / 10).await;
     }
@@ -86,7 +86,7 @@ async fn a_node_with_a_slow_disk_loses_its_leaderships_and_forwarded_calls() -> 
     for _ in 0..16 {
         sleep(ELECTION / 2).await;
         let header = forwarded.put(put("key", "value")).await?.into_inner().header;
-        ensure!(header.is_some_and(|of| of.member_id != id), "the slow node got the call");
+        ensure!(header.is_some_and(|header| header.member_id != id), "the slow node got the call");
         ensure!(!leads(&mut trial, slow).await?, "the slow node leads again");
     }
     Ok(())

@@ -8,7 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
@@ -17,6 +17,7 @@ use conclave_tests::{
     requests,
     trial::{ELECTION, Setup, Trial},
 };
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::{failover_max, pause};
@@ -52,7 +53,7 @@ async fn write(way: Channel, name: String, ends: Arc<AtomicBool>) -> Vec<Written
     written
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn writes_at_followers_outlive_their_leader() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let (mut longest, mut under_way, mut answered) = (Duration::ZERO, 0, 0);
@@ -71,7 +72,7 @@ async fn writes_at_followers_outlive_their_leader() -> Result<()> {
                 }
             }
         }
-        pause(0.3).await;
+        pause(0.05).await;
         trial.cluster.servers_mut()[leader].kill()?;
         let killed = Instant::now();
         ends.store(true, Ordering::Relaxed);

@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -22,7 +22,7 @@ use conclave_tests::{
 };
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::{task::JoinHandle, time::Instant};
 use tonic::transport::Channel;
 
 use super::pause;
@@ -117,7 +117,7 @@ fn keep(
                 }
                 promises.promise(id, asked);
             }
-            tokio::time::sleep_until((asked + TTL / 10).into()).await;
+            tokio::time::sleep_until(asked + TTL / 10).await;
         }
         unreachable!("there are members")
     })
@@ -217,7 +217,7 @@ impl Holders {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn leases_survive_their_leaders_and_end_without_renewals() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let holders =

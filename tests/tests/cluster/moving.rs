@@ -3,11 +3,12 @@
 use anyhow::{Result, ensure};
 use conclave_api::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
 use conclave_tests::trial::{Setup, Trial};
+use testbed::until;
 use xtask::server::Ports;
 
-use super::{administer, fill_stores, keeps_stores, until};
+use super::{administer, fill_stores, keeps_stores};
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_moved_is_found_and_published_without_a_command() -> Result<()> {
     let mut trial = Trial::start(&Setup::default()).await?;
     let node = (trial.leader().await? + 1) % 3;
@@ -25,8 +26,10 @@ async fn a_member_that_moved_is_found_and_published_without_a_command() -> Resul
     trial.cluster.servers_mut()[node].restart()?;
     keeps_stores(&trial, trial.ports()[node], &written).await?;
     let advice = "etcdctl member update";
-    until("it says how to change its registered address", || trial.log_text(node).contains(advice))
-        .await?;
+    until("it says how to change its registered address", async || {
+        trial.log_text(node).contains(advice)
+    })
+    .await;
     let listed = ClusterClient::new(administer(&trial, node)?)
         .member_list(MemberListRequest { linearizable: true })
         .await?

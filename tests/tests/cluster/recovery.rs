@@ -1,7 +1,7 @@
 //! Tests the flag `--force-new-cluster`: the quorum is lost permanently, and one survivor continues
 //! alone.
 
-use std::{fs, time::Instant};
+use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{
@@ -12,10 +12,11 @@ use conclave_tests::{
     solo::Written,
     trial::{ELECTION, Setup, Trial},
 };
+use testbed::until;
+use tokio::time::Instant;
 
 use super::{
-    administer, connect, fill_stores, is_not_started, keeps_stores, pause, small_steps, until,
-    voting,
+    administer, connect, fill_stores, is_not_started, keeps_stores, pause, small_steps, voting,
 };
 
 const FORCE: &str = "--force-new-cluster";
@@ -43,7 +44,7 @@ async fn survives(trial: &mut Trial, written: &[Written]) -> Result<()> {
     keeps_stores(trial, trial.ports()[2], written).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_survivor_of_a_lost_quorum_serves_all_and_grows_back_to_three() -> Result<()> {
     let (mut trial, written, former) = lost().await?;
     let dead = OTHERS.map(|node| trial.data_dir(node));
@@ -77,7 +78,7 @@ async fn the_survivor_of_a_lost_quorum_serves_all_and_grows_back_to_three() -> R
         }
         members = format!("{members},{name}={}", trial.peer_url(ports));
         joined.push(trial.join(&name, ports, &members).await?);
-        voting(&trial, joined.len()).await?;
+        voting(&trial, joined.len()).await;
     }
 
     // The survivor restarts with `--force-new-cluster` still set. The flag must not take effect
@@ -99,7 +100,7 @@ async fn the_survivor_of_a_lost_quorum_serves_all_and_grows_back_to_three() -> R
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn an_old_majority_that_returns_ends_and_its_data_stays() -> Result<()> {
     let (mut trial, written, _) = lost().await?;
     trial.cluster.servers_mut()[2].add_flag(FORCE);
@@ -108,7 +109,7 @@ async fn an_old_majority_that_returns_ends_and_its_data_stays() -> Result<()> {
         trial.cluster.servers_mut()[node].restart()?;
     }
     for node in OTHERS {
-        until("it ends", || trial.cluster.servers_mut()[node].ended().is_some()).await?;
+        until("it ends", async || trial.cluster.servers_mut()[node].ended().is_some()).await;
         let log = trial.log_text(node);
         ensure!(
             log.lines().last().is_some_and(|last| last.contains("was removed from the cluster")),
@@ -120,7 +121,7 @@ async fn an_old_majority_that_returns_ends_and_its_data_stays() -> Result<()> {
     keeps_stores(&trial, trial.ports()[2], &next).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_recovery_that_was_killed_halfway_ends_at_the_next_start() -> Result<()> {
     let (mut trial, written, former) = lost().await?;
     // Imitate a crash in the middle of a recovery. A recovery first writes the identity file and

@@ -5,8 +5,9 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use conclave_tests::trial::{ELECTION, Setup, Trial};
+use testbed::until;
 
-use super::{pause, small_steps, start_load, until, voting};
+use super::{pause, small_steps, start_load, voting};
 
 /// Kills a node and swaps its data directory. Saves the current directory under the name `out`.
 /// Then restores the directory that was saved under the name `into`. If `into` is `None`, the node
@@ -25,13 +26,13 @@ fn change_disk(trial: &mut Trial, node: usize, out: &str, into: Option<&str>) ->
 pub(super) async fn ends_with(trial: &mut Trial, node: usize, line: &str) -> Result<()> {
     let before = trial.log_text(node).len();
     trial.cluster.servers_mut()[node].restart()?;
-    until("it ends", || trial.cluster.servers_mut()[node].ended().is_some()).await?;
+    until("it ends", async || trial.cluster.servers_mut()[node].ended().is_some()).await;
     let said = trial.log_text(node).split_off(before);
     ensure!(said.lines().last().is_some_and(|last| last.contains(line)), "it ended with {said}");
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_leader_that_lost_its_disk_rejoins_and_its_old_disk_does_not() -> Result<()> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let load = start_load(&trial, 10)?;
@@ -49,7 +50,7 @@ async fn a_leader_that_lost_its_disk_rejoins_and_its_old_disk_does_not() -> Resu
 
     trial.cluster.servers_mut()[node].add_flag("--rejoin");
     trial.restart_ended()?;
-    voting(&trial, 1).await?;
+    voting(&trial, 1).await;
     let id = trial.member_id(node).await?;
     ensure!(id != former, "the member returned with its old id");
 
@@ -70,7 +71,7 @@ async fn a_leader_that_lost_its_disk_rejoins_and_its_old_disk_does_not() -> Resu
     trial.check(load).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_replacement_is_completed_after_the_leader_is_killed() -> Result<()> {
     let mut trial = Trial::start(&Setup { flags: small_steps(), ..Setup::default() }).await?;
     let load = start_load(&trial, 11)?;
@@ -86,7 +87,7 @@ async fn a_replacement_is_completed_after_the_leader_is_killed() -> Result<()> {
     pause(0.05).await;
     trial.cluster.servers_mut()[leader].kill()?;
     trial.restart_ended()?;
-    voting(&trial, 1).await?;
+    voting(&trial, 1).await;
     pause(1.0).await;
     trial.check(load).await
 }

@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -26,11 +26,15 @@ use conclave_tests::{
 };
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::{task::JoinHandle, time::timeout};
+use testbed::until;
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 use tonic::{Code, transport::Channel};
 use xtask::engine::Engine;
 
-use super::{pause, small_steps, until};
+use super::{pause, small_steps};
 
 /// Number of nodes. Each store has replicas on three of them.
 const NODES: usize = 6;
@@ -213,7 +217,7 @@ async fn replicas(trial: &Trial) -> Result<BTreeMap<String, Vec<Replica>>> {
     stores.retain(|store| store.state == "active");
     let replicas = stores.into_iter().map(|store| {
         let has_replica =
-            |of: &&Replica| store.replicas.iter().any(|replica| replica.node_id == of.member);
+            |known: &&Replica| store.replicas.iter().any(|replica| replica.node_id == known.member);
         (store.name, members.iter().filter(has_replica).cloned().collect())
     });
     Ok(replicas.collect())
@@ -312,7 +316,7 @@ async fn all_write(stores: &mut [Store]) -> Result<()> {
     for (store, enough) in stores.iter_mut().zip(enough) {
         let has_written =
             || store.acknowledged.load(Ordering::Relaxed) >= enough || store.writer.is_finished();
-        until(&format!("{} acknowledges writes", store.name), has_written).await?;
+        until(&format!("{} acknowledges writes", store.name), async || has_written()).await;
         if store.writer.is_finished() {
             (&mut store.writer).await?.with_context(|| format!("the writer of {}", store.name))?;
         }
@@ -375,7 +379,8 @@ async fn forwarded_calls_leave_a_member_that_is_silent() -> Result<()> {
     let endpoints = trial.endpoints();
     let replicas = replicas(&trial).await?;
     let replicas = replicas.get(STORE).context("the store is not listed")?;
-    let is_without = |endpoint: &&String| replicas.iter().all(|of| of.endpoint != **endpoint);
+    let is_without =
+        |endpoint: &&String| replicas.iter().all(|replica| replica.endpoint != **endpoint);
     let forwarding = endpoints.iter().find(is_without).context("each node has a replica")?;
     let client = trial.client_of(vec![forwarding.clone()], NAMELESS)?.with_timeout(PATIENCE);
     let mut store = Store::start(&client, STORE, "value")?;
@@ -384,14 +389,14 @@ async fn forwarded_calls_leave_a_member_that_is_silent() -> Result<()> {
     let read = |channel, request| async move { KvClient::new(channel).range(request).await };
     let request = RangeRequest { key: END.into(), ..RangeRequest::default() };
     let header = store.client.ask(request, read).await?.header.context("no header")?;
-    let serving = replicas.iter().find(|of| of.member == header.member_id);
+    let serving = replicas.iter().find(|replica| replica.member == header.member_id);
     let serving = &serving.context("a node without a replica has answered")?.endpoint;
     let node = endpoints.iter().position(|endpoint| endpoint == serving).context("no node")?;
     trial.cluster.servers()[node].pause()?;
     all_write(std::slice::from_mut(&mut store)).await?;
     // The watch must also continue while the member is still paused.
     let others: Vec<Replica> =
-        replicas.iter().filter(|of| of.endpoint != *serving).cloned().collect();
+        replicas.iter().filter(|replica| replica.endpoint != *serving).cloned().collect();
     store.check(&others).await?;
     trial.cluster.servers()[node].resume()?;
     trial.cluster.check_alive()

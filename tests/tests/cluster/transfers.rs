@@ -8,7 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -21,9 +21,13 @@ use conclave_tests::{
     trial::{Setup, Trial},
 };
 use futures::future::try_join_all;
-use tokio::{task::JoinHandle, time::timeout};
+use testbed::until;
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 
-use super::{lists::Lists, pause, until};
+use super::{lists::Lists, pause};
 
 /// The stores with their engines. The store with the highest id records the outcome of a
 /// transaction; here this is the second store.
@@ -172,7 +176,8 @@ impl Bank {
     /// Waits until clients have moved money [`STEP`] more times.
     pub(super) async fn progress(&self, what: &str) -> Result<()> {
         let enough = self.acknowledged.load(Relaxed) + STEP;
-        until(what, || self.acknowledged.load(Relaxed) >= enough).await
+        until(what, async || self.acknowledged.load(Relaxed) >= enough).await;
+        Ok(())
     }
 
     /// Stops the clients, and checks the data of both stores. Returns the number of acknowledged

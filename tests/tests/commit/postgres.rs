@@ -13,6 +13,7 @@ use conclave_commit::{
         Refusal, Transaction, TxnId,
     },
 };
+use testbed::until;
 use tokio::sync::Mutex;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use xtask::postgres::{Postgres as Server, programs};
@@ -84,13 +85,10 @@ impl Databases {
     /// Waits until no transaction is prepared or in progress. The wait is necessary because the
     /// client gets its answer before all participants know the outcome.
     async fn settled(&self, manager: &TransactionManager) -> Result<()> {
-        for _ in 0..1_000 {
-            if manager.status().in_flight == 0 && self.prepared().await? == 0 {
-                return Ok(());
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        anyhow::bail!("a transaction stays prepared")
+        until("no transaction is prepared", async || {
+            Ok(manager.status().in_flight == 0 && self.prepared().await? == 0)
+        })
+        .await
     }
 }
 
@@ -399,13 +397,9 @@ impl Gate {
     }
 
     async fn reached(&self) -> Result<()> {
-        for _ in 0..3_000 {
-            if told(&self.0, "SELECT pid FROM pg_locks WHERE NOT granted").await?.is_some() {
-                return Ok(());
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        anyhow::bail!("the commit does not reach the server")
+        let waiting = "SELECT pid FROM pg_locks WHERE NOT granted";
+        until("the commit reaches the server", async || Ok(told(&self.0, waiting).await?.is_some()))
+            .await
     }
 }
 

@@ -19,6 +19,7 @@ use conclave_tests::{
     solo::Solo,
     trial::{Setup, Trial},
 };
+use testbed::until;
 use tokio::time::{sleep, timeout};
 use xtask::{
     command,
@@ -136,13 +137,10 @@ impl Bank {
     async fn settled(&self) -> Result<()> {
         let database = connect(&self.database.url()).await?;
         let prepared = "SELECT count(*) FROM pg_prepared_xacts";
-        let waiting = async {
-            while database.query_one(prepared, &[]).await?.get::<_, i64>(0) > 0 {
-                sleep(Duration::from_millis(50)).await;
-            }
-            Ok(())
-        };
-        timeout(PATIENCE, waiting).await.context("a transaction stays prepared")?
+        until("no transaction is prepared", async || {
+            Ok(database.query_one(prepared, &[]).await?.get::<_, i64>(0) == 0)
+        })
+        .await
     }
 }
 

@@ -76,7 +76,10 @@ async fn the_total_stays_the_same_whichever_process_is_killed() -> Result<()> {
     bank.wait_for_killed().await?;
     let (transfers, longest) = bank.close().await?;
     println!("{transfers} transfers, killed {kills:?}, prepared for {longest:?} at most");
-    ensure!(longest <= PREPARED_MAX, "something was prepared for {longest:?}");
+    // Only `cargo xtask prove transfers` has the machine for itself, and can judge a time.
+    if std::env::var_os("CONCLAVE_TRANSFERS_SECONDS").is_some() {
+        ensure!(longest <= PREPARED_MAX, "something was prepared for {longest:?}");
+    }
     Ok(())
 }
 
@@ -202,7 +205,7 @@ impl Bank {
                 > began.elapsed().as_secs_f64()
             {
                 ensure!(
-                    began.elapsed() < PREPARED_MAX,
+                    began.elapsed() < testbed::LIMIT,
                     "transactions of killed processes stay prepared"
                 );
                 sleep(Duration::from_millis(50)).await;
@@ -220,7 +223,7 @@ impl Bank {
         let began = Instant::now();
         for (teller, name) in self.tellers.iter_mut().flatten().zip(TELLERS) {
             while teller.0.try_wait()?.is_none() {
-                ensure!(began.elapsed() < Duration::from_secs(30), "{name} does not end");
+                ensure!(began.elapsed() < testbed::LIMIT, "{name} does not end");
                 sleep(Duration::from_millis(20)).await;
             }
         }

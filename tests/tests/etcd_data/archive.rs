@@ -7,7 +7,7 @@ use std::{
     path::Path,
     process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -21,7 +21,8 @@ use conclave_tests::{
     archive::Operator,
     trial::{Setup, Trial},
 };
-use tokio::time::{sleep, timeout};
+use testbed::until;
+use tokio::time::{Instant, sleep, timeout};
 use xtask::{
     server::{Ports, Process, http_get},
     skipped, workspace,
@@ -59,12 +60,7 @@ pub(super) async fn number(store: &Client) -> Result<u64> {
 }
 
 async fn passes(store: &Client, least: u64) -> Result<()> {
-    let began = Instant::now();
-    while number(store).await? < least {
-        ensure!(began.elapsed() < PATIENCE, "the transfers have stopped");
-        sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
+    until("the transfers go on", async || Ok(number(store).await? >= least)).await
 }
 
 /// Waits until the lag that the cluster reports shows that the archive has a number above the
@@ -196,7 +192,7 @@ async fn stores_are_copied_rewound_and_erased() -> Result<()> {
     fails(answer.map_err(Into::into), "for administrators")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_store_without_a_quorum_is_rewound_by_force() -> Result<()> {
     let operator = Operator::new()?;
     let mut trial = Trial::start(&operator.setup(Setup::default())).await?;

@@ -3,16 +3,14 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
 use conclave_client::Client;
 use conclave_tests::solo::Solo;
-use tokio::time::sleep;
 use xtask::server::Ports;
 
-use super::{PATIENCE, check, restore, sample};
+use super::{check, restore, sample};
 
 /// Finds a finished back-up.
 fn find(saved: &Path) -> Option<PathBuf> {
@@ -26,14 +24,7 @@ async fn back_up(directory: &Path, ports: Ports) -> Result<PathBuf> {
     let saved = directory.join("saved");
     let flag = format!("--backup-dir={}", saved.display());
     let _solo = Solo::launch_at(directory, ports, &[flag])?.ready()?;
-    let begun = Instant::now();
-    loop {
-        if let Some(file) = find(&saved) {
-            return Ok(file);
-        }
-        ensure!(begun.elapsed() < PATIENCE, "no back-up within {PATIENCE:?}");
-        sleep(Duration::from_millis(20)).await;
-    }
+    Ok(testbed::until("a back-up", async || find(&saved)).await)
 }
 
 #[tokio::test(flavor = "multi_thread")]

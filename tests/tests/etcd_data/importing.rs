@@ -2,13 +2,13 @@
 
 use std::{
     process::{Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
 use conclave_client::{Client, Delete, Get, Keys, LeaseId, Put};
 use conclave_tests::{solo::Solo, trial::program};
-use tokio::time::sleep;
+use testbed::until;
 use xtask::{command, server::Ports};
 
 use super::{PATIENCE, peer, start_etcd};
@@ -29,12 +29,7 @@ pub(super) async fn change(source: &Client, prefix: &str, lease: LeaseId) -> Res
 }
 
 async fn wait_for(client: &Client, key: &'static str) -> Result<()> {
-    let begun = Instant::now();
-    while client.get(key).await?.is_none() {
-        ensure!(begun.elapsed() < PATIENCE, "no key {key}");
-        sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
+    until(key, async || Ok(client.get(key).await?.is_some())).await
 }
 
 /// Lists each key with its value and lease, and then each lease with its granted time to live.

@@ -1,32 +1,21 @@
 //! Tests the archive and the commands after everyday mishaps. The clusters have TLS and users.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
 use conclave_api::etcdserverpb::{AuthUserDeleteRequest, auth_client::AuthClient};
 use conclave_tests::{
     access::{DEFAULT, NAMELESS, PASSWORD, STORE, USER},
     archive::Operator,
+    processes::OPERATOR,
     trial::{Setup, Trial},
 };
-use tokio::time::sleep;
+use testbed::{set_clock_error, until};
 
 use super::archive::{PATIENCE, SHOP, fails, number, start};
 use super::timelines::moment;
 
-async fn until(what: &str, is_met: impl Fn() -> bool) -> Result<()> {
-    let began = Instant::now();
-    while !is_met() {
-        ensure!(began.elapsed() < PATIENCE, "never: {what}");
-        sleep(Duration::from_millis(200)).await;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn an_emptied_archive_is_reported_and_filled_again() -> Result<()> {
     let operator = Operator::new()?;
     let (trial, [idle, bank]) = start(&operator).await?;
@@ -37,14 +26,14 @@ async fn an_emptied_archive_is_reported_and_filled_again() -> Result<()> {
     run("archive copy URL none --store=tenant --at=latest --dry-run")?;
     fs::rename(operator.path("archive"), operator.path("gone"))?;
     bank.put("n", "2").await?;
-    until("status reports the gap", || fails(run("status"), "got a gap").is_ok()).await?;
+    until("status reports the gap", async || fails(run("status"), "got a gap").is_ok()).await;
     operator.archived(&trial, "shop,bank,default").await?;
     run("archive rewind URL --store=tenant,bank --at=latest")?;
     ensure!([number(&idle).await?, number(&bank).await?] == [1, 2]);
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn access_that_has_just_ended_does_not_return_with_a_restore() -> Result<()> {
     let operator = Operator::new()?;
     let mut setup = operator.setup(Setup { nodes: Some(3), ..Setup::default() });
@@ -54,7 +43,8 @@ async fn access_that_has_just_ended_does_not_return_with_a_restore() -> Result<(
     operator.run(&trial, "store rotate shop --credentials=new")?;
     trial.certificates()?.adopt(SHOP, &operator.path(SHOP))?;
     trial.certificates()?.adopt("new", &operator.path("new"))?;
-    operator.run(&trial, "archive copy URL a,b --store=shop,tenant --at=latest --dry-run")?;
+    let upload = "archive copy URL a,b --store=shop,tenant --at=latest --dry-run";
+    testbed::retry("the archive begins", async || operator.run(&trial, upload)).await;
     operator.run(&trial, "store revoke shop --except=new/authority.crt")?;
     // No command of Conclave waits for this change.
     let password_hashes = || {
@@ -66,8 +56,8 @@ async fn access_that_has_just_ended_does_not_return_with_a_restore() -> Result<(
     let hashes = password_hashes()?;
     let mut auth = AuthClient::new(trial.target(0, DEFAULT).channel(PATIENCE)?);
     auth.user_delete(AuthUserDeleteRequest { name: USER.to_owned() }).await?;
-    until("the archive lacks the user", || password_hashes().is_ok_and(|left| left < hashes))
-        .await?;
+    until("the archive lacks the user", async || password_hashes().is_ok_and(|left| left < hashes))
+        .await;
 
     trial.cluster.servers_mut().iter_mut().try_for_each(|server| server.kill())?;
     trial.nodes().try_for_each(|node| fs::remove_dir_all(trial.data_dir(node)))?;
@@ -80,17 +70,16 @@ async fn access_that_has_just_ended_does_not_return_with_a_restore() -> Result<(
     fails(login.map_err(Into::into), "authentication failed")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_slow_clock_does_not_let_a_rewind_keep_a_later_write() -> Result<()> {
-    let mut operator = Operator::new()?;
+    let operator = Operator::new()?;
     let mut trial = Trial::start(&operator.setup(Setup::default())).await?;
     // With one replica, the store cannot get another leader.
     operator.run(&trial, "store create bank --replicas=1")?;
-    let (slow, clock) = (trial.replicas("bank").await?[0], operator.path("clock"));
-    fs::write(&clock, "-600")?;
+    let slow = trial.replicas("bank").await?[0];
     let server = &mut trial.cluster.servers_mut()[slow];
     server.kill()?;
-    server.add_variable("CONCLAVE_TEST_CLOCK", &clock);
+    set_clock_error(server.name(), -600);
     let blamed = format!("{} has a clock", server.name());
     trial.restart_ended()?;
     let bank = trial.client()?.in_store("bank")?.with_timeout(PATIENCE);
@@ -106,14 +95,13 @@ async fn a_slow_clock_does_not_let_a_rewind_keep_a_later_write() -> Result<()> {
     ensure!(number(&bank).await? == 1, "the rewind has kept the later write");
 
     // Nobody outvotes the clock of the operator.
-    fs::write(operator.path("own clock"), "600")?;
-    operator.variables.push(("CONCLAVE_TEST_CLOCK", "own clock".to_owned()));
+    set_clock_error(OPERATOR, 600);
     let rewind = rewind.replace("bank", STORE) + " --dry-run";
     fails(operator.run(&trial, &rewind), "behind this machine")?;
     operator.run(&trial, &(rewind + " --members-clock")).map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn only_a_flag_admits_a_former_tenant_or_deletes_all_stores() -> Result<()> {
     let operator = Operator::new()?;
     let trial = Trial::start(&Setup { nodes: Some(1), ..Setup::default() }).await?;

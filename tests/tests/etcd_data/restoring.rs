@@ -5,7 +5,6 @@ use std::{
     fs,
     path::Path,
     process::{Command, Stdio},
-    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,9 +12,10 @@ use conclave_tests::{
     solo::{Solo, anywhere, refused},
     trial::program,
 };
+use testbed::until;
 use xtask::{engine::Engine, server::Ports};
 
-use super::{NAME, PATIENCE, check, login, peer_url, restore, restore_member, sample};
+use super::{NAME, check, login, peer_url, restore, restore_member, sample};
 
 /// Starts a restore, and kills it as soon as its data directory contains `file`.
 fn restore_until(data_dir: &Path, file: &str) -> Result<()> {
@@ -84,19 +84,13 @@ async fn a_killed_restore_leaves_a_directory_that_says_how_to_continue() -> Resu
 /// Waits until `member` logs that it refuses a member of another cluster. Returns the two cluster
 /// ids from that line: the other cluster's id, then the id of the member's own cluster.
 async fn clusters(member: &Solo) -> Result<[String; 2]> {
-    let begun = Instant::now();
-    loop {
+    let told = async || {
         let log = member.log_text();
-        let told = log.split_once("it belongs to cluster ").and_then(|(_, rest)| {
-            let (theirs, rest) = rest.split_once(", this node to cluster ")?;
-            Some([theirs.to_owned(), rest.split_once('"')?.0.to_owned()])
-        });
-        if let Some(told) = told {
-            return Ok(told);
-        }
-        ensure!(begun.elapsed() < PATIENCE, "no refusal:\n{log}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        let (theirs, rest) =
+            log.split_once("it belongs to cluster ")?.1.split_once(", this node to cluster ")?;
+        Some([theirs.to_owned(), rest.split_once('"')?.0.to_owned()])
+    };
+    Ok(until("a refusal", told).await)
 }
 
 #[tokio::test(flavor = "multi_thread")]

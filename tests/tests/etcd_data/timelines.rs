@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -22,7 +22,8 @@ use conclave_tests::{
     solo::Solo,
     trial::{Setup, Trial},
 };
-use tokio::time::sleep;
+use testbed::{retry, until};
+use tokio::time::{Instant, sleep};
 use xtask::server::Launch;
 
 use super::archive::{PATIENCE, SHOP, fails, number, start};
@@ -31,13 +32,7 @@ use super::archive::{PATIENCE, SHOP, fails, number, start};
 async fn cluster_id(trial: &Trial, store: &str, nodes: &[usize]) -> Result<u64> {
     let mut ids = BTreeSet::new();
     for node in nodes {
-        let began = Instant::now();
-        let status = loop {
-            match trial.status_of(*node, store).await {
-                Err(_) if began.elapsed() < PATIENCE => sleep(Duration::from_millis(50)).await,
-                status => break status?,
-            }
-        };
+        let status = retry("a status", async || trial.status_of(*node, store).await).await;
         ids.insert(status.header.context("a header")?.cluster_id);
     }
     ensure!(ids.len() == 1, "{store} has the ids {ids:x?}");
@@ -66,7 +61,7 @@ async fn while_reading<T>(store: &Client, other: impl Future<Output = Result<T>>
             let began = Instant::now();
             store.get("n").await.context("a read during the rewind")?;
             longest = longest.max(began.elapsed());
-            sleep(Duration::from_millis(2)).await;
+            sleep(Duration::from_millis(20)).await;
         }
         println!("the longest read took {longest:.0?}");
         anyhow::Ok(())
@@ -85,7 +80,7 @@ pub(super) async fn moment() -> conclave_archive::Time {
     time
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -> Result<()> {
     let operator = Operator::new()?;
     let (trial, [tenant, bank]) = start(&operator).await?;
@@ -118,7 +113,7 @@ async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -
     let request = pb::TxnRequest { parts: [DEFAULT, STORE, "bank", "later"].map(part).into() };
     let mut transactions = TransactionsClient::new(trial.target(3, DEFAULT).channel(PATIENCE)?);
     let parts = transactions.txn(request).await?.into_inner().responses;
-    ensure!(parts.iter().flat_map(|part| part.header).map(|of| of.cluster_id).eq(ids));
+    ensure!(parts.iter().flat_map(|part| part.header).map(|header| header.cluster_id).eq(ids));
 
     // The same words are no repetition after new writes.
     shop.put("n", "1").await?;
@@ -158,7 +153,7 @@ async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_lost_store_names_its_last_partner_and_repeats_no_revision() -> Result<()> {
     let operator = Operator::new()?;
     let mut trial = Trial::start(&operator.setup(Setup::default())).await?;
@@ -182,7 +177,7 @@ async fn a_lost_store_names_its_last_partner_and_repeats_no_revision() -> Result
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_rewind_goes_on_while_a_member_is_down_and_says_what_is_missing() -> Result<()> {
     let operator = Operator::new()?;
     let (mut trial, [_, bank]) = start(&operator).await?;
@@ -203,7 +198,7 @@ async fn a_rewind_goes_on_while_a_member_is_down_and_says_what_is_missing() -> R
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_restore_spares_a_cluster_in_service_and_keeps_a_standby_closed() -> Result<()> {
     let (operator, source) = (Operator::new()?, Solo(Launch::nodes(1).start()?));
     let from = source.0.endpoints().join(",");
@@ -273,7 +268,7 @@ async fn a_restore_spares_a_cluster_in_service_and_keeps_a_standby_closed() -> R
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_store_that_a_forced_cluster_has_lost_is_reported_and_returns() -> Result<()> {
     let operator = Operator::new()?;
     let mut trial = Trial::start(&operator.setup(Setup::default())).await?;
@@ -293,22 +288,16 @@ async fn a_store_that_a_forced_cluster_has_lost_is_reported_and_returns() -> Res
             .run(&trial, "archive list URL --json")
             .map(|list| list.matches("(catalog)").count())
     };
-    let began = Instant::now();
-    while !run("store list").is_ok_and(|list| list.contains("deleted")) {
-        ensure!(began.elapsed() < PATIENCE, "the store is not deleted");
-        sleep(Duration::from_millis(200)).await;
-    }
+    until("the store is deleted", async || {
+        run("store list").is_ok_and(|list| list.contains("deleted"))
+    })
+    .await;
     for step in ["store list", "store create shop", "store delete shop"] {
         run(step)?;
         fails(run("status"), "All replicas are lost")?;
     }
-    while run("store purge 18").is_err() {
-        ensure!(began.elapsed() < PATIENCE, "the new store is not purged");
-    }
-    while !histories().is_ok_and(|count| count == 2) {
-        ensure!(began.elapsed() < PATIENCE, "the cluster begins no history");
-        sleep(Duration::from_millis(200)).await;
-    }
+    retry("the new store is purged", async || run("store purge 18")).await;
+    until("a new history", async || histories().is_ok_and(|count| count == 2)).await;
     run("archive rewind URL --store=shop --at=latest --force")?;
     ensure!(number(&trial.client_of(vec![endpoint.clone()], SHOP)?).await? == 1);
     let status = run("status").unwrap_or_else(|error| error.to_string());
@@ -317,7 +306,7 @@ async fn a_store_that_a_forced_cluster_has_lost_is_reported_and_returns() -> Res
 }
 
 /// One node is enough, because only the files of the back-ups matter.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_standby_from_a_back_up_stays_closed() -> Result<()> {
     let (operator, source) = (Operator::new()?, Solo(Launch::nodes(1).start()?));
     let from = source.0.endpoints().join(",");

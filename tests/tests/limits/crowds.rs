@@ -174,19 +174,13 @@ async fn idle_clients_reconnect_and_watches_stay_connected() -> Result<()> {
         "the watch was not created"
     );
 
-    let began = Instant::now();
-    // The node closes idle connections only while it has many connections. So keep opening new ones
-    // for eight seconds. In this time, the node closes the idle client's connection.
-    while began.elapsed() < Duration::from_secs(8) {
-        let crowd = crowd(solo.ports().client, &[Says::APreface]).await;
-        solo.check_alive()?;
-        sleep(Duration::from_secs(1)).await;
-        drop(crowd);
-    }
-    timeout(PATIENCE, idle_too.read_to_end(&mut Vec::new()))
-        .await
-        .context("the idle client is still connected")?
-        .ok();
+    // The node closes idle connections only while it has many connections.
+    testbed::until("the node closes the idle connection", async || {
+        let _crowd = crowd(solo.ports().client, &[Says::APreface]).await;
+        timeout(Duration::from_secs(1), idle_too.read_to_end(&mut Vec::new())).await.is_ok()
+    })
+    .await;
+    solo.check_alive()?;
     idle.put(PutRequest { key: "watched".into(), ..PutRequest::default() }).await?;
     let response = timeout(PATIENCE, watch.message()).await??.context("the watch ended")?;
     ensure!(response.events.len() == 1, "{response:?}");
@@ -205,7 +199,9 @@ async fn a_node_survives_a_temporary_lack_of_file_descriptors() -> Result<()> {
     let before = solo.limit_open_files(1)?;
     let writing = tokio::spawn(async move { Written::until_refused(&mut kv, 80, 1 << 20).await });
     let waiting = join_crowd(([127, 0, 0, 1], solo.ports().client).into(), Says::Nothing).await;
-    sleep(Duration::from_secs(5)).await;
+    for line in ["no file descriptors are left", "cannot accept client connections"] {
+        testbed::until(line, async || solo.log_text().contains(line)).await;
+    }
     solo.check_alive()?;
     ensure!(!writing.is_finished(), "80 MiB were written without a new file");
     solo.limit_open_files(before)?;

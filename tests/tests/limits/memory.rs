@@ -27,6 +27,7 @@ const RESIDENT_BYTES_MAX: u64 = 600 << 20;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
+const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 const END_HEADERS: u8 = 4;
 const ACKNOWLEDGED: u8 = 1;
@@ -98,8 +99,12 @@ async fn incomplete_requests_use_bounded_memory_and_delay_no_client() -> Result<
             Written::keys(&mut kv, 5).await?;
         }
     }
-    // Wait, because the last data may not have arrived at the node yet.
-    sleep(Duration::from_secs(1)).await;
+    // The node answers a ping only after it has read all earlier frames, unless it has closed the
+    // connection.
+    for connection in &mut connections {
+        let _ = connection.write_all(&frame(PING, 0, 0, &[0; 8])).await;
+        while next_frame(connection).await.is_ok_and(|kind| kind != PING) {}
+    }
     Written::keys(&mut kv, 20).await?;
     solo.check_alive()?;
     let resident_bytes = solo.peak_resident_bytes()?;

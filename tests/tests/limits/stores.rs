@@ -9,7 +9,8 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_tests::trial::{Setup, Trial};
 use futures::{FutureExt as _, TryStreamExt as _, future::join_all};
-use tokio::time::{sleep, timeout};
+use testbed::eventually;
+use tokio::time::timeout;
 use tonic::{Code, Status, transport::Channel};
 
 const PATIENCE: Duration = Duration::from_secs(50);
@@ -33,15 +34,6 @@ fn limit(status: &Status) -> &str {
     name.unwrap_or_default()
 }
 
-async fn until(mut condition: impl AsyncFnMut() -> bool) -> Result<()> {
-    let waiting = async {
-        while !condition().await {
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    Ok(timeout(PATIENCE, waiting).await?)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_at_its_limits_is_told_so_and_its_neighbour_is_served() -> Result<()> {
     let flags = vec!["--memory-limit=320MiB".to_owned()];
@@ -62,7 +54,7 @@ async fn a_store_at_its_limits_is_told_so_and_its_neighbour_is_served() -> Resul
     let mut lists: Vec<_> = (0..30).map(|_| Box::pin(list(stalled.clone(), false))).collect();
     assert!(lists.iter_mut().all(|list| list.now_or_never().is_none()));
     let is_refusal = |line: &str| line.contains("raise --memory-limit") && line.contains(heavy);
-    until(async || trial.log_text(replicas[0]).lines().any(is_refusal)).await?;
+    eventually(async || trial.log_text(replicas[0]).lines().any(is_refusal)).await;
     assert_eq!((list(own.clone(), true).await?, list(neighbour.clone(), false).await?), (KEYS, 0));
     let outcomes = join_all(lists).await;
     assert!(outcomes.iter().any(Result::is_ok) && outcomes.iter().any(Result::is_err));
@@ -89,10 +81,11 @@ async fn a_store_at_its_limits_is_told_so_and_its_neighbour_is_served() -> Resul
 
     trial.conclave(&["store", "set", heavy, "--max-connections", "1"])?;
     let (first, target) = (connect(forwarding, heavy)?, trial.target(forwarding, heavy));
-    until(async || list(first.clone(), true).await.is_ok()).await?;
+    eventually(async || list(first.clone(), true).await.is_ok()).await;
     let second = async || list(target.channel(PATIENCE).expect("it worked before"), true).await;
-    until(async || second().await.is_err_and(|status| limit(&status) == "connections")).await?;
+    eventually(async || second().await.is_err_and(|status| limit(&status) == "connections")).await;
     list(connect(forwarding, "default")?, true).await?;
     list(first, true).await?;
-    until(async || second().await.is_ok()).await
+    eventually(async || second().await.is_ok()).await;
+    Ok(())
 }

@@ -1,14 +1,14 @@
 //! Describes the servers of a cluster, and starts them.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Cluster, POLL, Ports, Process, READY_LIMIT, Server};
+use super::{Cluster, POLL, Ports, READY_LIMIT, Server};
 use crate::workspace;
 
 /// Maximum time to wait until ports that are in use become free.
@@ -180,9 +180,7 @@ impl Launch {
             command.args(CERTIFICATES.map(flag));
         }
         command.args(&self.flags).envs(self.environment.iter().cloned());
-        let log = File::options().create(true).append(true).open(data_dir.with_extension("log"))?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = Process::spawn(&mut command)?;
+        let child = super::spawn(&name, &mut command, &data_dir)?;
         Ok(Server { name, ports, endpoint, data_dir, command, child, ended: None })
     }
 }

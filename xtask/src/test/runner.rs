@@ -280,7 +280,6 @@ mod tests {
 
     #[test]
     #[ignore = "no check: another test runs it"]
-    #[allow(clippy::disallowed_methods, reason = "the runner must notice such an end")]
     fn ends_its_process() {
         if is_alone() {
             std::process::exit(0);

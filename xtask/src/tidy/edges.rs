@@ -33,9 +33,13 @@ const RULES: [(&str, &str, Rule); 9] = [
         Rule::Never("raft paxos membership store multistore node"),
     ),
     // Other programs use these crates without the server.
-    ("client", WITH_TESTS, Rule::Only("api")),
-    ("commit", WITH_TESTS, Rule::Only("twopc storage fair consensus client api")),
-    ("embed", WITH_TESTS, Rule::Only("consensus fair paxos raft replica storage transport ports")),
+    ("client", WITH_TESTS, Rule::Only("api platform")),
+    ("commit", WITH_TESTS, Rule::Only("twopc storage fair consensus client api platform")),
+    (
+        "embed",
+        WITH_TESTS,
+        Rule::Only("consensus fair paxos raft replica storage transport ports platform"),
+    ),
 ];
 
 pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<()> {

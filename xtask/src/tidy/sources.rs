@@ -12,9 +12,17 @@ use crate::metadata::Metadata;
 /// Maximum number of lines in a file, without its tests. If a file is longer, tidy prints a
 /// warning.
 const LINES_MAX: usize = 800;
-/// The only crate with unsafe code. This crate needs unsafe code because the standard library lacks
-/// some operations on memory and files.
-const MAY_BE_UNSAFE: &str = "conclave-storage";
+/// The only crates with unsafe code. The storage needs some operations on memory and files that the
+/// standard library lacks. The testbed switches stacks, and replaces functions of the C library.
+const MAY_BE_UNSAFE: [&str; 2] = ["conclave-storage", "testbed"];
+/// Functions that only the platform and tests may call, each with the reason.
+const FORBIDDEN: [(&str, &str); 3] = [
+    (concat!("std::process::", "exit("), "it skips destructors: return an ExitCode from main"),
+    (concat!("unbounded_", "channel"), "every queue has a bound"),
+    (concat!("ctrl_", "c()"), "it listens only between its first poll and its drop"),
+];
+/// Each published crate that uses the platform has this line, which enables `clippy.toml`.
+const PLATFORM_LINT: &str = "#![cfg_attr(not(test), warn(clippy::disallowed_methods))]";
 
 /// Macros for unfinished work. The names are split here, so that this file passes its own check.
 const LEFTOVERS: &[&str] =
@@ -78,6 +86,14 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<(
             continue; // Binary, or deleted in the work tree.
         };
         machine_paths(&file, &text, findings);
+        if let Some(folder) = file.strip_suffix("Cargo.toml")
+            && folder.starts_with("crates/")
+            && text.contains("\nconclave-platform =")
+            && !fs::read_to_string(workspace::root().join(folder).join("src/lib.rs"))?
+                .contains(PLATFORM_LINT)
+        {
+            findings.push(format!("{folder}src/lib.rs: no {PLATFORM_LINT}"));
+        }
         if file.starts_with(CONSOLE) {
             console(&file, &text, findings);
         }
@@ -92,7 +108,7 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<(
 /// Checks that the root file of every library and program forbids unsafe code, except in the crate
 /// `MAY_BE_UNSAFE`.
 fn unsafe_code(metadata: &Metadata, findings: &mut Vec<String>) -> Result<()> {
-    for package in metadata.members().filter(|p| p.name != MAY_BE_UNSAFE) {
+    for package in metadata.members().filter(|p| !MAY_BE_UNSAFE.contains(&&*p.name)) {
         for (kind, path) in &package.targets {
             if matches!(kind.as_str(), "lib" | "bin" | "proc-macro") {
                 let text = fs::read_to_string(path)
@@ -162,6 +178,15 @@ fn rust_source(file: &str, text: &str, findings: &mut Vec<String>) {
         for leftover in LEFTOVERS {
             if code.contains(leftover) {
                 findings.push(format!("{file}:{}: `{leftover}` is left", number + 1));
+            }
+        }
+        for (call, why) in FORBIDDEN {
+            if code.contains(call)
+                && number < lines
+                && !file.contains("tests")
+                && !is_in(&["crates/platform/"])
+            {
+                findings.push(format!("{file}:{}: do not use `{call}`: {why}", number + 1));
             }
         }
         if code.trim() == "#[ignore]" {

@@ -93,6 +93,9 @@ impl Default for Limits {
 pub struct Progress {
     /// The time since the archive was last complete, or since the replica has started.
     pub lag: Duration,
+    /// Whether the replica has learned of no upload since its start.
+    #[doc(hidden)]
+    pub is_lag_guessed: bool,
     /// The time between two uploads.
     pub interval: Duration,
     /// The size of the entries that the replica keeps for the archive.
@@ -178,6 +181,7 @@ impl Archiver {
         let error = duty.lanes.iter().find_map(|lane| lane.error.clone());
         Some(Progress {
             lag: now.since(if duty.complete_at == Time(0) { duty.began } else { duty.complete_at }),
+            is_lag_guessed: duty.complete_at == Time(0),
             interval: duty.policy.as_ref()?.interval,
             kept_bytes,
             gaps: duty.gaps,

@@ -110,8 +110,12 @@ impl Uploads<'_> {
         }
         let (mut entries, mut marks) = tail.oldest(2 * self.archiver.limits.object_bytes);
         let is_all = marks.last().is_none_or(|mark| mark.slot == tail.end().0);
-        let is_needed =
-            duty.is_ending() || duty.can_help(&tail) || self.archiver.is_pressing(tail.bytes());
+        // After a restart, an urgent batch can end with the entry of an election. The upload stays
+        // due until the bucket has this entry.
+        let is_needed = tail.urgent > duty.archived
+            || duty.is_ending()
+            || duty.can_help(&tail)
+            || self.archiver.is_pressing(tail.bytes());
         // The elections of an idle group cause no uploads.
         if is_all && !is_needed && !has_commands(&entries) {
             (entries, marks) = Default::default();

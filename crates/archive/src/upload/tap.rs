@@ -1,7 +1,10 @@
 //! Copies the entries that a state machine applies into the replica's tail.
 
 use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -154,7 +157,8 @@ impl<M: Archived> Tap<M> {
         let Some(copies) = copies.filter(|_| !tail.is_off) else {
             return tail.restart((last.slot, time));
         };
-        let undated = entries.partition_point(|of| of.slot <= self.replayed || doubt.is_some());
+        let undated =
+            entries.partition_point(|entry| entry.slot <= self.replayed || doubt.is_some());
         let is_late = has_commands(&entries[..undated]);
         let was_pressing = archiver.is_pressing(tail.bytes());
         tail.push(copies, Mark { slot: last.slot, time, is_late, check: Some(check) });
@@ -233,6 +237,10 @@ impl<M: Archived> StateMachine for Tap<M> {
 
     fn cached_bytes(&self) -> usize {
         self.machine.cached_bytes()
+    }
+
+    fn loaded_flag(&self) -> Option<Arc<AtomicBool>> {
+        self.machine.loaded_flag()
     }
 
     fn index_bytes(&self) -> usize {

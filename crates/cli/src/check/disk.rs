@@ -6,14 +6,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use conclave_admin::Failure;
+use conclave_platform::{process::Signals, task::spawn_blocking};
 use conclave_storage::{Disk, RealDisk};
-use tokio::signal::unix::Signal;
-use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 
 use super::Finding;
-use crate::Failure;
 
 /// The directory for the measurement, below the data directory. A node ignores this directory,
 /// because it is hidden.
@@ -36,13 +36,13 @@ const REMEDY: &str =
 /// # Errors
 /// Fails if the user interrupts the command. Even then, this function removes the files that it has
 /// created.
-pub(super) async fn syncs(directory: &Path, interrupts: &mut Signal) -> Result<Finding, Failure> {
+pub(super) async fn syncs(directory: &Path, interrupts: &mut Signals) -> Result<Finding, Failure> {
     let is_stopped = Arc::new(AtomicBool::new(false));
     let (path, stop) = (directory.join(DIRECTORY), Arc::clone(&is_stopped));
     let mut measuring = spawn_blocking(move || measure(path, &stop));
     let measured = tokio::select! {
         measured = &mut measuring => measured?,
-        _ = interrupts.recv() => {
+        _ = interrupts.next() => {
             is_stopped.store(true, Relaxed);
             let _ = measuring.await;
             return Err("interrupted".into());
@@ -101,14 +101,13 @@ impl Drop for Removal {
 
 #[cfg(test)]
 mod tests {
-    use tokio::signal::unix::{SignalKind, signal};
 
     use super::*;
 
     #[tokio::test]
     async fn the_measurement_leaves_no_file() {
         let directory = tempfile::tempdir().unwrap();
-        let mut interrupts = signal(SignalKind::user_defined1()).unwrap();
+        let mut interrupts = Signals::new().unwrap();
         let finding = syncs(directory.path(), &mut interrupts).await.unwrap();
         assert!(finding.measured.starts_with("median"), "{finding:?}");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);

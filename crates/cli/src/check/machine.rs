@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use conclave_admin::output::bytes;
 use conclave_runtime::open_files;
 use conclave_storage::DiskSpace;
 
 use super::Finding;
-use crate::output::bytes;
 
 /// Minimum free space for an empty node. The node needs space for checkpoints and for the log,
 /// which keeps entries for members that lag behind.

@@ -8,12 +8,14 @@ mod network;
 use std::path::Path;
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::Arguments,
+    connection::{Connection, block_on},
+    output::{Format, table},
+};
+use conclave_platform::process::Signals;
 use serde::Serialize;
-
-use super::arguments::Arguments;
-use super::connection::{Connection, block_on};
-use super::output::{Format, table};
-use super::{Command, Failure, Run};
 
 pub(super) const COMMAND: Command = Command {
     name: "check",
@@ -50,15 +52,14 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let endpoints = arguments.text("endpoints").map(|_| Connection::of(arguments)).transpose()?;
     let directory = existing(Path::new(&arguments.operands()[0]));
     let findings = block_on(async {
-        use tokio::signal::unix::{SignalKind, signal};
         // From now on, Ctrl-C no longer ends the process. So every wait must listen for it.
-        let mut interrupts = signal(SignalKind::interrupt())?;
+        let mut interrupts = Signals::new()?;
         let mut findings = vec![disk::syncs(directory, &mut interrupts).await?];
         let mut data_bytes = 0;
         if let Some(connection) = &endpoints {
             data_bytes = tokio::select! {
                 checked = network::check(connection, &mut findings) => checked?,
-                _ = interrupts.recv() => return Err("interrupted".into()),
+                _ = interrupts.next() => return Err("interrupted".into()),
             };
         }
         findings.push(machine::space(directory, data_bytes));

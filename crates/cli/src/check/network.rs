@@ -1,19 +1,22 @@
 //! Checks the network between this machine and the members of a cluster: the client and peer ports,
 //! the round-trip time and the clocks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use conclave_admin::{
+    Failure,
+    connection::Connection,
+    members::{self, MEMBER_TIMEOUT, Member},
+};
 use conclave_api::metadata::TIME_HEADER;
 use conclave_config::url::Url;
+use conclave_platform::net::TcpStream;
 use conclave_runtime::utc::{self, CLOCK_DIFFERENCE_MAX};
 use futures::future::join_all;
-use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tokio::time::timeout;
 
 use super::Finding;
-use crate::Failure;
-use crate::connection::Connection;
-use crate::members::{self, MEMBER_TIMEOUT, Member};
 
 /// Number of requests to each member.
 const REQUESTS: usize = 10;
@@ -76,7 +79,7 @@ async fn client_port(connection: &Connection, member: &Member) -> Vec<Finding> {
             found.extend(clock.map(|clock| of_clock(member, &clock)));
             found
         }
-        Err(error) => refused(crate::output::first_cause(&*error)),
+        Err(error) => refused(conclave_admin::output::first_cause(&*error)),
     }
 }
 

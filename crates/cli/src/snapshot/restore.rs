@@ -5,16 +5,17 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::{Arguments, Flag, UsageError},
+    output::{Format, notice},
+};
 use conclave_config::{Config, Invocation};
 use conclave_datadir::{
     restorer::{Options, Provenance, Restored, Restorer},
     snapshot_file::HashCheck,
 };
 use serde::Serialize;
-
-use crate::arguments::{Arguments, Flag, UsageError};
-use crate::output::{Format, notice};
-use crate::{Command, Failure, Run};
 
 /// Number of flags that only this command has. They are the first flags in [`FLAGS`].
 const OWN_FLAGS: usize = 4;

@@ -4,15 +4,16 @@ use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::Arguments,
+    connection::{Connection, block_on},
+    output::{Format, bytes},
+};
 use conclave_api::etcdserverpb::SnapshotRequest;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use conclave_datadir::snapshot_file;
 use serde::Serialize;
-
-use crate::arguments::Arguments;
-use crate::connection::{Connection, block_on};
-use crate::output::{Format, bytes};
-use crate::{Command, Failure, Run};
 
 pub(crate) const COMMAND: Command = Command {
     name: "snapshot save",

@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::Arguments,
+    output::{Format, bytes, table},
+};
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_kv::snapshot_file::{Summary, summarize};
 use serde::Serialize;
-
-use crate::arguments::Arguments;
-use crate::output::{Format, bytes, table};
-use crate::{Command, Failure, Run};
 
 pub(crate) const COMMAND: Command = Command {
     name: "snapshot status",

@@ -9,16 +9,20 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::process::ExitCode;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::{Arguments, Flag, UsageError},
+    connection::block_on,
+    output::{Format, first_cause, print},
+    store::{
+        calls, client,
+        credentials::{DAYS_FLAG, Issuer, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
+    },
+};
 use conclave_api::conclave::v1::{self as pb, stores_client::StoresClient};
 use conclave_client::Client;
 
 use self::plan::{Request, Step};
-use super::credentials::{DAYS_FLAG, Issuer, NAME_FLAG, REUSE_FLAG, URLS_FLAG};
-use super::{calls, client};
-use crate::arguments::{Arguments, Flag, UsageError};
-use crate::connection::block_on;
-use crate::output::{Format, first_cause, print};
-use crate::{Command, Failure, Run};
 
 /// Maximum size of the file. This is enough for 10,000 stores with their authorities.
 const FILE_BYTES_MAX: u64 = 32 << 20;
@@ -113,7 +117,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
         let can_revoke = |step: &Step| !matches!(step.request, Request::None | Request::Create(_));
         if !is_dry && steps.iter().any(can_revoke) {
-            crate::uploads::archive_access(&client).await;
+            conclave_admin::uploads::archive_access(&client).await;
         }
         Ok(steps)
     })?;

@@ -6,14 +6,21 @@ mod screen;
 mod stores;
 mod view;
 
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::Arguments,
+    connection::block_on,
+    output::{Format, first_cause, print},
+    store::client,
+};
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::console_client::ConsoleClient;
 use conclave_client::{Client, Error};
 use conclave_gateway::json::MessageType;
+use conclave_platform::process::has_terminal;
 use futures::future::{join, join_all};
 use prost::Message as _;
 use tokio::time::sleep;
@@ -22,11 +29,6 @@ use self::screen::Screen;
 pub(super) use self::stores::{STORES, fleet};
 pub(super) use self::view::shown;
 use self::view::{Style, View};
-use super::arguments::Arguments;
-use super::connection::block_on;
-use super::output::{Format, first_cause, print};
-use super::store::client;
-use super::{Command, Failure, Run};
 
 pub(super) const COMMAND: Command = Command {
     name: "top",
@@ -95,7 +97,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     block_on(async {
         let client = client(arguments).await?.with_timeout(REQUEST_TIMEOUT);
-        if format == Format::Table && std::io::stdout().is_terminal() {
+        if format == Format::Table && has_terminal() {
             refresh(async || Ok(View::of(&Report::of(&client).await?))).await?;
             return Ok(ExitCode::SUCCESS);
         }

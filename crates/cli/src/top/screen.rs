@@ -1,5 +1,7 @@
 //! Shows the view in a terminal, and waits for key presses.
 
+#![allow(clippy::disallowed_methods, reason = "a simulated command has no terminal")]
+
 use std::io::{self, Write as _};
 
 use super::view::{Style, View};

@@ -1,24 +1,26 @@
 //! `conclave store top`: shows the health and the usage of all stores.
 
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::str::FromStr;
 
+use conclave_admin::{
+    Command, Failure, Run,
+    advice::with_connection,
+    arguments::{Arguments, Flag},
+    connection::block_on,
+    output::{Format, bytes},
+    store::client,
+};
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::console_client::ConsoleClient;
 use conclave_client::{Client, Error};
 use conclave_console::problems::sentence;
+use conclave_platform::process::has_terminal;
 use serde_json::{Value, json};
 use tonic::{Code, Response};
 
 use super::view::{Colour, Style, View, rate, shown};
 use super::{REQUEST_TIMEOUT, refresh};
-use crate::advice::with_connection;
-use crate::arguments::{Arguments, Flag};
-use crate::connection::block_on;
-use crate::output::{Format, bytes};
-use crate::store::client;
-use crate::{Command, Failure, Run};
 
 pub(crate) const STORES: Command = Command {
     name: "store top",
@@ -116,8 +118,10 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
                 problem.remedy = with_connection(&problem.remedy, arguments);
             }
             let stores = &mut fleet.stores;
-            stores.retain(|of| {
-                [&of.name, &of.health, &health(of)].iter().any(|text| text.contains(&search))
+            stores.retain(|store| {
+                [&store.name, &store.health, &health(store)]
+                    .iter()
+                    .any(|text| text.contains(&search))
             });
             stores.sort_by(|a, b| a.name.cmp(&b.name));
             if let Some(value) = order {
@@ -126,7 +130,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             }
             Ok(fleet)
         };
-        if format == Format::Table && std::io::stdout().is_terminal() {
+        if format == Format::Table && has_terminal() {
             refresh(async || Ok(view(&ask().await?, PROBLEMS_MAX))).await?;
             return Ok(ExitCode::SUCCESS);
         }
@@ -189,22 +193,22 @@ fn view(fleet: &pb::FleetResponse, problems_max: usize) -> View {
 
 /// Unlike the JSON of the gateway, this form has every field, and its numbers are not texts.
 fn json(fleet: &pb::FleetResponse) -> Value {
-    let problem = |of: &pb::FleetProblem| {
+    let problem = |problem: &pb::FleetProblem| {
         json!({
-            "what": sentence(of, usize::MAX), "remedy": of.remedy, "kind": of.kind,
-            "severity": of.severity, "stores": of.stores,
+            "what": sentence(problem, usize::MAX), "remedy": problem.remedy, "kind": problem.kind,
+            "severity": problem.severity, "stores": problem.stores,
         })
     };
-    let store = |of: &pb::FleetStore| {
+    let store = |store: &pb::FleetStore| {
         json!({
-            "name": of.name, "id": of.id, "health": of.health, "problems": of.problems,
-            "is_following": of.is_following, "leader": of.leader, "keys": of.keys,
-            "size_bytes": of.size_bytes, "quota_bytes": of.quota_bytes,
-            "memory_bytes": of.memory_bytes, "requests_per_second": of.requests_per_second,
-            "refusals_per_second": of.refusals_per_second,
-            "work": of.work, "work_resource": of.work_resource,
-            "waiting": of.waiting, "waiting_resource": of.waiting_resource,
-            "archive_lag_seconds": of.archive_lag_seconds,
+            "name": store.name, "id": store.id, "health": store.health, "problems": store.problems,
+            "is_following": store.is_following, "leader": store.leader, "keys": store.keys,
+            "size_bytes": store.size_bytes, "quota_bytes": store.quota_bytes,
+            "memory_bytes": store.memory_bytes, "requests_per_second": store.requests_per_second,
+            "refusals_per_second": store.refusals_per_second,
+            "work": store.work, "work_resource": store.work_resource,
+            "waiting": store.waiting, "waiting_resource": store.waiting_resource,
+            "archive_lag_seconds": store.archive_lag_seconds,
         })
     };
     json!({

@@ -1,9 +1,9 @@
 //! Formats the report as text.
 
+use conclave_admin::output::{bytes, table};
 use conclave_api::conclave::v1 as pb;
 
 use super::Report;
-use crate::output::{bytes, table};
 
 /// Maximum number of rows in each table of key prefixes, clients or stores.
 const BUSY_MAX: usize = 10;
@@ -111,20 +111,20 @@ impl View {
             ["PREFIX", "READS/S", "WRITES/S"],
             busy.prefixes
                 .iter()
-                .map(|of| (shown(&of.prefix), of.reads_per_second, of.writes_per_second)),
+                .map(|busy| (shown(&busy.prefix), busy.reads_per_second, busy.writes_per_second)),
         );
         view.rates(
             ["CLIENT", "READS/S", "WRITES/S"],
             busy.clients
                 .iter()
-                .map(|of| (of.address.clone(), of.reads_per_second, of.writes_per_second)),
+                .map(|busy| (busy.address.clone(), busy.reads_per_second, busy.writes_per_second)),
         );
         // If there is only one store, its load is the load of the whole cluster. So leave out the
         // table of stores.
         let stores = busy.stores.iter().filter(|_| busy.stores.len() > 1);
         view.rates(
             ["STORE", "READS/S", "WRITES/S"],
-            stores.map(|of| (of.store.clone(), of.reads_per_second, of.writes_per_second)),
+            stores.map(|busy| (busy.store.clone(), busy.reads_per_second, busy.writes_per_second)),
         );
         view
     }
@@ -179,10 +179,10 @@ impl View {
                 () if member.is_learner => "learner",
                 () => "follower",
             };
-            let points = series.iter().find(|of| of.member_id == member.id);
-            let points = points.map_or(&[][..], |of| &of.points);
-            let per_second = |of: fn(&pb::Point) -> u32| {
-                let sum: f64 = points.iter().map(|point| f64::from(of(point))).sum();
+            let points = series.iter().find(|series| series.member_id == member.id);
+            let points = points.map_or(&[][..], |series| &series.points);
+            let per_second = |field: fn(&pb::Point) -> u32| {
+                let sum: f64 = points.iter().map(|point| f64::from(field(point))).sum();
                 if points.is_empty() { none() } else { rate(sum / points.len() as f64) }
             };
             [

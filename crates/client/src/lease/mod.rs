@@ -20,6 +20,7 @@ use conclave_api::{
         lease_client::LeaseClient,
     },
 };
+use conclave_platform::task::{spawn, spawn_on};
 use tokio::{runtime::Handle, task::AbortHandle};
 
 use crate::{
@@ -98,7 +99,7 @@ impl Client {
         };
         let tenure = Tenure::granted(sent, granted);
         let state = Arc::new(LeaseState::new(tenure));
-        let keeper = tokio::spawn(keeper::keep(self.clone(), id, Arc::clone(&state)));
+        let keeper = spawn(keeper::keep(self.clone(), id, Arc::clone(&state)));
         unclaimed.claim();
         Ok(Lease {
             client: self.clone(),
@@ -208,7 +209,7 @@ impl Drop for Unclaimed<'_> {
 /// Revokes a lease in the background.
 fn give_back(runtime: &Handle, client: &Client, lease: LeaseId, mut revocation: Revocation) {
     let client = client.clone();
-    runtime.spawn(async move {
+    spawn_on(runtime, async move {
         let mut backoff = client.config().backoff();
         loop {
             let attempt = client.revoke_if_there(lease).await;

@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_platform::task::spawn;
 use tokio::task::AbortHandle;
 
 use crate::{
@@ -93,7 +94,7 @@ impl Lookout {
         seen: Revision,
     ) -> Self {
         let looking = watch_key(client.clone(), lease.state().clone(), key, token, seen);
-        Self(tokio::spawn(looking).abort_handle())
+        Self(spawn(looking).abort_handle())
     }
 }
 

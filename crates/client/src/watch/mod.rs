@@ -11,6 +11,8 @@
 
 mod resume;
 
+use std::future::ready;
+
 use bytes::Bytes;
 use conclave_api::{
     etcdserverpb::{
@@ -20,7 +22,7 @@ use conclave_api::{
     mvccpb,
 };
 use futures::{Stream, StreamExt, stream};
-use tokio::time::timeout;
+use tokio::{sync::oneshot, time::timeout};
 use tonic::{Request, Status, Streaming};
 
 use crate::{
@@ -212,6 +214,8 @@ struct Open {
     responses: Streaming<WatchResponse>,
     attempt: Attempt,
     token: Token,
+    /// Dropping this ends the request stream.
+    _requests: oneshot::Sender<WatchRequest>,
 }
 
 /// A running watch. Dropping it ends the watch.
@@ -345,8 +349,11 @@ impl Watcher {
         let request =
             WatchCreateRequest { start_revision: self.resume.open(), ..self.request.clone() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
-        // Keep the request stream open, because closing it would end the watch.
-        let requests = stream::iter([request]).chain(stream::pending());
+        // The request stream stays open as long as the watch. HTTP/2 cancels the call only after
+        // both directions have ended.
+        let (_requests, dropped) = oneshot::channel();
+        let requests =
+            stream::iter([request]).chain(stream::once(dropped).filter_map(|end| ready(end.ok())));
         let mut service = WatchClient::new(attempt.way.clone())
             .max_decoding_message_size(shared.config.answer_bytes_max);
         let mut requests = demanding_leader(Request::new(requests));
@@ -365,7 +372,8 @@ impl Watcher {
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("the stream was not opened in time")))
         {
             Ok(Some((response, token))) => {
-                self.open = Some(Open { responses: response.into_inner(), attempt, token });
+                self.open =
+                    Some(Open { responses: response.into_inner(), attempt, token, _requests });
                 Ok(())
             }
             Ok(None) => {

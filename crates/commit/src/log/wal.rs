@@ -18,6 +18,8 @@
 //! ends all epochs that it finds on the disk. The coordinators of these epochs are certainly dead,
 //! because only one process at a time uses the log.
 
+#![allow(clippy::disallowed_methods, reason = "no node uses this log")]
+
 use std::{
     fmt,
     future::ready,

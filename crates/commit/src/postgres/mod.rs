@@ -62,6 +62,8 @@
 //! settings, the role and the session user. Custom settings such as `app.tenant` are an exception:
 //! they stay only if [`Connect::after_reset`] sets them again.
 
+#![allow(clippy::disallowed_methods, reason = "PostgreSQL is outside the simulation")]
+
 mod branch;
 mod gid;
 mod participant;

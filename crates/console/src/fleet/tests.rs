@@ -89,6 +89,15 @@ fn each_problem_has_its_kind_cause_and_remedy() {
         (|all| replica(&mut all[1]).is_corrupt = true, "critical corrupt", "CORRUPT"),
         (|all| replica(&mut all[1]).disk_stall_seconds = 5, "critical disk-hangs", "n2 hangs"),
         (|all| all[2].facts.backup_error = Some("x".into()), "warning backup-fails", "failed: x"),
+        (
+            |all| {
+                archive(&mut all[0]).lag_seconds = Some(151);
+                let restarted = archive(&mut all[1]);
+                (restarted.lag_seconds, restarted.is_lag_guessed) = (Some(1), true);
+            },
+            "warning archive-lags",
+            "150s behind",
+        ),
         (|all| archive(&mut all[0]).lag_seconds = Some(151), "warning archive-lags", "150s behind"),
         // One replica has missed the news of an upload.
         (

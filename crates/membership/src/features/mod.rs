@@ -37,6 +37,7 @@ use std::{
 
 use conclave_consensus::NodeId;
 use conclave_kv::feature::Feature;
+use conclave_platform::task::spawn_blocking;
 use conclave_replica::Responder;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -121,7 +122,9 @@ impl Features {
     #[doc(hidden)]
     pub async fn supporters(&self, feature: Feature) -> BTreeSet<NodeId> {
         let mut statuses = self.ask_members(None).await;
-        statuses.retain(|_, status| status.is_some_and(|of| of.supported_level >= feature.level()));
+        statuses.retain(|_, status| {
+            status.is_some_and(|status| status.supported_level >= feature.level())
+        });
         statuses.into_keys().collect()
     }
 
@@ -164,7 +167,7 @@ impl Features {
                 if level <= self.supported_level && !self.is_downgrading() =>
             {
                 let required_level = Arc::clone(&self.required_level);
-                let raised = tokio::task::spawn_blocking(move || {
+                let raised = spawn_blocking(move || {
                     // Move the lock into the closure. The write continues even if the caller stops
                     // waiting, and the lock must be held until the write ends.
                     let _one_at_a_time = one_at_a_time;
@@ -178,7 +181,7 @@ impl Features {
             Some(Request::SetDowngrade(enabled)) => self.set_downgrade(enabled),
             Some(Request::ApplyDefaultQuota(_)) => {
                 let default_quota = Arc::clone(&self.default_quota);
-                let applied = tokio::task::spawn_blocking(move || default_quota.apply());
+                let applied = spawn_blocking(move || default_quota.apply());
                 if let Err(error) = applied.await.ok()? {
                     tracing::warn!(%error, "cannot record that the default quota applies");
                 }

@@ -15,16 +15,14 @@ use conclave_kv::{
     snapshot_file::{ImportError, read_compaction, summarize},
     stores::Seal,
 };
+use conclave_platform::task::spawn_blocking;
 use conclave_tasks::{is_lost, purge_time};
 use futures::{
     StreamExt as _,
     future::{join_all, join3, try_join_all},
     stream::FuturesUnordered,
 };
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use super::unusable;
 use crate::{NodeStores, PAUSE, peer_calls::Position};
@@ -70,7 +68,7 @@ impl NodeStores {
     pub(super) async fn to_replace(&self, id: u64, name: &str) -> Result<Arc<Store>, StoreError> {
         let (catalog, group) = (self.current_catalog().await?, GroupId(id));
         let entry = catalog.and_then(|all| {
-            let is_replaced = all.reader.settings(group).is_some_and(|of| of.replaced_by != 0);
+            let is_replaced = all.reader.settings(group).is_some_and(|own| own.replaced_by != 0);
             let store = all.reader.store(group).filter(|_| !is_replaced)?;
             (store.name == name && !store.awaits_snapshot).then_some(store)
         });

@@ -22,6 +22,7 @@ use conclave_membership::{
     calls::{self, Call, Field},
     leadership,
 };
+use conclave_platform::task::spawn;
 use conclave_replica::GroupEnd;
 use conclave_storage::StateStore;
 use conclave_store::{
@@ -144,7 +145,8 @@ impl Repairs {
         let mut cases = self.cases.lock();
         cases.retain(|group, case| case.stage == Stage::Damaged || catalog.store(*group).is_some());
         let open = cases.range(FIRST..).filter(|(_, case)| case.stage != Stage::Rebuilt);
-        open.map(|(_, of)| (Arc::clone(&of.condition), of.stage, of.found + of.delay)).collect()
+        open.map(|(_, case)| (Arc::clone(&case.condition), case.stage, case.found + case.delay))
+            .collect()
     }
 }
 
@@ -173,7 +175,7 @@ impl NodeStores {
     /// Why this node's replica of a group is damaged. `None` again after the rebuild.
     #[doc(hidden)]
     pub fn damage(&self, group: GroupId) -> Option<String> {
-        let cases = self.maintenance.repairs.cases.lock();
+        let cases = self.repairs.cases.lock();
         cases
             .get(&group)
             .filter(|case| case.stage != Stage::Rebuilt)?
@@ -185,22 +187,22 @@ impl NodeStores {
 
     /// The time since this node last found damage in a replica, even if the replica is rebuilt.
     pub(crate) fn damage_age(&self, group: GroupId) -> Option<Duration> {
-        self.maintenance.repairs.cases.lock().get(&group).map(|case| case.found.elapsed())
+        self.repairs.cases.lock().get(&group).map(|case| case.found.elapsed())
     }
 
     /// Records why this node's replica of the catalog cannot start, if the reason is damage.
     pub(crate) fn report_catalog(&self, error: &OpenError) {
-        if is_damaged(error) && !self.maintenance.repairs.has(CATALOG) {
-            self.maintenance.repairs.condition(CATALOG, 0).report(error);
+        if is_damaged(error) && !self.repairs.has(CATALOG) {
+            self.repairs.condition(CATALOG, 0).report(error);
         }
     }
 
     async fn watch_catalog(&self) {
         // An earlier attempt to start the catalog may have failed.
-        self.maintenance.repairs.advance(CATALOG, Stage::Damaged, Stage::Rebuilt);
+        self.repairs.advance(CATALOG, Stage::Damaged, Stage::Rebuilt);
         match self.handle.ended(CATALOG).await {
             GroupEnd::Stopped | GroupEnd::Removed => {}
-            failure => self.maintenance.repairs.condition(CATALOG, 0).report(&failure),
+            failure => self.repairs.condition(CATALOG, 0).report(&failure),
         }
     }
 
@@ -226,13 +228,13 @@ impl NodeStores {
     }
 
     /// Has the damaged replicas of this node rebuilt. Runs until the task is aborted.
-    pub(crate) async fn repair_stores(self: &Arc<Self>) {
-        self.peer_router.route(self, |stores, question: Question, respond| {
-            tokio::spawn(async move {
+    pub(crate) async fn repair_stores(self: Arc<Self>) {
+        self.peer_router.route(&self, |stores, question: Question, respond| {
+            spawn(async move {
                 calls::reply(respond, &Answer { is_unhealthy: !stores.is_healthy(question).await });
             });
         });
-        let (repairs, default) = (&self.maintenance.repairs, &*self.default.store.state);
+        let (repairs, default) = (&self.repairs, &*self.default.store.state);
         repairs.condition(DATA, 0).observe(default);
         default.set_account(self.node.budget.account(self.default.store_id()));
         let catalog = &self.catalog().await.reader;
@@ -240,7 +242,7 @@ impl NodeStores {
     }
 
     async fn repair_regularly(&self, catalog: &Reader) {
-        let repairs = &self.maintenance.repairs;
+        let repairs = &self.repairs;
         loop {
             let open = repairs.open(catalog);
             if open.is_empty() {
@@ -279,7 +281,7 @@ impl NodeStores {
         let Some(store) = catalog.store(group) else { return };
         if crate::readiness::has_voters(&store, &catalog.nodes()) {
             tracing::info!(store = store.name, "a damaged replica is rebuilt");
-            self.maintenance.repairs.advance(group, Stage::Destroyed, Stage::Rebuilt);
+            self.repairs.advance(group, Stage::Destroyed, Stage::Rebuilt);
         }
     }
 }

@@ -28,6 +28,7 @@ impl NodeStores {
         let progress = self.archive()?.archiver.progress(group)?;
         let mut facts = ArchiveFacts::default();
         facts.lag_seconds = Some(progress.lag.as_secs());
+        facts.is_lag_guessed = progress.is_lag_guessed;
         facts.interval_seconds = progress.interval.as_secs();
         facts.gap_age_seconds = progress.gap_age.map(|age| age.as_secs());
         facts.error = progress.error;
@@ -92,7 +93,8 @@ impl<'a> Survey<'a> {
 
     pub(super) fn of_store(&self, store: &Store, hosted: Option<&HostedReplica>) -> StoreFacts {
         let (id, own) = (GroupId(store.group), self.stores.place.node);
-        let has_failed = self.stores.damage(id).is_some() || hosted.is_some_and(|of| !of.runs());
+        let has_failed =
+            self.stores.damage(id).is_some() || hosted.is_some_and(|hosted| !hosted.runs());
         let group = hosted.filter(|_| !has_failed).map(|hosted| &hosted.group);
         let mut facts = self.of_group(id, &store.name, group);
         // Without a replica that knows the membership, the catalog says who votes.
@@ -137,7 +139,8 @@ impl<'a> Survey<'a> {
         (facts.id, facts.name) = (id.0, name.to_owned());
         facts.damage = self.stores.damage(id);
         facts.damage_age_seconds = self.stores.damage_age(id).map(|age| age.as_secs());
-        facts.backup_error = self.stores.maintenance.backups.errors.lock().get(&id).cloned();
+        facts.backup_error =
+            self.stores.backups.as_ref().and_then(|all| all.counts.errors.lock().get(&id).cloned());
         if let Some(group) = group {
             let mut replica = ReplicaFacts::default();
             replica.leader = group.role().leader.map(|node| node.0);

@@ -5,7 +5,7 @@ use conclave_membership::features::SILENCE_MAX;
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_first_use_waits_for_a_member_that_restarts() {
     for stops_leader in [false, true] {
         let mut members = cluster(3).await;
@@ -30,7 +30,7 @@ async fn a_first_use_waits_for_a_member_that_restarts() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn members_that_join_later_have_promised_before_they_hold_data() {
     let mut members = cluster(3).await;
     members[0].backend().require(Feature::Users).await.unwrap();
@@ -54,7 +54,7 @@ async fn members_that_join_later_have_promised_before_they_hold_data() {
     let returned = Member::run(config, root, VERSION_MAX).await;
 
     for member in [&joined, &returned] {
-        until("the member has the data", || {
+        until("the member has the data", async || {
             let (level, required_level) = member.levels();
             assert!(required_level >= level, "the member has data but has not promised");
             level == 2
@@ -63,14 +63,15 @@ async fn members_that_join_later_have_promised_before_they_hold_data() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn after_an_interrupted_change_all_members_promise_and_the_next_use_succeeds() {
     let mut members = cluster(3).await;
     // Simulates a leader that failed after only one member had promised to refuse older versions.
     members[0].data_dir.required_level().unwrap().raise(2).unwrap();
     let promised = members.remove(0).restart(VERSION_MAX).await;
     members.push(promised);
-    until("all members have promised", || members.iter().all(|it| it.levels() == (1, 2))).await;
+    until("all members have promised", async || members.iter().all(|it| it.levels() == (1, 2)))
+        .await;
     until_connected(&members).await;
     members[0].put("key").await;
     let refused = members[0].backend().downgrade(Downgrade::Validate).await;

@@ -3,6 +3,8 @@
 //! The old files have the same names as etcd's: `etcd.log` becomes
 //! `etcd-2026-11-23T12-30-00.000.log`, with the time of the rotation in UTC.
 
+#![allow(clippy::disallowed_methods, reason = "a simulated node has no log files")]
+
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, conclave};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_machine_is_measured_against_the_members_of_its_cluster() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let directory = tempfile::tempdir().unwrap();
@@ -41,7 +41,7 @@ async fn a_machine_is_measured_against_the_members_of_its_cluster() {
     cluster.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn without_endpoints_only_the_machine_is_checked() {
     let directory = tempfile::tempdir().unwrap();
     let shown = conclave(&format!("check {}", directory.path().display())).await;

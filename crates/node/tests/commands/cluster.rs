@@ -4,10 +4,9 @@ use std::process::Command;
 
 use conclave_node::Config;
 use conclave_node::config::url::Url;
+use testbed::{Process, free_port};
 
-use conclave_ports::free_port;
-
-pub(crate) use crate::harness::{Cluster, LIMIT};
+pub(crate) use crate::harness::Cluster;
 
 /// The outcome of a command.
 #[derive(Debug)]
@@ -17,8 +16,19 @@ pub(crate) struct Outcome {
     pub(crate) errors: String,
 }
 
+/// Starts `conclave` in the testbed with these arguments, separated by spaces.
+pub(crate) fn start(line: &str) -> Process {
+    let mut command = Command::new("conclave");
+    Process::of_command("operator", conclave_node::program, command.args(line.split_whitespace()))
+}
+
 /// Runs `conclave` with these arguments, separated by spaces.
 pub(crate) async fn conclave(line: &str) -> Outcome {
+    if !conclave_platform::is_system() {
+        let process = start(line);
+        let code = process.wait().await.unwrap().into();
+        return Outcome { code, output: process.output(), errors: process.errors() };
+    }
     let mut command = Command::new(env!("CARGO_BIN_EXE_conclave"));
     // Clear the environment variables, because the outcome must not depend on them.
     command.args(line.split_whitespace()).env_clear();

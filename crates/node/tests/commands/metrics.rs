@@ -1,10 +1,11 @@
 //! Tests the metrics of a real node.
 
+use conclave_platform::net::TcpStream;
 use expect_test::expect_file;
+use testbed::LIMIT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
-use crate::cluster::{Cluster, LIMIT};
+use crate::cluster::Cluster;
 
 pub(crate) async fn metrics(cluster: &Cluster, member: usize) -> String {
     let mut stream = TcpStream::connect(cluster.endpoint(member)).await.unwrap();
@@ -19,7 +20,7 @@ pub(crate) async fn metrics(cluster: &Cluster, member: usize) -> String {
 const DESCRIPTION: &str =
     "# The names and types of all metrics. Dashboards and alert rules depend on them.\n\n";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_names_of_metrics_stay() {
     let cluster = Cluster::start(2, |_| {}).await;
     // Wait until the members have measured their first round-trip time.

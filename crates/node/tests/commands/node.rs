@@ -1,13 +1,14 @@
 //! Tests `conclave node`.
 
 use serde_json::{Value, json};
+use testbed::LIMIT;
 
-use crate::cluster::{Cluster, LIMIT, conclave};
+use crate::cluster::{Cluster, conclave};
 use crate::store::shown;
 
 const TOO_FEW: &str = "the drain reduces the replicas of 1 store;";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn nodes_are_listed_changed_and_drained() {
     let cluster = Cluster::start(2, |_| {}).await;
     let run =

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use conclave_client::Client;
@@ -12,11 +11,12 @@ use conclave_node::Config;
 use conclave_node::config::Backup;
 use conclave_node::config::url::Url;
 use conclave_node::snapshot_file::{HashCheck, SnapshotFile};
+use conclave_platform::thread::block_on;
 use serde_json::json;
+use testbed::{LIMIT, free_port, until};
 
-use crate::cluster::{Cluster, LIMIT, Outcome, conclave};
+use crate::cluster::{Cluster, Outcome, conclave};
 use crate::store::shown;
-use conclave_ports::free_port;
 
 /// The newest file that any member has written. Each file name ends with a member id and a time.
 fn newest(directory: &Path, prefix: &str) -> Option<PathBuf> {
@@ -31,38 +31,29 @@ fn newest(directory: &Path, prefix: &str) -> Option<PathBuf> {
 
 /// Waits until the newest back-up in the directory has this revision, and returns the file.
 async fn saved(directory: &Path, revision: i64) -> PathBuf {
-    let saving = async {
-        loop {
-            // A member may delete the file while this test reads it.
-            if let Some(file) = newest(directory, "backup-")
-                && let Ok(mut found) = SnapshotFile::open(&file, HashCheck::Required)
-                && summarize(&mut found.database).is_ok_and(|found| found.revision >= revision)
-            {
-                return file;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(LIMIT, saving).await.expect("the members save the store")
+    until("the members save the store", async || {
+        // A member may delete the file while this test reads it.
+        let file = newest(directory, "backup-")?;
+        let mut found = SnapshotFile::open(&file, HashCheck::Required).ok()?;
+        (summarize(&mut found.database).ok()?.revision >= revision).then_some(file)
+    })
+    .await
 }
 
 /// Restores the store `default` for a member of the new cluster, before the member starts.
 fn restore_member(file: &Path, config: &Config) {
     let members = config.initial_cluster.iter().map(|(name, urls)| format!("{name}={}", urls[0]));
-    let restored = Command::new(env!("CARGO_BIN_EXE_conclave"))
-        .args(["snapshot", "restore"])
-        .arg(file)
-        .arg(format!("--name={}", config.name))
-        .arg(format!("--data-dir={}", config.data_dir.display()))
-        .arg(format!("--initial-cluster={}", members.collect::<Vec<_>>().join(",")))
-        .arg(format!("--initial-advertise-peer-urls={}", config.initial_advertise_peer_urls[0]))
-        .env_clear()
-        .output()
-        .unwrap();
-    assert!(restored.status.success(), "{restored:?}");
+    let (members, url) =
+        (members.collect::<Vec<_>>().join(","), &config.initial_advertise_peer_urls[0]);
+    let (file, name, data_dir) = (file.display(), &config.name, config.data_dir.display());
+    let restored = block_on(conclave(&format!(
+        "snapshot restore {file} --name={name} --data-dir={data_dir} --initial-cluster={members} \
+         --initial-advertise-peer-urls={url}"
+    )));
+    assert_eq!(restored.code, 0, "{restored:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_lost_cluster_gets_its_stores_back() {
     let root = tempfile::tempdir().unwrap();
     let backup = root.path().join("backup");
@@ -186,7 +177,7 @@ async fn clients(cluster: &Cluster, store: &str) -> serde_json::Value {
     shown(&expect(cluster, 0, &line).await)["client_cert_names"].take()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_store_never_comes_back_more_open_than_it_was() {
     let root = tempfile::tempdir().unwrap();
     let (stores, interval) = (root.path().join("n0/stores"), Duration::from_secs(60));
@@ -215,7 +206,7 @@ async fn a_store_never_comes_back_more_open_than_it_was() {
     new.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_store_that_has_moved_gets_its_newest_file() {
     let (root, interval) = (tempfile::tempdir().unwrap(), Duration::from_secs(1));
     let t = |cluster: &Cluster| {
@@ -235,12 +226,10 @@ async fn a_store_that_has_moved_gets_its_newest_file() {
     };
     let former = format!("{:0>16}", created["replicas"][0]["node_id"].as_str().unwrap());
     expect(&lost, 0, &format!("node drain {first}")).await;
-    let moved = async {
-        while holders().is_none_or(|holders| holders.contains(&json!(former))) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(LIMIT, moved).await.expect("the list records the move");
+    until("the list records the move", async || {
+        !holders().is_none_or(|holders| holders.contains(&json!(former)))
+    })
+    .await;
     t(&lost).put("k", "new").await.unwrap();
     saved(&stores(second).join("t.16"), 3).await;
     lost.shutdown().await;
@@ -258,7 +247,7 @@ async fn a_store_that_has_moved_gets_its_newest_file() {
     new.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_lists_of_a_new_cluster_do_not_hide_the_stores_of_the_lost_one() {
     let root = tempfile::tempdir().unwrap();
     // With the same address, the new member and its cluster get the same ids.

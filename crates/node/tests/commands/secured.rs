@@ -10,8 +10,9 @@ use conclave_api::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUser
 use conclave_client::{Client, Tls};
 use conclave_node::Config;
 use conclave_tls::{Authority, Subject};
+use testbed::LIMIT;
 
-use crate::cluster::{Cluster, LIMIT, Outcome, outcome_of};
+use crate::cluster::{Cluster, Outcome, outcome_of};
 
 pub(crate) fn secure(config: &mut Config, directory: &Path) {
     let own = [

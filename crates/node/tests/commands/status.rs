@@ -5,11 +5,12 @@ use std::fs;
 use conclave_node::config::url::Url;
 use conclave_tls::{Authority, Subject};
 use serde_json::Value;
+use testbed::LIMIT;
 
-use crate::cluster::{Cluster, LIMIT, conclave};
-use crate::secured::{secure, shell};
+use crate::cluster::{Cluster, conclave};
+use crate::secured::secure;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_healthy_cluster_is_shown_from_any_member() {
     let cluster = Cluster::start(3, |_| {}).await;
     let shown = conclave(&format!("status --endpoints {}", cluster.endpoint(2))).await;
@@ -28,7 +29,7 @@ async fn a_healthy_cluster_is_shown_from_any_member() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_stopped_member_and_a_lost_quorum_are_named() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let line = format!("status --endpoints {},{}", cluster.endpoint(0), cluster.endpoint(1));
@@ -44,7 +45,7 @@ async fn a_stopped_member_and_a_lost_quorum_are_named() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_client_with_a_certificate_learns_that_a_restarted_member_has_no_quorum() {
     let directory = tempfile::tempdir().unwrap();
     let (path, authority) = (directory.path(), Authority::new("test").unwrap());
@@ -54,20 +55,24 @@ async fn a_client_with_a_certificate_learns_that_a_restarted_member_has_no_quoru
     fs::write(path.join("own.key"), &own.key).unwrap();
     let mut cluster = Cluster::start(2, |config| secure(config, path)).await;
     let [first, second] = [0, 1].map(|at| format!("https://{}", cluster.endpoint(at)));
-    let flags =
-        format!("--endpoints={first},{second} --cacert='the ca.pem' --cert=own.pem --key=own.key");
-    let created = shell(path, &format!("conclave store create t1 {flags}")).await;
+    fs::write(path.join("ca.pem"), authority.certificate()).unwrap();
+    let dir = path.display();
+    let flags = format!(
+        "--endpoints={first},{second} --cacert={dir}/ca.pem --cert={dir}/own.pem \
+         --key={dir}/own.key"
+    );
+    let created = conclave(&format!("store create t1 {flags}")).await;
     assert_eq!(created.code, 0, "{created:?}");
     cluster.stop(0).await;
     cluster.stop(1).await;
     cluster.start_member(0).await;
-    let shown = shell(path, &format!("conclave status {flags}")).await;
+    let shown = conclave(&format!("status {flags}")).await;
     let diagnosis = format!("a member runs at {first}, but probably has no quorum");
     assert!(shown.code == 1 && shown.errors.contains(&diagnosis), "{shown:?}");
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn endpoints_of_different_clusters_are_a_problem() {
     // Clusters with the same peer address have the same id.
     let start = |port| {
@@ -86,10 +91,10 @@ async fn endpoints_of_different_clusters_are_a_problem() {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn mistakes_and_silent_endpoints_have_different_exit_codes() {
     // This listener accepts connections but never answers.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = testbed::listen(0);
     let address = listener.local_addr().unwrap();
     let silent = conclave(&format!("status --endpoints {address}")).await;
     assert_eq!(silent.code, 1, "{silent:?}");
@@ -100,7 +105,7 @@ async fn mistakes_and_silent_endpoints_have_different_exit_codes() {
     assert!(mistake.errors.contains("unknown flag --endpoint"), "{mistake:?}");
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_help_texts_list_commands_and_their_flags() {
     let help = conclave("--help").await;
     assert!(help.output.contains("\n  status\n") && help.output.contains("--data-dir"), "{help:?}");

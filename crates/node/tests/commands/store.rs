@@ -16,7 +16,7 @@ pub(crate) fn shown(outcome: &Outcome) -> Value {
     serde_json::from_str(&outcome.output).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_store_is_created_used_deleted_and_restored() {
     let cluster = Cluster::start(3, |_| {}).await;
     let run = async |member: usize, line: &str| {
@@ -71,13 +71,13 @@ async fn a_store_is_created_used_deleted_and_restored() {
         }
         t3.get("k").await.unwrap().unwrap()
     };
-    let kv = tokio::time::timeout(crate::cluster::LIMIT, opened).await.unwrap();
+    let kv = tokio::time::timeout(testbed::LIMIT, opened).await.unwrap();
     assert_eq!(kv.value, "t1");
     assert!(t3.put("k", "new").await.unwrap().0 > 1000);
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn mistakes_with_stores_are_named() {
     let cluster = Cluster::start(1, |_| {}).await;
     let run =

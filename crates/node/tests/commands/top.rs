@@ -4,13 +4,14 @@
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use conclave_api::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use conclave_client::{Client, Config};
+use conclave_platform::net::TcpStream;
 use serde_json::Value;
+use testbed::LIMIT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
-use crate::cluster::{Cluster, LIMIT, conclave};
+use crate::cluster::{Cluster, conclave};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn all_members_report_their_state_until_one_stops() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let line = format!("top --endpoints {}", cluster.endpoint(0));
@@ -24,8 +25,8 @@ async fn all_members_report_their_state_until_one_stops() {
     let json = conclave(&format!("{line} --json")).await.output;
     let report: Value = serde_json::from_str(&json).unwrap();
     let members = report["now"]["members"].as_array().unwrap();
-    let leaders: Vec<&Value> = members.iter().map(|of| &of["state"]["leader_id"]).collect();
-    assert!(leaders.len() == 3 && leaders.iter().all(|of| *of == leaders[0]), "{report}");
+    let leaders: Vec<&Value> = members.iter().map(|member| &member["state"]["leader_id"]).collect();
+    assert!(leaders.len() == 3 && leaders.iter().all(|leader| *leader == leaders[0]), "{report}");
     assert!(report["busy"].get("silent_members").is_none(), "{report}");
 
     cluster.stop(2).await;
@@ -45,9 +46,10 @@ async fn until(line: &str, store: &str, kinds: &[&str]) -> Value {
             report = serde_json::from_str(&outcome.output).unwrap_or(outcome.errors.into());
             let Some(problems) = report["problems"].as_array() else { continue };
             assert_eq!(outcome.code, i32::from(!problems.is_empty()));
-            let is_named = |of: &&Value| of["stores"].as_array().unwrap().contains(&store.into());
+            let is_named =
+                |problem: &&Value| problem["stores"].as_array().unwrap().contains(&store.into());
             let mut found: Vec<_> =
-                problems.iter().filter(is_named).map(|of| of["kind"].clone()).collect();
+                problems.iter().filter(is_named).map(|problem| problem["kind"].clone()).collect();
             found.dedup();
             if found == kinds {
                 return;
@@ -66,7 +68,7 @@ async fn page(endpoint: &str, path: &str) -> String {
     text
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn status_and_metrics_name_the_stores_with_problems_even_without_the_console() {
     let mut cluster = Cluster::start(3, |config| config.console = false).await;
     let endpoint = cluster.endpoint(0);

@@ -2,12 +2,13 @@
 
 use conclave_client::{Client, MultiTxn, Put, Txn};
 use serde_json::json;
+use testbed::LIMIT;
 
-use crate::cluster::{Cluster, LIMIT, conclave};
+use crate::cluster::{Cluster, conclave};
 use crate::metrics::metrics;
 use crate::store::shown;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_list_names_the_members_that_do_not_answer() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let endpoint = cluster.endpoint(0);
@@ -26,7 +27,7 @@ async fn the_list_names_the_members_that_do_not_answer() {
 
 /// The store that decides the transaction has only one replica. The member with this replica stops,
 /// so the other store cannot learn the outcome.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_prepared_part_is_in_the_list_and_in_the_metrics() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let endpoint = cluster.endpoint(0);

@@ -22,7 +22,8 @@ async fn alarms(running: &Running, action: AlarmAction, member: u64, kind: Alarm
     match MaintenanceClient::new(running.channel()).alarm(request).await {
         Ok(response) => {
             let alarms = response.into_inner().alarms;
-            let texts = alarms.iter().map(|of| format!("{}:{:?}", of.member_id, of.alarm()));
+            let texts =
+                alarms.iter().map(|alarm| format!("{}:{:?}", alarm.member_id, alarm.alarm()));
             texts.collect::<Vec<_>>().join(" ")
         }
         refused => told(refused),
@@ -34,7 +35,7 @@ async fn put(running: &Running) -> String {
     told(running.kv().put(put).await)
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn clients_list_raise_and_end_alarms_as_in_etcd() {
     use AlarmAction::{Activate, Deactivate, Get};
     use AlarmType::{Corrupt, None, Nospace};
@@ -76,7 +77,7 @@ async fn clients_list_raise_and_end_alarms_as_in_etcd() {
     .assert_eq(&lines(shown));
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_gateway_serves_alarms() {
     let running = start(|_| {});
     let address = running.server.client_addr();
@@ -100,7 +101,7 @@ async fn the_gateway_serves_alarms() {
     .assert_eq(&lines(shown));
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn an_alarm_is_visible_everywhere() {
     let running = start(|_| {});
     let address = running.server.client_addr();
@@ -146,7 +147,7 @@ async fn an_alarm_is_visible_everywhere() {
     .assert_eq(&shown);
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_refused_command_takes_no_space_and_a_member_that_lags_behind_asks_again() {
     let running = start(|_| {});
     alarms(&running, AlarmAction::Activate, 7, AlarmType::Nospace).await;
@@ -159,7 +160,7 @@ async fn a_refused_command_takes_no_space_and_a_member_that_lags_behind_asks_aga
     assert_eq!(put(&running).await, "ok");
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_status_and_the_metrics_show_the_quota() {
     for (quota, shown) in
         [(Quota::Default, 2_147_483_648), (Quota::Bytes(7), 7), (Quota::Unlimited, -1)]

@@ -12,6 +12,7 @@ use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_api::etcdserverpb::lease_client::LeaseClient;
 use conclave_api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest};
+use conclave_client::plain_channel;
 use conclave_consensus::{
     Ballot, Entry, GroupId, Kind, NodeId, ProposalId, Slot, SnapshotMeta, Time,
 };
@@ -375,7 +376,6 @@ pub(crate) fn serve(
         ..Config::default()
     };
     change(&mut config);
-    crate::logs::keep();
     let listeners = Listeners::bind(&config).unwrap();
     let fake = Arc::new(Fake::new(1));
     Running { server: serve(listeners, &config, fake.clone()), fake }
@@ -384,7 +384,7 @@ pub(crate) fn serve(
 impl Running {
     pub(crate) fn channel(&self) -> Channel {
         let uri = format!("http://{}", self.server.client_addr());
-        Endpoint::from_shared(uri).unwrap().connect_lazy()
+        plain_channel(Endpoint::from_shared(uri).unwrap())
     }
 
     pub(crate) fn kv(&self) -> KvClient<Channel> {
@@ -411,17 +411,6 @@ pub(crate) fn told<T>(outcome: Result<T, Status>) -> String {
         Ok(_) => "ok".to_owned(),
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     }
-}
-
-pub(crate) async fn eventually(holds: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), waiting)
-        .await
-        .expect("the condition becomes true");
 }
 
 pub(crate) fn lines(all: impl IntoIterator<Item = impl Display>) -> String {

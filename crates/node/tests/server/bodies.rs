@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use conclave_api::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchRequest};
+use conclave_platform::net::TcpStream;
 use expect_test::expect;
 use futures::future::join_all;
 use http::{HeaderMap, Request};
 use prost::Message;
-use tokio::net::TcpStream;
 
 use crate::backend::{Running, lines, start, told};
 
@@ -53,7 +53,7 @@ fn status(headers: &HeaderMap) -> String {
     format!("{code} {}", message.replace("%20", " "))
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn an_incomplete_body_is_an_error_without_effect() {
     let running = start(|_| {});
     let put = framed(&PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() });
@@ -95,7 +95,7 @@ async fn an_incomplete_body_is_an_error_without_effect() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn hundreds_of_large_writes_may_arrive_at_once_on_one_connection() {
     let running = start(|_| {});
     let kv = running.kv();

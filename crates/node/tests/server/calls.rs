@@ -4,8 +4,9 @@ use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{LeaseKeepAliveRequest, PutRequest};
 use expect_test::expect;
 use futures::stream::{StreamExt, once, pending};
+use testbed::eventually;
 
-use crate::backend::{Fault, Running, eventually, lines, start, told};
+use crate::backend::{Fault, Running, lines, start, told};
 use crate::http::ask;
 use crate::wire::{Wire, request};
 
@@ -29,7 +30,7 @@ async fn handled(running: &Running) -> String {
     }))
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_stream_is_counted_when_it_ends_with_its_final_code() {
     let running = start(|_| {});
     let mut leases = running.leases();
@@ -53,7 +54,7 @@ async fn a_stream_is_counted_when_it_ends_with_its_final_code() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_call_that_its_client_cancels_counts_as_cancelled() {
     let running = start(|_| {});
     let mut wire = Wire::connect(&running).await;

@@ -9,17 +9,17 @@ use conclave_api::{
         PutRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
     },
 };
+use conclave_client::plain_channel;
 use conclave_node::{
     Config, Node,
     config::{AutoCompaction, url::Url},
 };
+use testbed::eventually;
 use tonic::{
     Request,
     metadata::{Ascii, MetadataValue},
     transport::{Channel, Endpoint},
 };
-
-use crate::backend::eventually;
 
 /// Enables authentication, and returns a token of the user `root`.
 async fn enable_users(channel: Channel) -> MetadataValue<Ascii> {
@@ -34,12 +34,12 @@ async fn enable_users(channel: Channel) -> MetadataValue<Ascii> {
     auth.authenticate(login).await.unwrap().into_inner().token.parse().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn old_revisions_are_compacted_automatically() {
     check(false).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn old_revisions_are_compacted_while_requests_need_a_user() {
     check(true).await;
 }
@@ -55,7 +55,7 @@ async fn check(has_users: bool) {
     };
     let node = Node::start(config).await.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{}", node.client_addr())).unwrap();
-    let channel = endpoint.connect_lazy();
+    let channel = plain_channel(endpoint);
     let token = if has_users { Some(enable_users(channel.clone()).await) } else { None };
     let kv = KvClient::with_interceptor(channel, move |mut request: Request<()>| {
         if let Some(token) = &token {

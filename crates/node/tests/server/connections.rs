@@ -6,12 +6,12 @@ use conclave_api::etcdserverpb::{PutRequest, RangeRequest};
 use conclave_node::Config;
 use conclave_node::config::url::Url;
 use conclave_node::server::Listeners;
+use conclave_platform::net::TcpStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::backend::{Fault, start, told};
 
-#[tokio::test]
+#[testbed::test]
 async fn invalid_bytes_close_only_their_own_connection() {
     let running = start(|_| {});
     let address = running.server.client_addr();
@@ -36,7 +36,7 @@ async fn invalid_bytes_close_only_their_own_connection() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_error_names_a_port_that_is_in_use() {
     let running = start(|_| {});
     let port = running.server.client_addr().port();
@@ -50,7 +50,7 @@ async fn the_error_names_a_port_that_is_in_use() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_shutdown_waits_for_requests_in_progress() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -61,7 +61,7 @@ async fn a_shutdown_waits_for_requests_in_progress() {
     running.fake.fail(Fault::Barrier(conclave_node::backend::BarrierError::NoLeader));
     let in_progress = tokio::spawn(async move { kv.range(get).await });
     while running.fake.has_faults() {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
     running.server.shutdown().await;
     assert_eq!(told(in_progress.await.unwrap()), "ok");

@@ -10,10 +10,11 @@ use conclave_kv::feature::Feature;
 use conclave_node::backend::Backend;
 use conclave_twopc::{Epoch, Outcome, Patience, TxnId};
 use expect_test::expect;
+use testbed::eventually;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Status};
 
-use crate::backend::{Fault, Running, eventually, lines, start, told};
+use crate::backend::{Fault, Running, lines, start, told};
 use crate::gateway::Http;
 use crate::requests::{get, put};
 use crate::retries::{CLIENT, named};
@@ -77,7 +78,7 @@ async fn read(running: &Running, way: Way, level: &str) -> Result<(String, Metad
     Ok((String::from_utf8(found.kvs[0].value.to_vec()).unwrap(), metadata))
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn each_level_waits_only_for_what_it_promises() {
     let age = Duration::from_millis(500);
     for way in WAYS {
@@ -96,7 +97,7 @@ async fn each_level_waits_only_for_what_it_promises() {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_flag_of_etcd_matters_only_without_a_level() {
     let running = lagging().await;
     let serializable = || RangeRequest { serializable: true, ..get("k") };
@@ -107,7 +108,7 @@ async fn the_flag_of_etcd_matters_only_without_a_level() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_session_continues_when_its_revision_arrives_even_without_a_barrier() {
     let running = lagging().await;
     running.fake.fail(Fault::Hang);
@@ -125,7 +126,7 @@ async fn a_session_continues_when_its_revision_arrives_even_without_a_barrier() 
 /// A transaction that is still prepared in this store may already be committed and visible in
 /// another store. A linearizable read must not miss such a transaction, so the read waits for the
 /// outcome. Weaker consistency levels do not wait.
-#[tokio::test]
+#[testbed::test]
 async fn only_linearizable_reads_wait_for_a_prepared_transaction() {
     for way in WAYS {
         let running = start(|_| {});
@@ -149,7 +150,7 @@ async fn only_linearizable_reads_wait_for_a_prepared_transaction() {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn invalid_levels_are_refused_and_writes_ignore_the_level() {
     let running = lagging().await;
     let mut replies = Vec::new();
@@ -175,7 +176,7 @@ async fn invalid_levels_are_refused_and_writes_ignore_the_level() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn an_answer_says_how_fresh_it_is_if_the_request_names_a_level() {
     let running = lagging().await;
     let told = |metadata: &MetadataMap| {
@@ -198,7 +199,7 @@ async fn an_answer_says_how_fresh_it_is_if_the_request_names_a_level() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_gateway_passes_on_the_level_and_the_freshness() {
     let running = lagging().await;
     *running.fake.state_age.lock().unwrap() = Some(Duration::ZERO);
@@ -215,7 +216,7 @@ async fn the_gateway_passes_on_the_level_and_the_freshness() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_learner_serves_every_level_except_linearizable() {
     let running = lagging().await;
     running.fake.raft.lock().unwrap().is_learner = true;
@@ -227,7 +228,7 @@ async fn a_learner_serves_every_level_except_linearizable() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_transaction_that_only_reads_is_not_replicated_and_ignores_its_id() {
     let running = start(|_| {});
     let mut kv = running.kv();

@@ -32,7 +32,7 @@ async fn versions(running: &Running) -> String {
     ])
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_cluster_version_is_3_6_while_a_downgrade_is_enabled() {
     let running = start(|_| {});
     let before = versions(&running).await;

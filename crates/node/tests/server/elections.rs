@@ -6,9 +6,10 @@ use conclave_api::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
 use expect_test::expect;
+use testbed::eventually;
 use tonic::transport::Channel;
 
-use crate::backend::{Running, eventually, lines, start, told};
+use crate::backend::{Running, lines, start, told};
 
 fn elections(running: &Running) -> ElectionClient<Channel> {
     ElectionClient::new(running.channel())
@@ -33,7 +34,7 @@ async fn queue_of(running: &Running, length: i64) {
     eventually(async || count(running) == length).await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn observers_see_all_leaders_in_order() {
     let running = start(|_| {});
     for id in 1..=2 {
@@ -76,7 +77,7 @@ async fn observers_see_all_leaders_in_order() {
     stop.await.unwrap();
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_candidate_whose_lease_ends_gets_an_error() {
     let running = start(|_| {});
     running.grant(1).await;
@@ -96,7 +97,7 @@ async fn a_candidate_whose_lease_ends_gets_an_error() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_repeated_campaign_of_the_leader_replaces_its_proclamation() {
     let running = start(|_| {});
     running.grant(1).await;
@@ -131,7 +132,7 @@ async fn a_repeated_campaign_of_the_leader_replaces_its_proclamation() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn invalid_requests_get_the_same_errors_as_in_etcd() {
     let running = start(|_| {});
     let mut client = elections(&running);

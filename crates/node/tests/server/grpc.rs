@@ -20,7 +20,7 @@ fn put_op(key: &str) -> RequestOp {
     op(request_op::Request::RequestPut(put(key, "v")))
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn responses_have_a_complete_header() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -48,7 +48,7 @@ async fn responses_have_a_complete_header() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn every_refusal_has_the_code_and_text_of_etcd() {
     let running = start(|config| config.max_txn_ops = 2);
     let mut kv = running.kv();
@@ -105,7 +105,7 @@ async fn every_refusal_has_the_code_and_text_of_etcd() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_request_that_certainly_had_no_effect_is_retried() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -118,7 +118,7 @@ async fn a_request_that_certainly_had_no_effect_is_retried() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_request_that_may_have_had_an_effect_returns_an_error() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -142,7 +142,7 @@ async fn a_request_that_may_have_had_an_effect_returns_an_error() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_request_without_a_reply_times_out() {
     let all = [(); 3].map(|()| start(|_| {}));
     all.iter().for_each(|running| running.fake.fail(Fault::Hang));
@@ -165,7 +165,7 @@ async fn a_request_without_a_reply_times_out() {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_serializable_read_needs_no_other_member() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -175,7 +175,7 @@ async fn a_serializable_read_needs_no_other_member() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn learners_and_members_without_a_leader_refuse_requests() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -210,7 +210,7 @@ async fn learners_and_members_without_a_leader_refuse_requests() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_range_stream_returns_the_same_keys_as_a_range() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -233,7 +233,7 @@ async fn a_range_stream_returns_the_same_keys_as_a_range() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn members_status_and_hashes_are_returned() {
     let running = start(|_| {});
     running.kv().put(put("k", "v")).await.unwrap();
@@ -261,7 +261,7 @@ async fn members_status_and_hashes_are_returned() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_health_protocol_of_grpc_is_served() {
     let running = start(|_| {});
     let mut health = HealthClient::new(running.channel());
@@ -282,7 +282,7 @@ async fn the_health_protocol_of_grpc_is_served() {
     stop.await.unwrap();
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn an_empty_store_has_a_checksum() {
     let running = start(|_| {});
     let mut maintenance = MaintenanceClient::new(running.channel());

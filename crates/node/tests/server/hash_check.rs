@@ -15,9 +15,9 @@ use conclave_consensus::GroupId;
 use conclave_node::{Config, Node, NodeError};
 use conclave_storage::{LsmEngine, LsmOptions, StateEngine as _};
 use prost::Message as _;
+use testbed::eventually;
 use tokio::time::timeout;
 
-use crate::backend::eventually;
 use crate::harness::Cluster;
 use crate::http::ask;
 
@@ -145,12 +145,12 @@ async fn check_rebuilding(leads: bool) {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_follower_with_wrong_data_stops_until_it_is_rebuilt() {
     check_rebuilding(false).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_leader_with_wrong_data_stops_until_it_is_rebuilt() {
     check_rebuilding(true).await;
 }
@@ -159,7 +159,7 @@ async fn a_leader_with_wrong_data_stops_until_it_is_rebuilt() {
 /// member replace its data. But the majority may be wrong, so the operator must decide. To allow
 /// the replacement, the operator sets the flag after the member has stopped. If the flag was set
 /// earlier, the member must keep its data.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
     let mut cluster = start(3).await;
     cluster.put(0, "changed", "right").await;
@@ -182,7 +182,7 @@ async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn wrong_data_is_better_than_none_if_the_other_members_are_lost() {
     let mut cluster = with_wrong_member(false).await;
     for member in 0..2 {
@@ -200,7 +200,7 @@ async fn wrong_data_is_better_than_none_if_the_other_members_are_lost() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn an_alarm_that_has_ended_does_not_stop_a_member_after_a_restart() {
     let mut cluster = start(3).await;
     cluster.change_disk(2).await;
@@ -232,7 +232,7 @@ async fn an_alarm_that_has_ended_does_not_stop_a_member_after_a_restart() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn two_members_that_differ_raise_an_alarm_and_continue() {
     let mut cluster = start(2).await;
     cluster.change_disk(1).await;

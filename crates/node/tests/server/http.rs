@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use conclave_api::etcdserverpb::PutRequest;
 use conclave_node::backend::BarrierError;
 use conclave_node::config::url::Url;
+use conclave_platform::net::TcpStream;
 use expect_test::expect;
 use serde_json::{Value, json};
+use testbed::free_port;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::backend::{Fault, start, told};
-use conclave_ports::free_port;
 
 /// Sends a request. Returns the status code and the body of the response.
 pub(crate) async fn ask(address: SocketAddr, method: &str, path: &str) -> String {
@@ -33,7 +33,7 @@ pub(crate) async fn ask_on(
     format!("{status} {}", body.trim_end())
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_healthy_member_passes_its_checks() {
     let running = start(|_| {});
     let address = running.server.client_addr();
@@ -84,7 +84,7 @@ async fn a_healthy_member_passes_its_checks() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_variables_of_etcd_are_one_json_object() {
     let running = start(|_| {});
     let answer = ask(running.server.client_addr(), "GET", "/debug/vars").await;
@@ -95,7 +95,7 @@ async fn the_variables_of_etcd_are_one_json_object() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_member_without_a_quorum_is_alive_but_not_healthy() {
     let running = start(|_| {});
     let address = running.server.client_addr();
@@ -125,7 +125,7 @@ async fn a_member_without_a_quorum_is_alive_but_not_healthy() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn metrics_have_the_names_of_etcd() {
     let running = start(|_| {});
     let address = running.server.client_addr();
@@ -173,7 +173,7 @@ pub(crate) fn loopback(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn http_and_metrics_can_have_separate_listeners() {
     let [http, metrics] = [(); 2].map(|()| loopback(free_port()));
     let running = start(|config| {

@@ -2,7 +2,7 @@
 //! most a few seconds late.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_api::etcdserverpb::lease_client::LeaseClient;
@@ -13,6 +13,7 @@ use conclave_api::etcdserverpb::{
 use conclave_node::config::url::Url;
 use conclave_node::{Config, Node};
 use futures::{StreamExt, TryStreamExt};
+use tokio::time::Instant;
 
 use crate::harness::channel;
 
@@ -50,7 +51,7 @@ async fn gone(node: &Node) -> Instant {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_lease_ends_in_time_and_a_restart_does_not_shorten_it() {
     let data = tempfile::tempdir().unwrap();
     let node = start(data.path()).await;
@@ -86,7 +87,7 @@ async fn a_lease_ends_in_time_and_a_restart_does_not_shorten_it() {
     node.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn many_leases_that_end_together_delay_no_request() {
     const LEASES: i64 = 5_000;
@@ -114,7 +115,7 @@ async fn many_leases_that_end_together_delay_no_request() {
             break;
         }
         assert!(began.elapsed() < Duration::from_secs(40), "{} keys are left", count(&node).await);
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(slowest < Duration::from_secs(1), "a put took {slowest:?} meanwhile");
     let all = leases.clone().lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();

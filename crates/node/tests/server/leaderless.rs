@@ -11,10 +11,11 @@ use conclave_api::{
 use expect_test::expect;
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt, once, pending};
+use testbed::eventually;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::backend::{Fault, Running, eventually, lines, start, told};
+use crate::backend::{Fault, Running, lines, start, told};
 
 fn request<T>(message: T, requires_leader: bool) -> Request<T> {
     let mut request = Request::new(message);
@@ -54,7 +55,7 @@ async fn end(opened: Opened) -> String {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn every_stream_that_requires_a_leader_ends_without_one() {
     let running = start(|_| {});
     let open = open_all(&running, true).await;
@@ -65,7 +66,7 @@ async fn every_stream_that_requires_a_leader_ends_without_one() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn every_request_that_requires_a_leader_is_refused_without_one() {
     let running = start(|_| {});
     running.fake.raft.lock().unwrap().leader = None;
@@ -87,7 +88,7 @@ async fn every_request_that_requires_a_leader_is_refused_without_one() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn streams_that_require_no_leader_continue_without_one() {
     let running = start(|_| {});
     running.fake.raft.lock().unwrap().leader = None;
@@ -109,7 +110,7 @@ async fn streams_that_require_no_leader_continue_without_one() {
 
 /// A lease renewal can wait several seconds for a new leader. The server must end the stream
 /// without waiting for the renewal, so that the client can try another member.
-#[tokio::test]
+#[testbed::test]
 async fn a_pending_renewal_does_not_delay_the_end_of_its_stream() {
     let running = start(|_| {});
     running.grant(7).await;

@@ -43,7 +43,7 @@ async fn keep_alive(
     (ask, answers)
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_lease_lives_while_it_is_renewed_and_its_end_deletes_its_keys() {
     let running = start(|_| {});
     let mut client = running.leases();
@@ -79,7 +79,7 @@ async fn a_lease_lives_while_it_is_renewed_and_its_end_deletes_its_keys() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_server_chooses_missing_ids_and_times() {
     let running = start(|config| {
         config.election_timeout = std::time::Duration::from_millis(1_400);
@@ -112,7 +112,7 @@ async fn the_server_chooses_missing_ids_and_times() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn every_refusal_has_the_code_and_text_of_etcd() {
     let running = start(|_| {});
     let mut client = running.leases();
@@ -153,7 +153,7 @@ async fn every_refusal_has_the_code_and_text_of_etcd() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn renewals_of_one_stream_are_answered_in_order_until_one_fails() {
     let running = start(|_| {});
     let mut client = running.leases();
@@ -174,7 +174,7 @@ async fn renewals_of_one_stream_are_answered_in_order_until_one_fails() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_renewal_returns_a_revision_at_which_the_lease_existed() {
     let running = start(|_| {});
     let mut client = running.leases();
@@ -187,12 +187,12 @@ async fn a_renewal_returns_a_revision_at_which_the_lease_existed() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_shutdown_does_not_wait_for_idle_streams() {
     let running = start(|_| {});
     let mut client = running.leases();
     let (_ask, mut answers) = keep_alive(&mut client).await;
-    let began = std::time::Instant::now();
+    let began = tokio::time::Instant::now();
     let stop = tokio::spawn(running.server.shutdown());
     assert_eq!(answers.message().await.unwrap_err().message(), "etcdserver: server stopped");
     drop((answers, client));
@@ -200,7 +200,7 @@ async fn a_shutdown_does_not_wait_for_idle_streams() {
     assert!(began.elapsed() < conclave_node::server::DRAIN_LIMIT);
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_repeated_grant_gets_the_first_answer() {
     let running = start(|_| {});
     let mut client = running.leases();

@@ -8,11 +8,12 @@ use conclave_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use conclave_node::Backend as _;
 use conclave_node::backend::{BarrierError, ProposeError};
 use expect_test::expect;
+use testbed::eventually;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::backend::{Fault, Running, eventually, lines, start, told};
+use crate::backend::{Fault, Running, lines, start, told};
 
 fn locks(running: &Running) -> LockClient<Channel> {
     LockClient::new(running.channel())
@@ -50,7 +51,7 @@ fn token(response: &Response<LockResponse>) -> i64 {
     response.metadata().get("conclave-fencing-token").unwrap().to_str().unwrap().parse().unwrap()
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn clients_get_the_lock_in_order_of_arrival_with_increasing_tokens() {
     let running = start(|_| {});
     for id in 1..=4 {
@@ -78,7 +79,7 @@ async fn clients_get_the_lock_in_order_of_arrival_with_increasing_tokens() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_waiter_that_leaves_does_not_change_the_order_of_the_others() {
     let running = start(|_| {});
     for id in 1..=4 {
@@ -103,7 +104,7 @@ async fn a_waiter_that_leaves_does_not_change_the_order_of_the_others() {
 /// When a client becomes the first in the queue for a lock, the server checks once more that the
 /// client's lease still exists. If the lease ends during this check, the client does not get the
 /// lock.
-#[tokio::test]
+#[testbed::test]
 async fn ownership_is_checked_again_after_the_wait() {
     let running = start(|_| {});
     running.grant(1).await;
@@ -122,7 +123,7 @@ async fn ownership_is_checked_again_after_the_wait() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_cancelled_call_leaves_no_key() {
     let running = start(|_| {});
     for id in 1..=3 {
@@ -148,7 +149,7 @@ async fn a_cancelled_call_leaves_no_key() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn calls_with_the_same_lease_share_a_place() {
     let running = start(|_| {});
     running.grant(1).await;
@@ -174,7 +175,7 @@ async fn calls_with_the_same_lease_share_a_place() {
 
 /// Two calls use the same lease, so they share one key in the queue. When the client cancels the
 /// first call, the server must keep the key for the second call.
-#[tokio::test]
+#[testbed::test]
 async fn a_repeated_call_keeps_the_place_of_the_cancelled_one() {
     let running = start(|_| {});
     running.grant(1).await;
@@ -193,7 +194,7 @@ async fn a_repeated_call_keeps_the_place_of_the_cancelled_one() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_lock_without_a_lease_gets_a_session_of_one_minute() {
     let running = start(|_| {});
     let owned = locks(&running).lock(lock(b"name", 0)).await.unwrap().into_inner();
@@ -210,7 +211,7 @@ async fn a_lock_without_a_lease_gets_a_session_of_one_minute() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_name_can_contain_any_bytes() {
     let running = start(|_| {});
     running.grant(-255).await;
@@ -230,7 +231,7 @@ async fn a_name_can_contain_any_bytes() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn invalid_requests_get_the_same_errors_as_in_etcd() {
     let running = start(|_| {});
     let mut client = locks(&running);
@@ -259,7 +260,7 @@ async fn invalid_requests_get_the_same_errors_as_in_etcd() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_shutdown_ends_all_waits() {
     let running = start(|_| {});
     running.grant(1).await;

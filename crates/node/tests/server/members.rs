@@ -7,11 +7,11 @@ use conclave_api::etcdserverpb::cluster_client::ClusterClient;
 use conclave_api::etcdserverpb::{MemberListRequest, MemberUpdateRequest};
 use conclave_node::Config;
 use conclave_node::config::url::Url;
+use conclave_platform::net::TcpStream;
 use conclave_tls::{Authority, Subject};
 use conclave_transport::{Enquiry, Plain, enquire};
-use tokio::net::TcpStream;
+use testbed::eventually;
 
-use crate::backend::eventually;
 use crate::harness::Cluster;
 use crate::logs;
 use crate::tls::Office;
@@ -48,7 +48,6 @@ impl Listens {
 }
 
 async fn start(office: &Office, listens: Listens) -> Cluster {
-    logs::keep();
     Cluster::running(3, |config| listens.configure(config, office)).await
 }
 
@@ -64,7 +63,7 @@ async fn restart(cluster: &mut Cluster, office: &Office, listens: Listens) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn members_connect_with_tls_and_refuse_plain_text_and_invalid_certificates() {
     let office = Office::open();
     let revoked = office.issue("eve");
@@ -95,7 +94,7 @@ async fn members_connect_with_tls_and_refuse_plain_text_and_invalid_certificates
 
 /// The members' addresses in the registry keep the scheme `http` for the whole test. If a member
 /// listens only with TLS, it must ignore this scheme, and connect to these addresses with TLS.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_move_to_tls_without_new_registered_addresses_keeps_the_quorum() {
     let office = Office::open();
     let mut cluster = start(&office, Listens::Plain).await;
@@ -107,7 +106,7 @@ async fn a_move_to_tls_without_new_registered_addresses_keeps_the_quorum() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_running_cluster_moves_to_tls_member_by_member() {
     let office = Office::open();
     let mut cluster = start(&office, Listens::Plain).await;

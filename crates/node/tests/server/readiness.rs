@@ -17,8 +17,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Three members with the default timeouts. They do not run yet.
 fn members_on(engine: Engine) -> Cluster {
     let Config { heartbeat_interval, election_timeout, .. } = Config::default();
-    Cluster::new(3, |of| {
-        *of = Config { engine, heartbeat_interval, election_timeout, ..of.clone() }
+    Cluster::new(3, |config| {
+        *config = Config { engine, heartbeat_interval, election_timeout, ..config.clone() }
     })
 }
 
@@ -34,7 +34,7 @@ async fn until_ready(node: &Node) {
     timeout(PATIENCE, node.ready()).await.expect("the member is ready in time");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn requests_succeed_as_soon_as_a_member_is_ready() {
     for engine in Engine::ALL {
         let members = members_on(engine);
@@ -66,7 +66,7 @@ async fn requests_succeed_as_soon_as_a_member_is_ready() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_learner_can_be_promoted_as_soon_as_it_is_ready() {
     for engine in Engine::ALL {
         let members = members_on(engine);

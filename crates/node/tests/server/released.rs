@@ -74,7 +74,7 @@ impl Backend for Released {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_released_backend_refuses_features_that_are_not_in_use() {
     let running = start(|_| {});
     let released = Released(Arc::clone(&running.fake));

@@ -46,7 +46,7 @@ fn txn(value: &str) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_repeated_request_gets_the_first_answer() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -73,7 +73,7 @@ async fn a_repeated_request_gets_the_first_answer() {
 
 /// A client revokes a lease, and grants a new lease with the same lease id. A retry of the
 /// revocation must not end the new lease.
-#[tokio::test]
+#[testbed::test]
 async fn a_repeated_revocation_does_not_end_a_new_lease_with_the_same_id() {
     let running = start(|_| {});
     let mut leases = running.leases();
@@ -99,7 +99,7 @@ async fn soon<T>(answer: impl Future<Output = T>) -> T {
 
 /// If the server treated the retry as a new request, the retry would wait for the lock that the
 /// first call already owns.
-#[tokio::test]
+#[testbed::test]
 async fn a_repeated_lock_without_a_lease_returns_the_first_lock() {
     let running = start(|_| {});
     let mut locks = LockClient::new(running.channel());
@@ -134,7 +134,7 @@ async fn a_repeated_lock_without_a_lease_returns_the_first_lock() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_late_repetition_does_not_replace_a_newer_proclamation() {
     let running = start(|_| {});
     let mut elections = ElectionClient::new(running.channel());
@@ -167,7 +167,7 @@ async fn a_late_repetition_does_not_replace_a_newer_proclamation() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn invalid_ids_are_refused() {
     let running = start(|_| {});
     let mut kv = running.kv();

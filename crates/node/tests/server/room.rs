@@ -44,7 +44,7 @@ async fn outcomes(running: &Running, lease: i64) -> String {
     ])
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_full_disk_refuses_only_what_needs_space() {
     let running = start(|_| {});
     let put = PutRequest { key: "k".into(), ..PutRequest::default() };
@@ -86,7 +86,7 @@ async fn a_full_disk_refuses_only_what_needs_space() {
     assert!(ask(address, "GET", "/metrics").await.contains("\nconclave_disk_full 0\n"));
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_member_with_space_refuses_data_if_too_few_others_have_space() {
     let running = start(|_| {});
     running.grant(1).await;

@@ -2,10 +2,12 @@
 //! one of the threads that serve long reads.
 
 use std::ops::Bound;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use conclave_platform::thread::Condvar;
 use conclave_storage::{Checkpoint, Scan, StateBuilder, StateError, StateStore, StateView};
+use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
 struct State {
@@ -24,22 +26,24 @@ pub(crate) struct Scans {
 impl Scans {
     /// Makes new scans wait until [`resume`](Self::resume) is called.
     pub(crate) fn stop(&self) {
-        self.state.lock().unwrap().are_stopped = true;
+        self.state.lock().are_stopped = true;
     }
 
     pub(crate) fn resume(&self) {
-        self.state.lock().unwrap().are_stopped = false;
+        self.state.lock().are_stopped = false;
         self.changed.notify_all();
     }
 
     pub(crate) fn waiting(&self) -> usize {
-        self.state.lock().unwrap().waiting
+        self.state.lock().waiting
     }
 
     fn wait(&self) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.waiting += 1;
-        state = self.changed.wait_while(state, |state| state.are_stopped).unwrap();
+        while state.are_stopped {
+            self.changed.wait(&mut state);
+        }
         state.waiting -= 1;
     }
 }

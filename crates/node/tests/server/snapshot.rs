@@ -33,7 +33,7 @@ pub(crate) async fn download(
     file
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_snapshot_is_sent_in_pieces_and_ends_with_its_checksum() {
     let running = start(|_| {});
     for number in 0..30 {
@@ -65,7 +65,7 @@ async fn a_snapshot_is_sent_in_pieces_and_ends_with_its_checksum() {
 
 /// A member can lag behind, for example after a restart. In this case, the snapshot must wait for
 /// the missing writes.
-#[tokio::test]
+#[testbed::test]
 async fn a_snapshot_has_all_acknowledged_writes_although_the_member_lags_behind() {
     let running = start(|_| {});
     let request = PutRequest { key: "missed".into(), ..PutRequest::default() };
@@ -76,7 +76,7 @@ async fn a_snapshot_has_all_acknowledged_writes_although_the_member_lags_behind(
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_client_that_disconnects_frees_its_place() {
     let running = start(|_| {});
     for number in 0..100 {

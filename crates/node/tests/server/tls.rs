@@ -11,20 +11,20 @@ use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_node::Config;
 use conclave_node::config::url::Url;
 use conclave_node::server::Listeners;
+use conclave_platform::net::TcpStream;
 use conclave_tls::{
     Authority, Client, ClientSettings, KeyPair, Made, Protocol, Subject, Trust, self_signed,
 };
 use hyper_util::rt::TokioIo;
 use tempfile::TempDir;
+use testbed::{eventually, free_port};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use crate::backend::{eventually, start, told};
+use crate::backend::{start, told};
 use crate::http::loopback;
 use crate::{http, logs};
-use conclave_ports::free_port;
 
 /// A certificate authority, and a directory with the certificate files of a server and its clients.
 pub(crate) struct Office {
@@ -106,7 +106,7 @@ async fn page(address: SocketAddr, client: &Client) -> String {
     http::ask_on(client.connect(stream, "127.0.0.1").await.unwrap(), "GET", "/health").await
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn grpc_and_http_share_a_port_with_tls() {
     let office = Office::open();
     let running = start(|config| office.equip(config));
@@ -116,7 +116,7 @@ async fn grpc_and_http_share_a_port_with_tls() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_gateway_is_served_with_tls() {
     let office = Office::open();
     let running = start(|config| {
@@ -134,7 +134,7 @@ async fn the_gateway_is_served_with_tls() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_certificate_or_key_with_a_problem_causes_a_warning() {
     let office = Office::open();
     let subject = Subject::new("server", ["127.0.0.1"]);
@@ -142,14 +142,14 @@ async fn a_certificate_or_key_with_a_problem_causes_a_warning() {
         let made = office.authority.issue(&Subject { days, ..subject.clone() }).unwrap();
         office.store("server", &made);
         start(|config| office.equip(config)).server.shutdown().await;
-        logs::wait_for(&["WARN", &office.shown("server.pem"), why]).await;
+        logs::wait_for(&["warn", &office.shown("server.pem"), why]).await;
     }
     office.store("server", &self_signed(&subject).unwrap());
     let running = start(|config| {
         office.equip(config);
         config.client_tls.trusted_ca_file = Some(office.path("server.pem"));
     });
-    logs::wait_for(&["WARN", &office.shown("server.pem"), "CN=server", "is no authority"]).await;
+    logs::wait_for(&["warn", &office.shown("server.pem"), "CN=server", "is no authority"]).await;
     running.server.shutdown().await;
     #[cfg(unix)]
     {
@@ -158,11 +158,11 @@ async fn a_certificate_or_key_with_a_problem_causes_a_warning() {
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
         start(|config| office.equip(config)).server.shutdown().await;
         let key = office.shown("server.key");
-        logs::wait_for(&["WARN", "every user of this machine can read", &key, "chmod 600"]).await;
+        logs::wait_for(&["warn", "every user of this machine can read", &key, "chmod 600"]).await;
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn clients_need_a_valid_certificate_if_there_is_a_trusted_authority() {
     let office = Office::open();
     let running = start(|config| {
@@ -179,7 +179,7 @@ async fn clients_need_a_valid_certificate_if_there_is_a_trusted_authority() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_client_without_tls_or_with_unexpected_tls_is_refused_and_logged() {
     let office = Office::open();
     let secure = start(|config| office.equip(config));
@@ -193,7 +193,7 @@ async fn a_client_without_tls_or_with_unexpected_tls_is_refused_and_logged() {
     plain.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_revoked_certificate_is_refused_at_every_address_as_soon_as_it_is_listed() {
     let office = Office::open();
     let (alice, eve) = (office.issue("alice"), office.issue("eve"));
@@ -230,7 +230,7 @@ async fn a_revoked_certificate_is_refused_at_every_address_as_soon_as_it_is_list
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn new_connections_use_a_new_certificate_and_an_invalid_one_is_logged() {
     let office = Office::open();
     let running = start(|config| office.equip(config));
@@ -245,7 +245,7 @@ async fn new_connections_use_a_new_certificate_and_an_invalid_one_is_logged() {
     fs::write(office.path("server.key"), "not a key").unwrap();
     eventually(async || {
         assert_eq!(put(address, office.client(None)).await, "ok", "the former key stays in use");
-        logs::has(&["ERROR", "changed certificates cannot be used", &office.shown("server.key")])
+        logs::has(&["error", "changed certificates cannot be used", &office.shown("server.key")])
     })
     .await;
 
@@ -259,7 +259,7 @@ async fn new_connections_use_a_new_certificate_and_an_invalid_one_is_logged() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn one_address_serves_plain_text_and_tls() {
     let office = Office::open();
     let running = start(|config| {
@@ -273,7 +273,7 @@ async fn one_address_serves_plain_text_and_tls() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn metrics_use_the_certificate_of_the_client_port() {
     let office = Office::open();
     let free = loopback(free_port());

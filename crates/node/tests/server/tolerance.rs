@@ -34,7 +34,7 @@ const AUTHORITIES: [&str; 20] = [
     "db.example",
 ];
 
-#[tokio::test]
+#[testbed::test]
 async fn requests_with_any_authority_are_served() {
     let running = start(|_| {});
     for authority in AUTHORITIES {
@@ -57,7 +57,7 @@ async fn requests_with_any_authority_are_served() {
 
 /// A proxy sends the requests of many clients over one connection, with different headers. So the
 /// connection's HPACK table changes constantly.
-#[tokio::test]
+#[testbed::test]
 async fn requests_of_one_connection_may_have_different_authorities() {
     let running = start(|_| {});
     let mut wire = Wire::connect(&running).await;
@@ -85,7 +85,7 @@ async fn requests_of_one_connection_may_have_different_authorities() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn headers_may_be_long_unusual_and_not_ascii() {
     let running = start(|_| {});
     let token = vec![b'x'; 16_000];
@@ -113,7 +113,7 @@ async fn headers_may_be_long_unusual_and_not_ascii() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_client_may_cancel_thousands_of_requests_at_once() {
     let running = start(|_| {});
     let mut wire = Wire::connect(&running).await;
@@ -132,7 +132,7 @@ async fn a_client_may_cancel_thousands_of_requests_at_once() {
 /// After a reconnect, a client can send renewals for all its leases before it reads any answer.
 /// HTTP/2 flow control limits the number of unread answers. At this limit, the server stops reading
 /// requests. It must resume as soon as the client reads the answers.
-#[tokio::test]
+#[testbed::test]
 async fn tens_of_thousands_of_buffered_renewals_are_answered() {
     const RENEWALS: usize = 50_000;
     let running = start(|_| {});

@@ -6,7 +6,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 
 use crate::backend::{Running, lines, start, told};
 
-#[tokio::test]
+#[testbed::test]
 async fn unsupported_methods_return_unimplemented() {
     let running = start(|_| {});
     let replies = [
@@ -25,7 +25,7 @@ async fn unsupported_methods_return_unimplemented() {
 
 /// Only members may call the service `conclave.members.Stores`, because its calls apply commands
 /// without checking a user's permissions.
-#[tokio::test]
+#[testbed::test]
 async fn clients_cannot_make_the_calls_of_members() {
     let running = start(|_| {});
     for path in [

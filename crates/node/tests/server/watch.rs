@@ -25,7 +25,6 @@ struct Stream {
 
 impl Stream {
     async fn open(running: &Running, requires_leader: bool) -> Result<Self, Status> {
-        #[expect(clippy::disallowed_methods, reason = "a test sends few messages")]
         let (requests, mut asked) = mpsc::unbounded_channel();
         let mut request = Request::new(futures::stream::poll_fn(move |cx| asked.poll_recv(cx)));
         if requires_leader {
@@ -116,7 +115,7 @@ fn line(response: &WatchResponse) -> String {
     line
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_watch_returns_the_history_and_then_new_events() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -144,7 +143,7 @@ async fn a_watch_returns_the_history_and_then_new_events() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn invalid_requests_get_the_texts_of_etcd() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -192,7 +191,7 @@ async fn invalid_requests_get_the_texts_of_etcd() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_client_that_sends_no_more_requests_still_gets_events() {
     let running = start(|_| {});
     let mut stream = Stream::of(&running).await;
@@ -207,7 +206,7 @@ async fn a_client_that_sends_no_more_requests_still_gets_events() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn progress_is_reported_without_writes() {
     let running =
         start(|config| config.watch_progress_notify_interval = Duration::from_millis(100));
@@ -222,7 +221,7 @@ async fn progress_is_reported_without_writes() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_large_revision_is_split_only_on_request() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -250,7 +249,7 @@ async fn a_large_revision_is_split_only_on_request() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_stream_that_requires_a_leader_ends_without_one() {
     let running = start(|_| {});
     let mut demanding = Stream::open(&running, true).await.unwrap();
@@ -272,7 +271,7 @@ async fn a_stream_that_requires_a_leader_ends_without_one() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_shutdown_ends_streams_at_once() {
     let running = start(|_| {});
     let mut stream = Stream::of(&running).await;
@@ -295,7 +294,7 @@ async fn write_much(running: &Running) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn a_client_that_reads_too_late_learns_the_oldest_available_revision() {
     let running = start(|_| {});
@@ -327,7 +326,7 @@ async fn a_client_that_reads_too_late_learns_the_oldest_available_revision() {
     running.server.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn a_slow_client_delays_no_other_and_misses_no_event() {
     let running = start(|_| {});
@@ -375,7 +374,7 @@ async fn metrics(running: &Running) -> String {
     ask(running.server.client_addr(), "GET", "/metrics").await
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn closed_streams_leave_no_watches() {
     let running = start(|_| {});
     for _ in 0..20 {

@@ -4,9 +4,9 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::{BufMut, Bytes};
+use conclave_platform::net::TcpStream;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::backend::Running;
 use crate::bodies::framed;
@@ -42,7 +42,8 @@ struct Encoder(VecDeque<(String, Vec<u8>)>);
 
 impl Encoder {
     fn encode(&mut self, name: &str, value: &[u8], block: &mut Vec<u8>) {
-        if let Some(number) = self.0.iter().position(|(known, of)| known == name && of == value) {
+        if let Some(number) = self.0.iter().position(|(known, text)| known == name && text == value)
+        {
             put_integer(0x80, 127, 62 + number, block);
             return;
         }

@@ -6,19 +6,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use conclave_api::etcdserverpb::{PutRequest, kv_client::KvClient};
+use conclave_client::plain_channel;
 use conclave_config::url::{Members, Url};
 use conclave_node::{Config, Node};
-use conclave_ports::free_port;
 use futures::future::join_all;
 use tempfile::TempDir;
+use testbed::{Process, free_port, retry, within};
 use tonic::transport::{Channel, Endpoint};
 
-/// Maximum time for each wait, even on a busy machine.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
-
-/// Panics with `what` if the future takes longer than [`LIMIT`].
-pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LIMIT, future).await.unwrap_or_else(|_| panic!("{what}"))
+/// Starts a node. In the testbed, it gets its own process, on a machine with the node's name.
+pub(crate) async fn start(config: Config) -> Node {
+    if conclave_platform::is_system() {
+        return Node::start(config).await.unwrap();
+    }
+    Process::new(&config.name).run(async || Node::start(config).await.unwrap()).await.unwrap()
 }
 
 /// A cluster whose members listen on the loopback address. The members are named `n0`, `n1` and so
@@ -48,11 +49,14 @@ pub(crate) fn member_config(root: &Path, at: usize) -> Config {
 
 /// The value of `initial_cluster` for these members.
 pub(crate) fn members_of<'a>(configs: impl IntoIterator<Item = &'a Config>) -> Members {
-    configs.into_iter().map(|of| (of.name.clone(), of.listen_peer_urls.clone())).collect()
+    configs
+        .into_iter()
+        .map(|member| (member.name.clone(), member.listen_peer_urls.clone()))
+        .collect()
 }
 
 pub(crate) fn channel(node: &Node) -> Channel {
-    Endpoint::from_shared(format!("http://{}", node.client_addr())).unwrap().connect_lazy()
+    plain_channel(Endpoint::from_shared(format!("http://{}", node.client_addr())).unwrap())
 }
 
 impl Cluster {
@@ -79,7 +83,7 @@ impl Cluster {
     pub(crate) async fn start_all(&mut self) {
         let absent = self.nodes.iter_mut().zip(&self.configs).filter(|(node, _)| node.is_none());
         let starting = absent.map(|(node, config)| async move {
-            *node = Some(Node::start(config.clone()).await.unwrap());
+            *node = Some(start(config.clone()).await);
         });
         join_all(starting).await;
         let ready = join_all(self.nodes.iter().flatten().map(Node::ready));
@@ -88,7 +92,7 @@ impl Cluster {
 
     /// Starts one member, without waiting until it is ready.
     pub(crate) async fn start_member(&mut self, at: usize) {
-        self.nodes[at] = Some(Node::start(self.configs[at].clone()).await.unwrap());
+        self.nodes[at] = Some(start(self.configs[at].clone()).await);
     }
 
     pub(crate) async fn stop(&mut self, at: usize) {
@@ -114,6 +118,6 @@ impl Cluster {
         let mut kv = KvClient::new(self.channel(at));
         let [key, value] = [key, value].map(|text| text.to_owned().into());
         let put = PutRequest { key, value, ..PutRequest::default() };
-        within("there is a quorum", async { while kv.put(put.clone()).await.is_err() {} }).await;
+        retry("there is a quorum", async || kv.put(put.clone()).await).await;
     }
 }

@@ -8,7 +8,7 @@ async fn purge(cluster: &Cluster, name: &str) -> GroupId {
     group
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_was_down_for_a_month_has_the_stores_of_today() {
     let short_logs = |config: &mut Config| {
         (config.snapshot_count, config.snapshot_catchup_entries) = (20, 2);
@@ -48,17 +48,12 @@ async fn a_member_that_was_down_for_a_month_has_the_stores_of_today() {
     let state = |group: &GroupId| {
         cluster.configs[2].data_dir.join(format!("state/group-{}", group.0)).exists()
     };
-    let removed = async {
-        while purged.iter().any(state) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the data of the old stores is removed", removed).await;
+    until("the data of the old stores is removed", async || !purged.iter().any(state)).await;
 }
 
 /// If a store without replicas stayed in the catalog, its clients would wait forever, and its name
 /// could not be used again.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_store_without_replicas_is_deleted_after_the_loss_of_the_quorum() {
     let mut cluster = Cluster::start(4).await;
     cluster.create(0, "a").await;
@@ -80,24 +75,15 @@ async fn a_store_without_replicas_is_deleted_after_the_loss_of_the_quorum() {
     cluster.start_all().await;
     let stores = cluster.stores(0);
     let not_found = Some(StoreError::NotFound("a".to_owned()));
-    let deleted = async {
-        while stores.open("a").await.err() != not_found {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the store is deleted", deleted).await;
+    until("the store is deleted", async || stores.open("a").await.err() == not_found).await;
     cluster.create(0, "a").await;
-    let ready = async {
-        while !stores.is_ready(Instant::now()) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the member does not wait for the lost data", ready).await;
+    until("the member does not wait for the lost data", async || stores.is_ready(Instant::now()))
+        .await;
 }
 
 /// Without a quorum of the catalog, a member cannot know whether a store was just created. So the
 /// member must not claim that the store does not exist.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_store_serves_while_the_catalog_has_no_quorum() {
     let mut cluster = Cluster::start(4).await;
     let mut single = NewStore::default();

@@ -90,12 +90,10 @@ impl Cluster {
     /// Waits until no running node has a prepared part or an unfinished commit.
     async fn settled(&self) {
         let running = || (0..self.nodes.len()).filter(|at| self.nodes[*at].is_some());
-        let settled = async {
-            while !running().all(|at| self.stores(at).in_transactions().is_empty()) {
-                sleep(PAUSE).await;
-            }
-        };
-        within("all transactions end", settled).await;
+        until("all transactions end", async || {
+            running().all(|at| self.stores(at).in_transactions().is_empty())
+        })
+        .await;
     }
 
     /// Purges a deleted store. Tries again while the catalog has no leader.
@@ -220,7 +218,7 @@ fn part_of(part: Part) -> conclave_api::etcdserverpb::TxnRequest {
 
 /// Each store has only one replica. So some nodes coordinate transactions of stores that run on
 /// other nodes.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn every_node_runs_transactions_over_stores_on_other_nodes_and_engines() {
     let cluster = Cluster::start(3).await;
     cluster.create_on("a", Engine::Raft, 1).await;
@@ -248,7 +246,7 @@ async fn every_node_runs_transactions_over_stores_on_other_nodes_and_engines() {
     cluster.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_stores_abort_a_transaction_whose_coordinator_is_lost_before_the_decision() {
     let cluster = Cluster::start(1).await;
     cluster.create_both().await;
@@ -267,7 +265,7 @@ async fn the_stores_abort_a_transaction_whose_coordinator_is_lost_before_the_dec
     cluster.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_store_learns_the_commit_of_a_lost_coordinator_even_after_its_leader_has_failed() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_both().await;
@@ -287,7 +285,7 @@ async fn a_store_learns_the_commit_of_a_lost_coordinator_even_after_its_leader_h
 /// The leader of `a` has no replica of the store that decides the transaction (the anchor). So it
 /// must ask other members for the outcome. The first member that it asks accepts connections, but
 /// never answers.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_silent_member_does_not_keep_the_keys_of_a_lost_coordinator_locked() {
     let mut cluster = Cluster::start(4).await;
     let ids: Vec<u64> = (0..4).map(|at| cluster.stores(at).place.node).collect();
@@ -309,17 +307,12 @@ async fn a_silent_member_does_not_keep_the_keys_of_a_lost_coordinator_locked() {
 
     cluster.stop(silent).await;
     let address = cluster.configs[silent].listen_peer_urls[0].bind_address().unwrap();
-    let _silent = TcpListener::bind(address).unwrap();
+    let _silent = testbed::listen(address.port());
     Lost::vote(&a, txn).await;
-    let unlocked = async {
-        while !a.reader().prepared().is_empty() {
-            sleep(PAUSE).await;
-        }
-    };
-    within("another member tells the outcome", unlocked).await;
+    until("another member tells the outcome", async || a.reader().prepared().is_empty()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_restart_of_all_nodes_loses_neither_parts_nor_decisions() {
     let mut cluster = Cluster::start(1).await;
     cluster.create_both().await;
@@ -327,17 +320,13 @@ async fn a_restart_of_all_nodes_loses_neither_parts_nor_decisions() {
     cluster.stop(0).await;
     cluster.start_all().await;
     for store in BOTH {
-        let committed = async {
-            while cluster.value(0, store, "k").await.as_deref() != Some("committed") {
-                sleep(PAUSE).await;
-            }
-        };
-        within(store, committed).await;
+        until(store, async || cluster.value(0, store, "k").await.as_deref() == Some("committed"))
+            .await;
     }
     cluster.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_deleted_store_still_settles_its_transactions() {
     let cluster = Cluster::start(1).await;
     cluster.create_both().await;
@@ -355,7 +344,7 @@ async fn a_deleted_store_still_settles_its_transactions() {
 
 /// The deleted store `b` holds the commit decision of a transaction. Another node asks `b` whether
 /// the decision is still needed, and gets no answer.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_deleted_store_stays_until_it_confirms_that_no_store_needs_its_decisions() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_on("a", Engine::Raft, 0).await;
@@ -403,7 +392,7 @@ impl Stuck {
 }
 
 /// Follows the steps of the manual.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_part_is_aborted_when_its_lost_anchor_is_removed() {
     let Stuck { cluster, at, stopped } = Stuck::start(3).await;
     cluster.remove_stopped(stopped).await;
@@ -422,7 +411,7 @@ async fn a_part_is_aborted_when_its_lost_anchor_is_removed() {
     assert_eq!(cluster.value(at, "a", "k").await, None);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_store_with_a_prepared_part_is_not_purged() {
     let Stuck { cluster, at, .. } = Stuck::start(3).await;
     cluster.wait_for_catalog(at).await;
@@ -432,7 +421,7 @@ async fn a_store_with_a_prepared_part_is_not_purged() {
 }
 
 /// The only replica of the store `c` is on a stopped member, so `c` cannot learn of the commit.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn an_anchor_is_not_purged_while_another_store_needs_its_decision() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_on("c", Engine::Raft, 1).await;
@@ -453,18 +442,16 @@ async fn an_anchor_is_not_purged_while_another_store_needs_its_decision() {
     assert_eq!(refused, Err(StoreError::InTransactions("b".to_owned())));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_list_shows_each_part_once_even_if_its_store_has_no_leader() {
     let Stuck { mut cluster, at, .. } = Stuck::start(5).await;
     cluster.wait_for_catalog(at).await;
     let remaining = [cluster.replica(at, "a").await, cluster.replica((at + 1) % 5, "a").await];
     for replica in &remaining {
-        let applied = async {
-            while replica.reader().prepared().is_empty() {
-                sleep(PAUSE).await;
-            }
-        };
-        within("both remaining members have the part", applied).await;
+        until("both remaining members have the part", async || {
+            !replica.reader().prepared().is_empty()
+        })
+        .await;
     }
     let listed = async |cluster: &Cluster, without_leader| loop {
         let list = cluster.transactions(at).list(ListTransactionsRequest {}).await.unwrap();
@@ -478,19 +465,17 @@ async fn the_list_shows_each_part_once_even_if_its_store_has_no_leader() {
     assert_eq!(within("the leader lists the part", listed(&cluster, false)).await, "k");
     cluster.stop((at + 2) % 5).await;
     cluster.stop((at + 3) % 5).await;
-    let noticed = async {
-        while remaining.iter().any(|replica| replica.has_leader()) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("both members notice that the leader is gone", noticed).await;
+    until("both members notice that the leader is gone", async || {
+        !remaining.iter().any(|replica| replica.has_leader())
+    })
+    .await;
     assert_eq!(within("the followers list the part", listed(&cluster, true)).await, "k");
     // The recovery must continue even if a replica cannot catch up.
     within("the replica gives up", remaining[0].catch_up()).await;
 }
 
 /// The user `ann` can read all keys of `default`, but the locked key belongs to another store.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn only_root_sees_the_keys_of_prepared_parts() {
     let Stuck { cluster, at, .. } = Stuck::start(3).await;
     // `default` may have lost its leader.
@@ -525,7 +510,7 @@ async fn only_root_sees_the_keys_of_prepared_parts() {
 
 /// The store `default` has lost its prepared part of the transaction, as if its data came from an
 /// older back-up.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_commit_ends_even_if_a_store_has_lost_its_part() {
     let cluster = Cluster::start(1).await;
     cluster.create_both().await;
@@ -535,7 +520,7 @@ async fn a_commit_ends_even_if_a_store_has_lost_its_part() {
 }
 
 /// The client's transaction needs a lock that another transaction holds.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn nothing_stays_locked_for_a_client_that_has_gone() {
     let cluster = Cluster::start_with(1, patient).await;
     cluster.create_both().await;
@@ -545,12 +530,7 @@ async fn nothing_stays_locked_for_a_client_that_has_gone() {
     assert!(timeout(10 * PAUSE, waiting).await.is_err(), "the transaction does not wait");
     let prepared = |store: &Arc<dyn Replica>| store.reader().prepared().len();
     let default = cluster.replica(0, "default").await;
-    let released = async {
-        while prepared(&default) > 0 {
-            sleep(PAUSE).await;
-        }
-    };
-    within("`default` is released", released).await;
+    until("`default` is released", async || prepared(&default) == 0).await;
     assert_eq!(prepared(&lost.a), 1, "the other transaction has ended first");
     lost.abort().await;
     cluster.settled().await;
@@ -561,7 +541,7 @@ async fn nothing_stays_locked_for_a_client_that_has_gone() {
 
 /// The client's transaction waits for a lock in the store `a`. Meanwhile, the test deletes the
 /// store `b`, whose log decides the outcome.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_client_learns_that_a_store_was_deleted_during_its_transaction() {
     let cluster = Cluster::start_with(1, patient).await;
     cluster.create_both().await;
@@ -578,7 +558,7 @@ async fn a_client_learns_that_a_store_was_deleted_during_its_transaction() {
     cluster.settled().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn concurrent_transfers_keep_the_sum() {
     const CLIENTS: usize = 8;
@@ -681,7 +661,7 @@ async fn guard(root: &Client, store: &str) {
 }
 
 /// The stores have no replica on the node that coordinates the transaction.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_certificate_of_a_client_identifies_its_user_in_stores_on_other_nodes() {
     let office = Office::open();
     let (certificate, key) = office.issue("server");
@@ -716,7 +696,7 @@ async fn the_certificate_of_a_client_identifies_its_user_in_stores_on_other_node
 
 /// A member drops the gRPC servers of an unused store. A call that waits for a lock still uses
 /// them: it records its client there when it ends.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_console_knows_the_client_of_a_lease_whose_grant_has_waited() {
     const UNLOAD_AFTER: Duration = Duration::from_millis(10);
     let cluster = Cluster::start_with(1, |config| {

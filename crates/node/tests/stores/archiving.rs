@@ -21,15 +21,6 @@ async fn history(cluster: &Cluster) -> HistoryId {
     HistoryId(cluster.stores(0).archive_history().unwrap())
 }
 
-async fn until(what: &str, is_met: impl AsyncFn() -> bool) {
-    within(what, async {
-        while !is_met().await {
-            sleep(5 * PAUSE).await;
-        }
-    })
-    .await;
-}
-
 async fn open(directory: &Path, history: HistoryId) -> Option<Archive> {
     let bucket = conclave_bucket::open(directory.to_str().unwrap()).unwrap();
     Archive::open(bucket, history, Arc::new(MemoryEngine::default())).await.ok()
@@ -41,7 +32,7 @@ async fn last_revision(directory: &Path, history: HistoryId, group: GroupId) -> 
     Some(archive.restore(&cut).await.unwrap().revision())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_broken_bucket_stops_only_purges_and_then_gets_everything() {
     let root = tempfile::tempdir().unwrap();
     // The bucket is a link, so that it can break and return in one step.
@@ -102,7 +93,7 @@ async fn a_broken_bucket_stops_only_purges_and_then_gets_everything() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_forced_cluster_and_a_reinstall_get_their_own_histories() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_with(2, |config| archive_to(root.path(), config)).await;
@@ -119,7 +110,7 @@ async fn a_forced_cluster_and_a_reinstall_get_their_own_histories() {
     assert_ne!(history(&cluster).await, first);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn an_unloaded_store_gets_its_first_base_without_being_loaded() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_with(1, |config| {
@@ -149,7 +140,7 @@ fn archive_rarely_to(directory: &Path, config: &mut Config) {
     config.archive.as_mut().unwrap().interval = Duration::from_secs(86_400);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_demand_completes_the_archive_although_a_member_is_down() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_with(3, |config| archive_rarely_to(root.path(), config)).await;
@@ -161,7 +152,7 @@ async fn a_demand_completes_the_archive_although_a_member_is_down() {
         request.ids = ids.to_vec();
         let answer = client.upload(request).await.unwrap().into_inner();
         assert!(answer.has_archive);
-        answer.unconfirmed.into_iter().map(|of| (of.id, of.reason)).collect::<Vec<_>>()
+        answer.unconfirmed.into_iter().map(|store| (store.id, store.reason)).collect::<Vec<_>>()
     };
     assert_eq!(upload(&[99]).await, [(99, "the cluster has no such store".to_owned())]);
     for ids in [&[FIRST.0][..], &[]] {

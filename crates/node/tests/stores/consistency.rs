@@ -27,7 +27,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_member_that_lost_the_others_serves_only_what_it_can_promise() {
     let mut cluster = Cluster::start(3).await;
     let revision = put(&cluster.open(0, "default").await, "k", "v").await;
@@ -47,7 +47,7 @@ async fn a_member_that_lost_the_others_serves_only_what_it_can_promise() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_forwarded_read_keeps_its_level() {
     let cluster = Cluster::start(3).await;
     cluster.create(0, "t1").await;

@@ -32,7 +32,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_damaged_store_does_not_keep_the_survivor_of_a_lost_quorum_from_starting() {
     let mut cluster = Cluster::start(2).await;
     cluster.create(0, "a").await;
@@ -45,7 +45,7 @@ async fn a_damaged_store_does_not_keep_the_survivor_of_a_lost_quorum_from_starti
     assert!(cluster.stores(0).running("a").is_none());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_damaged_catalog_does_not_keep_the_survivor_of_a_lost_quorum_from_starting() {
     let mut cluster = Cluster::start(2).await;
     cluster.create(0, "a").await;
@@ -114,18 +114,13 @@ impl Cluster {
 
     async fn wait_until_rebuilt(&self, at: usize, group: GroupId) {
         let stores = self.stores(at);
-        let rebuilt = async {
-            loop {
-                let entry = stores.catalog().await.reader.store(group).unwrap();
-                let own = entry.voting().find(|replica| replica.place() == stores.place);
-                let is_new = own.is_some_and(|own| !entry.first_replicas().contains(own));
-                if is_new && stores.damage(group).is_none() {
-                    return;
-                }
-                sleep(PAUSE).await;
-            }
-        };
-        within("the replica is rebuilt", rebuilt).await;
+        until("the replica is rebuilt", async || {
+            let entry = stores.catalog().await.reader.store(group).unwrap();
+            let own = entry.voting().find(|replica| replica.place() == stores.place);
+            let is_new = own.is_some_and(|own| !entry.first_replicas().contains(own));
+            is_new && stores.damage(group).is_none()
+        })
+        .await;
         self.open(at, "a").await;
         assert_eq!(self.first_value(at).await.unwrap(), value());
     }
@@ -135,7 +130,7 @@ fn value() -> String {
     format!("needle{}", "-".repeat(20_000))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn damaged_replicas_are_rebuilt_on_three_nodes_and_fail_no_read() {
     for engine in Engine::ALL {
@@ -154,19 +149,15 @@ async fn damaged_replicas_are_rebuilt_on_three_nodes_and_fail_no_read() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_last_copy_stays_and_its_node_is_ready() {
     let (mut cluster, group) = Cluster::with_saved_key(1, Engine::Raft).await;
     let pointer = cluster.files(0, group).join("current");
     let intact = std::fs::read(&pointer).unwrap();
     std::fs::remove_file(&pointer).unwrap();
     cluster.start_all().await;
-    let ready = async {
-        while !NodeStores::is_ready(cluster.stores(0), Instant::now()) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the node is ready", ready).await;
+    until("the node is ready", async || NodeStores::is_ready(cluster.stores(0), Instant::now()))
+        .await;
     assert!(cluster.stores(0).damage(group).unwrap().contains("current is missing"));
 
     cluster.stop(0).await;

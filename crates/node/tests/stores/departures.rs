@@ -5,7 +5,7 @@ use super::*;
 impl Cluster {
     /// Adds a member that does not start. Its listener never answers.
     async fn add_silent(&self, learner: bool) -> (u64, TcpListener) {
-        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let silent = testbed::listen(0);
         let peer_urls = vec![format!("http://{}", silent.local_addr().unwrap())];
         let add = Change::Add(Add { peer_urls, learner });
         let id = self.open(0, "default").await.change_members(add).await.unwrap();
@@ -29,7 +29,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn learners_and_members_that_never_started_can_be_removed() {
     let cluster = Cluster::start(1).await;
     cluster.create(0, "a").await;
@@ -49,7 +49,7 @@ async fn learners_and_members_that_never_started_can_be_removed() {
 /// A newly elected leader does not know yet which members are running. In this test, one of three
 /// members is down. If the leader removed a running member, the cluster would lose its quorum
 /// forever.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_new_leader_keeps_a_running_member_while_another_one_is_lost() {
     let mut cluster = Cluster::start(3).await;
     let ids = [0, 1, 2].map(|at| cluster.stores(at).place.node);
@@ -57,26 +57,24 @@ async fn a_new_leader_keeps_a_running_member_while_another_one_is_lost() {
     let at = ids.iter().position(|id| *id == leader).unwrap();
     let (next, lost) = ((at + 1) % 3, (at + 2) % 3);
     let [old, new] = [cluster.open(at, "default").await, cluster.open(next, "default").await];
-    let named = async {
-        while new.members().iter().any(|member| member.name.is_empty()) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the members know each other", named).await;
+    until("the members know each other", async || {
+        !new.members().iter().any(|member| member.name.is_empty())
+    })
+    .await;
     cluster.stop(lost).await;
     within("a transfer", old.move_leader(ids[next])).await.unwrap();
     let removed = within("an answer", new.change_members(Change::Remove(leader))).await;
     assert_eq!(removed, Err(EtcdError::Unhealthy));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_is_down_can_leave_a_store_without_a_quorum() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_without_quorum(&[1]).await;
     cluster.lose(2).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_cannot_leave_a_store_keeps_its_place() {
     let mut cluster = Cluster::start(3).await;
     let group = cluster.create_without_quorum(&[0, 1]).await;
@@ -100,7 +98,7 @@ async fn a_member_that_cannot_leave_a_store_keeps_its_place() {
     cluster.remove(2).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_cluster_deletes_a_store_whose_only_replica_is_lost() {
     let mut cluster = Cluster::start(3).await;
     let mut request = NewStore::default();

@@ -1,11 +1,12 @@
 //! Tests requests that select a store by host name while a member starts.
 
 use conclave_api::etcdserverpb::kv_client::KvClient;
+use conclave_client::plain_channel;
 use tonic::transport::Endpoint;
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_starts_sends_no_request_for_a_store_to_default() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "t1").await;
@@ -18,7 +19,7 @@ async fn a_member_that_starts_sends_no_request_for_a_store_to_default() {
     let address = format!("http://{}", alone.client_addr());
     cluster.nodes[0] = Some(alone);
     let origin = "http://t1.stores.example:2379".parse().unwrap();
-    let channel = Endpoint::from_shared(address).unwrap().origin(origin).connect_lazy();
+    let channel = plain_channel(Endpoint::from_shared(address).unwrap().origin(origin));
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
     let put = tokio::spawn(async move {
         let mut kv = KvClient::new(channel);

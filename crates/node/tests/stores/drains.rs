@@ -36,23 +36,19 @@ impl Cluster {
     /// is in progress.
     async fn has_replicas(&self, node: u64) -> bool {
         let stores = self.stores(0).list().await.unwrap();
-        let mut replicas = stores.iter().flat_map(|of| of.replicas.iter().chain(&of.leaving));
+        let mut replicas =
+            stores.iter().flat_map(|store| store.replicas.iter().chain(&store.leaving));
         replicas.any(|replica| replica.node == node)
     }
 
     pub(super) async fn drain(&self, node: u64) {
         assert!(self.has_replicas(node).await);
         self.set_draining(node, true).await;
-        let empty = async {
-            while self.has_replicas(node).await {
-                sleep(PAUSE).await;
-            }
-        };
-        within("the node has no replicas", empty).await;
+        until("the node has no replicas", async || !self.has_replicas(node).await).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_drain_without_stores_keeps_the_way_back_to_older_versions() {
     let cluster = Cluster::start(1).await;
     let stores = cluster.stores(0);
@@ -64,7 +60,7 @@ async fn a_drain_without_stores_keeps_the_way_back_to_older_versions() {
     assert!(stores.node.features.promised_level() < Feature::Stores.level());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_drained_node_loses_its_replicas_and_no_write() {
     let mut cluster = Cluster::start(4).await;
     // Some clients are connected to the member that the test drains later. After the drain, their

@@ -2,8 +2,8 @@
 
 use conclave_backend::StoreChange;
 use conclave_client::{Client, Error, Keys, Revision, Watch};
+use conclave_platform::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::*;
@@ -21,7 +21,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_member_forwards_calls_and_streams_if_its_replica_does_not_serve() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "t1").await;
@@ -56,7 +56,7 @@ async fn a_member_forwards_calls_and_streams_if_its_replica_does_not_serve() {
     within("the last member with a replica answers", put).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_forwarded_watch_ends_when_the_forwarding_member_stops() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "t1").await;
@@ -71,7 +71,7 @@ async fn a_forwarded_watch_ends_when_the_forwarding_member_stops() {
     assert_eq!(answers.message().await.unwrap_err().message(), EtcdError::Stopped.text());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_failed_replica_does_not_get_all_forwarded_calls() {
     let cluster = Cluster::start(3).await;
     cluster.create(0, "t1").await;
@@ -101,7 +101,7 @@ async fn a_failed_replica_does_not_get_all_forwarded_calls() {
     assert!(is_denied, "{refused}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_with_an_old_catalog_leads_no_client_into_a_store_of_others() {
     let cluster = Cluster::start(3).await;
     for name in ["reused", "closed"] {
@@ -127,7 +127,7 @@ async fn a_member_with_an_old_catalog_leads_no_client_into_a_store_of_others() {
     assert_eq!(client.put("k").await.unwrap_err().code(), Code::PermissionDenied);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_forwarded_call_of_the_gateway_keeps_the_host_name_of_its_store() {
     let cluster = Cluster::start(2).await;
     let mut request = NewStore::default();

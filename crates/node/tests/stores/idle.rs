@@ -16,19 +16,17 @@ async fn start() -> Cluster {
 
 /// Waits until no member has the keys of the store in memory.
 async fn until_unloaded(backends: &[Arc<dyn Backend>]) {
-    let unloaded = async {
-        while backends.iter().any(|backend| backend.reader().is_loaded()) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the store is unloaded", unloaded).await;
+    until("the store is unloaded", async || {
+        !backends.iter().any(|backend| backend.reader().is_loaded())
+    })
+    .await;
 }
 
 async fn backends(cluster: &Cluster, name: &str) -> Vec<Arc<dyn Backend>> {
     join_all((0..3).map(|at| cluster.open(at, name))).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn an_unloaded_store_serves_restarts_and_is_deleted_like_any_other() {
     let mut cluster = start().await;
     cluster.create(0, "a").await;
@@ -55,7 +53,7 @@ async fn an_unloaded_store_serves_restarts_and_is_deleted_like_any_other() {
     assert!(cluster.open(0, "default").await.reader().is_loaded());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_lease_ends_in_time_although_its_store_is_unloaded_again_and_again() {
     let cluster = start().await;
     cluster.create(0, "a").await;
@@ -82,7 +80,7 @@ async fn a_lease_ends_in_time_although_its_store_is_unloaded_again_and_again() {
     assert!(granted.elapsed() >= ttl && unloaded > 1, "{unloaded} unloads in {ttl:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_console_knows_the_client_of_a_lease_in_an_idle_store() {
     let cluster = start().await;
     cluster.create(0, "a").await;

@@ -48,7 +48,7 @@ fn named(name: &str) -> NewStore {
     store
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_store_from_a_snapshot_has_the_same_revisions_on_all_members() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
@@ -73,19 +73,14 @@ async fn a_store_from_a_snapshot_has_the_same_revisions_on_all_members() {
         let hosted = cluster.stores(1).hosted.read();
         hosted[&GroupId(created.group)].group.membership.borrow().voters.len() == 3
     };
-    let complete = async {
-        while !has_all_votes() {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the store gets three replicas", complete).await;
+    until("the store gets three replicas", async || has_all_votes()).await;
     cluster.stop(1).await;
     assert_eq!(get(&cluster.open(0, "b").await, "k").await, Some("3".to_owned()));
     cluster.stores(0).delete("b").await.unwrap();
     assert!(cluster.stores(2).open("b").await.is_err(), "the store can be sealed");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_file_that_is_no_snapshot_leaves_no_store() {
     let cluster = Cluster::start(1).await;
     for (file, why) in [
@@ -113,7 +108,7 @@ async fn run_until_listed(
     within("the store is listed", listed).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_keeps_the_store_of_an_import_that_does_not_know_its_group_yet() {
     let cluster = Cluster::start(1).await;
     cluster.create(0, "a").await;
@@ -127,7 +122,7 @@ async fn a_member_keeps_the_store_of_an_import_that_does_not_know_its_group_yet(
     assert_eq!(get(&cluster.open(0, "b").await, "k").await.as_deref(), Some("1"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
     let cluster = Cluster::start(1).await;
     cluster.create(0, "a").await;
@@ -141,7 +136,7 @@ async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
     cluster.wait_until_destroyed(GroupId(group)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_old_store_serves_until_its_successor_is_complete_and_takes_over() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;

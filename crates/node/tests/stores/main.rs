@@ -21,13 +21,12 @@ mod plain_client;
 mod planned_work;
 mod purging;
 mod readiness;
-mod rush;
+mod restart_grace;
 mod sealing;
 mod trust;
 mod users;
 
 use std::{
-    net::TcpListener,
     path::Path,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
@@ -47,12 +46,14 @@ use conclave_kv::{
 };
 use conclave_multistore::{NodeStores, PAUSE};
 use conclave_node::Node;
+use conclave_platform::net::TcpListener;
 use conclave_storage::LogStore as _;
 use futures::future::join_all;
 use tempfile::TempDir;
+use testbed::{LIMIT, retry, until, within};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{Cluster, LIMIT, member_config, members_of, within};
+use crate::harness::{Cluster, member_config, members_of};
 
 /// Makes elections and logins fast.
 fn speed_up(config: &mut Config) {
@@ -98,17 +99,12 @@ impl Cluster {
 
     /// Returns a member's backend of a store, as soon as the member serves the store.
     async fn open(&self, at: usize, name: &str) -> Arc<dyn Backend> {
-        let opening = async {
-            loop {
-                match self.stores(at).open(name).await {
-                    Ok(store) => return store,
-                    // A new member may have no replicas yet.
-                    Err(StoreError::NotServed(_)) => sleep(PAUSE).await,
-                    Err(error) => panic!("{error}"),
-                }
-            }
-        };
-        within(name, opening).await
+        until(name, async || match self.stores(at).open(name).await {
+            // A new member may have no replicas yet.
+            Err(StoreError::NotServed(_)) => None,
+            outcome => Some(outcome.unwrap()),
+        })
+        .await
     }
 
     /// Adds a voting member, and starts it.
@@ -156,12 +152,7 @@ impl Cluster {
             let state = self.configs[at].data_dir.join(format!("state/group-{}", group.0));
             !state.exists() && !self.stores(at).node.storage.wal.groups().contains(&group)
         };
-        let gone = async {
-            while !(0..self.nodes.len()).all(is_gone) {
-                sleep(PAUSE).await;
-            }
-        };
-        within("all replicas are destroyed", gone).await;
+        until("all replicas are destroyed", async || (0..self.nodes.len()).all(is_gone)).await;
     }
 
     /// Stops a member, and then removes it.
@@ -174,28 +165,16 @@ impl Cluster {
     async fn remove_stopped(&self, id: u64) {
         let other = self.nodes.iter().position(Option::is_some).unwrap();
         let default = self.open(other, "default").await;
-        let removed = async {
-            while default.change_members(Change::Remove(id)).await.is_err() {
-                sleep(PAUSE).await;
-            }
-        };
-        within("the member is removed", removed).await;
+        retry("the member is removed", async || default.change_members(Change::Remove(id)).await)
+            .await;
     }
 
     /// Removes a member, and waits until it stops.
     async fn remove(&mut self, at: usize) {
         let node = self.nodes[at].take().unwrap();
         let id = node.stores().place.node;
-        let other = self.nodes.iter().position(Option::is_some).unwrap();
-        let default = self.open(other, "default").await;
-        let removed = async {
-            while let Err(error) = default.change_members(Change::Remove(id)).await {
-                tracing::info!(%error, "the member is not removed yet");
-                sleep(PAUSE).await;
-            }
-            node.halted().await
-        };
-        within("the member is removed", removed).await;
+        self.remove_stopped(id).await;
+        within("the member halts", node.halted()).await;
         node.shutdown().await;
     }
 }
@@ -211,31 +190,18 @@ async fn put(store: &Arc<dyn Backend>, key: &str, value: &str) -> i64 {
 
 /// Proposes a command until the store answers.
 async fn propose(store: &Arc<dyn Backend>, command: bytes::Bytes) -> Reply {
-    let writing = async {
-        loop {
-            if let Ok(reply) = store.propose(command.clone()).await {
-                return reply;
-            }
-            sleep(PAUSE).await;
-        }
-    };
-    Reply::decode(within("a write", writing).await).unwrap()
+    Reply::decode(retry("a write", async || store.propose(command.clone()).await).await).unwrap()
 }
 
 /// Returns the value of a key, after the store has applied all acknowledged writes.
 async fn get(store: &Arc<dyn Backend>, key: &str) -> Option<String> {
-    let barrier = async {
-        while store.read_barrier(Duration::ZERO).await.is_err() {
-            sleep(PAUSE).await;
-        }
-    };
-    within("a read barrier", barrier).await;
+    retry("a read barrier", async || store.read_barrier(Duration::ZERO).await).await;
     let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
     let found = store.reader().range(&request).unwrap().kvs.pop()?;
     Some(String::from_utf8(found.value.to_vec()).unwrap())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn every_member_serves_each_store_with_its_own_keys_revisions_and_leases() {
     let cluster = Cluster::start(3).await;
     for at in 0..3 {
@@ -265,7 +231,7 @@ async fn every_member_serves_each_store_with_its_own_keys_revisions_and_leases()
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_deleted_store_takes_no_write_even_at_a_member_that_still_serves_it() {
     let cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
@@ -300,7 +266,7 @@ async fn a_deleted_store_takes_no_write_even_at_a_member_that_still_serves_it() 
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn stores_and_their_data_survive_restarts() {
     let mut cluster = Cluster::start(3).await;
     for name in ["a", "b"] {
@@ -325,7 +291,7 @@ async fn stores_and_their_data_survive_restarts() {
 /// The stores must remove their replicas from a member before the member leaves the cluster.
 /// Otherwise, in a cluster of two, the stores would lose their quorum when the removed member
 /// stops.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn stores_follow_the_members_of_the_cluster() {
     let mut cluster = Cluster::start(2).await;
     cluster.create(0, "a").await;
@@ -340,7 +306,7 @@ async fn stores_follow_the_members_of_the_cluster() {
     cluster.create(2, "b").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_survivor_of_a_lost_quorum_keeps_its_stores() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
@@ -361,7 +327,7 @@ async fn the_survivor_of_a_lost_quorum_keeps_its_stores() {
     cluster.create(0, "b").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn purged_stores_leave_nothing_on_any_disk() {
     let cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
@@ -376,12 +342,7 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     let (group, version) = (store.group, store.version);
     let is_in_log =
         |at: usize| cluster.stores(at).node.storage.wal.groups().contains(&GroupId(group));
-    let logged = async {
-        while !(0..3).all(is_in_log) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("all logs have the store", logged).await;
+    until("all logs have the store", async || (0..3).all(is_in_log)).await;
     cluster.stores(0).change(Command::Purge { group, version }).await.unwrap();
     // A member marks the log as destroyed, but the test could miss this mark, so do not wait for
     // it. The member removes the mark after its next checkpoint of the catalog, which can follow
@@ -391,7 +352,7 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     put(&cluster.open(1, "b").await, "k", "1").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_damaged_store_does_not_affect_the_others() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
@@ -405,7 +366,7 @@ async fn a_damaged_store_does_not_affect_the_others() {
     assert_eq!(get(&cluster.open(0, "a").await, "k").await.unwrap(), "1", "it is rebuilt");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_store_has_three_replicas_and_moves_away_from_a_member_that_leaves() {
     let mut cluster = Cluster::start(4).await;
     cluster.create(0, "a").await;
@@ -422,7 +383,7 @@ async fn a_store_has_three_replicas_and_moves_away_from_a_member_that_leaves() {
     assert_eq!(get(&cluster.open(fourth, "a").await, "k").await, Some("1".to_owned()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_is_down_can_be_removed_and_its_replicas_too() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
@@ -433,7 +394,7 @@ async fn a_member_that_is_down_can_be_removed_and_its_replicas_too() {
     put(&cluster.open(0, "a").await, "k", "1").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_lost_its_disk_gets_new_replicas() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;

@@ -10,8 +10,6 @@ use conclave_api::etcdserverpb::{
 use conclave_config::{AutoCompaction, Backup};
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_metrics::StoreMetrics;
-use conclave_multistore::Saved;
-use conclave_runtime::utc;
 use tonic::transport::Endpoint;
 
 use super::*;
@@ -27,32 +25,25 @@ async fn file_in(directory: &Path, ending: &str) -> PathBuf {
         let mut files = std::fs::read_dir(directory).ok()?.map(|file| file.unwrap().path());
         files.find(|file| file.to_string_lossy().ends_with(ending))
     };
-    let found = async {
-        loop {
-            match find() {
-                Some(file) => return file,
-                None => sleep(PAUSE).await,
-            }
-        }
-    };
-    within("a file", found).await
+    until("a file", async || find()).await
 }
 
 async fn metrics_of(cluster: &Cluster, name: &str) -> StoreMetrics {
-    let named = cluster.stores(0).collect_metrics().await.named;
+    let named = cluster.stores(0).metrics().await.named;
     named.into_iter().find(|store| store.name == name).unwrap()
 }
 
 /// Calls etcd's method `Alarm` in a store.
 async fn alarm(cluster: &Cluster, store: &str, request: AlarmRequest) -> Vec<AlarmMember> {
     let address = cluster.node(0).client_addr();
-    let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await;
+    let channel =
+        conclave_client::plain_channel(Endpoint::from_shared(format!("http://{address}")).unwrap());
     let mut request = tonic::Request::new(request);
     request.metadata_mut().insert("conclave-store", store.parse().unwrap());
-    MaintenanceClient::new(channel.unwrap()).alarm(request).await.unwrap().into_inner().alarms
+    MaintenanceClient::new(channel).alarm(request).await.unwrap().into_inner().alarms
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_full_store_refuses_data_and_all_others_accept_it() {
     let cluster = Cluster::start_with(1, |config| {
         config.auto_compaction = Some(AutoCompaction::Periodic(Duration::from_millis(100)));
@@ -83,12 +74,7 @@ async fn a_full_store_refuses_data_and_all_others_accept_it() {
     assert_eq!((full.quota_bytes, full.alarms), (Some(64 << 10), 1));
     let other = metrics_of(&cluster, "b").await;
     assert_eq!((other.keys, other.alarms, other.is_leader), (1, 0, true));
-    let compacted = async {
-        while b.reader().compact_revision() < revision {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the history is compacted", compacted).await;
+    until("the history is compacted", async || b.reader().compact_revision() >= revision).await;
 
     assert_eq!(alarm(&cluster, "b", AlarmRequest::default()).await, []);
     let alarms = alarm(&cluster, "a", AlarmRequest::default()).await;
@@ -99,10 +85,11 @@ async fn a_full_store_refuses_data_and_all_others_accept_it() {
     assert_eq!(alarm(&cluster, "a", disarm).await, alarms);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn each_store_is_saved_and_an_unchanged_one_is_not_even_loaded() {
+    const SECOND: Duration = Duration::from_secs(1);
     let cluster = Cluster::start_with(1, |config| {
-        config.backup = Some(backup(config));
+        config.backup = Some(Backup { interval: 5 * SECOND, ..backup(config) });
         (config.snapshot_count, config.unload_after) = (1, Duration::from_millis(10));
     })
     .await;
@@ -115,27 +102,26 @@ async fn each_store_is_saved_and_an_unchanged_one_is_not_even_loaded() {
     SnapshotFile::open(&file_in(&directory, ".db").await, HashCheck::Required).unwrap();
     file_in(&stores, ".json").await;
 
-    let (mut last, count) = (Saved::default(), || std::fs::read_dir(&directory).unwrap().count());
-    let node = cluster.stores(0);
-    assert!(node.save_one(&settings, group, &mut last, utc::now()).await);
-    assert_eq!(count(), 2);
-    let unloaded = async {
-        while a.reader().is_loaded() {
-            sleep(PAUSE).await;
-        }
+    let files = || {
+        let names = std::fs::read_dir(&directory).unwrap().map(|file| file.unwrap().file_name());
+        std::collections::BTreeSet::from_iter(names)
     };
-    within("the store is unloaded", unloaded).await;
-    assert!(node.save_one(&settings, group, &mut last, utc::now()).await);
-    assert_eq!(metrics_of(&cluster, "a").await.keys, 1);
-    assert!(!a.reader().is_loaded() && count() == 2);
     put(&a, "k", "2").await;
-    assert!(node.save_one(&settings, group, &mut last, utc::now()).await);
-    assert_eq!(count(), 2, "the oldest file is deleted");
+    sleep(11 * SECOND).await;
+    let before = files();
+    for _ in 0..100 {
+        sleep(SECOND / 10).await;
+        assert!(!a.reader().is_loaded() && files() == before);
+    }
+    assert_eq!((metrics_of(&cluster, "a").await.keys, before.len()), (1, 2));
+    put(&a, "k", "3").await;
+    sleep(6 * SECOND).await;
+    assert!(files() != before && files().len() == 2, "a new file replaces the oldest one");
 }
 
 /// Right after its start, a member may have an old catalog. So it must catch up before it saves the
 /// list of stores.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_saves_its_list_of_stores_only_after_it_has_caught_up() {
     let mut cluster = Cluster::start(1).await;
     cluster.create(0, "a").await;
@@ -148,7 +134,7 @@ async fn a_member_saves_its_list_of_stores_only_after_it_has_caught_up() {
     assert!(list.contains(r#""name": "a""#), "{list}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_wrong_replica_of_a_store_is_replaced_while_its_member_runs() {
     let cluster = Cluster::start_with(3, |config| {
         config.corrupt_check_time = Some(Duration::from_millis(100));
@@ -191,17 +177,12 @@ async fn a_wrong_replica_of_a_store_is_replaced_while_its_member_runs() {
     put(&a, "other", "").await;
     // The member can destroy the replica only after the test has released the replica's data.
     drop(a);
-    let replaced = async {
-        while replica().is_none_or(|id| Some(id) == before) {
-            sleep(PAUSE).await;
-        }
-    };
-    within("the replica is replaced", replaced).await;
+    until("the replica is replaced", async || replica().is_some_and(|id| Some(id) != before)).await;
     assert_eq!(get(&cluster.open(wrong, "a").await, "k").await, Some("right".to_owned()));
     put(&cluster.open(wrong, "default").await, "k", "1").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_settings_of_a_store_override_the_flags_and_only_they_raise_the_level() {
     let cluster = Cluster::start_with(1, |config| {
         config.auto_compaction = Some(AutoCompaction::Periodic(Duration::from_millis(100)));

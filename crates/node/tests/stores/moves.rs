@@ -19,17 +19,12 @@ impl Cluster {
     /// Waits until all moves are done and `is_right` is true for every node.
     async fn wait_until_calm(&self, what: &str, is_right: impl Fn(&NodeState) -> bool) {
         let other = self.nodes.iter().position(Option::is_some).unwrap();
-        let calm = async {
-            loop {
-                let list = self.stores(other).list_nodes(None).await.unwrap();
-                let is_calm = |of: &NodeState| of.share.arriving == 0 && of.share.leaving == 0;
-                if list.nodes.iter().all(|of| is_calm(of) && is_right(of)) {
-                    return;
-                }
-                sleep(PAUSE).await;
-            }
-        };
-        within(what, calm).await;
+        until(what, async || {
+            let list = self.stores(other).nodes(None).await.unwrap();
+            let is_calm = |node: &NodeState| node.share.arriving == 0 && node.share.leaving == 0;
+            list.nodes.iter().all(|node| is_calm(node) && is_right(node))
+        })
+        .await;
     }
 
     async fn set_replicas(&self, name: &str, count: u32) -> Result<Store, StoreError> {
@@ -42,16 +37,11 @@ impl Cluster {
     /// cluster must have no other store in its catalog.
     async fn change_replicas(&self, name: &str, count: u32) {
         self.set_replicas(name, count).await.unwrap();
-        let changed = async {
-            loop {
-                let nodes = self.stores(0).list_nodes(None).await.unwrap().nodes;
-                if nodes.iter().map(|of| of.share.replicas).sum::<u32>() == count {
-                    return;
-                }
-                sleep(PAUSE).await;
-            }
-        };
-        within("the store has the new number of replicas", changed).await;
+        until("the store has the new number of replicas", async || {
+            let nodes = self.stores(0).nodes(None).await.unwrap().nodes;
+            nodes.iter().map(|node| node.share.replicas).sum::<u32>() == count
+        })
+        .await;
     }
 
     async fn check_data(&self, at: usize) {
@@ -63,7 +53,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_new_member_gets_replicas_and_each_member_leads_again_after_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_with_data().await;
@@ -72,7 +62,7 @@ async fn a_new_member_gets_replicas_and_each_member_leads_again_after_a_restart(
     let new = cluster.stores(3).place.node;
     let preview = async {
         loop {
-            let list = cluster.stores(1).list_nodes(None).await.unwrap();
+            let list = cluster.stores(1).nodes(None).await.unwrap();
             assert!(list.moves_are_stopped);
             if let Some(state) = list.nodes.iter().find(|state| state.node.id == new) {
                 return state.share;
@@ -83,14 +73,14 @@ async fn a_new_member_gets_replicas_and_each_member_leads_again_after_a_restart(
     let preview = within("the catalog lists the new member", preview).await;
     assert!(preview.replicas == 0 && preview.arriving >= 2, "{preview:?}");
     cluster.stores(0).stop_moves(false).await.unwrap();
-    cluster.wait_until_calm("each member leads one store", |of| of.leads == Some(1)).await;
+    cluster.wait_until_calm("each member leads one store", |node| node.leads == Some(1)).await;
     cluster.check_data(3).await;
     cluster.stop(0).await;
     cluster.start_all().await;
-    cluster.wait_until_calm("the leaders have returned", |of| of.leads == Some(1)).await;
+    cluster.wait_until_calm("the leaders have returned", |node| node.leads == Some(1)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn an_operator_can_change_the_number_of_replicas_of_a_store() {
     let cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
@@ -107,7 +97,7 @@ async fn an_operator_can_change_the_number_of_replicas_of_a_store() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_store_with_five_replicas_tolerates_the_failure_of_two() {
     let mut cluster = Cluster::start(5).await;
     cluster.create(0, "a").await;
@@ -131,7 +121,7 @@ async fn a_store_with_five_replicas_tolerates_the_failure_of_two() {
     within("the other three replicas serve the store", put).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_store_stays_available_while_its_only_replica_moves() {
     let mut cluster = Cluster::start(3).await;
     let mut request = NewStore::default();
@@ -155,7 +145,7 @@ async fn a_store_stays_available_while_its_only_replica_moves() {
     within("the store is deleted", cluster.stores(other).delete("a")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn leaving_replicas_get_calls_while_the_replica_that_stays_is_down() {
     let mut cluster = Cluster::start(4).await;
     cluster.create(0, "a").await;
@@ -171,22 +161,23 @@ async fn leaving_replicas_get_calls_while_the_replica_that_stays_is_down() {
     cluster.plain_client(other, "a").put("k").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn the_replicas_of_a_lost_member_are_replaced_until_it_returns() {
     let repair_after = Some(Duration::from_secs(1));
     let mut cluster = Cluster::start_with(4, |config| config.repair_after = repair_after).await;
     cluster.create_with_data().await;
     let gone = cluster.stores(3).place.node;
     cluster.stop(3).await;
-    let is_empty = |of: &NodeState| of.node.id != gone || (of.node.lost && of.share.replicas == 0);
+    let is_empty =
+        |node: &NodeState| node.node.id != gone || (node.node.lost && node.share.replicas == 0);
     cluster.wait_until_calm("the other members have all replicas", is_empty).await;
     cluster.start_all().await;
-    let has_share = |of: &NodeState| !of.node.lost && of.share.replicas >= 2;
+    let has_share = |node: &NodeState| !node.node.lost && node.share.replicas >= 2;
     cluster.wait_until_calm("the member has its share again", has_share).await;
     cluster.check_data(3).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn replicas_move_until_each_store_is_in_three_zones() {
     let cluster = Cluster::start(4).await;
     cluster.create_with_data().await;
@@ -196,7 +187,7 @@ async fn replicas_move_until_each_store_is_in_three_zones() {
         cluster.stores(0).set_node(cluster.stores(at).place.node, change).await.unwrap();
     }
     // The two nodes in the east share the four stores. Each other node needs all of them.
-    let is_right = |of: &NodeState| of.node.zone == "east" || of.share.replicas == 4;
+    let is_right = |node: &NodeState| node.node.zone == "east" || node.share.replicas == 4;
     cluster.wait_until_calm("each zone has each store", is_right).await;
     cluster.check_data(0).await;
 }

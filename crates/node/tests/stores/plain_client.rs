@@ -5,6 +5,7 @@ use conclave_api::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, auth_client::AuthClient, kv_client::KvClient,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
+use conclave_client::plain_channel;
 use futures::{StreamExt as _, stream};
 use tonic::{Request, Status, Streaming, transport::Channel};
 
@@ -20,14 +21,21 @@ pub(super) struct PlainClient {
 impl Cluster {
     pub(super) fn plain_client(&self, at: usize, store: &str) -> PlainClient {
         let address = self.node(at).client_addr();
-        let channel = Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy();
+        let channel = plain_channel(Channel::from_shared(format!("http://{address}")).unwrap());
         let client = PlainClient { channel, metadata: Vec::new() };
         client.with("conclave-store", store).with("hasleader", "true")
     }
 
     /// The index of a member that has no replica of this store.
     pub(super) async fn without_replica(&self, name: &str) -> usize {
-        let entry = self.stores(0).catalog_barrier().await.unwrap().reader.named(name).unwrap();
+        let entry = self
+            .stores(0)
+            .list()
+            .await
+            .unwrap()
+            .into_iter()
+            .find(|store| store.name == name)
+            .unwrap();
         (0..self.nodes.len()).find(|at| !self.stores(*at).has_replica(&entry)).unwrap()
     }
 }

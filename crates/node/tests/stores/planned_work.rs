@@ -48,7 +48,7 @@ async fn use_store(clients: Vec<PlainClient>, stop: Arc<AtomicBool>) {
                 written.unwrap();
                 revision += 1;
             }
-            sleep(Duration::from_millis(5)).await;
+            sleep(Duration::from_millis(50)).await;
         }
         last.send_replace(revision + 1);
         assert_eq!(clients[0].put("k").await.unwrap(), revision + 1);
@@ -56,7 +56,7 @@ async fn use_store(clients: Vec<PlainClient>, stop: Arc<AtomicBool>) {
     futures::join!(watches, writes);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn drains_fail_no_write_and_end_no_watch() {
     let cluster = Cluster::start_with(4, |config| config.election_timeout *= 2).await;
@@ -86,7 +86,7 @@ async fn drains_fail_no_write_and_end_no_watch() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_wait_for_a_lock_and_an_idle_watch_continue_after_a_move() {
     let cluster = Cluster::start(2).await;
     let mut request = NewStore::default();
@@ -134,7 +134,7 @@ async fn assert_go_client_retries(client: PlainClient) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_first_member_after_a_restart_of_all_ends_no_watch() {
     let mut cluster = Cluster::start(2).await;
     cluster.stop(0).await;
@@ -161,7 +161,7 @@ async fn first_put(client: &PlainClient) -> Result<i64, Status> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_needs_a_snapshot_fails_no_write() {
     let short_logs = |config: &mut Config| {
         (config.snapshot_count, config.snapshot_catchup_entries) = (20, 2);
@@ -182,7 +182,7 @@ async fn a_member_that_needs_a_snapshot_fails_no_write() {
     assert!(cluster.open(2, "default").await.metrics().snapshots.begun > 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_new_voter_serves_its_first_calls() {
     let mut cluster = Cluster::start(1).await;
     cluster.create(0, "a").await;

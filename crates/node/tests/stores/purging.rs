@@ -41,12 +41,10 @@ impl Cluster {
 
     /// Waits until the catalog of the first member no longer lists a store that it has listed.
     async fn wait_until_removed(&self, group: GroupId) {
-        let removed = async {
-            while self.stores(0).catalog().await.reader.store(group).is_some() {
-                sleep(PAUSE).await;
-            }
-        };
-        within("the incomplete store is removed", removed).await;
+        until("the incomplete store is removed", async || {
+            self.stores(0).catalog().await.reader.store(group).is_none()
+        })
+        .await;
     }
 
     async fn names(&self) -> Vec<String> {
@@ -54,7 +52,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn an_incomplete_store_can_only_be_purged_by_its_id() {
     let cluster = Cluster::start(1).await;
     let stores = cluster.stores(0);
@@ -82,7 +80,7 @@ async fn an_incomplete_store_can_only_be_purged_by_its_id() {
     assert_eq!(get(&cluster.open(0, "a").await, "k").await.as_deref(), Some("1"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "deleted").await;
@@ -105,7 +103,7 @@ async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
 }
 
 /// The command that adds the store can take effect after the import has failed with a timeout.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_removes_an_incomplete_store_that_appears_after_its_import_has_failed() {
     let cluster = Cluster::start(1).await;
     cluster.create(0, "active").await;
@@ -116,7 +114,7 @@ async fn a_member_removes_an_incomplete_store_that_appears_after_its_import_has_
     assert_eq!(cluster.names().await, ["active"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_removes_a_failed_import_when_the_catalog_has_a_quorum_again() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "active").await;
@@ -133,7 +131,7 @@ async fn a_member_removes_a_failed_import_when_the_catalog_has_a_quorum_again() 
 
 /// An import also fails if its store becomes active but the catalog does not confirm this in time.
 /// Clients may then use the store, and an operator may delete it.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_failed_import_removes_only_a_store_that_has_never_been_active() {
     let cluster = Cluster::start(1).await;
     let stores = cluster.stores(0);
@@ -146,7 +144,7 @@ async fn a_failed_import_removes_only_a_store_that_has_never_been_active() {
     assert_eq!(cluster.names().await, ["deleted"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn silent_stores_keep_their_data_and_do_not_hold_up_the_leader_of_the_catalog() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "active").await;

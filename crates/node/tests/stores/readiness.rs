@@ -3,10 +3,8 @@
 use conclave_catalog::CATALOG;
 use conclave_membership::Departures as _;
 use conclave_multistore::PATIENCE;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
+use conclave_platform::net::TcpStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
@@ -14,25 +12,20 @@ impl Cluster {
     /// Waits until `/readyz` answers 200.
     pub(super) async fn wait_until_ready(&self, at: usize) {
         let address = self.node(at).client_addr();
-        let ready = async {
-            loop {
-                let mut http = TcpStream::connect(address).await.unwrap();
-                http.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
-                let mut answer = String::new();
-                http.read_to_string(&mut answer).await.unwrap();
-                if answer.contains(" 200 ") {
-                    return;
-                }
-                sleep(PAUSE).await;
-            }
-        };
-        within("the member is ready", ready).await;
+        until("the member is ready", async || {
+            let mut http = TcpStream::connect(address).await.unwrap();
+            http.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
+            let mut answer = String::new();
+            http.read_to_string(&mut answer).await.unwrap();
+            answer.contains(" 200 ")
+        })
+        .await;
     }
 }
 
 /// If a member does not know the DNS domain of the stores, it refuses many requests, even requests
 /// to the store `default`.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_does_not_know_the_domain_never_becomes_ready() {
     let mut cluster = Cluster::start(1).await;
     cluster.create(0, "a").await;
@@ -49,7 +42,7 @@ async fn a_member_that_does_not_know_the_domain_never_becomes_ready() {
     assert_eq!(prepared, Err(EtcdError::Timeout));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_without_data_is_ready_after_it_has_all_its_replicas() {
     let mut cluster = Cluster::start(3).await;
     let names: Vec<String> = (0..20).map(|nth| format!("s{nth}")).collect();
@@ -73,7 +66,7 @@ async fn a_member_without_data_is_ready_after_it_has_all_its_replicas() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_is_ready_while_another_member_imports_a_store() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;

@@ -6,7 +6,7 @@ use conclave_client::Error;
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_without_a_replica_seals_a_deleted_store() {
     let cluster = Cluster::start(4).await;
     cluster.create(0, "a").await;
@@ -26,7 +26,7 @@ async fn a_member_without_a_replica_seals_a_deleted_store() {
     assert!(hosted.group.reader.is_sealed());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_error_says_that_a_store_without_a_leader_is_deleted_or_restored() {
     let mut cluster = Cluster::start(3).await;
     let mut request = NewStore::default();

@@ -4,14 +4,14 @@ use conclave_kv::feature::Feature;
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn the_first_store_can_be_created_while_users_are_required() {
     let cluster = Cluster::start(1).await;
     cluster.plain_client(0, "default").require_users().await;
     cluster.create(0, "a").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_deleted_store_with_users_takes_no_write_at_a_member_with_an_old_catalog() {
     let cluster = Cluster::start(3).await;
     cluster.create(0, "a").await;
@@ -26,7 +26,7 @@ async fn a_deleted_store_with_users_takes_no_write_at_a_member_with_an_old_catal
     cluster.plain_client(0, "a").log_in().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_token_is_valid_at_every_member_and_only_in_its_store() {
     let mut cluster = Cluster::start(3).await;
     let mut tokens = Vec::new();
@@ -47,7 +47,7 @@ async fn a_token_is_valid_at_every_member_and_only_in_its_store() {
     assert_eq!(refused.unwrap_err().message(), EtcdError::InvalidAuthToken.text());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_member_that_has_missed_auth_enable_opens_no_watch() {
     let mut cluster = Cluster::start(3).await;
     cluster.stores(0).node.features.require(Feature::Users).await.unwrap();

@@ -27,6 +27,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use conclave_config::{Config, url::Url};
+use conclave_platform::{net::TcpStream, task::spawn_in_on};
 use conclave_runtime::{refusals::Refusals, thread::Thread};
 use conclave_tls::{
     Client, ClientSettings, Failure, HANDSHAKE_LIMIT, Issuers, KeyPair, Server, ServerSettings,
@@ -37,7 +38,6 @@ use socket2::SockRef;
 use thiserror::Error;
 #[cfg(unix)]
 use tokio::net::UnixStream;
-use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -183,16 +183,11 @@ impl Peering {
     /// Opens a connection to `host:port`. Fails if the connection is not open within
     /// [`CONNECT_LIMIT`].
     async fn connect(&self, address: &str) -> io::Result<TcpStream> {
-        let connecting = async {
-            match self.local {
-                Some(local) => connect_from(local, address).await,
-                None => TcpStream::connect(address).await,
-            }
-        };
+        let connecting = TcpStream::connect_from(self.local, address);
         let stream = timeout(CONNECT_LIMIT, connecting).await.map_err(|_| {
             io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {CONNECT_LIMIT:?}"))
         })??;
-        Plain::prepare(&stream)?;
+        stream.set_options(Plain::prepare)?;
         Ok(stream)
     }
 
@@ -215,31 +210,27 @@ impl Peering {
         let (client, handshakes) = self.dialing_side()?;
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let (client, stream) = (Arc::clone(client), self.connect(address).await?.into_std()?);
-        let handshake = async move { client.connect(TcpStream::from_std(stream)?, &host).await };
+        let (client, stream) = (Arc::clone(client), self.connect(address).await?.detach()?);
+        let handshake = async move { client.connect(stream.attach()?, &host).await };
         let mut stream = run_handshake(handshakes, handshake).await?;
         register(stream.get_mut().0)?;
         Ok(Box::new(stream))
     }
 
-    async fn admit(&self, connection: TcpStream) -> io::Result<Box<dyn Stream>> {
+    async fn admit(&self, mut connection: TcpStream) -> io::Result<Box<dyn Stream>> {
         let from = connection.peer_addr()?;
         let accepts = self.listeners.at(connection.local_addr()?);
         let Some((server, handshakes)) = self.listening_side(accepts) else {
-            return Plain.accept(connection).await;
+            return Plain.accept_on_platform(connection).await;
         };
-        let mut first = [0];
-        if connection.peek(&mut first).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+        let first = connection.first_byte().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        if !self.uses_tls(accepts, first, Some(from))? {
+            return Plain.accept_on_platform(connection).await;
         }
-        if !self.uses_tls(accepts, first[0], Some(from))? {
-            return Plain.accept(connection).await;
-        }
-        Plain::prepare(&connection)?;
-        let (server, connection) = (Arc::clone(server), connection.into_std()?);
+        connection.set_options(Plain::prepare)?;
+        let (server, connection) = (Arc::clone(server), connection.detach()?);
         let tenants = self.tenants.current();
-        let handshake =
-            async move { server.accept_except(TcpStream::from_std(connection)?, tenants).await };
+        let handshake = async move { server.accept_except(connection.attach()?, tenants).await };
         let shaken = run_handshake(handshakes, handshake).await;
         let mut stream = shaken.map_err(|failure| self.failed(failure, Some(from)))?;
         register(stream.get_mut().0)?;
@@ -282,7 +273,7 @@ async fn run_handshake<T: Send + 'static>(
     handshake: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
     let mut task = JoinSet::new();
-    task.spawn_on(handshake, thread.runtime());
+    spawn_in_on(&mut task, thread.runtime(), handshake);
     match task.join_next().await {
         Some(Ok(outcome)) => outcome,
         // The task was cancelled, because the node is stopping.
@@ -292,25 +283,12 @@ async fn run_handshake<T: Send + 'static>(
 
 /// Moves a connection from the handshake thread's runtime to the current runtime.
 fn register(stream: &mut TcpStream) -> io::Result<()> {
+    let TcpStream::System(stream) = stream else { return Ok(()) };
     // A TCP stream cannot leave the runtime that created it. So duplicate its file descriptor, and
     // create a new stream in the current runtime.
     let same = SockRef::from(&*stream).try_clone()?;
-    *stream = TcpStream::from_std(same.into())?;
+    *stream = tokio::net::TcpStream::from_std(same.into())?;
     Ok(())
-}
-
-/// Connects to `address` from the local address `local`.
-async fn connect_from(local: IpAddr, address: &str) -> io::Result<TcpStream> {
-    let mut outcome = Err(io::ErrorKind::AddrNotAvailable.into());
-    for place in lookup_host(address).await?.filter(|place| place.is_ipv4() == local.is_ipv4()) {
-        let socket = if local.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.bind(SocketAddr::new(local, 0))?;
-        outcome = socket.connect(place).await;
-        if outcome.is_ok() {
-            break;
-        }
-    }
-    outcome
 }
 
 impl Connector for Peering {
@@ -329,7 +307,11 @@ impl Connector for Peering {
 }
 
 impl Acceptor for Peering {
-    fn accept(&self, connection: TcpStream) -> StreamFuture<'_> {
+    fn accept(&self, connection: tokio::net::TcpStream) -> StreamFuture<'_> {
+        self.accept_on_platform(TcpStream::System(connection))
+    }
+
+    fn accept_on_platform(&self, connection: TcpStream) -> StreamFuture<'_> {
         Box::pin(self.admit(connection))
     }
 

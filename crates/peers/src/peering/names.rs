@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use conclave_platform::{net::resolve, task::spawn};
 use conclave_tls::Certificate;
 use parking_lot::Mutex;
-use tokio::net::lookup_host;
 
 use crate::dns;
 
@@ -55,7 +55,7 @@ impl Origins {
             return Ok(());
         }
         let (this, hosts) = (self.clone(), place.1.clone());
-        let looked_up = tokio::spawn(async move {
+        let looked_up = spawn(async move {
             let leads_here = resolve_to(&place.1, from).await;
             let mut known = this.0.lock();
             if leads_here && known.len() < KNOWN_MAX {
@@ -73,8 +73,8 @@ impl Origins {
 /// Whether one of these host names belongs to the address `from`.
 async fn resolve_to(hosts: &[String], from: IpAddr) -> bool {
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
-        let found = lookup_host((host.as_str(), 0)).await;
-        if found.is_ok_and(|mut found| found.any(|at| at.ip().to_canonical() == from)) {
+        let found = resolve(host).await;
+        if found.is_ok_and(|found| found.iter().any(|ip| ip.to_canonical() == from)) {
             return true;
         }
     }

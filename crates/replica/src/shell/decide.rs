@@ -41,6 +41,7 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
     let mut ends = Vec::new();
     // Groups to check for waiting reads. A group is added when a read barrier is requested for it.
     let mut reading: BTreeSet<GroupId> = BTreeSet::new();
+    let mut reads_ticked = clock::now();
     let mut proposals = Proposals::default();
     let mut effects = Vec::new();
     let mut out = Outgoing::default();
@@ -63,7 +64,7 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
             continue;
         }
         let mut wait = host.next_deadline().map(|at| at.since(clock::now()));
-        reading.retain(|group| groups.get(*group).is_some_and(|of| of.gate.is_waiting()));
+        reading.retain(|group| groups.get(*group).is_some_and(|known| known.gate.is_waiting()));
         if !reading.is_empty() {
             wait = Some(wait.map_or(READS_EVERY, |wait| wait.min(READS_EVERY)));
         }
@@ -73,6 +74,13 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
         // Read the clock only after the inputs have arrived. A time that was read earlier could
         // make an expired lease or timeout look valid.
         let now = clock::now();
+        // Without a leader, a barrier fails at once. If its request caused the retry of another
+        // barrier, the two would keep this thread busy until the end of the election.
+        let is_barrier =
+            |input: &_| matches!(input, ShellInput::Host(HostInput::ReadBarrier { .. }));
+        let ticks_reads = inputs.is_empty()
+            || !inputs.iter().all(is_barrier)
+            || now.since(reads_ticked) >= READS_EVERY;
         for input in inputs.drain(..) {
             match input {
                 ShellInput::Host(HostInput::Propose { group, batch }) => {
@@ -133,7 +141,10 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
         if host.next_deadline().is_some_and(|at| at <= now) {
             host.step(now, HostInput::Tick);
         }
-        reading.iter().filter_map(|group| groups.get(*group)).for_each(|of| of.gate.tick(now));
+        if ticks_reads {
+            reads_ticked = now;
+            reading.iter().filter_map(|id| groups.get(*id)).for_each(|group| group.gate.tick(now));
+        }
         host.drain(&mut effects);
         shared.applies_awaited.store(host.awaits_applied(), Ordering::Relaxed);
         *shared.counters.lock() = host.counters();
@@ -207,8 +218,8 @@ fn dispatch(
                 out.logs.push(LogJob::Install { group, mark, meta })
             }
             HostEffect::Apply { group, entries } => {
-                if let (Some(of), Some(last)) = (groups.get(group), entries.last()) {
-                    of.commits(last.slot);
+                if let (Some(known), Some(last)) = (groups.get(group), entries.last()) {
+                    known.commits(last.slot);
                 }
                 if let Some(observer) = &shared.observer {
                     observer.chosen(group, &entries);
@@ -232,34 +243,34 @@ fn dispatch(
             HostEffect::Failed { id, why } => shared.waiters.fail(id, why),
             HostEffect::ChangeRefused { id, why } => shared.waiters.refuse(id, why),
             HostEffect::ReadReady { group, id, at } => {
-                if let Some(of) = groups.get(group) {
-                    of.gate.confirmed(id, at);
+                if let Some(known) = groups.get(group) {
+                    known.gate.confirmed(id, at);
                 }
             }
             HostEffect::ReadFailed { group, id, why } => {
-                if let Some(of) = groups.get(group) {
-                    of.gate.failed(id, why);
+                if let Some(known) = groups.get(group) {
+                    known.gate.failed(id, why);
                 }
             }
             HostEffect::Role { group, ballot, leader, serving } => {
-                if let Some(of) = groups.get(group) {
-                    of.publish_role(Role { ballot, leader, serving });
+                if let Some(known) = groups.get(group) {
+                    known.publish_role(Role { ballot, leader, serving });
                 }
             }
             HostEffect::Membership { group, config, committed } => {
-                if let Some(of) = groups.get(group) {
-                    if committed && of.is_removed_by(&config) {
+                if let Some(known) = groups.get(group) {
+                    if committed && known.is_removed_by(&config) {
                         out.applies.push((group, ApplyJob::Released));
                     }
-                    *of.newest_membership.lock() = config;
+                    *known.newest_membership.lock() = config;
                 }
             }
             HostEffect::Halt { group, why } => match groups.get(group) {
-                Some(of) if of.is_isolated => {
+                Some(known) if known.is_isolated => {
                     let is_panic = why == PANICKED;
                     let why =
                         if is_panic { GroupEnd::Panicked("core") } else { GroupEnd::Broken(why) };
-                    shared.end(of, why);
+                    shared.end(known, why);
                 }
                 _ => {
                     shared.halt(Fatal::Broken { group, why });

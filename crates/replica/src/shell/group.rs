@@ -35,6 +35,8 @@ pub(super) struct Group {
     pub(super) window: Window,
     /// Whether a checkpoint can become due without new work.
     pub(super) is_watched: AtomicBool,
+    /// False while the state machine has unloaded its data.
+    pub(super) is_loaded: Option<Arc<AtomicBool>>,
     replica: ReplicaId,
     /// The reads that wait for a barrier, and the last applied slot.
     pub(super) gate: Arc<ReadGate>,
@@ -70,6 +72,7 @@ impl Group {
             account,
             window,
             is_watched: AtomicBool::new(true),
+            is_loaded: setup.machine.loaded_flag(),
             replica: setup.core.replica(),
             gate,
             role: watch::Sender::new(Role::default()),

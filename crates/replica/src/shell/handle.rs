@@ -11,6 +11,7 @@ use conclave_consensus::{
     Ballot, GroupId, Membership, MembershipChange, NodeId, Proposal, ProposalId, ReplicaId, Slot,
     Status, Time,
 };
+use conclave_platform::task::spawn;
 use tokio::sync::{oneshot, watch};
 
 use super::{
@@ -119,10 +120,10 @@ impl Handle {
 
     /// Counts a proposal of a group until the returned guard is dropped.
     fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, Others) {
-        let count = |of: &Arc<Group>| {
+        let count = |group: &Arc<Group>| {
             // The group itself holds one reference.
-            let count = Arc::strong_count(&of.proposals) - 1;
-            (Some(Arc::clone(&of.proposals)), Others { count, leaves_room: of.is_isolated })
+            let count = Arc::strong_count(&group.proposals) - 1;
+            (Some(Arc::clone(&group.proposals)), Others { count, leaves_room: group.is_isolated })
         };
         let counted =
             if self.shared.has_one_group() { None } else { self.shared.groups.read(group, count) };
@@ -204,7 +205,7 @@ impl Handle {
     /// notified of changes, and has the latest value. `None` for an unknown group.
     #[must_use]
     pub fn membership(&self, group: GroupId) -> Option<watch::Receiver<Membership>> {
-        self.shared.groups.read(group, |of| of.membership())
+        self.shared.groups.read(group, |known| known.membership())
     }
 
     /// Waits until this node's state contains every write that was acknowledged before the call. If
@@ -229,7 +230,7 @@ impl Handle {
         group: GroupId,
         age: Duration,
     ) -> Result<(), BarrierError> {
-        let entered = self.shared.groups.read(group, |of| of.gate.enter(age, clock::now()));
+        let entered = self.shared.groups.read(group, |known| known.gate.enter(age, clock::now()));
         let Some(WaitingRead { turn, baton }) = entered.ok_or(BarrierError::NoGroup)?? else {
             return Ok(());
         };
@@ -244,7 +245,7 @@ impl Handle {
     /// yet.
     #[must_use]
     pub fn state_age(&self, group: GroupId) -> Option<Duration> {
-        self.shared.groups.read(group, |of| of.gate.age(clock::now())).flatten()
+        self.shared.groups.read(group, |known| known.gate.age(clock::now())).flatten()
     }
 
     /// Sends a request to another node's service. Returns `None` if there will be no answer. The
@@ -300,21 +301,21 @@ impl Handle {
     /// the latest value. `None` for an unknown group.
     #[must_use]
     pub fn role(&self, group: GroupId) -> Option<watch::Receiver<Role>> {
-        self.shared.groups.read(group, |of| of.role())
+        self.shared.groups.read(group, |known| known.role())
     }
 
     /// The time at which this node last learned of a new leader. `None` if it has never known a
     /// leader.
     #[must_use]
     pub fn led_since(&self, group: GroupId) -> Option<Time> {
-        self.shared.groups.read(group, |of| of.led_since())?
+        self.shared.groups.read(group, |known| known.led_since())?
     }
 
     /// The membership that the engine uses now. It might not be committed yet. `None` for an
     /// unknown group.
     #[must_use]
     pub fn newest_membership(&self, group: GroupId) -> Option<Membership> {
-        self.shared.groups.read(group, |of| of.newest_membership.lock().clone())
+        self.shared.groups.read(group, |known| known.newest_membership.lock().clone())
     }
 
     /// The old name of [`newest_membership`](Self::newest_membership).
@@ -327,7 +328,7 @@ impl Handle {
     /// The last slot that is applied on this node.
     #[must_use]
     pub fn applied(&self, group: GroupId) -> Slot {
-        self.shared.groups.read(group, |of| of.gate.applied_slot()).unwrap_or_default()
+        self.shared.groups.read(group, |known| known.gate.applied_slot()).unwrap_or_default()
     }
 
     /// The status of the engine. `None` for an unknown group or a stopped shell.
@@ -346,7 +347,7 @@ impl Handle {
     /// The last slot that is known to be chosen and was passed to the apply thread.
     #[must_use]
     pub fn committed(&self, group: GroupId) -> Slot {
-        self.shared.groups.read(group, |of| of.committed()).unwrap_or_default()
+        self.shared.groups.read(group, |known| known.committed()).unwrap_or_default()
     }
 
     /// The number of unanswered proposals of this node's clients.
@@ -378,7 +379,7 @@ impl Handle {
 /// barrier also serves these reads.
 fn pass_on(baton: Option<Baton>) {
     if let Some(baton) = baton {
-        tokio::spawn(async move {
+        spawn(async move {
             tokio::task::yield_now().await;
             drop(baton);
         });

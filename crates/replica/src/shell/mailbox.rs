@@ -3,7 +3,8 @@
 
 use std::{pin::Pin, time::Duration};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use conclave_platform::thread::Condvar;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Notify,
     time::{Instant, Sleep, sleep},
@@ -300,19 +301,19 @@ mod tests {
         assert!(turns <= 3, "{turns} turns");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_task_wakes_for_an_item_a_timeout_and_the_close() {
         let mailbox = std::sync::Arc::new(Mailbox::<u32, Notify>::new(8));
         let sender = std::sync::Arc::clone(&mailbox);
         let mut taken = Vec::new();
-        let sending = std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(5));
+        let sending = tokio::spawn(async move {
+            sleep(Duration::from_millis(5)).await;
             sender.push(1);
         });
         let alarm = &mut Alarm::new();
         assert!(mailbox.take(alarm, None, &mut taken).await);
         assert_eq!(std::mem::take(&mut taken), [1]);
-        sending.join().unwrap();
+        sending.await.unwrap();
         assert!(mailbox.take(alarm, Some(Duration::from_millis(1)), &mut taken).await);
         assert!(taken.is_empty());
         mailbox.push(2);

@@ -10,7 +10,8 @@ use std::{
 
 use conclave_consensus::{GroupId, Time};
 use conclave_fair::Resource;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use conclave_platform::thread::Condvar;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{clock, group::Group};
 use crate::{Length, Schedule, Turn, groups::Groups};
@@ -58,7 +59,7 @@ impl<S, J> Pool<S, J> {
         let (schedule, members) = (Schedule::new(threads), Groups::default());
         Self {
             inner: Mutex::new(Inner { schedule, members, sleeping: Vec::new(), is_waking: false }),
-            bells: (0..threads).map(|_| Condvar::new()).collect(),
+            bells: (0..threads).map(|_| Condvar::default()).collect(),
             is_closed: AtomicBool::new(false),
             resource,
         }
@@ -166,7 +167,7 @@ impl<S, J> Pool<S, J> {
                 return turn;
             }
             inner.sleeping.push(thread);
-            // The condition variables of `parking_lot` have no spurious wake-ups.
+            // This condition variable has no spurious wake-ups.
             self.bells[thread].wait(inner);
             inner.is_waking = false;
         }

@@ -1,7 +1,11 @@
 //! Starts the threads of a shell, and stops them.
 
-use std::{sync::Arc, thread::JoinHandle};
+use std::sync::Arc;
 
+use conclave_platform::{
+    task::spawn_on,
+    thread::{self, JoinHandle},
+};
 use conclave_storage::LogStore;
 use conclave_transport::{Inbound, Transport};
 use futures::FutureExt as _;
@@ -63,9 +67,9 @@ impl Prepared {
         let mut host = Host::new(config.host);
         for GroupSetup { group, core, machine, state } in groups {
             host.add_group(group, core, state.generation);
-            let Some(of) = shared.groups.read(group, Arc::clone) else { continue };
-            host.share_memory(group, shared.entries_share(&of));
-            apply::add(&shared, of, Box::new(Applier::new(machine, state, config.checkpoint)));
+            let Some(known) = shared.groups.read(group, Arc::clone) else { continue };
+            host.share_memory(group, shared.entries_share(&known));
+            apply::add(&shared, known, Box::new(Applier::new(machine, state, config.checkpoint)));
         }
         let known = shared.groups.all();
         let mut threads = Vec::new();
@@ -77,10 +81,7 @@ impl Prepared {
                     shared.panicked(name);
                 }
             };
-            std::thread::Builder::new()
-                .name(name.into())
-                .spawn(body)
-                .map(|thread| threads.push(thread))
+            thread::spawn(name, body).map(|thread| threads.push(thread))
         };
         let appended = Arc::clone(&log);
         let (rate, unload_after) = (config.serve_bytes_per_second, config.unload_after);
@@ -103,10 +104,10 @@ impl Prepared {
         }
         let deciding = decide::run(Arc::clone(&shared), host, known);
         let deciding = std::panic::AssertUnwindSafe(deciding).catch_unwind();
-        let of = Arc::clone(&shared);
-        runtime.spawn(async move {
+        let of_host = Arc::clone(&shared);
+        spawn_on(runtime, async move {
             if deciding.await.is_err() {
-                of.panicked("host");
+                of_host.panicked("host");
             }
         });
         Ok(Shell { shared, threads })
@@ -118,7 +119,7 @@ impl Prepared {
 #[derive(Debug)]
 pub struct Shell {
     shared: Arc<Shared>,
-    threads: Vec<JoinHandle<()>>,
+    threads: Vec<JoinHandle>,
 }
 
 impl Shell {
@@ -132,11 +133,7 @@ impl Shell {
     /// for an answer get the error `Stopped`.
     pub fn stop(mut self) {
         self.shared.close();
-        for thread in self.threads.drain(..) {
-            // `join` fails if the thread has panicked. Ignore this, because the thread has already
-            // reported the panic.
-            let _ = thread.join();
-        }
+        self.threads.drain(..).for_each(JoinHandle::join);
     }
 }
 

@@ -16,7 +16,7 @@ use super::{apply::ApplyJob, clock, group::Group, shared::Shared};
 
 /// Interval at which the thread hands out chores.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
-/// An idle group is checked once in this many sweeps, because reads can change its memory.
+/// An idle group with loaded data is checked once in this many sweeps: reads can change its memory.
 const IDLE_SWEEPS: u64 = 16;
 /// Near the budget, a group unloads its data if nobody has used it for this many sweeps.
 const UNLOAD_SWEEPS: u64 = 40;
@@ -81,17 +81,20 @@ fn sweep(shared: &Shared, number: u64, unload_after: Option<Duration>) {
         if group.is_isolated && unload_sweeps.is_some_and(|period| is_due(group.id, period)) {
             return Some((group.id, Chore::Unload));
         }
-        let needs_check = group.is_watched.load(Ordering::Relaxed) || is_due(group.id, IDLE_SWEEPS);
+        let is_loaded = || group.is_loaded.as_ref().is_none_or(|flag| flag.load(Ordering::Relaxed));
+        let needs_check = group.is_watched.load(Ordering::Relaxed)
+            || is_due(group.id, IDLE_SWEEPS) && (unload_after.is_none() || is_loaded());
         needs_check.then_some((group.id, Chore::Check))
     };
-    let groups = shared.groups.all();
-    let mut chores: Vec<_> = groups.iter().filter_map(regular).collect();
-    let mut excess_bytes = shared.budget.excess_bytes();
+    let (mut chores, mut excess_bytes) =
+        (shared.groups.pick(regular), shared.budget.excess_bytes());
+    let groups = if excess_bytes > 0 { shared.groups.all() } else { Vec::new() };
     chores.extend(relief(&groups.iter().map(|group| &group.account), &mut excess_bytes));
     if excess_bytes > 0 {
-        let due = groups.iter().filter(|of| of.is_isolated && is_due(of.id, UNLOAD_SWEEPS));
+        let due =
+            groups.iter().filter(|group| group.is_isolated && is_due(group.id, UNLOAD_SWEEPS));
         // Two turns in one sweep would make a busy group look unused.
-        let due = due.filter(|of| !matches!(regular(of), Some((_, Chore::Unload))));
+        let due = due.filter(|group| !matches!(regular(group), Some((_, Chore::Unload))));
         chores.extend(due.map(|group| (group.id, Chore::UnloadEarly)));
     }
     shared
@@ -114,7 +117,8 @@ fn relief<'a>(
         if *excess_bytes == 0 {
             break;
         }
-        let mut sizes: Vec<_> = accounts.clone().map(|of| (of.bytes_of(memory), of.id())).collect();
+        let mut sizes: Vec<_> =
+            accounts.clone().map(|account| (account.bytes_of(memory), account.id())).collect();
         sizes.sort_unstable_by_key(|size| Reverse(*size));
         for (bytes, id) in sizes {
             if *excess_bytes > 0 && bytes >= bytes_min {

@@ -28,7 +28,7 @@ fn pair(network: &MemoryNetwork) -> (Node, Node, Arc<Kept>) {
     (start(1, None), start(2, Some(Arc::clone(&kept) as _)), kept)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn a_request_can_be_answered_later_from_any_thread_or_never() {
     let network = MemoryNetwork::new();
     let (asker, _other, kept) = pair(&network);
@@ -53,7 +53,7 @@ async fn a_request_can_be_answered_later_from_any_thread_or_never() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn unanswered_requests_are_limited_for_each_group() {
     let network = MemoryNetwork::new();
     let (asker, _other, kept) = pair(&network);

@@ -303,12 +303,7 @@ pub(crate) async fn within<T>(work: impl Future<Output = T>) -> T {
 }
 
 pub(crate) async fn until(condition: impl Fn() -> bool) {
-    within(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await;
+    testbed::eventually(async || condition()).await;
 }
 
 pub(crate) async fn add(handle: &Handle, number: u64) -> Result<u64, ProposeError> {

@@ -21,7 +21,7 @@ use conclave_replica::{
 use conclave_storage::StateError;
 use parking_lot::Mutex;
 
-use crate::fixture::{GROUP, Node, Sum, add, add_to, setup, start, within};
+use crate::fixture::{GROUP, Node, Sum, add, add_to, setup, start, until, within};
 
 const ADDED: GroupId = GroupId(16);
 
@@ -155,18 +155,18 @@ struct Blocked(mpsc::Receiver<()>);
 
 impl Job for Blocked {
     fn run(self: Box<Self>) -> Result<(), StateError> {
-        self.0.recv().map_err(|_| StateError::Closed)
+        // The first message shows that the job runs, and the second one ends it.
+        self.0.recv().and_then(|()| self.0.recv()).map_err(|_| StateError::Closed)
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_group_keeps_its_state_until_the_running_checkpoint_has_ended() {
-    let (release, blocked) = mpsc::channel();
+    let (release, blocked) = mpsc::sync_channel(0);
     let (setup, is_dropped) = saved(Blocked(blocked));
     let nodes = with(setup).await;
     let handle = &nodes[0].handle;
-    // During this second, the apply thread notices that a checkpoint is due, and starts it.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    until(|| release.try_send(()).is_ok()).await;
     let mut stopping = Box::pin(handle.stop_group(ADDED));
     let waits = tokio::time::timeout(Duration::from_millis(300), &mut stopping).await;
     assert!(waits.is_err() && !is_dropped.load(Ordering::SeqCst));

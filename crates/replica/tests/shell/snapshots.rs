@@ -1,14 +1,10 @@
 //! Tests that a node answers its clients while other nodes fetch its snapshot.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 use conclave_transport::{Inbound, MemoryNetwork, Packet, SnapshotPrefix, Transport as _};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 
 use crate::fixture::{GROUP, Heavy, add, start_with, within};
 
@@ -31,7 +27,7 @@ fn pull(piece: u64, have: SnapshotPrefix) -> Packet {
 /// Three nodes fetch a snapshot as fast as they can, each with four open requests at all times. The
 /// sending node must serve them in turn and stay within its rate limit. It must also keep answering
 /// its clients quickly.
-#[tokio::test(flavor = "multi_thread")]
+#[testbed::test]
 async fn fetching_nodes_share_one_rate_limit_and_do_not_delay_clients() {
     const RATE: u64 = 4 << 20;
     const PIECE_BYTES: usize = 512 << 10;
@@ -47,7 +43,6 @@ async fn fetching_nodes_share_one_rate_limit_and_do_not_delay_clients() {
         |config: &mut conclave_replica::ShellConfig| config.serve_bytes_per_second = Some(RATE);
     let machine = Box::new(Heavy::new(1_000, PIECE_BYTES));
     let node = start_with(&network, 1, ReplicaId(1), &members, &limit, None, machine);
-    #[expect(clippy::disallowed_methods, reason = "a test sends few messages")]
     let (ear, mut heard) = mpsc::unbounded_channel();
     let nodes: BTreeMap<u64, _> =
         (2..=4).map(|n| (n, network.join(NodeId(n), Arc::new(Ear(n, ear.clone()))))).collect();

@@ -129,7 +129,7 @@ async fn only_a_few_idle_connections_are_closed_at_once() {
 #[tokio::test]
 async fn a_place_is_free_again_when_its_connection_ends() {
     let clients = Clients::new(1, "");
-    let listening = conclave_transport::Listening::open(([127, 0, 0, 1], 0).into(), false).unwrap();
+    let listening = conclave_transport::Port::open(([127, 0, 0, 1], 0).into(), false).unwrap();
     let address = listening.address;
     let listener = Listener::new(Acceptor::Tcp(listening), clients);
     let [_one, _two] = [(); 2].map(|()| std::net::TcpStream::connect(address).unwrap());
@@ -144,7 +144,7 @@ async fn a_place_is_free_again_when_its_connection_ends() {
 fn pauses_after_failures_to_accept_grow_up_to_a_bound() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _entered = runtime.enter();
-    let listening = conclave_transport::Listening::open(([127, 0, 0, 1], 0).into(), false).unwrap();
+    let listening = conclave_transport::Port::open(([127, 0, 0, 1], 0).into(), false).unwrap();
     let listener = Listener::new(Acceptor::Tcp(listening), Clients::new(1, ""));
     let error = io::Error::from(io::ErrorKind::OutOfMemory);
     let pauses: Vec<_> = (0..40).map(|_| listener.failed(&error)).collect();

@@ -9,10 +9,11 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_fair::{Account, Queue, Resource};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// The id of the anonymous account.
 pub(crate) const NO_STORE: u64 = u64::MAX;
@@ -167,6 +168,11 @@ mod tests {
 
     const POLL: Duration = Duration::from_micros(20);
 
+    /// Stands for work: lets the time of a paused clock pass without a yield.
+    fn work_for(duration: Duration) {
+        futures::FutureExt::now_or_never(tokio::time::advance(duration));
+    }
+
     /// Starts connections that always have work. Each poll adds to `polls`.
     fn busy(
         turns: &Arc<Turns>,
@@ -178,7 +184,7 @@ mod tests {
             let (turns, account, polls) = (turns.clone(), account.clone(), polls.clone());
             async move {
                 let work = pin!(poll_fn(|cx| {
-                    std::thread::sleep(POLL);
+                    work_for(POLL);
                     polls.fetch_add(1, Relaxed);
                     cx.waker().wake_by_ref();
                     Poll::Pending
@@ -199,7 +205,7 @@ mod tests {
         panic!("the condition was never met");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_store_does_not_starve_after_a_long_turn() {
         let (turns, polls, budget) = (Arc::<Turns>::default(), Arc::default(), Budget::default());
         let _busy: Vec<_> =
@@ -210,7 +216,7 @@ mod tests {
             if let Some(at) = worked_at {
                 return Poll::Ready(polls.load(Relaxed) - at);
             }
-            std::thread::sleep(Duration::from_millis(100));
+            work_for(Duration::from_millis(100));
             worked_at = Some(polls.load(Relaxed));
             cx.waker().wake_by_ref();
             Poll::Pending
@@ -220,7 +226,7 @@ mod tests {
         assert!(POLL * passed < Duration::from_millis(750), "{passed} other turns came first");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn new_connections_get_a_fifth_of_the_turns_beside_many_busy_stores() {
         let (turns, budget) = (Arc::default(), Budget::default());
         let [old, new]: [Arc<AtomicU32>; 2] = Default::default();
@@ -230,7 +236,7 @@ mod tests {
         until(|| has_its_part(old.load(Relaxed), new.load(Relaxed))).await;
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_store_with_few_connections_catches_up_and_aborted_tasks_keep_no_turn() {
         let (turns, polls, budget) = (Arc::default(), Arc::default(), Budget::default());
         let worked = |id| budget.account(id).worked(Resource::Requests);

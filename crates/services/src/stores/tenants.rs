@@ -10,8 +10,8 @@ use conclave_api::etcdserverpb::Member;
 use conclave_backend::StoreError;
 use conclave_catalog::{AUTHORITIES_MAX, AmendError, DEFAULT_NAME, Reader, STORES_MAX, Store};
 use conclave_consensus::GroupId;
+use conclave_platform::task::spawn_blocking;
 use futures::TryStreamExt as _;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
@@ -29,7 +29,7 @@ impl StoresService {
         tenant.own_quota_bytes = store.quota_bytes;
         tenant.own_replica_count = store.replica_count;
         tenant.settings = Some(settings);
-        let arriving = store.replicas.iter().filter(|of| store.arriving.contains(&of.id));
+        let arriving = store.replicas.iter().filter(|replica| store.arriving.contains(&replica.id));
         tenant.arriving_nodes = arriving.map(|replica| replica.node).collect();
         if let Some(catalog) = self.stores.catalog_reader() {
             tenant.has_own_cluster_id = catalog.timeline(GroupId(store.group)) != 0;

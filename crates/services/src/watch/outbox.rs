@@ -5,12 +5,13 @@
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use conclave_api::etcdserverpb::ResponseHeader;
 use conclave_fair::{Account, Limit, Memory, Reservation};
 use conclave_kv::watch::{Body, Frame, StreamId};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::codec;

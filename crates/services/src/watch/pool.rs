@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
-use std::thread;
-use std::time::Instant;
 
 use conclave_fair::{Account, Queue, Resource};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use conclave_platform::thread::{self, Condvar};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
 
 /// Number of threads. A store occupies at most one of them.
 const THREADS: usize = 4;
@@ -53,20 +53,26 @@ pub(super) type Reminder = (Instant, u64);
 impl Pool {
     /// Starts the threads at the first call. Returns whether any of them runs.
     pub(super) fn start(&self) -> bool {
-        let spawn = |_: &usize| {
-            let shared = Arc::clone(&self.shared);
-            let thread = thread::Builder::new().name("conclave-watch".to_owned());
-            let spawned = thread.spawn(move || shared.run());
-            spawned
+        let spawn = |threads: &Arc<Threads>| {
+            let threads = Arc::clone(threads);
+            thread::spawn("conclave-watch", move || threads.0.run())
                 .inspect_err(|error| tracing::error!(%error, "cannot start the thread for watches"))
                 .is_ok()
         };
-        *self.has_threads.get_or_init(|| (0..THREADS).filter(spawn).count() > 0)
+        *self.has_threads.get_or_init(|| {
+            let threads = Arc::new(Threads(Arc::clone(&self.shared)));
+            (0..THREADS).filter(|_| spawn(&threads)).count() > 0
+        })
     }
 
     /// Gives turns to a task that is neither waiting nor running.
     pub(super) fn push(&self, task: Arc<dyn Task>) {
-        self.shared.state.lock().push(task);
+        let mut state = self.shared.state.lock();
+        if state.is_stopped {
+            return;
+        }
+        state.push(task);
+        drop(state);
         self.shared.changed.notify_one();
     }
 
@@ -92,6 +98,18 @@ impl Drop for Pool {
     fn drop(&mut self) {
         self.shared.state.lock().is_stopped = true;
         self.shared.changed.notify_all();
+    }
+}
+
+/// Drops the waiting tasks when the last thread has ended. They refer to the pool, so they would
+/// keep the files of their stores open.
+struct Threads(Arc<Shared>);
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        let stopped = State { is_stopped: true, ..State::default() };
+        let waiting = std::mem::replace(&mut *self.0.state.lock(), stopped);
+        drop(waiting);
     }
 }
 

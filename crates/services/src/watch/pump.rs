@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Waker;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::WatchCreateRequest;
@@ -16,6 +16,7 @@ use conclave_kv::watch::{
 use conclave_load::Connected;
 use conclave_runtime::limits::{refuse, refuse_with};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::details::Details;
@@ -145,8 +146,8 @@ impl Pump {
     ) -> Vec<(OpenWatch, Option<Arc<Connected>>, u64)> {
         let describe = |watch: OpenWatch| {
             let details = self.stream(watch.stream).and_then(|stream| stream.details.as_ref());
-            let created_ms = details.map_or(0, |of| of.created_ms(watch.id));
-            (watch, details.and_then(|of| of.connected.clone()), created_ms)
+            let created_ms = details.map_or(0, |details| details.created_ms(watch.id));
+            (watch, details.and_then(|details| details.connected.clone()), created_ms)
         };
         self.hub.list(after, watches_max).into_iter().map(describe).collect()
     }

@@ -6,7 +6,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
-use std::time::Instant;
 
 use bytes::Bytes;
 use conclave_api::etcdserverpb::ResponseHeader;
@@ -16,6 +15,7 @@ use conclave_kv::watch::{OpenWatch, Stats};
 use conclave_kv::{Reader, RevisionObserver};
 use conclave_load::Connected;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::outbox::Outbox;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use conclave_api::etcdserverpb::{PutRequest, WatchCreateRequest, WatchResponse};
@@ -14,6 +14,7 @@ use conclave_kv::{Machine, Options};
 use conclave_storage::{MemoryEngine, StateEngine, StateMachine};
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::outbox::Outbox;

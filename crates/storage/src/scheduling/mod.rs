@@ -20,6 +20,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::simulation::is_simulated;
+
 /// The nice value of a background thread. On a shared CPU core, a background thread gets half as
 /// much time as a normal thread. On an idle core, it gets all the time.
 ///
@@ -37,6 +39,9 @@ const CALLS_A_LOOK: u32 = 16;
 
 /// Lowers the priority of the calling thread permanently. Has an effect only on Linux.
 pub fn run_at_low_priority() {
+    if is_simulated() {
+        return;
+    }
     // According to POSIX, this call sets the priority of a process. On Linux, it sets the priority
     // of a single thread, and `None` means the calling thread.
     #[cfg(target_os = "linux")]
@@ -64,6 +69,9 @@ pub(crate) fn yield_and_rest(rests: impl FnOnce() -> u32) -> bool {
     if calls % CALLS_A_LOOK != 0 {
         TURN.set((calls.wrapping_add(1), since));
         return false;
+    }
+    if is_simulated() {
+        return true;
     }
     let now = Instant::now();
     if since.is_some_and(|since| now - since < TURN_MAX) {
@@ -105,6 +113,9 @@ fn set_interrupts(may: bool) {
 /// Returns the allocator's unused memory to the operating system. Call this after a burst of work.
 /// Has an effect only with glibc.
 pub fn release_memory() {
+    if is_simulated() {
+        return;
+    }
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[expect(unsafe_code, reason = "the allocator has no other way to be asked")]
     // SAFETY: the call takes no pointer, is allowed at any time from any thread, and has no visible

@@ -21,7 +21,7 @@ use conclave_fair::{Account, Queue, Resource};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{from_io, generation::Generation};
-use crate::{StateError, scheduling};
+use crate::{Simulation, StateError, scheduling, simulation::is_simulated};
 
 const THREADS: usize = 3;
 /// A step is large if it writes more than this number of bytes.
@@ -113,6 +113,9 @@ impl Schedule {
 impl Compactor {
     pub(super) fn start() -> Result<Self, StateError> {
         let mut compactor = Self::default();
+        if is_simulated() {
+            return Ok(compactor);
+        }
         for _ in 0..THREADS {
             let pool = Arc::clone(&compactor.pool);
             let thread = Builder::new().name("state-compactor".to_owned());
@@ -148,6 +151,10 @@ impl Compactor {
         let request = Request { group: group.id, account: group.account(), tree, is_large: false };
         self.pool.schedule.lock().push(request);
         self.pool.has_work.notify_one();
+        if let Some(simulation) = Simulation::current() {
+            let pool = Arc::clone(&self.pool);
+            (simulation.defer)(Box::new(move || pool.run()));
+        }
     }
 }
 
@@ -189,7 +196,9 @@ impl Pool {
                     .for_each(|due| schedule.push(due));
             }
             let Some(request) = schedule.begin() else {
-                if std::mem::take(&mut has_merged) {
+                if is_simulated() {
+                    return;
+                } else if std::mem::take(&mut has_merged) {
                     // Most requests need no merge. The release takes milliseconds, and blocks the
                     // allocations of other threads.
                     MutexGuard::unlocked(&mut schedule, scheduling::release_memory);

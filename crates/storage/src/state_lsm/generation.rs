@@ -413,7 +413,7 @@ impl Generation {
     fn await_views(&self) {
         for _ in 0..VIEW_PAUSES_MAX {
             let now = self.instant.lock().now;
-            if self.oldest_instant() >= now {
+            if self.oldest_instant() >= now || crate::simulation::is_simulated() {
                 return;
             }
             thread::sleep(VIEW_PAUSE);

@@ -415,9 +415,7 @@ fn a_reclamation_frees_the_space_of_removed_pairs() {
     assert!(!store.is_reclaiming());
     store.reclaim();
     assert!(store.is_reclaiming());
-    // The reclamation waits a short time for the view. The test drops the view within this time,
-    // like a reader that regularly checks `is_reclaiming`.
-    std::thread::sleep(Duration::from_millis(50));
+    // A reader drops its view when it sees `is_reclaiming`. The reclamation waits for that.
     drop(view);
     await_reclamation(&*store);
     assert!(store.size_bytes() < before / 50, "{before} {}", store.size_bytes());

@@ -101,7 +101,7 @@ use self::{
     index::{GroupLog, Usage},
     segment::Segment,
 };
-use crate::{Appended, Disk, DiskFile, LogError, LogStore, is_destroyed};
+use crate::{Appended, Disk, DiskFile, LogError, LogStore, is_destroyed, simulation::is_simulated};
 
 /// Options of a [`Wal`].
 #[derive(Clone, Debug)]
@@ -127,7 +127,7 @@ impl Default for WalOptions {
             log_id: 0,
             segment_bytes: 32 << 20,
             pinned_segments_max: 4,
-            preparation: Preparation::Background,
+            preparation: if is_simulated() { Preparation::Inline } else { Preparation::Background },
             observer: None,
         }
     }

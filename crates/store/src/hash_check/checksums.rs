@@ -10,7 +10,7 @@
 use std::{
     path::PathBuf,
     sync::{Arc, OnceLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -18,12 +18,13 @@ use conclave_config::Config;
 use conclave_consensus::{GroupId, Slot};
 use conclave_kv::{Checksum, KvError, Reader};
 use conclave_membership::group::Group;
+use conclave_platform::task::{spawn, spawn_blocking};
 use conclave_storage::DiskSpace;
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
-    task::{JoinHandle, spawn_blocking},
-    time::{sleep, timeout},
+    task::JoinHandle,
+    time::{Instant, sleep, timeout},
 };
 
 use super::wire::Progress;
@@ -135,7 +136,7 @@ impl Calculation {
     ) -> Self {
         let checksum = Arc::<OnceLock<_>>::default();
         let result = Arc::clone(&checksum);
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             let _ = result.set(calculation.await);
         });
         Self { mark, checksum, task }
@@ -244,14 +245,13 @@ mod tests {
         reader
     }
 
-    #[tokio::test(start_paused = true)]
+    #[testbed::test]
     async fn a_calculation_rests_nine_times_as_long_as_it_works() {
         const WORK: Duration = Duration::from_millis(2);
-        let (began, calls) = (tokio::time::Instant::now(), Cell::new(0));
-        // Each step calls this function, which takes some real time. The paused clock of tokio
-        // counts only the pauses between the steps.
+        let (began, calls) = (Instant::now(), Cell::new(0));
+        // Each step calls this function, which stands for its work.
         let space = || {
-            std::thread::sleep(WORK);
+            conclave_platform::thread::sleep(WORK);
             calls.set(calls.get() + 1);
             Space { free_bytes: 100, is_merging: false }
         };
@@ -260,7 +260,7 @@ mod tests {
             .expect("nothing stops it");
         let steps = calls.get() - 1;
         assert!(steps >= 2, "only {steps} steps for two MiB");
-        assert!(began.elapsed() >= steps * 9 * WORK, "{steps} steps, {:?}", began.elapsed());
+        assert!(began.elapsed() >= steps * 10 * WORK, "{steps} steps, {:?}", began.elapsed());
     }
 
     #[tokio::test(start_paused = true)]

@@ -88,6 +88,8 @@ pub struct HashChecker {
     /// member's start time. If this member becomes leader, it starts its first comparison one
     /// interval after this time. So frequent leader changes cannot postpone comparisons forever.
     last: Mutex<Instant>,
+    /// The comparison that this member leads, with its ballot and the time of its next step.
+    leading: Mutex<Option<(Ballot, Round, Instant)>>,
 }
 
 impl HashChecker {
@@ -127,27 +129,46 @@ impl HashChecker {
         checksums: Checksums,
     ) -> Self {
         let (interval, last) = (config.corrupt_check_time, Mutex::new(Instant::now()));
-        Self { own, interval, group, members, features, checksums, last }
+        Self { own, interval, group, members, features, checksums, last, leading: Mutex::default() }
     }
 
     /// Compares the data of the members whenever this member leads. Runs until the task is aborted.
     pub async fn run(self: Arc<Self>) {
-        while self.group.lead_once(|ballot| self.lead(ballot)).await {}
+        let this = &*self;
+        let lead = |ballot| async move {
+            while let Some(due) = this.step_in(ballot).await {
+                sleep_until(due).await;
+            }
+            pending().await
+        };
+        while self.group.lead_once(lead).await {}
     }
 
-    /// Compares the data of the members at regular intervals, as long as this member leads in this
-    /// ballot.
-    async fn lead(&self, ballot: Ballot) {
-        if let Some(status) = self.group.status().await {
+    /// Like [`run`](Self::run), but does only what is due, and returns the time of the next step.
+    /// Also call it when this member becomes the leader.
+    #[doc(hidden)]
+    pub async fn step(&self) -> Option<Instant> {
+        let (mut role, ballot) = (self.group.role.clone(), self.group.role().ballot);
+        tokio::select! {
+            biased;
+            _ = role.wait_for(|role| !role.serving || role.ballot != ballot) => None,
+            due = self.step_in(ballot) => due,
+        }
+    }
+
+    async fn step_in(&self, ballot: Ballot) -> Option<Instant> {
+        let known = self.leading.lock().take().filter(|(earlier, ..)| *earlier == ballot);
+        if known.is_none()
+            && let Some(status) = self.group.status().await
+        {
             // If this member is the only voter, as after `--force-new-cluster`, end its `CORRUPT`
             // alarm. No other voter is left that could prove this member wrong.
             self.change_alarms(ballot, &self.judge_alone(&status.config)).await;
         }
-        let Some(interval) = self.interval else { return pending().await };
-        let mut round = Round::default();
-        let mut due = *self.last.lock() + interval;
-        loop {
-            sleep_until(due).await;
+        let interval = self.interval?;
+        let (_, mut round, mut due) =
+            known.unwrap_or_else(|| (ballot, Round::default(), *self.last.lock() + interval));
+        if due <= Instant::now() {
             let mut pause = interval.min(REPEAT_PAUSE);
             let compared = self.compare(ballot, round.after()).await;
             if compared.is_none() && round.add_failure() {
@@ -159,7 +180,8 @@ impl HashChecker {
                 if !self.change_alarms(ballot, &findings).await {
                     round = Round::default();
                 } else if round.is_at_begin() {
-                    let equal = findings.values().filter(|of| **of == Finding::Agrees).count();
+                    let equal =
+                        findings.values().filter(|finding| **finding == Finding::Agrees).count();
                     if equal > 1 {
                         tracing::info!(equal, "compared the data of the members");
                     }
@@ -170,6 +192,8 @@ impl HashChecker {
             }
             due = Instant::now() + pause;
         }
+        *self.leading.lock() = Some((ballot, round, due));
+        Some(due)
     }
 
     /// Compares all data once, but stops at the first part in which a member has wrong data.

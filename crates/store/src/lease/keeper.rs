@@ -6,8 +6,8 @@ use std::{sync::Arc, time::Duration};
 use conclave_consensus::Ballot;
 use conclave_kv::{Duty, Keeper, Lessor, Proposed};
 use conclave_membership::group::CommandError;
+use conclave_platform::task::spawn_blocking;
 use conclave_replica::{ProposeError, boot_time};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::{Leadership, Leases};

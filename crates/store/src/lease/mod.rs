@@ -21,13 +21,14 @@
 
 mod keeper;
 mod renewals;
-mod rush;
+mod restart_grace;
 mod wire;
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use conclave_consensus::{Ballot, NodeId};
 use conclave_kv::{Keeper, LeaseChange, LeaseObserver, Renewal};
+use conclave_platform::task::spawn;
 use conclave_replica::{Responder, boot_time};
 use parking_lot::Mutex;
 use tokio::{
@@ -36,7 +37,7 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use self::{rush::wait_for_owners, wire::PeerRequest};
+pub(crate) use self::{restart_grace::wait_for_owners, wire::PeerRequest};
 use conclave_config::Config;
 use conclave_membership::{calls, group::Group};
 use conclave_metrics::{Counter, LeaseMetrics, TtlHistogram};
@@ -114,8 +115,8 @@ impl Leases {
             renewals,
         });
         let tasks = [
-            tokio::spawn(Arc::clone(&leases).track_deadlines()),
-            tokio::spawn(Arc::clone(&leases).serve_renewals(pending)),
+            spawn(Arc::clone(&leases).track_deadlines()),
+            spawn(Arc::clone(&leases).serve_renewals(pending)),
         ];
         (leases, tasks)
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use conclave_api::errors::EtcdError;
 use conclave_membership::calls;
+use conclave_platform::task::spawn;
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
     time::{Duration, Instant, sleep, sleep_until, timeout, timeout_at},
@@ -62,7 +63,9 @@ impl Leases {
         for ids in ids.chunks(QUESTION_LEASES_MAX) {
             let peer_request = PeerRequest { left: ids.to_vec(), ..PeerRequest::default() };
             let answer = self.ask(peer_request).await;
-            left.extend(answer.left.iter().map(|seconds| Some(*seconds).filter(|of| *of >= 0)));
+            left.extend(
+                answer.left.iter().map(|seconds| Some(*seconds).filter(|seconds| *seconds >= 0)),
+            );
             if answer.left.is_empty() {
                 break;
             }
@@ -176,7 +179,7 @@ impl Leases {
             }
             next = Instant::now() + BATCH_INTERVAL;
             let (leases, batch) = (Arc::clone(&self), std::mem::take(&mut batch));
-            tokio::spawn(async move {
+            spawn(async move {
                 let _permit = permit;
                 let renew = batch.iter().map(|(id, _)| *id).collect();
                 let peer_request = PeerRequest { renew, ..PeerRequest::default() };

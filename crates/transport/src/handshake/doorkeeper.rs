@@ -4,6 +4,7 @@
 use std::{io, pin::Pin, sync::Arc};
 
 use conclave_consensus::NodeId;
+use conclave_platform::task::spawn_blocking;
 
 use super::VERSION_MIN;
 use crate::{ClusterId, Stream};
@@ -117,7 +118,7 @@ pub(super) async fn recognises(
     version_min: u32,
 ) -> io::Result<bool> {
     let door = Arc::clone(door);
-    let asked = tokio::task::spawn_blocking(move || {
+    let asked = spawn_blocking(move || {
         let is_recognised = door.recognises(node, incarnation)?;
         if is_recognised {
             door.raise_version_min(version_min)?;

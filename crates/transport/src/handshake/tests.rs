@@ -236,7 +236,7 @@ async fn a_slow_disk_does_not_block_the_thread() {
     };
     let notice = async {
         for _ in 0..2 {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            tokio::task::yield_now().await;
             let _ = go_on.send(());
         }
     };

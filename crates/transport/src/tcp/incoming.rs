@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use conclave_consensus::NodeId;
+use conclave_platform::task::spawn;
 use parking_lot::Mutex;
 use tokio::{
     io::AsyncReadExt,
@@ -61,7 +62,7 @@ pub(super) async fn listen(
                 let (shared, inbound) = (Arc::clone(&shared), Arc::clone(&inbound));
                 let entry = shared.unidentified.add();
                 let visit = Visit { shared, alive: alive.clone(), from, inbound, entry };
-                tokio::spawn(serve(alive.clone(), visit, connection, stop.clone(), place));
+                spawn(serve(alive.clone(), visit, connection, stop.clone(), place));
             }
             Err(error) => {
                 // Report the error and retry after a pause. If the process is out of file

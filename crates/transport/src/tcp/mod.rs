@@ -26,17 +26,17 @@ use std::{
 
 use conclave_consensus::NodeId;
 use conclave_fair::Budget;
+use conclave_platform::{net::lookup_host, task::spawn_on};
 use parking_lot::{Mutex, RwLock};
 use tokio::{
-    net::lookup_host,
     runtime::Handle,
     sync::{Semaphore, mpsc, watch},
 };
 use tracing::info;
 
 use crate::{
-    Acceptor, ClusterId, Connector, Inbound, Lane, Listening, Packet, PeerStats, Plain,
-    QueueBounds, Stream, Transport, TransportStats,
+    Acceptor, ClusterId, Connector, Inbound, Lane, Packet, PeerStats, Plain, Port, QueueBounds,
+    Stream, Transport, TransportStats,
     handshake::{
         self, About, Doorkeeper, Enquiry, HandshakeError, Identity, OpenDoor, VERSION_MAX,
         VERSION_MIN,
@@ -174,10 +174,10 @@ pub async fn enquire(
 }
 
 /// Listens on the first of these addresses that works.
-fn listen_on_first(addresses: &[SocketAddr]) -> io::Result<Listening> {
+fn listen_on_first(addresses: &[SocketAddr]) -> io::Result<Port> {
     let mut outcome = Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
     for address in addresses {
-        outcome = Listening::open(*address, false);
+        outcome = Port::open(*address, false);
         if outcome.is_ok() {
             break;
         }
@@ -283,7 +283,7 @@ impl Shared {
         let peer = Arc::new(peer);
         for lane in Lane::ALL {
             let (shared, peer) = (Arc::clone(self), Arc::clone(&peer));
-            self.runtime.spawn(outgoing::run(alive.clone(), shared, peer, lane));
+            spawn_on(&self.runtime, outgoing::run(alive.clone(), shared, peer, lane));
         }
         peers.insert(peer.node, peer);
     }
@@ -319,7 +319,7 @@ impl TcpTransport {
     /// # Errors
     /// If this node cannot listen on an address. The error contains the address.
     pub async fn bind(options: TcpOptions) -> Result<Self, BindError> {
-        let (mut listeners, mut addresses) = (Vec::<Listening>::new(), Vec::new());
+        let (mut listeners, mut addresses) = (Vec::<Port>::new(), Vec::new());
         let mut sockets = Vec::new();
         for address in &options.listen {
             let failed = |source: io::Error| match source.kind() {
@@ -332,7 +332,7 @@ impl TcpTransport {
                 sockets.push(Listener::Unix(listener));
                 continue;
             }
-            let resolved: Vec<_> = lookup_host(address).await.map_err(failed)?.collect();
+            let resolved = lookup_host(address).await.map_err(failed)?;
             let served =
                 resolved.iter().find(|at| listeners.iter().any(|other| other.covers(**at)));
             if let Some(served) = served {
@@ -392,13 +392,10 @@ impl TcpTransport {
         for listener in std::mem::take(&mut *self.listeners.lock()) {
             let Some(alive) = self.alive.lock().clone() else { return };
             let (shared, stop) = (Arc::clone(&self.shared), self.stop.subscribe());
-            self.shared.runtime.spawn(incoming::listen(
-                alive,
-                shared,
-                listener,
-                Arc::clone(&inbound),
-                stop,
-            ));
+            spawn_on(
+                &self.shared.runtime,
+                incoming::listen(alive, shared, listener, Arc::clone(&inbound), stop),
+            );
         }
     }
 

@@ -9,17 +9,18 @@ use std::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use bytes::Buf;
 use conclave_consensus::NodeId;
 use conclave_fair::Budget;
+use conclave_platform::clock;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::{Notify, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tracing::{debug, error, info, warn};
 
@@ -223,7 +224,7 @@ impl Link {
     fn connected(&self, node: NodeId, lane: Lane, address: &str) {
         self.counters.connects.add(1);
         let mut condition = self.condition.lock();
-        condition.connected_since = Some(SystemTime::now());
+        condition.connected_since = Some(clock::wall());
         condition.told = None;
         info!(peer = %format_args!("{:x}", node.0), %lane, address, "connected to peer");
     }
@@ -241,7 +242,7 @@ impl Link {
             warn!(peer, %lane, address, why, "no connection to peer");
             condition.told = Some(why.clone());
         }
-        condition.last_failure = Some(Failure { at: SystemTime::now(), why });
+        condition.last_failure = Some(Failure { at: clock::wall(), why });
     }
 }
 

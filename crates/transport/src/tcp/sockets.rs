@@ -2,7 +2,7 @@
 
 use std::{fmt, io, net::SocketAddr};
 
-use tokio::net::{TcpListener, TcpStream};
+use conclave_platform::net::{TcpListener, TcpStream};
 #[cfg(unix)]
 use tokio::net::{UnixListener, UnixStream};
 
@@ -51,7 +51,7 @@ impl Listener {
 impl Accepted {
     pub(super) fn open(self, acceptor: &dyn Acceptor) -> StreamFuture<'_> {
         match self {
-            Self::Tcp(connection) => acceptor.accept(connection),
+            Self::Tcp(connection) => acceptor.accept_on_platform(connection),
             #[cfg(unix)]
             Self::Unix(connection) => acceptor.accept_unix(connection),
         }

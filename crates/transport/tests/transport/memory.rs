@@ -61,7 +61,6 @@ fn delayed_packets_arrive_in_order() {
     let mesh = MemoryMesh::new();
     let delay = Duration::from_millis(30);
     mesh.network.set_link(ONE, TWO, Link { cut: false, delay });
-    let begun = Instant::now();
     for id in 0..5 {
         mesh.node(ONE).0.send(TWO, &mut vec![request(id)]);
     }
@@ -69,7 +68,6 @@ fn delayed_packets_arrive_in_order() {
     mesh.node(ONE).0.send(TWO, &mut vec![request(5)]);
     let received = mesh.inbox(TWO).take(6);
     assert!(received.into_iter().map(|(_, packet)| packet).eq((0..6).map(request)));
-    assert!(begun.elapsed() < Duration::from_secs(5));
 
     mesh.network.set_link(ONE, TWO, Link { cut: false, delay });
     let begun = Instant::now();

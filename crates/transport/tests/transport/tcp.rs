@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicU32, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -636,11 +636,10 @@ fn a_peer_that_reads_nothing_uses_bounded_memory() {
         })
         .collect();
     wait_for("it is connected", || one.transport.stats().peers[0].bulk.connected_since.is_some());
-    let begun = Instant::now();
+    // If sending waited for the peer, it would drop nothing.
     for nth in 0..200 {
         one.send(TWO, piece(nth, 1_000_000));
     }
-    assert!(begun.elapsed() < Duration::from_secs(2), "sending never waits");
     let bulk = one.transport.stats().peers[0].bulk.clone();
     assert!(bulk.queued_bytes <= 4 << 20 && bulk.dropped_full > 100, "{bulk:?}");
     wait_for("the connection is closed", || {

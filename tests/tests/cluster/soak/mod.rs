@@ -9,10 +9,7 @@
 mod tenants;
 mod usage;
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Get, KeyValue, Keys};
@@ -22,12 +19,14 @@ use conclave_tests::{
     load::Load,
     trial::{ELECTION, Setup, Trial, program},
 };
+use testbed::until;
+use tokio::time::Instant;
 
 use self::{tenants::Tenants, usage::Usage};
 use super::{
     disconnect, finish_watchers, pause, promotions, start_watchers,
     transfers::{self, Bank, nothing_is_prepared},
-    until, voting,
+    voting,
 };
 
 const NODES: usize = 5;
@@ -90,7 +89,7 @@ async fn cause(trial: &mut Trial, fault: Fault, node: usize, load: &Load) -> Res
         }
         Fault::Restart => {
             server.terminate();
-            until("the node ends", || server.ended().is_some()).await?;
+            until("the node ends", async || server.ended().is_some()).await;
         }
         Fault::Pause => server.pause()?,
         Fault::Partition => disconnect(trial, node).await?,
@@ -115,7 +114,7 @@ async fn cause(trial: &mut Trial, fault: Fault, node: usize, load: &Load) -> Res
     trial.proxies.as_ref().context("the setup asks for proxies")?.heal();
     trial.restart_ended()?;
     if let Some(before) = promoted {
-        voting(trial, before + 1).await?;
+        voting(trial, before + 1).await;
     }
     trial.wait_for_moves().await
 }
@@ -151,7 +150,7 @@ async fn purge(trial: &Trial) -> Result<()> {
     for store in stores_of_a_round() {
         let purge =
             || trial.conclave(&["store", "purge", store]).inspect_err(|why| println!("{why}"));
-        until("the store is purged", || purge().is_ok()).await?;
+        until("the store is purged", async || purge().is_ok()).await;
     }
     Ok(())
 }

@@ -11,13 +11,12 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Client, Get, Keys, Put, Revision, Watch};
 use conclave_tests::{archive::Operator, trial::Trial};
+use testbed::until;
 use tokio::{
     sync::oneshot,
     task::JoinHandle,
     time::{sleep, timeout},
 };
-
-use crate::until;
 
 const COUNT: usize = 50;
 const KEYS: i64 = 20;
@@ -159,8 +158,9 @@ impl Tenants {
         let before: Vec<i64> = self.0.iter().map(|it| it.written.load(Relaxed)).collect();
         for (tenant, before) in self.0.iter_mut().zip(before) {
             let what = format!("a write to {}", tenant.store);
-            if let Err(late) = until(&what, || tenant.written.load(Relaxed) > before).await {
-                return tenant.stop().await.and(Err(late));
+            let written = until(&what, async || tenant.written.load(Relaxed) > before);
+            if timeout(testbed::LIMIT / 2, written).await.is_err() {
+                return tenant.stop().await.and(Err(anyhow::anyhow!("timed out: {what}")));
             }
         }
         Ok(())

@@ -5,16 +5,20 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use conclave_admin::{
+    Failure,
+    store::{
+        credentials::{CA_FLAG, DIR_FLAG, authority, in_file},
+        settings::{
+            self, ARCHIVE, ARCHIVE_INTERVAL, ARCHIVE_KEEP, CLIENTS, COMPACTION, CONNECTIONS, QUOTA,
+            REPLICAS, WATCHES, WEIGHT,
+        },
+    },
+};
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{DEFAULT_NAME, check_name};
 
 use super::yaml::{self, Node, at, entries, items, text};
-use crate::Failure;
-use crate::store::credentials::{CA_FLAG, DIR_FLAG, authority, in_file};
-use crate::store::settings::{
-    self, ARCHIVE, ARCHIVE_INTERVAL, ARCHIVE_KEEP, CLIENTS, COMPACTION, CONNECTIONS, QUOTA,
-    REPLICAS, WATCHES, WEIGHT,
-};
 
 /// The settings that return to their defaults if the file leaves them out.
 pub(super) const PLAIN: [&str; 9] = [

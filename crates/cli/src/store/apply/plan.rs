@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use conclave_admin::store::{
+    credentials::{authorities_of, find, has_key, id},
+    settings::{self, CLIENTS, as_change, compaction_text, period_text},
+};
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::DEFAULT_NAME;
 use conclave_config::sizes::{format_size, parse_size};
 use serde::Serialize;
 
 use super::file::{File, PLAIN, Wanted};
-use crate::store::credentials::{authorities_of, find, has_key, id};
-use crate::store::settings::{self, CLIENTS, as_change, compaction_text, period_text};
 
 /// What happens to one store, as the JSON output shows it.
 #[derive(Debug, Serialize)]

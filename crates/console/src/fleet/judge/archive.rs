@@ -13,16 +13,23 @@ const UPLOAD_SECONDS: u64 = 30;
 const GAP_SECONDS: u64 = 3_600;
 
 /// How far the archive of a store is behind. A replica can have missed the news of an upload, so
-/// the smallest value is right.
+/// the smallest value is right. But a replica that has just started knows only that no upload has
+/// happened since, and the lag can be much larger.
 pub(in crate::fleet) fn lag_seconds(views: &[View]) -> Option<u64> {
-    views.iter().filter_map(|view| view.facts.archive.as_ref()?.lag_seconds).min()
+    let lags = |is_guessed| {
+        let all = views.iter().filter_map(|view| view.facts.archive.as_ref());
+        all.filter(move |facts| facts.is_lag_guessed == is_guessed)
+            .filter_map(|facts| facts.lag_seconds)
+    };
+    lags(false).min().or_else(|| lags(true).max())
 }
 
 impl Case<'_> {
     pub(super) fn archive(&mut self) {
         let views = self.views;
-        let all = || views.iter().filter_map(|of| Some((of.member, of.facts.archive.as_ref()?)));
-        let Some(interval) = all().map(|(_, of)| of.interval_seconds).max() else { return };
+        let all =
+            || views.iter().filter_map(|view| Some((view.member, view.facts.archive.as_ref()?)));
+        let Some(interval) = all().map(|(_, facts)| facts.interval_seconds).max() else { return };
         let mut errors = BTreeMap::<&str, Vec<u64>>::new();
         for (member, of) in all() {
             if let Some(error) = of.probe_error.as_ref().or(of.error.as_ref()) {
@@ -46,7 +53,7 @@ impl Case<'_> {
                  shows the lag of each store.",
             );
         }
-        if all().any(|(_, of)| of.gap_age_seconds.is_some_and(|age| age < GAP_SECONDS)) {
+        if all().any(|(_, facts)| facts.gap_age_seconds.is_some_and(|age| age < GAP_SECONDS)) {
             self.add(
                 Kind::ArchiveGap,
                 "The archive got a gap in the last hour, so some moments cannot be restored.",

@@ -1,27 +1,18 @@
 //! Tests commands that are given several addresses. Only one of the addresses works.
 
-use std::net::{SocketAddr, TcpListener};
-
-use tokio::net::TcpSocket;
+use std::net::SocketAddr;
 
 use super::running::{assert_equal, client};
 use crate::cluster::{Cluster, conclave};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_command_skips_addresses_that_refuse_connections_or_never_answer() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     source.put("key", "value").await.unwrap();
-    // These sockets do not listen, so they refuse connections. They are bound, so no other process
-    // can use their ports.
-    let refusing = [(); 3].map(|()| {
-        let socket = TcpSocket::new_v4().unwrap();
-        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
-        socket
-    });
     // The operating system accepts connections to these sockets, but no process answers.
-    let silent = [(); 6].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let refusing = refusing.iter().map(|socket| socket.local_addr().unwrap());
+    let silent = [(); 6].map(|()| testbed::listen(0));
+    let refusing = (0..3).map(|_| SocketAddr::from(([127, 0, 0, 1], testbed::free_port())));
     let dead = refusing.chain(silent.iter().map(|socket| socket.local_addr().unwrap()));
     let dead: Vec<String> = dead.map(|address| address.to_string()).collect();
     let among_dead = |endpoint: String| format!("{},{endpoint}", dead.join(","));

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conclave_client::{Client, Delete, Get, Keys, LeaseId, Put, Txn};
 use conclave_node::config::url::Url;
 use serde_json::Value;
-use tokio::time::timeout;
+use testbed::LIMIT;
+use tokio::time::{Instant, timeout};
 
 use super::HOUR;
 use super::running::{Running, assert_equal, client, keys};
-use crate::cluster::{Cluster, LIMIT};
+use crate::cluster::Cluster;
 
 /// The key in which an import records its position.
 const RECORD: &str = "conclave-import/position";
@@ -53,7 +54,7 @@ pub(super) async fn end_many(client: &Client, lease: LeaseId) {
     client.revoke(lease).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn a_target_follows_whole_transactions_until_the_clients_move() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(3, |_| {}).await);
@@ -91,7 +92,7 @@ async fn a_target_follows_whole_transactions_until_the_clients_move() {
     to.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_killed_import_continues() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
@@ -136,7 +137,7 @@ async fn a_killed_import_continues() {
     to.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_lease_that_expires_during_a_large_transaction_loses_no_keys() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
@@ -160,7 +161,7 @@ async fn a_lease_that_expires_during_a_large_transaction_loses_no_keys() {
     to.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn of_two_imports_only_one_continues() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let source = client(&from);
@@ -180,7 +181,7 @@ async fn of_two_imports_only_one_continues() {
     to.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn another_source_with_the_same_id_does_not_continue_an_import() {
     // The id of a cluster depends only on its founders. So all clusters with default addresses have
     // the same id.
@@ -213,7 +214,7 @@ async fn another_source_with_the_same_id_does_not_continue_an_import() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn compactions_of_the_source_lose_nothing() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
@@ -259,7 +260,7 @@ async fn compactions_of_the_source_lose_nothing() {
     to.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn without_the_source_an_import_is_not_complete() {
     let (mut from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));

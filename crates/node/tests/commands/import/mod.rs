@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, conclave};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_copy_has_all_keys_and_leases_and_needs_consent_for_other_data() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
@@ -55,7 +55,7 @@ async fn a_copy_has_all_keys_and_leases_and_needs_consent_for_other_data() {
     to.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_prefix_limits_the_copy() {
     let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
@@ -85,12 +85,12 @@ async fn a_prefix_limits_the_copy() {
     to.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn wrong_addresses_are_named_by_their_flags() {
     let cluster = Cluster::start(1, |_| {}).await;
     let here = cluster.endpoint(0);
     // This listener accepts connections but never answers.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = testbed::listen(0);
     let silent = listener.local_addr().unwrap();
     for (line, code, hint) in [
         (format!("import --endpoints {here}"), 2, "--from is missing"),

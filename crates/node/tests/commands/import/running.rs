@@ -1,27 +1,21 @@
 //! Runs an import as a separate process, and compares two clusters.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _};
 use std::panic::Location;
-use std::process::{Child, Command, Stdio};
-use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_client::{Client, Get, KeyValue, Keys, LeaseId};
 use futures::future::join_all;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use testbed::{Process, until, within};
 
-use crate::cluster::{Cluster, LIMIT};
+use crate::cluster::Cluster;
 
 /// The process of `conclave import --json`. The process ends when this value is dropped.
 pub(super) struct Running {
-    child: Child,
-    lines: mpsc::Receiver<Value>,
-    errors: Option<thread::JoinHandle<String>>,
+    process: Process,
+    lines_read: usize,
 }
 
 impl Running {
@@ -32,49 +26,19 @@ impl Running {
             from.endpoint(0),
             to.endpoint(0)
         );
-        let mut child = Command::new(env!("CARGO_BIN_EXE_conclave"))
-            .args(line.split_whitespace())
-            .env_clear()
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let (sender, lines) = mpsc::channel(1000);
-        let output = BufReader::new(child.stdout.take().unwrap());
-        thread::spawn(move || {
-            for line in output.lines() {
-                let line = serde_json::from_str(&line.unwrap()).unwrap();
-                if sender.blocking_send(line).is_err() {
-                    return;
-                }
-            }
-        });
-        let mut errors = child.stderr.take().unwrap();
-        let errors = thread::spawn(move || {
-            let mut text = String::new();
-            errors.read_to_string(&mut text).unwrap();
-            text
-        });
-        Self { child, lines, errors: Some(errors) }
+        Self { process: crate::cluster::start(&line), lines_read: 0 }
     }
 
     /// Waits for a progress line for which `is_it` returns true.
     pub(super) async fn until(&mut self, is_it: impl Fn(&Value) -> bool) -> Value {
-        let mut last = Value::Null;
-        let found = timeout(LIMIT, async {
-            loop {
-                match self.lines.recv().await {
-                    Some(line) if is_it(&line) => return Some(line),
-                    Some(line) => last = line,
-                    None => return None,
-                }
-            }
-        });
-        match found.await {
-            Ok(Some(line)) => line,
-            Ok(None) => panic!("ended after {last}: {}", self.errors()),
-            Err(_) => panic!("the last line is {last}"),
-        }
+        until("the import prints the line", async || {
+            let output = self.process.output();
+            let lines = output.lines().skip(self.lines_read).inspect(|_| self.lines_read += 1);
+            let found = lines.map(|line| serde_json::from_str(line).unwrap()).find(&is_it);
+            assert!(found.is_some() || !self.process.has_ended(), "the import has ended");
+            found
+        })
+        .await
     }
 
     /// Waits until the import has copied all changes up to the source's current revision.
@@ -85,40 +49,23 @@ impl Running {
     }
 
     pub(super) fn interrupt(&self) {
-        kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
+        self.process.terminate();
     }
 
-    pub(super) fn kill(mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
-    }
+    pub(super) fn kill(self) {}
 
     /// Waits until the import ends. Returns the exit code and the errors.
-    pub(super) async fn end(mut self) -> (i32, String) {
-        let ended = timeout(2 * LIMIT, async {
-            loop {
-                if let Some(status) = self.child.try_wait().unwrap() {
-                    return status.code().unwrap();
-                }
-                // Read and drop the lines. If the output filled the pipe, the process would hang.
-                while self.lines.try_recv().is_ok() {}
-                sleep(Duration::from_millis(10)).await;
-            }
-        });
-        let code = ended.await.expect("the import ends");
-        (code, self.errors())
-    }
-
-    fn errors(&mut self) -> String {
-        self.errors.take().unwrap().join().unwrap()
+    pub(super) async fn end(self) -> (i32, String) {
+        (
+            within("the import ends", self.process.wait()).await.unwrap().into(),
+            self.process.errors(),
+        )
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // `kill` has no effect if the process has already ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.kill();
     }
 }
 

@@ -28,7 +28,7 @@ async fn restored(from: &Cluster) -> Cluster {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn a_restored_target_keeps_the_revisions_of_the_source() {
     let from = Cluster::start(1, |_| {}).await;
@@ -57,7 +57,7 @@ async fn a_restored_target_keeps_the_revisions_of_the_source() {
     to.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_restored_target_gets_lower_revisions_only_with_consent() {
     // Without a lasting key, the end of the lease leaves the target empty.
     for has_lasting_key in [true, false] {

@@ -2,15 +2,15 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use conclave_client::{Client, Config, Tls};
 use conclave_tls::{Authority, Subject};
 use serde_json::{Value, json};
+use testbed::{LIMIT, until};
 use xtask::server::{Cluster, Launch};
 
 use super::shown;
-use crate::cluster::{LIMIT, conclave};
+use crate::cluster::conclave;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_are_logged_and_a_restore_admits_the_same_clients() {
@@ -64,12 +64,10 @@ async fn changes_are_logged_and_a_restore_admits_the_same_clients() {
         let paths = entries.map(|entry| entry.unwrap().path());
         paths.filter(|path| path.extension().is_some_and(|own| own == ending)).max()
     };
-    let saving = async {
-        while files("saved/stores/a.16", "db").and(files("saved/stores/open.18", "db")).is_none() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(LIMIT, saving).await.unwrap();
+    until("saving", async || {
+        files("saved/stores/a.16", "db").and(files("saved/stores/open.18", "db")).is_some()
+    })
+    .await;
     let before = shown(&run(&old, "store show a").await);
     assert_eq!((&before["quota_bytes"], &before["max_watches"]), (&json!(2_u64 << 30), &json!(5)));
     drop(old);

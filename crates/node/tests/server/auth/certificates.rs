@@ -5,7 +5,7 @@ use conclave_api::authpb::permission::Type;
 use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_api::etcdserverpb::{AuthUserAddRequest, PutRequest};
 use conclave_node::config::url::Url;
-use tokio::net::TcpStream;
+use conclave_platform::net::TcpStream;
 use tonic::Request;
 
 use super::{by, start_with};
@@ -48,7 +48,7 @@ impl Office {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_common_name_of_a_certificate_is_its_user() {
     let office = Office::open();
     let running = start_for(&office, true).await;
@@ -74,7 +74,7 @@ async fn the_common_name_of_a_certificate_is_its_user() {
 
 /// ZooKeeper's CVE-2023-44981: if a client presented no identity, it could bypass the identity
 /// check.
-#[tokio::test]
+#[testbed::test]
 async fn a_certificate_without_a_name_identifies_no_user() {
     let office = Office::open();
     let running = start_for(&office, true).await;
@@ -83,7 +83,7 @@ async fn a_certificate_without_a_name_identifies_no_user() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn certificates_identify_users_only_with_client_cert_auth() {
     let office = Office::open();
     let running = start_for(&office, false).await;
@@ -92,7 +92,7 @@ async fn certificates_identify_users_only_with_client_cert_auth() {
 }
 
 /// CVE-2018-16886: every call through a gateway ran as the user in the gateway's certificate.
-#[tokio::test]
+#[testbed::test]
 async fn a_call_through_a_gateway_has_no_identity_of_a_certificate() {
     let office = Office::open();
     let running = start_for(&office, true).await;

@@ -6,10 +6,11 @@ use conclave_api::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthUserChangePasswordRequest,
 };
 use conclave_client::{Client, Config, Error, Put, Txn, Watch};
+use testbed::eventually;
 use tokio::time::timeout;
 
 use super::{by, start_guarded};
-use crate::backend::{Fault, Running, eventually};
+use crate::backend::{Fault, Running};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -24,7 +25,7 @@ impl Running {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn leases_and_watches_continue_with_a_new_token() {
     let running = start_guarded().await;
     let (holder, watcher) = (running.client_of("both"), running.client_of("both"));
@@ -50,7 +51,7 @@ async fn leases_and_watches_continue_with_a_new_token() {
 
 /// The first attempt gets no answer. The retry needs a new token, but the login fails because the
 /// user's password has changed.
-#[tokio::test]
+#[testbed::test]
 async fn a_write_has_an_unknown_outcome_if_its_retry_is_refused() {
     let running = start_guarded().await;
     let root = running.token("root").await;

@@ -22,7 +22,7 @@ impl Http {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn users_are_administered_and_used_with_json() {
     let running = start_with(|_| {});
     let mut http = Http::connect(running.server.client_addr()).await;
@@ -60,7 +60,7 @@ async fn users_are_administered_and_used_with_json() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_wrong_password_gives_one_clear_error() {
     let running = start_with(|_| {});
     running.enable().await;

@@ -27,7 +27,7 @@ use crate::snapshot::download;
 use crate::wire::{Wire, request};
 
 /// CVE-2026-33413: every client could read the lists of members, alarms and leases.
-#[tokio::test]
+#[testbed::test]
 async fn members_alarms_and_leases_are_refused_without_authentication() {
     let running = start_guarded().await;
     let channel = || running.channel();
@@ -53,7 +53,7 @@ async fn members_alarms_and_leases_are_refused_without_authentication() {
 
 /// CVE-2023-32082: any user could read the names of a lease's keys with a `LeaseTimeToLive`
 /// request.
-#[tokio::test]
+#[testbed::test]
 async fn a_lease_is_refused_to_users_without_permission_for_its_keys() {
     let running = start_guarded().await;
     let (root, both) = (running.token("root").await, running.token("both").await);
@@ -102,7 +102,7 @@ pub(super) async fn watch(running: &Running, token: &str, key: &str, range_end: 
 
 /// CVE-2026-73499: with the permission for one key, a user could watch this key and all keys that
 /// sort after it.
-#[tokio::test]
+#[testbed::test]
 async fn a_watch_needs_the_same_permission_as_a_range() {
     let running = start_with(|_| {});
     running.add_user_with("ann", Type::Read, "k", "").await;
@@ -128,7 +128,7 @@ impl Running {
 }
 
 /// CVE-2021-28235: an HTTP page showed traces that contained passwords.
-#[tokio::test]
+#[testbed::test]
 async fn secrets_are_in_no_log_metric_command_or_snapshot() {
     let running = start_with(|_| {});
     let (password, wrong) = ("a-very-secret-password", "a-very-wrong-password");
@@ -165,7 +165,7 @@ async fn secrets_are_in_no_log_metric_command_or_snapshot() {
 }
 
 /// For every failed login, the server logs the user name. Any client can send a name of any length.
-#[tokio::test]
+#[testbed::test]
 async fn a_long_name_does_not_fill_the_log() {
     let running = start_with(|_| {});
     running.enable().await;
@@ -176,7 +176,7 @@ async fn a_long_name_does_not_fill_the_log() {
 }
 
 /// CVE-2023-44487: a client could stop a server by endlessly opening and cancelling requests.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 #[ignore = "gate: heavy load"]
 async fn a_flood_of_cancelled_requests_does_not_block_other_clients() {
     const CANCELLED: u32 = 200_000;

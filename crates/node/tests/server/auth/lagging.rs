@@ -25,7 +25,7 @@ impl Running {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_new_permission_is_effective_at_members_that_lag_behind() {
     let running = start_guarded().await;
     let token = running.token("without-role").await;
@@ -46,7 +46,7 @@ async fn a_new_permission_is_effective_at_members_that_lag_behind() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_signed_token_is_accepted_by_members_that_do_not_know_its_user_yet() {
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../tokens/testdata/jwt/hmac.key");
     let tokens: AuthTokens = format!("jwt,sign-method=HS256,priv-key={key}").parse().unwrap();

@@ -12,7 +12,7 @@ use expect_test::expect;
 use super::start_with;
 use crate::backend::{lines, told};
 
-#[tokio::test]
+#[testbed::test]
 async fn a_change_without_an_effect_does_not_raise_the_level() {
     let running = start_with(|_| {});
     let mut auth = running.auth();

@@ -175,7 +175,7 @@ async fn refusal(running: &Running, path: &'static str, user: &str) -> Option<St
     refusals.iter().any(|refusal| text.contains(refusal)).then_some(text)
 }
 
-#[tokio::test]
+#[testbed::test]
 #[ignore = "gate: tries every method with every kind of user"]
 async fn every_method_accepts_exactly_the_users_with_its_permission() {
     let users = ["nobody"].into_iter().chain(USERS.map(|(user, _)| user));

@@ -12,7 +12,7 @@ use crate::backend::{lines, told};
 use crate::logs;
 use crate::requests::{get, put};
 
-#[tokio::test]
+#[testbed::test]
 async fn a_refused_login_gets_the_error_of_etcd() {
     let running = start_with(|_| {});
     let mut replies = vec![told(running.login("root", "root").await)];
@@ -47,7 +47,7 @@ async fn a_refused_login_gets_the_error_of_etcd() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_new_password_invalidates_the_tokens_of_its_user() {
     let running = start_guarded().await;
     let root = running.token("root").await;
@@ -67,7 +67,7 @@ async fn a_new_password_invalidates_the_tokens_of_its_user() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn without_authentication_a_token_is_ignored() {
     let running = start_guarded().await;
     let root = running.token("root").await;
@@ -79,7 +79,7 @@ async fn without_authentication_a_token_is_ignored() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_token_expires_unless_it_is_used() {
     let ttl = std::time::Duration::from_secs(1);
     let running = start_with(|config| config.auth_token_ttl = ttl);
@@ -96,7 +96,7 @@ async fn a_token_expires_unless_it_is_used() {
 }
 
 #[cfg(unix)]
-#[tokio::test]
+#[testbed::test]
 async fn a_key_that_everybody_can_read_gives_a_warning() {
     use std::os::unix::fs::PermissionsExt as _;
     let dir = tempfile::tempdir().unwrap();
@@ -109,14 +109,14 @@ async fn a_key_that_everybody_can_read_gives_a_warning() {
         running.server.shutdown().await;
     }
     let text = "every user of this machine can read the key file";
-    assert!(logs::has(&["WARN", text, "open.key (mode 644): use chmod 600"]));
+    assert!(logs::has(&["warn", text, "open.key (mode 644): use chmod 600"]));
     assert!(!logs::has(&["closed.key"]));
 }
 
 /// Each change to a user increases the auth revision. Commands then fail if they still carry the
 /// previous auth revision. The server must retry these commands, so that other users notice
 /// nothing.
-#[tokio::test]
+#[testbed::test]
 async fn writes_succeed_while_users_change() {
     let running = start_guarded().await;
     let (root, both) = (running.token("root").await, running.token("both").await);

@@ -10,11 +10,12 @@ use conclave_api::etcdserverpb::{
 use conclave_api::v3lockpb::lock_client::LockClient;
 use conclave_api::v3lockpb::{LockRequest, UnlockRequest};
 use conclave_node::Backend as _;
+use testbed::eventually;
 use tonic::transport::Channel;
 
 use super::holes::{open_watch, watch};
 use super::{by, start_with};
-use crate::backend::{Running, eventually, told};
+use crate::backend::{Running, told};
 
 const TTL: Duration = Duration::from_secs(2);
 const INVALID: &str = "Unauthenticated: etcdserver: invalid auth token";
@@ -33,7 +34,7 @@ impl Running {
 
 /// Two calls wait for a lock until their tokens have expired. Then the test deletes the user of the
 /// second call.
-#[tokio::test]
+#[testbed::test]
 async fn a_lock_call_fails_if_its_user_is_deleted_but_not_if_its_token_expires() {
     let running = start_with(|config| config.auth_token_ttl = TTL);
     for name in ["ann", "bob"] {
@@ -73,7 +74,7 @@ async fn a_lock_call_fails_if_its_user_is_deleted_but_not_if_its_token_expires()
 }
 
 /// As in etcd, the server checks the permission for a watch only when it creates the watch.
-#[tokio::test]
+#[testbed::test]
 async fn a_watch_continues_after_its_permission_is_revoked_but_a_new_one_is_refused() {
     let running = start_with(|_| {});
     running.add_user_with("ann", Type::Read, "k", "").await;

@@ -12,7 +12,7 @@ async fn put(running: &Running, key: &str, value: &str) {
     running.kv().put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn keys_are_listed_as_folders_with_sizes_and_the_beginnings_of_values() {
     let running = start(|_| {});
     let large = "é<script>".repeat(100_000);
@@ -43,7 +43,7 @@ async fn keys_are_listed_as_folders_with_sizes_and_the_beginnings_of_values() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_history_of_a_key_includes_its_earlier_lives_until_a_compaction() {
     let running = start(|_| {});
     for value in ["1", "22"] {
@@ -56,8 +56,9 @@ async fn the_history_of_a_key_includes_its_earlier_lives_until_a_compaction() {
     put(&running, "k", "333").await;
     let request = json!({"key": base64("k"), "limit": 3, "value_limit": 2});
     let numbers = |all: &[Value]| -> Vec<String> {
-        let shown =
-            |of: &Value| format!("{} {} {}", of["revision"], of["version"], of["value_bytes"]);
+        let shown = |entry: &Value| {
+            format!("{} {} {}", entry["revision"], entry["version"], entry["value_bytes"])
+        };
         all.iter().map(shown).collect()
     };
     let all = pages(&running, "history", "changes", request.clone()).await;
@@ -76,7 +77,7 @@ async fn the_history_of_a_key_includes_its_earlier_lives_until_a_compaction() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_list_continues_after_a_compaction_unless_the_client_chose_the_revision() {
     let running = start(|_| {});
     for key in ["a", "b", "c"] {
@@ -95,7 +96,7 @@ async fn a_list_continues_after_a_compaction_unless_the_client_chose_the_revisio
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_history_can_begin_before_a_revision() {
     let running = start(|_| {});
     for value in ["2", "3", "4", "5"] {

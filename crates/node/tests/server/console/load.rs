@@ -2,13 +2,14 @@
 
 use conclave_api::etcdserverpb::{PutRequest, RangeRequest};
 use serde_json::{Value, json};
+use testbed::eventually;
 
 use super::{ask, call_as};
-use crate::backend::{eventually, start};
+use crate::backend::start;
 use crate::gateway::base64;
 use crate::stores::Cluster;
 
-#[tokio::test]
+#[testbed::test]
 async fn the_state_of_a_healthy_member_has_no_problem() {
     let running = start(|_| {});
     running.kv().put(PutRequest { key: "k".into(), ..PutRequest::default() }).await.unwrap();
@@ -39,7 +40,7 @@ async fn the_state_of_a_healthy_member_has_no_problem() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn requests_appear_in_the_series_and_as_busy_prefixes_and_clients() {
     let running = start(|_| {});
     let mut kv = running.kv();
@@ -84,7 +85,7 @@ async fn requests_appear_in_the_series_and_as_busy_prefixes_and_clients() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn only_the_store_default_answers_questions_about_the_cluster() {
     let (running, _cluster) = Cluster::start(|_| {});
     for (method, expected) in [

@@ -49,7 +49,7 @@ fn column<'a>(rows: &'a [Value], field: &str) -> Vec<&'a str> {
     rows.iter().map(|row| row[field].as_str().unwrap_or_default()).collect()
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn wrong_limits_and_pages_get_one_clear_error() {
     let running = crate::backend::start(|_| {});
     for (method, request, error) in [

@@ -2,11 +2,11 @@
 
 use conclave_node::config::url::Url;
 use serde_json::json;
+use testbed::free_port;
 
 use super::call_as;
 use crate::backend::{Running, start};
 use crate::gateway::{Head, Http};
-use conclave_ports::free_port;
 
 async fn get(running: &Running, method: &str, path: &str, headers: &str) -> (Head, String) {
     let mut http = Http::connect(running.server.client_addr()).await;
@@ -17,7 +17,7 @@ async fn get(running: &Running, method: &str, path: &str, headers: &str) -> (Hea
     (head, body)
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_page_is_served_with_headers_that_allow_only_this_node() {
     let running = start(|_| {});
     let (head, body) = get(&running, "GET", "/console/", "").await;
@@ -44,7 +44,7 @@ async fn the_page_is_served_with_headers_that_allow_only_this_node() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_console_can_be_turned_off() {
     let running = start(|config| config.console = false);
     assert_eq!(get(&running, "GET", "/console/", "").await.0.status, 404);
@@ -57,7 +57,7 @@ async fn the_console_can_be_turned_off() {
     without_gateway.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn pages_of_other_websites_cannot_use_the_api() {
     let open = start(|_| {});
     let listed = start(|config| config.cors = vec!["https://a.example".to_owned()]);
@@ -90,7 +90,7 @@ async fn pages_of_other_websites_cannot_use_the_api() {
     listed.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_addresses_for_metrics_serve_the_page_but_no_keys() {
     let port = free_port();
     let running = start(|config| config.listen_metrics_urls = vec![Url::new("127.0.0.1", port)]);

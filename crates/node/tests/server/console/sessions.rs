@@ -14,12 +14,13 @@ use conclave_api::v3lockpb::LockRequest;
 use conclave_api::v3lockpb::lock_client::LockClient;
 use futures::channel::mpsc::unbounded;
 use serde_json::json;
+use testbed::eventually;
 
 use super::{ask, column, pages};
-use crate::backend::{eventually, start};
+use crate::backend::start;
 use crate::gateway::{Http, base64};
 
-#[tokio::test]
+#[testbed::test]
 async fn a_lease_shows_its_times_and_the_keys_that_its_end_deletes() {
     let running = start(|_| {});
     for id in [5, 7, 9] {
@@ -42,7 +43,7 @@ async fn a_lease_shows_its_times_and_the_keys_that_its_end_deletes() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn locks_and_elections_show_their_owners_and_waiters() {
     let running = start(|_| {});
     let mut tasks = Vec::new();
@@ -83,7 +84,7 @@ async fn locks_and_elections_show_their_owners_and_waiters() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn open_watches_show_their_clients_and_keys() {
     let running = start(|_| {});
     let create = |key: &str, range_end: &str| {
@@ -122,7 +123,7 @@ async fn open_watches_show_their_clients_and_keys() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_lease_shows_the_client_of_its_last_grant_or_renewal() {
     let running = start(|_| {});
     let client = async || ask(&running, "leases", json!({})).await["leases"][0]["client"].clone();
@@ -146,7 +147,7 @@ async fn a_lease_shows_the_client_of_its_last_grant_or_renewal() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_lock_is_held_since_the_client_before_the_owner_left() {
     let running = start(|_| {});
     let put = async |key: &str, lease| {

@@ -7,7 +7,7 @@ use super::{call, call_as, column};
 use crate::auth::{by, start_guarded};
 use crate::gateway::base64;
 
-#[tokio::test]
+#[testbed::test]
 async fn a_reader_sees_only_its_keys_and_root_sees_everything() {
     let running = start_guarded().await;
     let (root, reader) = (running.token("root").await, running.token("reader").await);
@@ -71,7 +71,7 @@ async fn a_reader_sees_only_its_keys_and_root_sees_everything() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_page_learns_who_the_caller_is() {
     let running = start_guarded().await;
     let reader = running.token("reader").await;

@@ -15,7 +15,7 @@ fn allowed(head: &Head) -> Option<&str> {
     head.header("access-control-allow-origin")
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn pages_of_every_origin_may_read_responses_unless_a_list_restricts_them() {
     let all = start(|_| {});
     let some = start(|config| config.cors = vec!["https://a.example".to_owned()]);
@@ -35,7 +35,7 @@ async fn pages_of_every_origin_may_read_responses_unless_a_list_restricts_them()
     some.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn only_listed_hosts_are_served() {
     let hosts = vec!["db.example".to_owned(), "::1".to_owned()];
     let running = start(|config| config.host_whitelist = hosts);
@@ -56,7 +56,7 @@ async fn only_listed_hosts_are_served() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_gateway_can_be_turned_off() {
     let running = start(|config| config.enable_grpc_gateway = false);
     let (head, body) = ask(&running, "POST", "/v3/kv/range", "host: h\r\n").await;
@@ -64,7 +64,7 @@ async fn the_gateway_can_be_turned_off() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn metadata_is_passed_to_the_service_and_back_to_the_client() {
     let running = start(|_| {});
     running.grant(7).await;

@@ -53,7 +53,7 @@ impl Apisix {
 /// A separate program prepares etcd before APISIX starts for the first time. This program uses a
 /// different HTTP client than APISIX itself, and treats any answer that contains "error" as a
 /// failure.
-#[tokio::test]
+#[testbed::test]
 async fn apisix_creates_its_directories() {
     let running = start(|_| {});
     let body = json!({"value": base64("init_dir"), "key": base64(ROUTES)}).to_string();
@@ -76,7 +76,7 @@ async fn apisix_creates_its_directories() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn apisix_gets_the_expected_error_from_a_member_without_authentication() {
     let running = start(|_| {});
     let mut apisix = Apisix::connect(&running).await;
@@ -86,7 +86,7 @@ async fn apisix_gets_the_expected_error_from_a_member_without_authentication() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn apisix_writes_and_reads_routes() {
     let running = start(|_| {});
     let mut apisix = Apisix::connect(&running).await;
@@ -135,7 +135,7 @@ async fn apisix_writes_and_reads_routes() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn apisix_registers_its_instances_with_leases() {
     let running = start(|_| {});
     let mut apisix = Apisix::connect(&running).await;
@@ -155,7 +155,7 @@ async fn apisix_registers_its_instances_with_leases() {
 }
 
 /// APISIX parses each chunk that ends with a newline. So each chunk must be one complete answer.
-#[tokio::test]
+#[testbed::test]
 async fn apisix_watches_its_routes_and_notices_a_compaction() {
     let running = start(|_| {});
     let mut apisix = Apisix::connect(&running).await;

@@ -47,7 +47,7 @@ fn matches(answer: &Value, recorded: &Value) -> bool {
     *answer == expected && !own.is_empty() && (own == text || is_of_parser)
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_same_requests_get_the_same_answers_as_from_etcd() {
     let running = start(|_| {});
     let mut http = Http::connect(running.server.client_addr()).await;

@@ -1,20 +1,21 @@
 //! Sends requests that are too large or too deeply nested, and too many requests at the same time.
 
-use std::thread::available_parallelism;
 use std::time::Duration;
 
 use conclave_api::etcdserverpb::HashRequest;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use conclave_platform::thread::cores;
 use serde_json::json;
+use testbed::eventually;
 use tokio::time::timeout;
 
 use super::Http;
-use crate::backend::{eventually, start};
+use crate::backend::start;
 
 /// The maximum size of a JSON request with the default settings.
 const BYTES_MAX: usize = 4 << 20;
 
-#[tokio::test]
+#[testbed::test]
 async fn a_request_that_is_too_large_is_refused() {
     let running = start(|_| {});
     let mut http = Http::connect(running.server.client_addr()).await;
@@ -50,7 +51,7 @@ async fn a_request_that_is_too_large_is_refused() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_large_request_and_its_answer_are_served() {
     let running = start(|_| {});
     let mut http = Http::connect(running.server.client_addr()).await;
@@ -62,14 +63,14 @@ async fn a_large_request_and_its_answer_are_served() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_answer_to_a_write_does_not_wait_for_long_reads() {
     let running = start(|_| {});
     let mut http = Http::connect(running.server.client_addr()).await;
     let value = "QUJD".repeat(50_000);
     http.post("/v3/kv/put", &json!({"key": "Zm9v", "value": value}).to_string()).await;
     running.fake.scans.stop();
-    let threads = available_parallelism().unwrap().get();
+    let threads = cores();
     let reads: Vec<_> = (0..threads)
         .map(|_| {
             let mut client = MaintenanceClient::new(running.channel());
@@ -88,7 +89,7 @@ async fn the_answer_to_a_write_does_not_wait_for_long_reads() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn deeply_nested_json_is_refused() {
     let running = start(|_| {});
     let mut http = Http::connect(running.server.client_addr()).await;
@@ -112,7 +113,7 @@ async fn deeply_nested_json_is_refused() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn too_many_headers_are_refused() {
     let running = start(|_| {});
     for headers in ["a: b\r\n".repeat(200), format!("a: {}\r\n", "b".repeat(60_000)).repeat(8)] {
@@ -124,7 +125,7 @@ async fn too_many_headers_are_refused() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn all_calls_together_are_limited_to_the_maximum_number_of_streams() {
     let running = start(|config| config.max_concurrent_streams = 2);
     let address = running.server.client_addr();

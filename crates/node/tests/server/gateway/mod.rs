@@ -10,9 +10,9 @@ mod streams;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use conclave_platform::net::TcpStream;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Encodes text in base64, which the JSON API uses for bytes.

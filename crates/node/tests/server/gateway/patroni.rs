@@ -77,7 +77,7 @@ fn put_if(compare: &Value, key: &str, value: &str, lease: Option<&str>) -> Value
     json!({"compare": [compare], "success": [{"request_put": put}]})
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn patroni_finds_the_version_and_the_members() {
     let running = start(|_| {});
     let mut patroni = Patroni::connect(&running).await;
@@ -97,7 +97,7 @@ async fn patroni_finds_the_version_and_the_members() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn patroni_with_a_password_continues_without_authentication() {
     let running = start(|_| {});
     let mut patroni = Patroni::connect(&running).await;
@@ -107,7 +107,7 @@ async fn patroni_with_a_password_continues_without_authentication() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn patroni_elects_a_leader() {
     let running = start(|_| {});
     let mut patroni = Patroni::connect(&running).await;
@@ -143,7 +143,7 @@ async fn patroni_elects_a_leader() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn patroni_keeps_its_lease_and_notices_its_loss() {
     let running = start(|_| {});
     let mut patroni = Patroni::connect(&running).await;
@@ -160,7 +160,7 @@ async fn patroni_keeps_its_lease_and_notices_its_loss() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn patroni_changes_its_configuration_only_from_the_version_that_it_knows() {
     let running = start(|_| {});
     let mut patroni = Patroni::connect(&running).await;
@@ -180,7 +180,7 @@ async fn patroni_changes_its_configuration_only_from_the_version_that_it_knows()
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn patroni_follows_the_changes_of_its_cluster() {
     let running = start(|_| {});
     let mut patroni = Patroni::connect(&running).await;

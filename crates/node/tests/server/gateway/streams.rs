@@ -3,9 +3,10 @@
 
 use conclave_api::errors::EtcdError;
 use serde_json::{Value, json};
+use testbed::eventually;
 
 use super::Http;
-use crate::backend::{Fault, eventually, start};
+use crate::backend::{Fault, start};
 use crate::http::ask;
 
 const FOO: &str = "Zm9v";
@@ -17,7 +18,7 @@ fn result(line: &str) -> Value {
     result
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_watch_sends_each_change_as_a_separate_line_and_chunk() {
     let running = start(|_| {});
     let address = running.server.client_addr();
@@ -54,7 +55,7 @@ async fn a_watch_sends_each_change_as_a_separate_line_and_chunk() {
     stopping.await.unwrap();
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_watch_ends_when_its_client_disconnects() {
     let running = start(|_| {});
     let address = running.server.client_addr();
@@ -76,7 +77,7 @@ async fn a_watch_ends_when_its_client_disconnects() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn requests_of_a_stream_are_answered_before_the_body_ends() {
     let running = start(|_| {});
     running.grant(7).await;
@@ -99,7 +100,7 @@ async fn requests_of_a_stream_are_answered_before_the_body_ends() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn an_invalid_stream_gets_an_error() {
     let running = start(|_| {});
     let mut http = Http::connect(running.server.client_addr()).await;
@@ -135,7 +136,7 @@ async fn an_invalid_stream_gets_an_error() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_single_renewal_is_repeated_twice_if_its_replica_stops() {
     let running = start(|_| {});
     running.grant(7).await;
@@ -148,7 +149,7 @@ async fn a_single_renewal_is_repeated_twice_if_its_replica_stops() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_stop_ends_a_stream_of_renewals_with_an_error() {
     let running = start(|_| {});
     running.grant(7).await;
@@ -162,7 +163,7 @@ async fn a_stop_ends_a_stream_of_renewals_with_an_error() {
     assert_eq!(serde_json::from_str::<Value>(&last.unwrap()).unwrap()["error"]["http_code"], 503);
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn an_observer_sees_each_leader() {
     let running = start(|_| {});
     running.grant(7).await;

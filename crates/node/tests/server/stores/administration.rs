@@ -15,7 +15,7 @@ pub(super) async fn ask(running: &Running, service: &str, call: &str) -> String 
     format!("{call}\n  {status} {shown}")
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn stores_are_administered_with_short_requests() {
     let (running, _) = Cluster::start(|_| {});
     let mut replies = Vec::new();
@@ -88,7 +88,7 @@ async fn stores_are_administered_with_short_requests() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_program_with_one_backend_lists_only_the_store_default() {
     let running = start(|_| {});
     let mut replies = Vec::new();

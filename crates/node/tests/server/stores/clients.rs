@@ -10,10 +10,10 @@ use conclave_api::etcdserverpb::kv_client::KvClient;
 use conclave_api::etcdserverpb::watch_client::WatchClient;
 use conclave_api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use conclave_node::config::url::Url;
+use conclave_platform::net::TcpStream;
 use conclave_tls::Subject;
 use expect_test::expect;
 use futures::stream::{StreamExt, iter, pending};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
@@ -47,7 +47,7 @@ async fn read(channel: Channel, store: &str) -> String {
     told(KvClient::new(channel).range(to_store(store, get())).await)
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_client_uses_only_the_stores_that_list_its_certificate() {
     let office = Office::open();
     let (running, cluster) = start(&office);
@@ -110,7 +110,7 @@ async fn a_client_uses_only_the_stores_that_list_its_certificate() {
 
 /// A member that has just started has an outdated catalog. The catalog may lack the newest lists of
 /// allowed clients.
-#[tokio::test]
+#[testbed::test]
 async fn a_client_with_a_certificate_waits_until_the_catalog_is_current() {
     let office = Office::open();
     let (running, cluster) = start(&office);
@@ -137,7 +137,7 @@ async fn a_client_with_a_certificate_waits_until_the_catalog_is_current() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_watch_ends_if_its_client_can_no_longer_use_the_store() {
     let (running, cluster) = Cluster::start(|_| {});
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use conclave_api::etcdserverpb::{PutRequest, RangeRequest};
 use conclave_catalog::{Engine, Node, Replica, Share, State, Store};
+use conclave_client::plain_channel;
 use conclave_node::Config;
 use conclave_node::backend::{
     Backend, BoxFuture, NewStore, NodeChange, NodeList, NodeState, Replicas, StoreChange,
@@ -134,7 +135,7 @@ impl Stores for Cluster {
         match listed.get(store) {
             Some(names) => client.iter().any(|name| names.contains(name)),
             None if store != "default" && self.running(store).is_none() => true,
-            None => !client.iter().any(|name| listed.values().flatten().any(|of| of == name)),
+            None => !client.iter().any(|name| listed.values().flatten().any(|known| known == name)),
         }
     }
 
@@ -227,7 +228,7 @@ impl Running {
     fn channel_to(&self, host: &str) -> Channel {
         let origin = format!("http://{host}:2379").parse().unwrap();
         let address = format!("http://{}", self.server.client_addr());
-        Endpoint::from_shared(address).unwrap().origin(origin).connect_lazy()
+        plain_channel(Endpoint::from_shared(address).unwrap().origin(origin))
     }
 }
 

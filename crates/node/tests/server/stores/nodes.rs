@@ -6,7 +6,7 @@ use super::Cluster;
 use super::administration::ask;
 use crate::backend::{lines, start};
 
-#[tokio::test]
+#[testbed::test]
 async fn nodes_are_listed_with_their_replicas_and_changed_by_name_or_id() {
     let (running, cluster) = Cluster::start(|_| {});
     cluster.node.lock().unwrap().id = 0xa;
@@ -58,7 +58,7 @@ async fn nodes_are_listed_with_their_replicas_and_changed_by_name_or_id() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_program_with_one_backend_has_nodes_without_settings() {
     let running = start(|_| {});
     let list = ask(&running, "nodes", "list {}").await;

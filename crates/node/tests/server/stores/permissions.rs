@@ -41,7 +41,7 @@ fn signed<T>(token: &str, mut request: Request<T>) -> Request<T> {
 
 /// A JSON web token must name its store. The signature does not identify the store, because all
 /// stores use the same signing keys.
-#[tokio::test]
+#[testbed::test]
 async fn a_token_is_valid_in_one_store() {
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../tokens/testdata/jwt/hmac.key");
     for tokens in ["simple", &format!("jwt,sign-method=HS256,priv-key={key}")] {
@@ -68,7 +68,7 @@ async fn a_token_is_valid_in_one_store() {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn another_store_cannot_administer_the_cluster() {
     let (running, _) = Cluster::start(|_| {});
     let mut cluster = ClusterClient::new(running.channel());
@@ -88,7 +88,7 @@ async fn another_store_cannot_administer_the_cluster() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn only_root_of_default_administers_the_stores() {
     let (running, _) = Cluster::start(|config| config.bcrypt_cost = 4);
     let mut stores = StoresClient::new(running.channel());
@@ -105,7 +105,7 @@ async fn only_root_of_default_administers_the_stores() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_client_logs_in_to_its_store() {
     let (running, _) = Cluster::start(|config| config.bcrypt_cost = 4);
     guard(&running, "t1").await;

@@ -47,7 +47,7 @@ fn value(answer: Result<Response<RangeResponse>, Status>) -> String {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_request_uses_the_store_of_its_metadata_or_of_its_host() {
     let (running, _) = Cluster::start(|_| {});
     name_stores(&running).await;
@@ -74,7 +74,7 @@ async fn a_request_uses_the_store_of_its_metadata_or_of_its_host() {
 
 /// A member that has just started does not yet know the DNS domain of the stores. So it cannot tell
 /// whether a host name selects a store, and the request must wait.
-#[tokio::test]
+#[testbed::test]
 async fn a_host_that_may_name_a_store_waits_until_the_domain_is_known() {
     let own = Url::new("db.example", 2379);
     let (running, cluster) = Cluster::start(|config| config.advertise_client_urls = vec![own]);
@@ -104,7 +104,7 @@ async fn a_host_that_may_name_a_store_waits_until_the_domain_is_known() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_wrong_name_never_leads_to_the_store_default() {
     let (running, _) = Cluster::start(|_| {});
     name_stores(&running).await;
@@ -133,7 +133,7 @@ async fn a_wrong_name_never_leads_to_the_store_default() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_program_with_one_backend_serves_only_the_store_default() {
     let running = start(|_| {});
     running.kv().put(to_store("default", put("v"))).await.unwrap();
@@ -143,7 +143,7 @@ async fn a_program_with_one_backend_serves_only_the_store_default() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_store_starts_with_its_first_request() {
     let (running, cluster) = Cluster::start(|_| {});
     cluster.sleeping.lock().unwrap().insert("t3".to_owned(), Arc::new(Fake::new(18)));
@@ -156,6 +156,7 @@ async fn a_store_starts_with_its_first_request() {
 
 /// After a restart, the first calls arrive before the member knows the stores. If their connections
 /// stayed without a store, they would all share one place in the fair queue.
+/// Runs in real time, because work takes no virtual time.
 #[tokio::test]
 async fn a_stream_that_opens_before_its_store_is_known_counts_for_this_store() {
     let (cluster, budget) = (Arc::new(Cluster::default()), Budget::default());
@@ -183,7 +184,7 @@ async fn a_stream_that_opens_before_its_store_is_known_counts_for_this_store() {
 
 /// The Go client 3.5.0 sends its whole list of endpoints in the HTTP/2 field `:authority`, which
 /// normally contains one host.
-#[tokio::test]
+#[testbed::test]
 async fn the_first_endpoint_of_an_old_client_chooses_the_store() {
     let (running, _) = Cluster::start(|_| {});
     name_stores(&running).await;
@@ -218,7 +219,7 @@ async fn read_by_gateway(address: SocketAddr, host: &str, headers: &str) -> (u16
     (head.status, if found.is_null() { answer["message"].clone() } else { found.clone() })
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_gateway_uses_the_same_rules() {
     let hosts = vec!["db.example".to_owned()];
     let (running, _) = Cluster::start(|config| config.host_whitelist = hosts);
@@ -240,7 +241,7 @@ async fn the_gateway_uses_the_same_rules() {
 
 /// Some clients switch to the URLs that `MemberList` returns. These URLs must keep the host name
 /// that selects the client's store.
-#[tokio::test]
+#[testbed::test]
 async fn the_members_have_the_host_by_which_the_client_chose_the_store() {
     let (running, _) = Cluster::start(|_| {});
     let urls = async |host: &str, request: Request<MemberListRequest>| {
@@ -259,7 +260,7 @@ async fn the_members_have_the_host_by_which_the_client_chose_the_store() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_health_of_a_node_does_not_depend_on_a_store() {
     let (running, _) = Cluster::start(|_| {});
     let mut health = HealthClient::new(running.channel_to("t9.stores.example"));

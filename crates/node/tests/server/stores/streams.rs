@@ -7,14 +7,15 @@ use conclave_api::etcdserverpb::watch_client::WatchClient;
 use conclave_api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use conclave_client::{Client, Watch};
 use futures::stream::{StreamExt, iter, pending};
+use testbed::eventually;
 use tokio::time::timeout;
 
 use super::{Cluster, get, put, to_store};
-use crate::backend::{Fake, eventually, told};
+use crate::backend::{Fake, told};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
-#[tokio::test]
+#[testbed::test]
 async fn a_client_uses_one_store_for_all_requests() {
     let (running, cluster) = Cluster::start(|_| {});
     let default = Client::connect([running.server.client_addr().to_string()]).unwrap();
@@ -36,7 +37,7 @@ async fn a_client_uses_one_store_for_all_requests() {
 
 /// The store's watches end with the code `Unavailable`, which makes etcd's clients reopen their
 /// watches.
-#[tokio::test]
+#[testbed::test]
 async fn a_store_that_stops_ends_its_streams_and_releases_its_data() {
     let (running, cluster) = Cluster::start(|_| {});
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
@@ -68,7 +69,7 @@ async fn a_store_that_stops_ends_its_streams_and_releases_its_data() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn an_unused_store_releases_its_servers_unless_a_stream_is_open() {
     let (running, cluster) =
         Cluster::start(|config| config.unload_after = Duration::from_millis(1));

@@ -15,6 +15,7 @@ use conclave_kv::{across, command};
 use conclave_node::backend::{Backend, BoxFuture, ProposeError, Replica, Replicas};
 use conclave_twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict};
 use expect_test::expect;
+use testbed::until;
 use tokio::time::{sleep, timeout};
 use tonic::Request;
 
@@ -139,7 +140,7 @@ async fn assert_untouched(running: &Running, cluster: &Cluster) {
     }
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn all_stores_run_the_same_branch() {
     let (running, _cluster) = start();
     let mut replies = Vec::new();
@@ -195,23 +196,18 @@ async fn start_with_lost_part() -> (Running, [Arc<Fake>; 2], TxnId) {
 }
 
 async fn unlocked(store: &Fake) {
-    let unlocked = async {
-        while !store.reader().prepared().is_empty() {
-            sleep(LOOK_EVERY).await;
-        }
-    };
-    timeout(Duration::from_secs(30), unlocked).await.expect("the key stays locked");
+    until("the key is unlocked", async || store.reader().prepared().is_empty()).await;
 }
 
 /// A leader that replays its log does not see the part yet, so it does nothing.
-#[tokio::test]
+#[testbed::test]
 async fn a_follower_finishes_a_lost_transaction_if_the_leader_does_nothing() {
     let (_running, [store, _], _) = start_with_lost_part().await;
     unlocked(&store).await;
     assert_eq!(store.reader().range(&get()).unwrap().count, 0);
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_replica_that_lags_sends_no_command_for_a_transaction_that_has_ended() {
     let (_running, [store, anchor], txn) = start_with_lost_part().await;
     store.miss(across::finish(txn, &Outcome::Abort));
@@ -219,7 +215,7 @@ async fn a_replica_that_lags_sends_no_command_for_a_transaction_that_has_ended()
     assert!(!anchor.proposed.lock().unwrap().contains(&across::resolve(txn)));
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn an_anchor_that_lags_does_not_deliver_a_commit_that_has_ended() {
     let (_running, [store, anchor], txn) = start_with_lost_coordinator(false).await;
     let is_settled = async || {
@@ -239,7 +235,7 @@ async fn an_anchor_that_lags_does_not_deliver_a_commit_that_has_ended() {
     assert!(!store.proposed.lock().unwrap().contains(&across::finish(txn, &outcome)));
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_replica_asks_for_outcomes_only_after_the_anchor_has_applied_a_probe() {
     let (_running, [store, anchor], txn) = start_with_lost_part().await;
     anchor.fail(Fault::Propose(ProposeError::Stopped));
@@ -250,7 +246,7 @@ async fn a_replica_asks_for_outcomes_only_after_the_anchor_has_applied_a_probe()
     assert!(Some(probe) < at(across::resolve(txn)));
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn bad_input_gets_a_clear_error_and_changes_nothing() {
     let (running, cluster) = start();
     let mut client = TransactionsClient::new(running.channel());
@@ -296,7 +292,7 @@ async fn bad_input_gets_a_clear_error_and_changes_nothing() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn each_store_checks_the_user_of_its_part() {
     let (running, cluster) = start();
     for store in ["t1", "t2"] {
@@ -327,7 +323,7 @@ async fn each_store_checks_the_user_of_its_part() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn the_list_of_transactions_needs_a_user_of_default() {
     let (running, _cluster) = start();
     guard(&running, "default").await;
@@ -341,7 +337,7 @@ async fn the_list_of_transactions_needs_a_user_of_default() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_client_reaches_only_the_stores_that_list_its_certificate() {
     let office = Office::open();
     let (running, cluster) = super::clients::start(&office);
@@ -364,8 +360,7 @@ async fn a_client_reaches_only_the_stores_that_list_its_certificate() {
     let mut plain = TransactionsClient::new(running.channel());
     let (asked, request) = (cluster.asked.load(Ordering::Relaxed), txn([part("t1", "")]));
     let (answer, ()) = futures::join!(plain.txn(request), async {
-        crate::backend::eventually(async || cluster.asked.load(Ordering::Relaxed) > asked + 2)
-            .await;
+        testbed::eventually(async || cluster.asked.load(Ordering::Relaxed) > asked + 2).await;
         cluster.is_starting.store(false, Ordering::Release);
     });
     replies.push(format!("no certificate: {}", told(answer)));
@@ -379,7 +374,7 @@ async fn a_client_reaches_only_the_stores_that_list_its_certificate() {
     running.server.shutdown().await;
 }
 
-#[tokio::test]
+#[testbed::test]
 async fn a_part_without_a_name_uses_the_store_of_the_request() {
     let (running, cluster) = start();
     let mut client = TransactionsClient::new(running.channel());

@@ -4,7 +4,7 @@ use super::*;
 
 const TXN: &str = "/conclave.v1.Transactions/Txn";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_closed_default_serves_only_administrators() {
     const ADVICE: &str = "choose a store with";
     let fleet = Fleet::start().await;
@@ -40,7 +40,7 @@ async fn a_closed_default_serves_only_administrators() {
     assert!(wrong.to_string().contains(ADVICE), "{wrong}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn an_administrator_enters_a_protected_store_only_on_purpose() {
     const ASKS: Metadata<'_> = &[(STORE, "a"), ("conclave-administrator", "true")];
     let (fleet, a) = (Fleet::start().await, kubeadm());

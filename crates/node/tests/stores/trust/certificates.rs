@@ -4,7 +4,7 @@ use super::*;
 
 const CLIENT: &str = "kube-apiserver-etcd-client";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn equal_names_of_different_authorities_choose_different_stores() {
     let (fleet, a, b) = (Fleet::start().await, kubeadm(), kubeadm());
     fleet.create("a", &[&a]).await.unwrap();
@@ -17,7 +17,8 @@ async fn equal_names_of_different_authorities_choose_different_stores() {
     fleet.stores().set_domain("stores.example").await.unwrap();
     let all = ["a", "b", "c", "default"];
     fleet.settle(&all).await;
-    let secure = fleet.cluster.configs.iter().map(|of| vec![of.listen_client_urls[1].to_string()]);
+    let secure =
+        fleet.cluster.configs.iter().map(|node| vec![node.listen_client_urls[1].to_string()]);
     let mut secure: Vec<_> = secure.collect();
     secure.sort();
     for at in [FORWARDS, SERVES] {
@@ -46,7 +47,7 @@ async fn equal_names_of_different_authorities_choose_different_stores() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn metadata_neither_burdens_the_members_connection_nor_avoids_a_limit() {
     let fleet = Fleet::start().await;
     fleet.create_listing("a", &[CLIENT]).await;
@@ -66,7 +67,7 @@ async fn metadata_neither_burdens_the_members_connection_nor_avoids_a_limit() {
     assert!(second.put("k", &[("grpc-metadata-conclave-store", "b")]).await.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_revocation_holds_even_through_a_member_with_an_old_catalog() {
     let (fleet, old, new) = (Fleet::start().await, kubeadm(), kubeadm());
     fleet.create("a", &[&old, &new]).await.unwrap();
@@ -97,7 +98,7 @@ async fn a_revocation_holds_even_through_a_member_with_an_old_catalog() {
     assert!(renewed.open(WATCH, &[], &watch_request()).await.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release() {
     let fleet = Fleet::start().await;
     fleet.create_listing("a", &[CLIENT, "shared"]).await;
@@ -120,7 +121,7 @@ async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release()
     assert_eq!(fleet.holders("free", &["b", "default"]).await, ["default"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 async fn an_authority_that_moves_to_a_store_loses_its_open_connections_to_default() {
     let fleet = Fleet::start().await;
     let before = fleet.connect(SERVES, &fleet.authority, "root").await;

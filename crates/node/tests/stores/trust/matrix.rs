@@ -93,7 +93,7 @@ async fn read_all_pages(caller: &Caller) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[testbed::test]
 #[ignore = "gate: tries every method with every kind of client"]
 async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
     let (fleet, own, other) =
@@ -140,7 +140,7 @@ async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
     std::fs::write(fleet.files.path().join("peer-ca.pem"), trusted).unwrap();
     sleep(conclave_tls::CHECK_EVERY).await;
     let port = fleet.cluster.configs[SERVES].listen_peer_urls[0].port();
-    let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let stream = TcpStream::connect(format!("127.0.0.1:{}", port)).await.unwrap();
     let mut stream = tls_client(forged).connect(stream, "127.0.0.1").await.unwrap();
     let refusal = within("the peer port answers", stream.read_u8()).await.unwrap_err();
     assert!(refusal.to_string().contains("alert"), "{refusal}");

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use conclave_api::conclave::v1::{self as pb, tenants_client::TenantsClient};
 use conclave_api::etcdserverpb::{self as etcd, watch_request::RequestUnion};
 use conclave_backend::StoreChange;
-use conclave_ports::free_port;
+use conclave_platform::net::TcpStream;
 use conclave_tls::{Authority, ClientSettings, KeyPair, Made, Protocol, Subject};
 use h2::{RecvStream, client::SendRequest};
 use prost::Message;
-use tokio::net::TcpStream;
+use testbed::free_port;
 use tonic::{Code, Status};
 
 use super::*;
@@ -159,7 +159,7 @@ fn lost(error: h2::Error) -> Status {
 
 impl Caller {
     async fn of(url: &Url, made: Made) -> Self {
-        let stream = TcpStream::connect(("127.0.0.1", url.port())).await.unwrap();
+        let stream = TcpStream::connect(format!("127.0.0.1:{}", url.port())).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let stream = tls_client(made).connect(stream, "127.0.0.1").await.unwrap();
         let sender = h2::client::handshake(stream).await.ok().map(|(sender, connection)| {

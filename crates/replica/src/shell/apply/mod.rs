@@ -138,19 +138,20 @@ pub(super) fn run(shared: &Shared, thread: usize) {
     let mut results = ApplyResults::default();
     shared.applies.run(
         thread,
-        |turn, of, jobs| {
+        |turn, config, jobs| {
             scheduling::on_wakeup();
-            jobs.drain(..).for_each(|job| of.handle(shared, job, &mut results));
-            let next = of.run(&mut results, |of, results| of.proceed(shared, turn, results));
+            jobs.drain(..).for_each(|job| config.handle(shared, job, &mut results));
+            let next =
+                config.run(&mut results, |config, results| config.proceed(shared, turn, results));
             // The group's next turn can run on another thread, and must not overtake these results.
             results.report(shared);
             match next.flatten() {
-                _ if of.ending.is_some() && !of.is_checkpointing => Next::Leave,
+                _ if config.ending.is_some() && !config.is_checkpointing => Next::Leave,
                 Some(length) if !shared.applies.is_closed() => Next::Work(length),
                 _ => Next::Sleep,
             }
         },
-        |of| of.end(shared),
+        |group| group.end(shared),
     );
 }
 
@@ -170,7 +171,7 @@ impl Applying {
             ApplyJob::Rested => self.is_resting = false,
             ApplyJob::CheckpointEnded(outcome) => {
                 self.is_checkpointing = false;
-                self.run(results, |of, results| of.end_checkpoint(shared, outcome, results));
+                self.run(results, |group, results| group.end_checkpoint(shared, outcome, results));
             }
             ApplyJob::OpenSnapshot => {
                 let (group, source) = (self.group.id, self.snapshot());
@@ -178,10 +179,10 @@ impl Applying {
             }
             ApplyJob::StorePiece(piece) => self.arriving.add(piece),
             ApplyJob::ForgetFetch(fetch) => {
-                self.run(results, |of, _| of.arriving.forget(fetch));
+                self.run(results, |group, _| group.arriving.forget(fetch));
             }
             ApplyJob::Chore(chore) => {
-                self.run(results, |of, results| of.do_chore(shared, chore, results));
+                self.run(results, |group, results| group.do_chore(shared, chore, results));
             }
         }
     }
@@ -275,7 +276,7 @@ impl Applying {
                 }
                 let (work, delay) = self.applier.next_part(entries)?;
                 if !delay.is_zero() && has_one_group {
-                    std::thread::sleep(delay);
+                    conclave_platform::thread::sleep(delay);
                 } else if !delay.is_zero() {
                     // The thread must not sleep, because it also works for the other groups.
                     self.is_resting = true;

@@ -1,0 +1,95 @@
+//! Calls the service `Tenants`. If a member is too old for this service, a request without newer
+//! settings goes to the service `Stores`.
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::{stores_client::StoresClient, tenants_client::TenantsClient};
+use conclave_client::{Client, Error};
+use tonic::Code;
+
+use crate::Failure;
+
+/// Maximum size of the list of all stores and tombstones.
+const LIST_BYTES_MAX: usize = 256 << 20;
+
+pub const TOO_OLD: &str =
+    "a member runs a version that lacks this feature: first upgrade all members";
+
+/// Whether the member lacks the service `Tenants`.
+fn is_older(error: &Error) -> bool {
+    matches!(error, Error::Answered { code: Code::Unimplemented, .. })
+}
+
+pub fn explained(error: Error) -> Failure {
+    match is_older(&error) {
+        true => TOO_OLD.into(),
+        false => error.into(),
+    }
+}
+
+pub fn is_empty(settings: Option<&pb::SettingsChange>) -> bool {
+    settings.is_none_or(|settings| *settings == pb::SettingsChange::default())
+}
+
+/// Converts an answer of the service `Stores`.
+pub fn plain(store: pb::Store) -> pb::Tenant {
+    let mut tenant = pb::Tenant::default();
+    tenant.store = Some(store);
+    tenant
+}
+
+pub async fn create(
+    client: &Client,
+    request: pb::CreateTenantRequest,
+) -> Result<pb::Tenant, Failure> {
+    let new = |channel, request| async move { TenantsClient::new(channel).create(request).await };
+    let old = |channel, request| async move { StoresClient::new(channel).create(request).await };
+    match client.ask_once(request.clone(), new).await {
+        Err(error) if is_older(&error) && is_empty(request.settings.as_ref()) => {
+            Ok(plain(client.ask_once(request.store.unwrap_or_default(), old).await?))
+        }
+        answer => answer.map_err(explained),
+    }
+}
+
+pub async fn set(client: &Client, request: pb::SetTenantRequest) -> Result<pb::Tenant, Failure> {
+    let new = |channel, request| async move { TenantsClient::new(channel).set(request).await };
+    let old = |channel, request| async move { StoresClient::new(channel).set(request).await };
+    match client.ask_once(request.clone(), new).await {
+        Err(error) if is_older(&error) && is_empty(request.settings.as_ref()) => {
+            Ok(plain(client.ask_once(request.store.unwrap_or_default(), old).await?))
+        }
+        answer => answer.map_err(explained),
+    }
+}
+
+/// The store with this name or id, or all stores if `name` is empty.
+pub async fn list(client: &Client, name: &str) -> Result<pb::ListTenantsResponse, Failure> {
+    let mut request = pb::ListTenantsRequest::default();
+    request.name = name.to_owned();
+    let new = |channel, request| async move {
+        TenantsClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX).list(request).await
+    };
+    match client.ask(request, new).await {
+        Err(error) if is_older(&error) => {}
+        answer => return Ok(answer?),
+    }
+    let all = |channel, request| async move { StoresClient::new(channel).list(request).await };
+    let one = |channel, request| async move { StoresClient::new(channel).show(request).await };
+    let mut list = pb::ListTenantsResponse::default();
+    if name.is_empty() {
+        let found = client.ask(pb::ListRequest {}, all).await?;
+        (list.tenants, list.domain) = (found.stores.into_iter().map(plain).collect(), found.domain);
+    } else {
+        list.tenants.push(plain(client.ask(pb::ShowRequest { name: name.to_owned() }, one).await?));
+    }
+    Ok(list)
+}
+
+pub async fn set_cluster(
+    client: &Client,
+    change: pb::ClusterChange,
+) -> Result<pb::ClusterSettings, Failure> {
+    let set =
+        |channel, request| async move { TenantsClient::new(channel).set_cluster(request).await };
+    client.ask_once(change, set).await.map_err(explained)
+}

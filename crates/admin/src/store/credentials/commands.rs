@@ -1,0 +1,201 @@
+//! Lists, rotates, revokes and releases the credentials of stores.
+
+use std::process::ExitCode;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_client::Client;
+use conclave_runtime::utc;
+use serde::Serialize;
+
+use super::{
+    CA_FLAG, Credentials, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG, authorities_of,
+    has_key, id, in_file,
+};
+use crate::advice::with_connection;
+use crate::arguments::{Arguments, Flag, UsageError};
+use crate::connection::block_on;
+use crate::output::{Format, table};
+use crate::store::{calls, client};
+use crate::{Command, Failure, Run};
+
+pub const LIST: Command = Command {
+    name: "store credentials",
+    operands: &[],
+    summary: "List the credentials of all stores, including revoked ones.",
+    connects: true,
+    flags: &[],
+    run: Run::Plain(list),
+};
+
+pub const ROTATE: Command = Command {
+    name: "store rotate",
+    operands: &["NAME"],
+    summary: "Give a store new credentials. Its old credentials work until you revoke them.",
+    connects: true,
+    flags: &[DIR_FLAG, REUSE_FLAG, CA_FLAG, DAYS_FLAG, NAME_FLAG, URLS_FLAG],
+    run: Run::Plain(rotate),
+};
+
+pub const REVOKE: Command = Command {
+    name: "store revoke",
+    operands: &["NAME"],
+    summary: "Revoke credentials of a store, and end the connections that use them.",
+    connects: true,
+    flags: &[
+        Flag::new("id", "ID", "Revoke the credentials with this id."),
+        Flag::new("except", "FILE", "Revoke all authorities except those in this file."),
+    ],
+    run: Run::Plain(revoke),
+};
+
+pub const RELEASE: Command = Command {
+    name: "store release",
+    operands: &["ID"],
+    summary: "Forget revoked credentials, or a former client name, so that any store can get them.",
+    connects: true,
+    flags: &[],
+    run: Run::Plain(release),
+};
+
+/// An authority or a tombstone, as the JSON output shows it.
+#[derive(Serialize)]
+struct Row {
+    store: String,
+    /// The id of an authority, or a former client name.
+    id: String,
+    state: &'static str,
+    expires: Option<String>,
+    subject: String,
+}
+
+fn rows_of(tenant: &pb::Tenant) -> Vec<Row> {
+    let store = tenant.store.clone().unwrap_or_default();
+    let row = |authority: &pb::Authority| Row {
+        store: store.name.clone(),
+        id: id(&authority.key),
+        state: match &*store.state {
+            "deleted" => "deleted",
+            _ if authority.expires_at <= utc::now().as_secs() => "expired",
+            _ => "valid",
+        },
+        expires: Some(utc::timestamp(authority.expires_at, 0).replace(".000000", "")),
+        subject: authority.subject.clone(),
+    };
+    authorities_of(tenant).iter().map(row).collect()
+}
+
+fn former(gone: &pb::Tombstone) -> Row {
+    Row {
+        store: gone.store.clone(),
+        id: if gone.key.is_empty() { gone.client_name.clone() } else { id(&gone.key) },
+        state: if gone.is_revoked { "revoked" } else { "purged" },
+        expires: None,
+        subject: String::new(),
+    }
+}
+
+fn show(format: Format, rows: &[Row], after: &str) -> Result<ExitCode, Failure> {
+    format.print(&serde_json::json!({ "credentials": rows }), || {
+        let cells = rows.iter().map(|row| {
+            [&row.store, &row.id, row.state, row.expires.as_deref().unwrap_or("-"), &row.subject]
+        });
+        let all = [["STORE", "ID", "STATE", "EXPIRES", "SUBJECT"]].into_iter().chain(cells);
+        // A tenant chooses the subject, so it can contain control characters.
+        let all: Vec<_> = all.map(|row| row.map(|cell| cell.escape_debug().to_string())).collect();
+        table(&all) + after
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let format = Format::of(arguments)?;
+    let all = block_on(async { calls::list(&client(arguments).await?, "").await })?;
+    let rows = all.tenants.iter().flat_map(rows_of).chain(all.tombstones.iter().map(former));
+    show(format, &rows.collect::<Vec<_>>(), "")
+}
+
+async fn change(
+    client: &Client,
+    name: &str,
+    edit: impl FnOnce(&mut pb::SettingsChange),
+) -> Result<pb::Tenant, Failure> {
+    let mut request = pb::SetTenantRequest::default();
+    request.store = Some(pb::SetRequest { name: name.to_owned(), ..Default::default() });
+    edit(request.settings.get_or_insert_default());
+    calls::set(client, request).await
+}
+
+fn rotate(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let (format, name) = (Format::of(arguments)?, &arguments.operands()[0]);
+    let new = Credentials::of(arguments, name, false)?;
+    if new.authorities.is_empty() {
+        return Err(UsageError::Contradiction("use --credentials or --client-ca").into());
+    }
+    let add = |change: &mut pb::SettingsChange| change.add_authorities = new.authorities();
+    let tenant = block_on(async { change(&client(arguments).await?, name, add).await })?;
+    let older = authorities_of(&tenant).iter().filter(|old| !has_key(&new.authorities, old));
+    let advice = older.map(|old| {
+        let command = format!("conclave store revoke {name} --id={}", id(&old.key));
+        with_connection(
+            &format!("\nWhen no client uses the old credentials, run `{command}`.\n"),
+            arguments,
+        )
+    });
+    show(format, &rows_of(&tenant), &(new.instructions() + &advice.collect::<String>()))
+}
+
+fn revoke(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let (format, name) = (Format::of(arguments)?, &arguments.operands()[0]);
+    let kept = arguments.text("except").map(|file| in_file(file.as_ref())).transpose()?;
+    let wanted = arguments.text("id").map(str::to_lowercase);
+    if kept.is_some() == wanted.is_some() {
+        return Err(UsageError::Contradiction("use either --id or --except").into());
+    }
+    conclave_catalog::check_name(name)?;
+    let rows = block_on(async {
+        let client = client(arguments).await?;
+        let tenant = calls::list(&client, name).await?.tenants.pop().unwrap_or_default();
+        let (named, others): (Vec<_>, Vec<_>) =
+            authorities_of(&tenant).iter().partition(|it| match &kept {
+                Some(kept) => has_key(kept, it),
+                None => Some(id(&it.key)) == wanted,
+            });
+        if named.is_empty() {
+            return Err(format!(
+                "the store {name} lacks these credentials: see `conclave store credentials`"
+            )
+            .into());
+        }
+        let revoked = if kept.is_some() { others } else { named };
+        let keys = revoked.iter().map(|authority| authority.key.clone()).collect();
+        if !revoked.is_empty() {
+            change(&client, name, |change| change.revoke_keys = keys).await?;
+        }
+        crate::uploads::archive_access(&client).await;
+        let mut rows = rows_of(&tenant);
+        for row in rows.iter_mut().filter(|row| revoked.iter().any(|it| id(&it.key) == row.id)) {
+            row.state = "revoked";
+        }
+        Ok(rows)
+    })?;
+    show(format, &rows, "")
+}
+
+fn release(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let (format, wanted) = (Format::of(arguments)?, &arguments.operands()[0]);
+    let released = block_on(async {
+        let (client, mut change) = (client(arguments).await?, pb::ClusterChange::default());
+        change.release = calls::list(&client, "").await?.tombstones;
+        change.release.retain(|gone| former(gone).id == *wanted);
+        if change.release.is_empty() {
+            return Err(format!(
+                "{wanted:?} is not revoked or purged: see `conclave store credentials`"
+            )
+            .into());
+        }
+        calls::set_cluster(&client, change.clone()).await?;
+        Ok(change.release)
+    })?;
+    let rows = released.iter().map(|gone| Row { state: "released", ..former(gone) });
+    show(format, &rows.collect::<Vec<_>>(), "")
+}

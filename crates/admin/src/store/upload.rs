@@ -1,0 +1,162 @@
+//! Creates a store from a snapshot.
+
+use std::fs::File;
+use std::iter;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::{stores_client::StoresClient, tenants_client::TenantsClient};
+use conclave_client::Client;
+use conclave_datadir::backup_names::STANDBY;
+use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
+use futures::stream::{self, Stream, StreamExt as _};
+use tonic::Request;
+
+use super::{CHANGE_TIMEOUT, calls};
+use crate::Failure;
+
+/// Maximum time to send a snapshot and to create the store.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Maximum number of the snapshot's bytes in one message.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The warning for a restored store that has the `cluster_id` of an earlier one.
+pub const SAME_ID: &str = "the cluster_id is unchanged, because a member is down or old: \
+    restart the earlier clients of this store that compare terms or revisions, such as Patroni \
+    and Cilium";
+
+/// What an operator must know about a store that was just created from a snapshot.
+pub fn warnings(tenant: &pb::Tenant) -> Vec<String> {
+    let missing = tenant.missing_replicas;
+    let short = format!(
+        "the store serves without {missing} of its replicas: start all members, and wait until \
+         `conclave status` is well"
+    );
+    let same_id = (!tenant.has_own_cluster_id).then(|| SAME_ID.to_owned());
+    same_id.into_iter().chain((missing > 0).then_some(short)).collect()
+}
+
+/// The note for a restored standby.
+pub fn still_standby(name: &str) -> String {
+    format!(
+        "it is still a standby: `conclave store create {name} --from=ENDPOINTS` copies the later \
+         changes of its source; to keep this data instead, stop any service that runs this \
+         command, and run `conclave store promote {name} --force`"
+    )
+}
+
+/// The snapshot with the data of a new store.
+pub struct Upload {
+    pub file: Arc<File>,
+    pub bump_revision: u64,
+    /// The encoded source that the store follows. Empty if it follows none.
+    pub source: Bytes,
+}
+
+impl Upload {
+    /// # Errors
+    /// Fails if the file is not an intact snapshot.
+    pub fn open(path: &Path, bump_revision: u64) -> Result<Self, Failure> {
+        SnapshotFile::open(path, HashCheck::Required)?;
+        Ok(Self { file: Arc::new(File::open(path)?), bump_revision, source: Bytes::new() })
+    }
+
+    /// Keeps the store closed if `file` is the back-up of a standby. Returns whether it is.
+    ///
+    /// # Errors
+    /// Fails if the record beside the back-up cannot be read.
+    pub fn keep_standby(&mut self, file: &Path) -> Result<bool, Failure> {
+        let record = file.with_file_name(STANDBY);
+        if !record.try_exists()? {
+            return Ok(false);
+        }
+        (self.source, self.bump_revision) = (std::fs::read(&record)?.into(), 0);
+        if self.source.is_empty() {
+            let remedy = "to open the store for writes, remove this file";
+            return Err(format!("{} is damaged: {remedy}", record.display()).into());
+        }
+        Ok(true)
+    }
+
+    /// Sends the snapshot, and waits until the store serves clients.
+    ///
+    /// # Errors
+    /// Fails if the cluster refuses to create the store.
+    pub async fn send(
+        self,
+        client: &Client,
+        store: pb::CreateTenantRequest,
+    ) -> Result<pb::Tenant, Failure> {
+        self.upload(client, store, false).await
+    }
+
+    /// Like [`send`](Self::send), for a store that replaces another one. The store stays incomplete
+    /// until [`finish`](super::replace::finish), unless the member is too old for this.
+    ///
+    /// # Errors
+    /// Fails if the cluster refuses to create the store.
+    pub async fn hold(
+        self,
+        client: &Client,
+        store: pb::CreateTenantRequest,
+    ) -> Result<pb::Tenant, Failure> {
+        self.upload(client, store, true).await
+    }
+
+    async fn upload(
+        self,
+        client: &Client,
+        store: pb::CreateTenantRequest,
+        hold: bool,
+    ) -> Result<pb::Tenant, Failure> {
+        let client = client.with_timeout(UPLOAD_TIMEOUT);
+        if self.source.is_empty() && calls::is_empty(store.settings.as_ref()) {
+            // Older members have only this service.
+            let create = |channel, request: Request<()>| {
+                let pieces = self.pieces(&store, hold).map(|next| next.piece.unwrap_or_default());
+                let request = request.map(|()| pieces);
+                async move { StoresClient::new(channel).create_from_snapshot(request).await }
+            };
+            let store = client.ask_once((), create).await?;
+            let listed = calls::list(&client.with_timeout(CHANGE_TIMEOUT), &store.name).await;
+            return Ok(listed
+                .ok()
+                .and_then(|mut of| of.tenants.pop())
+                .unwrap_or_else(|| calls::plain(store)));
+        }
+        let create = |channel, request: Request<()>| {
+            let request = request.map(|()| self.pieces(&store, hold));
+            async move { TenantsClient::new(channel).create_from_snapshot(request).await }
+        };
+        client.ask_once((), create).await.map_err(calls::explained)
+    }
+
+    fn pieces(
+        &self,
+        store: &pb::CreateTenantRequest,
+        hold: bool,
+    ) -> impl Stream<Item = pb::TenantPiece> + Send + use<> {
+        let mut first = pb::TenantPiece::default();
+        first.settings = store.settings.clone();
+        (first.source, first.hold) = (self.source.clone(), hold);
+        let piece = first.piece.get_or_insert_default();
+        (piece.store, piece.bump_revision) = (store.store.clone(), self.bump_revision);
+        let (file, mut offset) = (Arc::clone(&self.file), 0);
+        let rest = iter::from_fn(move || {
+            let mut blob = vec![0; PIECE_BYTES];
+            // If the file cannot be read, stop sending. The cluster then refuses the incomplete
+            // snapshot.
+            let length = file.read_at(&mut blob, offset).ok().filter(|length| *length > 0)?;
+            offset += length as u64;
+            blob.truncate(length);
+            let mut next = pb::TenantPiece::default();
+            next.piece.get_or_insert_default().blob = blob.into();
+            Some(next)
+        });
+        stream::iter(iter::once(first).chain(rest))
+    }
+}

@@ -1,0 +1,293 @@
+//! Backs up the stores of this node, and the list of all stores, at regular intervals.
+//!
+//! The node saves one named store at a time, and pauses after each. Each store has its own offset
+//! within the interval, to spread the load. If a store has not changed since its last back-up, the
+//! node only updates the modification time of the newest file.
+//!
+//! A member must apply all acknowledged writes before it writes a back-up. Otherwise a new file
+//! could contain old data. `conclave store restore` could then restore this old data, because it
+//! picks the newest file among the back-ups of all members.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use conclave_backend::BoxFuture;
+use conclave_catalog::{CATALOG, DEFAULT};
+use conclave_config::Backup;
+use conclave_consensus::{GroupId, Slot};
+use conclave_membership::group::Group;
+use conclave_metrics::BackupMetrics;
+use conclave_platform::task::spawn_blocking;
+use conclave_runtime::utc;
+use conclave_store::{
+    backups::{BackupCounts, BackupError, Files, RETRY_PAUSE_MAX, Room, save},
+    replicated::ReplicatedBackend,
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    Local,
+    list_backups::SavedList,
+    queue::{Duty, LOOK_AGAIN},
+};
+use crate::catalog::catch_up;
+
+/// The text that log lines show for the list of stores, in place of a store's name.
+pub(super) const THE_LIST: &str = "the list of stores";
+/// Maximum time that a back-up waits until this member has applied all acknowledged writes of a
+/// store. The member saves no other store while it waits. If the time runs out, the back-up fails,
+/// and the member tries again later.
+const CATCH_UP_MAX: Duration = Duration::from_secs(5);
+/// Duration of the pause after each back-up, as a multiple of the back-up's duration. With the
+/// value 9, back-ups take at most a tenth of the time.
+pub(super) const REST: u32 = 9;
+
+/// The last back-up of a store by this member.
+#[derive(Clone, Copy, Debug, Default)]
+struct Saved {
+    /// The back-up contains all changes up to this Unix time. Zero if there is no back-up.
+    until: Duration,
+    /// The end of the store's log at the time `until`. `None` if the node has restarted since it
+    /// made the back-up.
+    end: Option<Slot>,
+    /// Whether this member has looked for the files of its earlier runs.
+    is_read: bool,
+}
+
+/// Returns the most recent time at which a back-up of the store became due. Each store is due once
+/// per interval, at its own offset.
+fn last_turn(group: GroupId, member: u64, interval: Duration, now: Duration) -> Duration {
+    // This multiplication spreads the stores evenly over the interval, even if the ids of their
+    // groups are consecutive numbers.
+    let spread = (group.0 ^ member).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let interval = interval.as_nanos().max(1);
+    let offset = (u128::from(spread) * interval) >> u64::BITS;
+    let since = (now.as_nanos() + interval - offset) % interval;
+    now.saturating_sub(Duration::from_nanos(u64::try_from(since).unwrap_or(u64::MAX)))
+}
+
+/// Waits until this member has applied all acknowledged changes of a group.
+pub(super) async fn apply_all<R>(group: &Group<R>) -> Result<(), BackupError> {
+    let is_current = timeout(CATCH_UP_MAX, catch_up(group)).await.unwrap_or(false);
+    if is_current { Ok(()) } else { Err(BackupError::Behind) }
+}
+
+/// Sets the modification time of the newest back-up file to the current time. Returns false if
+/// there is no file, or if the time cannot be set.
+async fn renew(files: Files) -> bool {
+    spawn_blocking(move || files.renew().unwrap_or(false)).await.unwrap_or(false)
+}
+
+/// The back-ups of `default` never wait for the catalog or for named stores.
+pub(super) struct DefaultBackups(pub(super) Arc<ReplicatedBackend>);
+
+impl Duty for DefaultBackups {
+    fn visits_max(&self) -> usize {
+        1
+    }
+
+    fn changed(&self, group: GroupId) -> Option<Instant> {
+        (group == DEFAULT).then(Instant::now)
+    }
+
+    fn visit(&self, _: GroupId) -> BoxFuture<'_, Option<Instant>> {
+        Box::pin(self.0.store.save_if_due())
+    }
+}
+
+/// The back-ups of the named stores and of their list.
+pub(crate) struct Backups {
+    pub(super) local: Local,
+    pub(super) settings: Backup,
+    pub(super) list: Arc<tokio::sync::Mutex<SavedList>>,
+    pub(crate) counts: BackupCounts,
+    saved: Mutex<BTreeMap<GroupId, Saved>>,
+    prepared: OnceCell<()>,
+}
+
+impl Duty for Backups {
+    fn visits_max(&self) -> usize {
+        1
+    }
+
+    fn changed(&self, group: GroupId) -> Option<Instant> {
+        if group != CATALOG && self.local.active(group).is_none() {
+            self.saved.lock().remove(&group);
+            self.counts.errors.lock().remove(&group);
+            return None;
+        }
+        let (now, interval) = (utc::now(), self.settings.interval);
+        let turn = last_turn(group, self.local.place.node, interval, now);
+        let mut all = self.saved.lock();
+        let saved = all.entry(group).or_default();
+        // If the clock was set back, this time can be in the future.
+        saved.until = saved.until.min(now);
+        let left = turn.saturating_add(interval).saturating_sub(now).min(LOOK_AGAIN);
+        Some(
+            Instant::now()
+                + if saved.is_read && saved.until >= turn { left } else { Duration::ZERO },
+        )
+    }
+
+    fn visit(&self, group: GroupId) -> BoxFuture<'_, Option<Instant>> {
+        Box::pin(async move {
+            self.prepare().await;
+            let mut is_due = self.changed(group)? <= Instant::now();
+            let (mut saved, mut pause) = (*self.saved.lock().get(&group)?, Duration::ZERO);
+            if !std::mem::replace(&mut saved.is_read, true) {
+                saved.until = self.find_saved(group).await.unwrap_or_default();
+                // A store that has a back-up waits for another turn, behind those that have none.
+                is_due = saved.until.is_zero();
+            }
+            if is_due {
+                let began = Instant::now();
+                pause = match self.save_one(group, &mut saved, utc::now()).await {
+                    true => REST * began.elapsed(),
+                    false => self.settings.interval.min(RETRY_PAUSE_MAX),
+                };
+            }
+            self.saved.lock().insert(group, saved);
+            sleep(pause).await;
+            // After a failure, the store is due again, behind the stores that already wait.
+            self.changed(group)
+        })
+    }
+}
+
+impl Backups {
+    /// `None` if the node makes no back-ups.
+    pub(crate) fn new(local: Local) -> Option<Self> {
+        let (list, counts, saved, prepared) = Default::default();
+        Some(Self {
+            settings: local.node.config.backup.clone()?,
+            local,
+            list,
+            counts,
+            saved,
+            prepared,
+        })
+    }
+
+    pub(crate) fn metrics(&self) -> BackupMetrics {
+        let oldest = self.saved.lock().values().map(|saved| saved.until).min().unwrap_or_default();
+        BackupMetrics { saved_at: oldest.as_secs(), ..self.counts.metrics() }
+    }
+
+    pub(super) async fn prepare(&self) {
+        let once = async {
+            self.local.catalog().await;
+            let room = Room::new(&self.settings.dir, self.local.place.node);
+            let _ = spawn_blocking(move || room.remove_unfinished()).await;
+            // This attempt finds out whose files the directory has. `save_lists` reports an error.
+            let _ = self.save_list().await;
+        };
+        self.prepared.get_or_init(|| once).await;
+    }
+
+    /// The time of the newest back-up from an earlier run of this member. A directory that cannot
+    /// be read counts as empty. The next back-up then reports the error.
+    async fn find_saved(&self, group: GroupId) -> Option<Duration> {
+        let is_own = !self.list.lock().await.follows_other_cluster;
+        let files = self.files(group).filter(|_| is_own)?;
+        let newest = spawn_blocking(move || files.newest()).await.ok()?.ok()??;
+        newest.duration_since(SystemTime::UNIX_EPOCH).ok()
+    }
+
+    /// The back-up files of a store, or of the list of all stores.
+    fn files(&self, group: GroupId) -> Option<Files> {
+        if group == CATALOG {
+            return Some(Files::of_list(&self.settings, self.local.place.node));
+        }
+        let store = self.local.catalog.get()?.reader.store(group)?;
+        Some(Files::of_store(&self.settings, self.local.place.node, &store.name, store.group))
+    }
+
+    /// Saves a store or the list of all stores. Returns false after an error.
+    async fn save_one(&self, group: GroupId, last: &mut Saved, now: Duration) -> bool {
+        let (Some(files), Some((name, end))) = (self.files(group), self.end(group)) else {
+            return true;
+        };
+        if last.end != Some(end) || !renew(files.clone()).await {
+            if let Err(error) = self.save_current(files, group).await {
+                self.report_failed_backup(&name, &error);
+                self.counts.errors.lock().insert(group, error.to_string());
+                return false;
+            }
+            tracing::debug!(store = name, "saved a back-up");
+        }
+        self.counts.errors.lock().remove(&group);
+        (last.until, last.end) = (now, Some(end));
+        true
+    }
+
+    pub(super) fn report_failed_backup(&self, store: &str, error: &BackupError) {
+        self.counts.failed.increment();
+        tracing::error!(store, error = error as &dyn std::error::Error, "cannot save a back-up");
+    }
+
+    /// Returns the name and the last log position of a store, or of the catalog. Returns `None` if
+    /// the store no longer exists.
+    fn end(&self, id: GroupId) -> Option<(String, Slot)> {
+        let catalog = self.local.catalog.get()?;
+        if id == CATALOG {
+            return Some((THE_LIST.to_owned(), catalog.committed()));
+        }
+        let end = self.local.hosted.read().get(&id)?.group.committed();
+        Some((catalog.reader.store(id)?.name.clone(), end))
+    }
+
+    /// Saves the current state of a store or of the list of all stores.
+    async fn save_current(&self, files: Files, id: GroupId) -> Result<(), BackupError> {
+        if id == CATALOG {
+            self.list.lock().await.list = None;
+            return self.save_list().await;
+        }
+        // The list comes first, so that no data is newer than the list of its clients. But a store
+        // also works while the catalog has no quorum, and needs back-ups then.
+        match self.save_list().await {
+            Ok(()) | Err(BackupError::Behind) => {}
+            Err(error) => return Err(error),
+        }
+        let group = self.local.hosted.read().get(&id).map(|hosted| hosted.group.clone());
+        let group = group.ok_or(BackupError::Stopped)?;
+        apply_all(&group).await?;
+        save(files, &group).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn each_store_is_saved_once_per_interval_and_all_are_spread() {
+        const STORES: u64 = 60;
+        let start = 1_000_000 * HOUR;
+        let mut saved = [Duration::ZERO; STORES as usize];
+        let mut minutes = Vec::new();
+        for minute in 0..180 {
+            let now = start + minute * HOUR / 60;
+            let mut count = 0;
+            for (id, until) in (16..).zip(&mut saved) {
+                if *until < last_turn(GroupId(id), 7, HOUR, now) {
+                    (*until, count) = (now, count + 1);
+                }
+            }
+            minutes.push(count);
+        }
+        assert_eq!(minutes[0], STORES, "stores without a back-up do not wait");
+        for hour in [&minutes[60..120], &minutes[120..]] {
+            assert_eq!(hour.iter().sum::<u64>(), STORES);
+            assert!(hour.iter().all(|count| *count <= 3), "{hour:?}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Keeps the list of stores in `--backup-dir` up to date.
+//!
+//! The list says which clients may use each store. With an old list, a restore would admit clients
+//! that an operator has removed. So a member saves the list after each change of the catalog, and
+//! does not wait for the next interval.
+
+use std::{sync::Arc, time::Duration};
+
+use conclave_catalog::{ClusterChange, Reader, State, Store};
+use conclave_config::engine::Engine;
+use conclave_consensus::GroupId;
+use conclave_datadir::{
+    backup_list::{List, Listed, Origin},
+    backup_names::id,
+};
+use conclave_platform::task::spawn_blocking;
+use conclave_store::backups::{BackupError, Files};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    Backups,
+    backups::{REST, THE_LIST, apply_all},
+};
+
+/// Maximum time that the answer to an operator's change waits until the list is saved. After this
+/// time, the member saves the list in the background.
+const ANSWER_DELAY_MAX: Duration = Duration::from_secs(2);
+/// Maximum pause between two attempts to save a changed list.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// What this member has saved since it started.
+#[derive(Debug, Default)]
+pub(super) struct SavedList {
+    /// `None` if the next attempt must write a file, even if nothing has changed.
+    pub(super) list: Option<List>,
+    /// Whether another cluster has used the directory before. Its stores can have the same names
+    /// and ids as the stores of this cluster.
+    pub(super) follows_other_cluster: bool,
+}
+
+impl Backups {
+    /// Saves the list after each change of the catalog. Never returns.
+    pub(crate) async fn save_lists(self: Arc<Self>) {
+        self.prepare().await;
+        let reader = &self.local.catalog().await.reader;
+        let mut has_failed = false;
+        loop {
+            let (version, began) = (reader.version(), Instant::now());
+            match self.save_list().await {
+                Ok(()) => {
+                    has_failed = false;
+                    sleep((REST * began.elapsed()).min(PAUSE_MAX)).await;
+                    self.local
+                        .changes
+                        .wait_for(|| (reader.version() != version).then_some(()))
+                        .await;
+                }
+                Err(error) => {
+                    // The regular back-ups repeat the report.
+                    if !has_failed && !matches!(error, BackupError::Behind) {
+                        has_failed = true;
+                        self.report_failed_backup(THE_LIST, &error);
+                    }
+                    sleep(self.settings.interval.min(PAUSE_MAX)).await;
+                }
+            }
+        }
+    }
+
+    /// Saves the list before an operator learns that a change of a store has succeeded.
+    pub(crate) async fn save_list_before_answer(&self) {
+        // `save_lists` tries again, and reports the error.
+        let _ = timeout(ANSWER_DELAY_MAX, self.save_list()).await;
+    }
+
+    /// Saves the list, unless this member has already saved the same contents.
+    pub(super) async fn save_list(&self) -> Result<(), BackupError> {
+        let catalog = self.local.catalog().await;
+        let version = self.list.lock().await.list.as_ref().map(|list| list.version);
+        if version == Some(catalog.reader.version()) {
+            return Ok(());
+        }
+        apply_all(catalog).await?;
+        // The thread below owns the lock, because it continues if this call is cancelled.
+        let mut saved = Arc::clone(&self.list).lock_owned().await;
+        let list = self.list_to_save(&catalog.reader);
+        let files = Files::of_list(&self.settings, self.local.place.node);
+        let saving = spawn_blocking(move || {
+            let last = saved.list.take().map(|last| List { version: list.version, ..last });
+            if last.is_none() {
+                saved.follows_other_cluster |= files.preserve_list_of_other_cluster(&list)?;
+            }
+            if last.as_ref() != Some(&list) {
+                files.save_list(&list)?;
+            }
+            saved.list = Some(list);
+            Ok(())
+        });
+        saving.await.unwrap_or(Err(BackupError::Stopped))
+    }
+
+    fn list_to_save(&self, catalog: &Reader) -> List {
+        // Read the version first. If the catalog changes meanwhile, the list counts as outdated.
+        let version = catalog.version();
+        let (stores, nodes) = (catalog.stores(), catalog.nodes());
+        let in_state = |state: State| {
+            let stores = stores.iter().filter(|store| store.state() == state);
+            stores
+                .filter(|store| !store.awaits_snapshot)
+                .map(|store| listed(catalog, store))
+                .collect()
+        };
+        let incarnations = nodes.iter().map(|node| node.incarnation);
+        let members = self.local.node.members.list().into_iter();
+        let members = members.filter(|member| nodes.iter().any(|node| node.id == member.id));
+        let mut cluster = ClusterChange::default();
+        cluster.default_closed = catalog.keeps_tombstones().then(|| catalog.is_default_closed());
+        cluster.restore = catalog.tombstones();
+        List {
+            cluster,
+            origin: Origin {
+                cluster: id(self.local.node.members.identity().cluster_id),
+                incarnations: incarnations.chain([self.local.place.incarnation]).map(id).collect(),
+            },
+            version,
+            members: members.map(|member| (id(member.id), member.name)).collect(),
+            domain: catalog.domain().map(|domain| domain.to_string()),
+            stores: in_state(State::Active),
+            deleted: in_state(State::Deleted),
+        }
+    }
+}
+
+fn listed(catalog: &Reader, store: &Store) -> Listed {
+    let replicas = store.replicas.iter().chain(&store.leaving);
+    Listed {
+        id: store.group,
+        name: store.name.clone(),
+        engine: Engine::from(store.engine()).name().to_owned(),
+        quota_bytes: store.quota_bytes,
+        client_names: store.client_names.clone(),
+        settings: Arc::unwrap_or_clone(catalog.settings(GroupId(store.group)).unwrap_or_default()),
+        replica_count: store.replica_count,
+        members: replicas.map(|replica| id(replica.node)).collect(),
+    }
+}

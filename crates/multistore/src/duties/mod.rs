@@ -1,0 +1,109 @@
+//! The regular work of a node for its stores, including `default`.
+//!
+//! Each kind of work is a [`Duty`](queue::Duty), and one [`Queue`] runs them all. A store enters
+//! the queue after a change, or at a time that a duty has asked for. No timer visits all stores.
+
+mod backups;
+mod compaction;
+mod hash_checks;
+mod leader_balance;
+mod list_backups;
+mod queue;
+mod reconcile;
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, OnceLock},
+};
+
+use conclave_catalog::{CATALOG, DEFAULT, Place, State, Store};
+use conclave_consensus::GroupId;
+use conclave_membership::group::Group;
+use conclave_storage::LogStore as _;
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
+use parking_lot::RwLock;
+
+pub(crate) use self::{backups::Backups, hash_checks::HashChecks};
+use self::{
+    backups::DefaultBackups, compaction::Compaction, hash_checks::DefaultHashChecks,
+    leader_balance::LeaderBalance, queue::Queue, reconcile::Reconciliation,
+};
+use crate::{NodeStores, catalog::CatalogGroup, changes::Changes, replicas::HostedReplica};
+
+/// What a duty sees of its node.
+#[derive(Clone)]
+pub(crate) struct Local {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) place: Place,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) changes: Arc<Changes>,
+    pub(crate) catalog: Arc<OnceLock<CatalogGroup>>,
+    pub(crate) hosted: Arc<RwLock<HashMap<GroupId, Arc<HostedReplica>>>>,
+}
+
+impl Local {
+    /// This node's replica of a named store. Do not keep it while a visit waits for its turn,
+    /// because the replica cannot be destroyed meanwhile.
+    fn replica(&self, id: GroupId) -> Option<Arc<HostedReplica>> {
+        self.hosted.read().get(&id).cloned()
+    }
+
+    fn group(&self, id: GroupId) -> Option<Group> {
+        Some(if id == DEFAULT {
+            self.default.store.group.clone()
+        } else {
+            self.replica(id)?.group.clone()
+        })
+    }
+
+    /// The entry of a named store that is not deleted and has a replica on this node.
+    fn active(&self, id: GroupId) -> Option<Arc<Store>> {
+        let store = self.catalog.get()?.reader.store(id)?;
+        (store.state() == State::Active && self.hosted.read().contains_key(&id)).then_some(store)
+    }
+
+    async fn catalog(&self) -> &CatalogGroup {
+        self.changes.wait_for(|| self.catalog.get()).await
+    }
+
+    /// All groups that are in the catalog, in the log, or running. A replica that waits for its
+    /// first data is not in the log yet.
+    fn all_groups(&self) -> BTreeSet<GroupId> {
+        let listed = self.catalog.get().map(|catalog| catalog.reader.stores()).unwrap_or_default();
+        let mut all: BTreeSet<_> = listed.iter().map(|store| GroupId(store.group)).collect();
+        all.extend(self.node.storage.wal.groups());
+        all.extend(self.hosted.read().keys());
+        all.insert(CATALOG);
+        all
+    }
+}
+
+/// Runs the duties until the task is aborted. Those of `default` do not need the catalog.
+pub(crate) async fn run(stores: Arc<NodeStores>, local: Local) {
+    let mut queue = Queue::default();
+    queue.add(Arc::new(Reconciliation(Arc::clone(&stores))));
+    queue.add(Arc::new(LeaderBalance::new(local.clone())));
+    for is_for_default in [true, false] {
+        queue.add(Arc::new(Compaction::new(local.clone(), is_for_default)));
+    }
+    queue.add(stores.hash_checks.clone());
+    queue.add(Arc::new(DefaultHashChecks(Arc::clone(&stores.hash_checks))));
+    if let Some(backups) = &stores.backups {
+        queue.add(backups.clone());
+        queue.add(Arc::new(DefaultBackups(Arc::clone(&local.default))));
+    }
+    let mut role = local.default.store.group.role.clone();
+    queue.changed(DEFAULT);
+    loop {
+        tokio::select! {
+            () = queue.advance() => {}
+            Ok(()) = role.changed() => queue.changed(DEFAULT),
+            mut changed = local.changes.next() => {
+                if changed.is_all {
+                    changed.groups.extend(local.all_groups());
+                }
+                changed.groups.into_iter().for_each(|group| queue.changed(group));
+            }
+        }
+    }
+}

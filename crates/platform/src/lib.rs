@@ -1,0 +1,107 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+#[doc(hidden)]
+pub mod clock;
+#[doc(hidden)]
+pub mod net;
+#[doc(hidden)]
+pub mod process;
+#[doc(hidden)]
+pub mod task;
+#[doc(hidden)]
+pub mod thread;
+
+use std::{
+    cell::RefCell,
+    fmt,
+    fs::File,
+    io,
+    net::{IpAddr, SocketAddr},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::{Duration, SystemTime},
+};
+
+use futures::future::BoxFuture;
+use tokio::{sync::watch, task::AbortHandle};
+
+/// Replaces the operating system for one process.
+///
+/// All tasks of the process run on the tokio runtime of the platform. The timers and the `Instant`
+/// of tokio follow the clock of this runtime, so code uses them directly.
+#[doc(hidden)]
+pub trait Platform: Send + Sync + fmt::Debug {
+    /// See [`clock::uptime`].
+    fn uptime(&self) -> Duration;
+
+    /// See [`clock::wall`].
+    fn wall_clock(&self) -> SystemTime;
+
+    /// See [`clock::date_file`].
+    fn date_file(&self, file: &File) -> io::Result<()>;
+
+    /// The number of CPU cores.
+    fn cores(&self) -> usize;
+
+    /// Receives each new task, which must end with the process.
+    fn adopt(&self, task: AbortHandle);
+
+    /// Is called before each poll of a task. `Pending` delays the task.
+    fn poll_turn(&self, cx: &mut Context<'_>) -> Poll<()>;
+
+    /// Returns a future that runs `work`. The work can wait with [`block_on`](Self::block_on).
+    fn thread<'a>(&self, work: Box<dyn FnOnce() + Send + 'a>) -> BoxFuture<'a, ()>;
+
+    /// Suspends the calling [thread](Self::thread) until the future is complete.
+    fn block_on(&self, future: Pin<&mut dyn Future<Output = ()>>);
+
+    /// Looks up a host name.
+    fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>>;
+
+    /// Listens for connections.
+    fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn net::Listener>>;
+
+    /// Opens a connection.
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn net::Connection>>>;
+
+    /// Writes to standard output or standard error.
+    fn print(&self, output: process::Output, text: &str);
+
+    /// Installs a handler for SIGTERM. The value changes at each signal.
+    fn signals(&self) -> watch::Receiver<()>;
+
+    /// Ends the process.
+    fn exit(&self, code: u8);
+}
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<dyn Platform>>> = const { RefCell::new(None) };
+}
+
+/// The platform of the caller. `None` means the operating system.
+#[doc(hidden)]
+#[inline]
+pub fn current() -> Option<Arc<dyn Platform>> {
+    CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
+}
+
+/// Whether the caller runs directly on the operating system, and so has a real process to itself.
+#[doc(hidden)]
+pub fn is_system() -> bool {
+    current().is_none()
+}
+
+/// Makes `platform` the platform of the caller, until the result is dropped.
+#[doc(hidden)]
+#[must_use]
+pub fn enter(platform: Arc<dyn Platform>) -> impl Drop {
+    struct Previous(Option<Arc<dyn Platform>>);
+    impl Drop for Previous {
+        fn drop(&mut self) {
+            CURRENT.set(self.0.take());
+        }
+    }
+    Previous(CURRENT.replace(Some(platform)))
+}

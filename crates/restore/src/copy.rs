@@ -1,0 +1,132 @@
+//! `conclave archive copy`: creates new stores with the earlier data of others.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_admin::{
+    Failure,
+    arguments::{Arguments, UsageError},
+    output::{Format, notice, print},
+    store::{credentials::Credentials, settings},
+};
+use conclave_api::conclave::v1 as pb;
+use conclave_catalog::{DEFAULT, check_name};
+use conclave_config::engine::Engine;
+use conclave_consensus::GroupId;
+
+use super::moment::Moment;
+use super::source::{History, Source, lineage, missing};
+use super::transfer::{Job, Target, Transfer, for_each, has_failure};
+use super::{BUMP, CA_FLAG, DIR_FLAG, required, split};
+
+pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let (originals, names) = (required(arguments)?, split(&arguments.operands()[1])?);
+    let has_authority = [DIR_FLAG, CA_FLAG].iter().any(|flag| arguments.text(flag.name).is_some());
+    if originals.len() != names.len() {
+        return Err(UsageError::Contradiction("each --store needs one new name").into());
+    }
+    if has_authority && names.len() > 1 {
+        let why = "each store needs credentials of its own: add them with `conclave store rotate`";
+        return Err(UsageError::Contradiction(why).into());
+    }
+    names.iter().try_for_each(|name| check_name(name))?;
+    let (chosen, bump) = (settings::of(arguments)?, arguments.value(BUMP)?.unwrap_or(0));
+    let (mut moment, source) = (Moment::of(arguments, None)?, Source::open(arguments)?);
+    let target = Target::connect(arguments, &source, &names)?;
+    if names.iter().any(|name| target.active(name).is_none()) {
+        moment.resume(names.iter().filter_map(|name| target.origin(name)), Duration::MAX);
+    }
+    let is_named = |store: &pb::Store| {
+        originals.iter().any(|word| *word == store.name || word.parse() == Ok(store.id))
+    };
+    let named =
+        target.listed.tenants.iter().filter(|tenant| tenant.store.as_ref().is_some_and(is_named));
+    // The report says if the archive lacks the last seconds.
+    let uploaded = target.upload(&source, &named.collect::<Vec<_>>())?;
+    moment.doubt(uploaded.ahead_ms).inspect(|doubt| notice(&format!("warning: {doubt}")));
+    let history = source.prefer(target.history())?;
+    let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
+    let mut jobs = Vec::new();
+    for (original, name) in originals.iter().zip(&names) {
+        let from = history.find(original, &moment)?.ok_or_else(|| missing(original))?;
+        let mut job = Job::new(name, from, request(&history, from, &moment, chosen.clone())?);
+        (job.bump, job.source) = (bump, Some(Bytes::new()));
+        // With the same words, the plan shows whether they still mean the same data.
+        let has_same_words = |origin: &&pb::Origin| {
+            origin.history == history.id.0 && origin.request == moment.request
+        };
+        let earlier =
+            transfer.earlier(name).or_else(|| target.origin(name).filter(has_same_words).cloned());
+        job.earlier = earlier.filter(|origin| origin.store == from.0 && origin.replaces == 0);
+        if job.earlier.is_none() && target.active(name).is_some() {
+            return Err(format!("the store {name} exists already: choose another name").into());
+        }
+        if !is_open(&transfer, from) {
+            job.request.settings.get_or_insert_default().protect = true;
+            if !has_authority
+                && job.request.store.iter().all(|store| store.client_cert_names.is_empty())
+            {
+                job.outcome.notes.push(format!(
+                    "only administrators can use it: for a client, run `conclave store rotate \
+                     {name} --credentials=DIR`"
+                ));
+            }
+        }
+        jobs.push(job);
+    }
+    transfer.plan(&mut jobs);
+    if transfer.is_dry() || has_failure(&jobs) {
+        return transfer.report(jobs, Vec::new());
+    }
+    let credentials = Credentials::prepare(arguments, names[0])?;
+    for_each(&mut jobs, |job| {
+        job.request.settings.get_or_insert_default().add_authorities = credentials.authorities();
+        transfer.prepare(job)?;
+        transfer.send(job, "copied")
+    });
+    let code = transfer.report(jobs, Vec::new())?;
+    if code == ExitCode::SUCCESS && Format::of(arguments)? == Format::Table {
+        print(&credentials.instructions())?;
+    }
+    Ok(code)
+}
+
+/// Completes the operator's settings with the engine and the quota of the original.
+fn request(
+    history: &History<'_>,
+    from: GroupId,
+    moment: &Moment,
+    mut chosen: pb::SetTenantRequest,
+) -> Result<pb::CreateTenantRequest, Failure> {
+    let mut catalogs = history.then(moment)?.into_iter().chain(history.newest().ok());
+    let original = catalogs.find_map(|catalog| catalog.store(from)).unwrap_or_default();
+    chosen.store.get_or_insert_default().quota_bytes.get_or_insert(original.quota_bytes);
+    let engine = if original.group == 0 { "" } else { Engine::from(original.engine()).name() };
+    Ok(settings::for_new(chosen, engine))
+}
+
+/// Whether the original is known to serve all clients. Otherwise, the copy must not serve them.
+fn is_open(transfer: &Transfer<'_>, from: GroupId) -> bool {
+    let Transfer { history, target, moment, .. } = *transfer;
+    let (Ok(newest), Ok(then)) = (history.newest(), history.then(moment)) else { return false };
+    // The running cluster knows restrictions that it has not uploaded yet.
+    let live = (target.history() == history.id).then_some(&target.listed);
+    if from == DEFAULT {
+        let is_closed =
+            live.and_then(|live| live.cluster).is_some_and(|cluster| cluster.default_closed);
+        return !is_closed && !newest.is_default_closed();
+    }
+    let is_restricted = live.iter().flat_map(|live| &live.tenants).any(|tenant| {
+        let had_authority = tenant.settings.as_ref().is_some_and(|settings| settings.had_authority);
+        tenant.store.as_ref().is_some_and(|store| {
+            lineage(store.id, tenant.settings.as_ref()).contains(&from)
+                && (had_authority || !store.client_cert_names.is_empty())
+        })
+    });
+    let in_archive = [newest].into_iter().chain(then).find_map(|catalog| {
+        let had_authority = catalog.settings(from).is_some_and(|settings| settings.had_authority);
+        Some(catalog.store(from)?.client_names.is_empty() && !had_authority)
+    });
+    !is_restricted && in_archive == Some(true)
+}

@@ -1,0 +1,206 @@
+#![doc = include_str!("../README.md")]
+//!
+//! `conclave archive`: reads the archive of a cluster, and restores stores from it.
+//!
+//! The commands replay the archive on the operator's machine. A cluster only receives snapshots.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+mod cluster;
+mod copy;
+mod default;
+mod erase;
+mod inspect;
+mod moment;
+mod report;
+mod rewind;
+mod source;
+mod transfer;
+
+use conclave_admin::{
+    Command, Run,
+    arguments::{Arguments, Flag, UsageError},
+    store::{
+        credentials::{CA_FLAG, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
+        settings::{ARCHIVE, CLIENTS, QUOTA, REPLICAS},
+    },
+};
+
+/// The number that is added to the revision of a store whose last revision is unknown.
+const FAR: u64 = 1_000_000_000;
+
+const STORES: Flag = Flag::new("store", "NAME,...", "The stores, separated by commas.");
+const ONLY: Flag = Flag::new("store", "NAME,...", "Only these stores. Default: all.");
+const HISTORY: Flag = Flag::new(
+    "history",
+    "ID",
+    "The cluster to read, if several have used the archive. See conclave archive list.",
+);
+const AT: Flag = Flag::new(
+    "at",
+    "TIME",
+    "The moment to restore: a time with its zone (2026-05-04T14:05:00Z), \"10m ago\", or latest.",
+);
+const REVISION: Flag = Flag::new("revision", "NUMBER", "Instead of --at: exactly this revision.");
+const TOLERANCE: Flag = Flag::new(
+    "tolerance",
+    "DURATION",
+    "How much older than the requested moment the data may be. Default: 5m.",
+);
+const DRY_RUN: Flag = Flag::switch("dry-run", "Show what would happen, and change nothing.");
+const BUMP: &str = "bump-revision";
+const FORCE: &str = "force";
+const AGAIN: &str = "again";
+const CLOCKS: &str = "members-clock";
+const FOREIGN: &str = "other-cluster";
+const TEAR: &str = "tear-transactions";
+const USERS: &str = "replace-users";
+
+#[doc(hidden)]
+pub const LIST: Command = Command {
+    name: "archive list",
+    operands: &["URL"],
+    summary: "Show for each archived store which times can be restored, and the gaps.",
+    connects: false,
+    flags: &[ONLY, HISTORY],
+    run: Run::Plain(inspect::list),
+};
+
+#[doc(hidden)]
+pub const VERIFY: Command = Command {
+    name: "archive verify",
+    operands: &["URL"],
+    summary: "Replay an archive, and check its checksums, revisions and hashes.",
+    connects: false,
+    flags: &[ONLY, HISTORY],
+    run: Run::Plain(inspect::verify),
+};
+
+#[doc(hidden)]
+pub const EXPORT: Command = Command {
+    name: "archive export",
+    operands: &["URL", "FILE"],
+    summary: "Write a store as it was at some moment to a snapshot in etcd's format.",
+    connects: false,
+    flags: &[
+        Flag::new("store", "NAME", "The name or the id of the store."),
+        AT,
+        REVISION,
+        HISTORY,
+        TOLERANCE,
+    ],
+    run: Run::Plain(inspect::export),
+};
+
+#[doc(hidden)]
+pub const COPY: Command = Command {
+    name: "archive copy",
+    operands: &["URL", "NEW-NAME,..."],
+    summary: "Copy stores as they were at some moment into new stores.",
+    connects: true,
+    flags: &[
+        STORES,
+        AT,
+        REVISION,
+        HISTORY,
+        TOLERANCE,
+        DRY_RUN,
+        Flag::new(BUMP, "NUMBER", "Increase the revision, and make earlier ones unreadable."),
+        QUOTA,
+        CLIENTS,
+        REPLICAS,
+        ARCHIVE,
+        DIR_FLAG,
+        REUSE_FLAG,
+        CA_FLAG,
+        DAYS_FLAG,
+        NAME_FLAG,
+        URLS_FLAG,
+    ],
+    run: Run::Plain(copy::run),
+};
+
+#[doc(hidden)]
+pub const REWIND: Command = Command {
+    name: "archive rewind",
+    operands: &["URL"],
+    summary: "Give stores the data that they had at some moment. Their names, settings and \
+              credentials stay, and the replaced data can be undeleted.",
+    connects: true,
+    flags: &[
+        STORES,
+        AT,
+        REVISION,
+        HISTORY,
+        TOLERANCE,
+        DRY_RUN,
+        Flag::switch(AGAIN, "Rewind a store although the same command has rewound it before."),
+        Flag::switch(
+            TEAR,
+            "Rewind a store although other stores keep their parts of its transactions.",
+        ),
+        Flag::switch(CLOCKS, "--at is a time by the members' clocks, even if these are wrong."),
+        Flag::switch(FOREIGN, "Accept a --history from which the store is not known to come."),
+        conclave_admin::store::replace::FORCE,
+    ],
+    run: Run::Plain(rewind::run),
+};
+
+#[doc(hidden)]
+pub const RESTORE: Command = Command {
+    name: "archive restore",
+    operands: &["URL"],
+    summary: "Restore a lost cluster into a new, empty one: all stores, with their settings and \
+              credentials. Without --at, restore the latest data.",
+    connects: true,
+    flags: &[
+        AT,
+        ONLY,
+        HISTORY,
+        TOLERANCE,
+        DRY_RUN,
+        Flag::new(BUMP, "NUMBER", "Begin so far above the last revisions. Default: 1000000000."),
+        REPLICAS,
+        Flag::switch(FORCE, "Continue even if the store default and its users cannot be restored."),
+        Flag::switch(
+            USERS,
+            "Restore the store default although the cluster has users or stores of its own.",
+        ),
+    ],
+    run: Run::Plain(cluster::run),
+};
+
+#[doc(hidden)]
+pub const ERASE: Command = Command {
+    name: "archive erase",
+    operands: &["URL"],
+    summary: "Remove all archived data of a purged store. This cannot be undone.",
+    connects: false,
+    flags: &[
+        STORES,
+        HISTORY,
+        DRY_RUN,
+        Flag::switch("all", "Instead of --store: all stores of --history. Needs --force."),
+        Flag::switch(FORCE, "Also erase stores that were not purged, as those of a lost cluster."),
+    ],
+    run: Run::Plain(erase::run),
+};
+
+/// Splits a list of stores.
+fn split(list: &str) -> Result<Vec<&str>, UsageError> {
+    let names: Vec<_> = list.split(',').map(str::trim).collect();
+    if names.iter().enumerate().any(|(at, name)| name.is_empty() || names[..at].contains(name)) {
+        return Err(UsageError::Contradiction("a list of stores has an empty or repeated name"));
+    }
+    Ok(names)
+}
+
+/// The stores in `--store`. Empty without this flag.
+fn selected(arguments: &Arguments) -> Result<Vec<&str>, UsageError> {
+    arguments.text(STORES.name).map_or(Ok(Vec::new()), split)
+}
+
+fn required(arguments: &Arguments) -> Result<Vec<&str>, UsageError> {
+    split(arguments.text(STORES.name).ok_or(UsageError::Contradiction("--store is missing"))?)
+}

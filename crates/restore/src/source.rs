@@ -1,0 +1,380 @@
+//! Opens an archive, and finds the archived store that a name means at some moment.
+//!
+//! A name is not enough: each rewind gives a store a new id, and a new tenant can get an old name.
+
+use std::fs::{self, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use conclave_admin::{
+    Failure,
+    arguments::Arguments,
+    output::{bytes, notice},
+};
+use conclave_api::conclave::v1::StoreSettings;
+use conclave_archive::{Archive, At, Bucket, Cut, Error, HistoryId, Restored};
+use conclave_bucket::Patience;
+use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Listing, Reader};
+use conclave_consensus::{GroupId, Slot};
+use conclave_datadir::snapshot_file::{self, Bounded};
+use conclave_kv::snapshot_file::Scratch;
+use conclave_platform::{
+    process::{Signals, exit},
+    task::{Runtime, spawn},
+};
+use conclave_storage::{LsmEngine, LsmOptions};
+use tempfile::TempDir;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use super::HISTORY;
+use super::moment::Moment;
+
+/// Minimum time between two lines about the progress of replays.
+const PROGRESS_SECONDS: u64 = 2;
+/// Maximum number of stores that are replayed at the same time.
+const REPLAYS_MAX: usize = 4;
+/// A failure of the bucket would waste the replay, so the commands wait for it.
+const PATIENCE: Patience = Patience { limit: Duration::from_secs(180), report: notice };
+
+/// An archive, and the means to replay it.
+pub(super) struct Source {
+    /// The histories that `--history` allows.
+    pub(super) ids: Vec<HistoryId>,
+    bucket: Arc<dyn Bucket>,
+    engine: Arc<LsmEngine>,
+    directory: TempDir,
+    replays: Semaphore,
+    /// It has threads of its own, so that connections stay alive during a replay.
+    runtime: Runtime,
+}
+
+fn no_room(error: io::Error) -> String {
+    format!("cannot write temporary files: {error}; set TMPDIR to a directory with enough space")
+}
+
+impl Source {
+    /// Opens the archive in the first operand.
+    pub(super) fn open(arguments: &Arguments) -> Result<Self, Failure> {
+        let chosen: Option<HistoryId> = arguments.value(HISTORY.name)?;
+        let runtime = Runtime::with_threads(2)?;
+        let bucket = conclave_bucket::open_patiently(&arguments.operands()[0], PATIENCE)?;
+        let mut ids = runtime.block_on(Archive::histories(&*bucket))?;
+        if ids.is_empty() {
+            return Err("this URL has no archive: use the --archive-url of the members".into());
+        }
+        ids.retain(|id| chosen.is_none_or(|chosen| chosen == *id));
+        if ids.is_empty() {
+            return Err("the archive has no such --history: see `conclave archive list`".into());
+        }
+        // The directory gets the secrets of tenants. So it is private, and Ctrl-C removes it.
+        let mut directory = tempfile::Builder::new();
+        directory.prefix("conclave-archive-").permissions(Permissions::from_mode(0o700));
+        let directory = directory.tempdir().map_err(no_room)?;
+        let path = directory.path().to_owned();
+        runtime.block_on(async {
+            let Ok(mut signals) = Signals::new() else { return };
+            spawn(async move {
+                signals.next().await;
+                notice("interrupted: to continue, run the same command again");
+                let _ = fs::remove_dir_all(path);
+                // A replay cannot be cancelled.
+                exit(1).await;
+            });
+        });
+        let engine = LsmEngine::open(directory.path().join("state"), &LsmOptions::default())?;
+        Ok(Self {
+            ids,
+            bucket,
+            engine: Arc::new(engine),
+            directory,
+            replays: Semaphore::new(REPLAYS_MAX),
+            runtime,
+        })
+    }
+
+    pub(super) fn wait<T>(&self, work: impl Future<Output = T>) -> T {
+        self.runtime.block_on(work)
+    }
+
+    /// Waits until another replay can begin.
+    pub(super) fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.wait(self.replays.acquire()).ok()
+    }
+
+    pub(super) fn history(&self, id: HistoryId) -> Result<History<'_>, Failure> {
+        let (bucket, engine) = (Arc::clone(&self.bucket), Arc::clone(&self.engine));
+        let mut archive = self.wait(Archive::open(bucket, id, engine))?;
+        let (began, shown) = (Instant::now(), AtomicU64::new(0));
+        archive.on_progress(move |GroupId(id), done, all| {
+            let period = began.elapsed().as_secs() / PROGRESS_SECONDS;
+            if shown.fetch_max(period, Relaxed) < period {
+                notice(&format!("store {id}: replayed {} of {}", bytes(done), bytes(all)));
+            }
+        });
+        Ok(History { source: self, id, archive, newest: OnceLock::new(), then: OnceLock::new() })
+    }
+
+    /// All histories, the newest last. Empty ones are left out, unless there is no other.
+    pub(super) fn histories(&self) -> Result<Vec<History<'_>>, Failure> {
+        let mut all = self.ids.iter().map(|id| self.history(*id)).collect::<Result<Vec<_>, _>>()?;
+        // The folder of another program can have a name like that of a history.
+        let is_empty = |history: &History<'_>| {
+            history.archive.groups().is_empty()
+                || matches!(self.wait(history.archive.name(CATALOG)), Err(Error::Erased))
+        };
+        if all.len() > 1 && !all.iter().all(is_empty) {
+            all.retain(|history| !is_empty(history));
+        }
+        all.sort_by_key(|history| history.archive.time());
+        Ok(all)
+    }
+
+    /// The history `usual` if the archive has it. Otherwise the only one.
+    pub(super) fn prefer(&self, usual: HistoryId) -> Result<History<'_>, Failure> {
+        if self.ids.contains(&usual) { self.history(usual) } else { only(self.histories()?) }
+    }
+
+    /// A temporary file without a name.
+    pub(super) fn scratch(&self) -> io::Result<Bounded> {
+        Bounded::scratch(self.directory.path()).map_err(|error| io::Error::other(no_room(error)))
+    }
+
+    /// Writes a snapshot in etcd's format.
+    pub(super) fn write(&self, store: &Restored, out: &mut dyn Write) -> Result<(), Failure> {
+        let mut export = store.export(&mut || Ok(Box::new(self.scratch()?) as Box<dyn Scratch>))?;
+        Ok(snapshot_file::write(&mut export, out)?)
+    }
+}
+
+/// Never guesses between clusters: the newest history may be that of an empty new cluster.
+pub(super) fn only(mut histories: Vec<History<'_>>) -> Result<History<'_>, Failure> {
+    if histories.len() == 1 {
+        return Ok(histories.remove(0));
+    }
+    let choices: Vec<_> =
+        histories.iter().map(|history| format!("--history={}", history.title())).collect();
+    Err(format!("several clusters have used this archive: add {}", choices.join(" or ")).into())
+}
+
+/// The id of a store, and those of the earlier stores that it continues.
+pub(super) fn lineage(id: u64, settings: Option<&StoreSettings>) -> Vec<GroupId> {
+    let earlier = settings
+        .into_iter()
+        .flat_map(|settings| &settings.origin)
+        .flat_map(|origin| &origin.ancestors);
+    [id].iter().chain(earlier).copied().map(GroupId).collect()
+}
+
+/// Multiplies a bump for each store of a [`lineage`] that came after `from`. Such a store may have
+/// begun far above the one before, and its own archive may be lost.
+pub(super) fn bump_past(stores: &[GroupId], from: GroupId, bump: u64) -> u64 {
+    bump.saturating_mul(1 + stores.iter().take_while(|group| **group != from).count() as u64)
+}
+
+pub(super) fn missing(name: &str) -> Failure {
+    format!("the archive has no store {name:?}: see `conclave archive list`").into()
+}
+
+/// Whether the next attempt can succeed. Such a failure must not change which store a name means.
+pub(super) fn is_passing(error: &Error) -> bool {
+    matches!(error, Error::Bucket(_) | Error::Scratch(_))
+}
+
+/// What one cluster has archived.
+pub(super) struct History<'a> {
+    pub(super) source: &'a Source,
+    pub(super) id: HistoryId,
+    pub(super) archive: Archive,
+    newest: OnceLock<Result<Reader, Error>>,
+    /// The catalog at the moment of the command.
+    then: OnceLock<Result<Reader, Error>>,
+}
+
+impl History<'_> {
+    pub(super) fn title(&self) -> String {
+        let until = self.archive.time().map(|time| format!(", until {time}")).unwrap_or_default();
+        let stores = self.archive.groups().iter().filter(|group| **group != CATALOG).count();
+        format!("{} (stores: {stores}{until})", self.id)
+    }
+
+    fn catalog(&self, at: At) -> Result<Reader, Error> {
+        self.source.wait(self.archive.catalog(at)).map(|(catalog, _)| catalog)
+    }
+
+    /// The newest catalog. Only its access rules may be restored.
+    pub(super) fn newest(&self) -> Result<&Reader, Failure> {
+        let newest = self.newest.get_or_init(|| self.catalog(At::Latest)).as_ref();
+        newest.map_err(|error| format!("cannot read the archived catalog: {error}").into())
+    }
+
+    /// The catalog at the moment of the command, if the archive still has it.
+    pub(super) fn then(&self, moment: &Moment) -> Result<Option<&Reader>, Failure> {
+        let catalog = match moment.at {
+            At::Time(_) => self.then.get_or_init(|| self.catalog(moment.at)),
+            _ => self.newest.get_or_init(|| self.catalog(At::Latest)),
+        };
+        match catalog {
+            Err(error) if is_passing(error) => {
+                Err(format!("cannot read the archived catalog: {error}").into())
+            }
+            catalog => Ok(catalog.as_ref().ok()),
+        }
+    }
+
+    pub(super) fn is_purged(&self, group: GroupId) -> bool {
+        self.newest().is_ok_and(|catalog| matches!(catalog.listing(group), Listing::Purged { .. }))
+    }
+
+    /// The last name of a store.
+    pub(super) fn name(&self, group: GroupId) -> Result<String, Error> {
+        match group {
+            DEFAULT => Ok(DEFAULT_NAME.to_owned()),
+            CATALOG => Ok("(catalog)".to_owned()),
+            _ => match self.newest().ok().and_then(|catalog| catalog.store(group)) {
+                Some(store) => Ok(store.name.clone()),
+                None => self.source.wait(self.archive.name(group)),
+            },
+        }
+    }
+
+    /// The archived stores with one of these names or ids. Without `words`, all stores.
+    pub(super) fn select(&self, words: &[&str]) -> Result<Vec<(GroupId, String)>, Failure> {
+        let mut all = Vec::new();
+        for group in self.archive.groups() {
+            match self.name(group) {
+                Err(error @ Error::Bucket { .. }) => return Err(error.into()),
+                Err(Error::Erased) => all.push((group, "(erased)".to_owned())),
+                Err(error) => {
+                    notice(&format!("warning: the name of store {} is unknown: {error}", group.0));
+                    all.push((group, "?".to_owned()));
+                }
+                Ok(name) => all.push((group, name)),
+            }
+        }
+        // A name can be a number. It is then not read as an id.
+        let others = words.iter().filter(|word| all.iter().all(|(_, name)| name != *word));
+        let ids: Vec<u64> = others.filter_map(|word| word.parse().ok()).collect();
+        all.retain(|(group, name)| {
+            let is_named = words.contains(&&**name) || ids.contains(&group.0);
+            words.is_empty() || is_named && *group != CATALOG
+        });
+        Ok(all)
+    }
+
+    /// The store that had a name at a moment, or the store with this id.
+    pub(super) fn find(&self, name: &str, moment: &Moment) -> Result<Option<GroupId>, Failure> {
+        let listed = self.then(moment)?.and_then(|catalog| {
+            let id = catalog.named(name)?.group;
+            Some(lineage(id, catalog.settings(GroupId(id)).as_deref()))
+        });
+        let stores = match listed {
+            Some(stores) => stores,
+            None => self.select(&[name])?.into_iter().rev().map(|(group, _)| group).collect(),
+        };
+        (!stores.is_empty()).then(|| self.choose(name, &stores, moment)).transpose()
+    }
+
+    /// Chooses the one of `stores`, which are ordered from new to old, that served at a moment.
+    pub(super) fn choose(
+        &self,
+        name: &str,
+        stores: &[GroupId],
+        moment: &Moment,
+    ) -> Result<GroupId, Failure> {
+        if let [single] = stores {
+            return Ok(*single);
+        }
+        if !matches!(moment.at, At::Revision(_))
+            && let Some(store) = self.then(moment)?.and_then(|catalog| catalog.named(name))
+            && stores.contains(&GroupId(store.group))
+        {
+            return Ok(GroupId(store.group));
+        }
+        let archived = self.archive.groups();
+        for &group in stores.iter().filter(|group| archived.contains(group)) {
+            let lacks_moment = match moment.at {
+                At::Revision(_) => self.cut(group, moment).map(|_| false),
+                At::Time(time) => {
+                    let summary = self.source.wait(self.archive.summary(group));
+                    summary
+                        .map(|summary| summary.spans.first().is_some_and(|span| span.from > time))
+                }
+                _ => break,
+            };
+            match lacks_moment {
+                Ok(true) | Err(Error::NoRevision { .. }) => {}
+                Err(error) if is_passing(&error) => return Err(error.into()),
+                _ => return Ok(group),
+            }
+        }
+        Ok(stores[0])
+    }
+
+    /// Plans the restore of a single store.
+    pub(super) fn cut(&self, group: GroupId, moment: &Moment) -> Result<Cut, Error> {
+        let mut plan = self.source.wait(self.archive.plan(&[group], moment.at, &moment.tolerance));
+        plan.pop().map_or(Err(Error::NotArchived), |(_, cut)| cut)
+    }
+
+    /// Whether an earlier restore up to `slot` has got the same keys as `cut` would.
+    pub(super) fn is_same(&self, slot: u64, cut: &Cut) -> bool {
+        self.source
+            .wait(self.archive.is_unchanged(cut.group, Slot(slot), cut.slot))
+            .unwrap_or(false)
+    }
+
+    pub(super) fn replay(&self, name: &str, cut: &Cut) -> Result<Restored, Error> {
+        notice(&format!("{name}: replaying {} of store {}", bytes(cut.size_bytes), cut.group.0));
+        self.source.wait(self.archive.restore(cut))
+    }
+
+    /// The newest archived state of a store.
+    pub(super) fn latest(&self, name: &str, group: GroupId) -> Result<Restored, Error> {
+        self.replay(name, &self.cut(group, &Moment::latest())?)
+    }
+
+    /// The newest archived revision of a store, if it can be read.
+    pub(super) fn last_revision(&self, name: &str, group: GroupId) -> Option<i64> {
+        let recorded = self.source.wait(self.archive.last_revision(group)).ok()?;
+        recorded.or_else(|| Some(self.latest(name, group).ok()?.revision()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_archive::Time;
+
+    use super::*;
+
+    #[test]
+    fn a_failure_of_the_bucket_does_not_change_the_meaning_of_a_name() {
+        let (directory, id) = (tempfile::tempdir().unwrap(), HistoryId(7));
+        let stores = directory.path().join(format!("{id}/stores"));
+        fs::create_dir_all(&stores).unwrap();
+        let url = format!("file://{}", directory.path().display());
+        let engine = LsmEngine::open(directory.path().join("state"), &LsmOptions::default());
+        let source = Source {
+            ids: vec![id],
+            bucket: conclave_bucket::open(&url).unwrap(),
+            engine: Arc::new(engine.unwrap()),
+            directory,
+            replays: Semaphore::new(REPLAYS_MAX),
+            runtime: Runtime::with_threads(0).unwrap(),
+        };
+        let find = |at| {
+            let history = source.history(id).unwrap();
+            history.find("shop", &Moment { at, ..Moment::latest() })
+        };
+        assert_eq!(find(At::Time(Time(1))).unwrap(), None);
+        // The listing of the catalog fails, because its folder is a file.
+        fs::write(stores.join(CATALOG.0.to_string()), "").unwrap();
+        for at in [At::Time(Time(1)), At::Latest] {
+            let error = find(at).unwrap_err().to_string();
+            assert!(error.contains("cannot read the archived catalog"), "{error}");
+        }
+    }
+}

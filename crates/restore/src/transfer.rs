@@ -1,0 +1,394 @@
+//! Brings archived stores into a running cluster.
+//!
+//! A command keeps no state of its own. The catalog records the origin of each restored store, and
+//! a repeated command reads there what is left to do.
+
+use std::io::BufWriter;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_admin::{
+    Failure,
+    arguments::Arguments,
+    connection::Connection,
+    output::{Format, bytes, notice},
+    store::{
+        CHANGE_TIMEOUT, calls, replace,
+        upload::{Upload, still_standby, warnings},
+    },
+    uploads::Uploaded,
+};
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::following_client::FollowingClient;
+use conclave_archive::{At, Cut, HistoryId, Restored, Time};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME};
+use conclave_client::Client;
+use conclave_consensus::GroupId;
+use conclave_platform::thread;
+use futures::future::try_join_all;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use super::DRY_RUN;
+use super::moment::Moment;
+use super::report::{self, Outcome};
+use super::source::{History, Source, lineage};
+
+/// Maximum number of stores in progress. Most of them wait for their replicas.
+const WORKERS_MAX: usize = 12;
+/// Maximum time to wait for an import that an interrupted command has begun.
+const IMPORT_MAX: Duration = Duration::from_secs(300);
+
+/// A store that does not answer for this time has no quorum.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+
+/// The cluster that gets the stores.
+pub(super) struct Target {
+    /// Each client has another first endpoint, so that the members share the imports.
+    clients: Vec<Client>,
+    turn: AtomicUsize,
+    pub(super) listed: pb::ListTenantsResponse,
+}
+
+impl Target {
+    /// Connects, and waits for the running imports of stores with these names. Without names, waits
+    /// for all imports from an archive.
+    pub(super) fn connect(
+        arguments: &Arguments,
+        source: &Source,
+        names: &[&str],
+    ) -> Result<Self, Failure> {
+        Format::of(arguments)?;
+        let connection = Connection::of(arguments)?;
+        let (mut clients, mut endpoints) = (Vec::new(), connection.endpoints().to_vec());
+        for _ in 0..endpoints.len() {
+            let client = source.wait(connection.client_of(endpoints.clone(), CHANGE_TIMEOUT))?;
+            clients.push(client.in_store(DEFAULT_NAME)?);
+            endpoints.rotate_left(1);
+        }
+        let began = Instant::now();
+        loop {
+            let listed = source.wait(calls::list(&clients[0], ""))?;
+            // The successor of a store is in nobody's way, and the next rewind removes it.
+            let is_new =
+                |tenant: &&pb::Tenant| origin(tenant).is_some_and(|origin| origin.replaces == 0);
+            let restored = listed.tenants.iter().filter(is_new);
+            let Some(pb::Store { name, id, .. }) =
+                restored.flat_map(|tenant| &tenant.store).find(|store| {
+                    store.state == "incomplete"
+                        && (names.is_empty() || names.contains(&&*store.name))
+                })
+            else {
+                return Ok(Self { clients, turn: AtomicUsize::new(0), listed });
+            };
+            let text = format!(
+                "{name}: an earlier import has not ended; if its member is lost, run `conclave \
+                 store purge {id}`"
+            );
+            if began.elapsed() > IMPORT_MAX {
+                return Err(text.into());
+            }
+            notice(&text);
+            thread::sleep(Duration::from_secs(2));
+        }
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.clients[self.turn.fetch_add(1, Relaxed) % self.clients.len()]
+    }
+
+    /// Whether all members that the command uses can [hold](Upload::hold) a store.
+    pub(super) fn can_hold(&self, source: &Source) -> Result<bool, Failure> {
+        let answers = source.wait(try_join_all(self.clients.iter().map(replace::can_hold)))?;
+        Ok(!answers.contains(&false))
+    }
+
+    /// Lets the cluster upload what these stores and their ancestors have not uploaded yet.
+    pub(super) fn upload(
+        &self,
+        source: &Source,
+        tenants: &[&pb::Tenant],
+    ) -> Result<Uploaded, Failure> {
+        #[cfg(feature = "mutants")]
+        if conclave_consensus::NodeMutant::RewindWithoutUpload.is_on() {
+            return Ok(Uploaded::default());
+        }
+        if !source.ids.contains(&self.history()) {
+            return Ok(Uploaded::default());
+        }
+        let of_tenant =
+            |tenant: &&pb::Tenant| lineage(replace::id(tenant), tenant.settings.as_ref());
+        let mut ids: Vec<u64> = tenants.iter().flat_map(of_tenant).map(|group| group.0).collect();
+        ids.retain(|id| self.listed.tenants.iter().any(|tenant| replace::id(tenant) == *id));
+        // An empty list would mean all stores.
+        ids.push(DEFAULT.0);
+        source.wait(conclave_admin::uploads::upload(self.client(), &ids))
+    }
+
+    pub(super) fn history(&self) -> HistoryId {
+        HistoryId(self.listed.archive_history)
+    }
+
+    pub(super) fn active(&self, name: &str) -> Option<&pb::Tenant> {
+        let is_it = |store: &pb::Store| store.name == name && store.state == "active";
+        self.listed.tenants.iter().find(|tenant| tenant.store.as_ref().is_some_and(is_it))
+    }
+
+    pub(super) fn origin(&self, name: &str) -> Option<&pb::Origin> {
+        origin(self.active(name)?)
+    }
+}
+
+pub(super) fn origin(tenant: &pb::Tenant) -> Option<&pb::Origin> {
+    tenant.settings.as_ref()?.origin.as_ref()
+}
+
+/// The work for one store.
+pub(super) struct Job {
+    pub(super) name: String,
+    /// The archived store that has the data.
+    pub(super) from: GroupId,
+    pub(super) request: pb::CreateTenantRequest,
+    pub(super) bump: u64,
+    /// The archived store to whose last revision `bump` is added. By default, it is added to the
+    /// restored revision.
+    pub(super) above: Option<GroupId>,
+    /// The origin of the store, if an earlier attempt has restored it.
+    pub(super) earlier: Option<pb::Origin>,
+    /// The archived stores that the new store continues, newest first.
+    pub(super) lineage: Vec<GroupId>,
+    /// The encoded source that the new store follows, or nothing. With `None`, the archive decides.
+    pub(super) source: Option<Bytes>,
+    /// The id of the new store, while it waits to replace the old one.
+    pub(super) held: Option<u64>,
+    /// `None` if nothing is left to do.
+    pub(super) cut: Option<Cut>,
+    upload: Option<Upload>,
+    pub(super) outcome: Outcome,
+}
+
+impl Job {
+    pub(super) fn new(name: &str, from: GroupId, mut request: pb::CreateTenantRequest) -> Self {
+        let (outcome, name) = (Outcome::new(name, "planned"), name.to_owned());
+        request.store.get_or_insert_default().name.clone_from(&name);
+        let (above, earlier, cut, upload) = (None, None, None, None);
+        let (lineage, source, held) = (vec![from], None, None);
+        Self {
+            name,
+            from,
+            request,
+            bump: 0,
+            above,
+            earlier,
+            lineage,
+            source,
+            held,
+            cut,
+            upload,
+            outcome,
+        }
+    }
+
+    pub(super) fn origin(&mut self) -> &mut pb::Origin {
+        self.request.settings.get_or_insert_default().origin.get_or_insert_default()
+    }
+
+    pub(super) fn fail(&mut self, error: impl std::fmt::Display) {
+        (self.cut, self.outcome) = (None, Outcome::failed(&self.name, error));
+    }
+}
+
+pub(super) fn has_failure(jobs: &[Job]) -> bool {
+    jobs.iter().any(|job| job.outcome.error.is_some())
+}
+
+/// Runs a step for each job that has work left. A failure ends only its own job.
+pub(super) fn for_each(jobs: &mut [Job], step: impl Fn(&mut Job) -> Result<(), Failure> + Sync) {
+    let open = Mutex::new(jobs.iter_mut().filter(|job| job.cut.is_some()));
+    let next = || open.lock().ok()?.next();
+    thread::run_on_many(WORKERS_MAX, &|| {
+        while let Some(job) = next() {
+            if let Err(error) = step(job) {
+                job.fail(error);
+            }
+        }
+    });
+}
+
+/// What the jobs of one command share.
+pub(super) struct Transfer<'a> {
+    pub(super) arguments: &'a Arguments,
+    pub(super) history: &'a History<'a>,
+    pub(super) target: &'a Target,
+    pub(super) moment: &'a Moment,
+}
+
+impl Transfer<'_> {
+    pub(super) fn is_dry(&self) -> bool {
+        self.arguments.is_on(DRY_RUN.name)
+    }
+
+    /// The origin of the store with this name, if the same command has restored it.
+    pub(super) fn earlier(&self, name: &str) -> Option<pb::Origin> {
+        let origin = self.target.origin(name)?;
+        (origin.history == self.history.id.0 && self.moment.has_made(origin))
+            .then(|| origin.clone())
+    }
+
+    /// The state of a running store.
+    pub(super) fn position(&self, name: &str) -> Result<pb::FollowPosition, Failure> {
+        let store =
+            self.target.client().in_store(name)?.as_administrator().with_timeout(ANSWER_MAX);
+        let ask = |way, request| async move { FollowingClient::new(way).position(request).await };
+        Ok(self.history.source.wait(store.ask(pb::FollowPositionRequest::default(), ask))?)
+    }
+
+    /// Chooses the cuts. The stores of an earlier attempt take part, so that each attempt gets the
+    /// same cuts.
+    pub(super) fn plan(&self, jobs: &mut [Job]) {
+        let Self { history, moment, .. } = *self;
+        let at = moment.time().map_or_else(|| moment.request.clone(), |time| time.to_string());
+        notice(&format!("reading the history {} at {at}", history.id));
+        for problem in history.archive.problems() {
+            notice(&format!("warning: {problem}"));
+        }
+        let mut groups: Vec<_> = jobs.iter().map(|job| job.from).collect();
+        groups.sort();
+        groups.dedup();
+        // The same words can mean newer data now. A rewind checks this by itself.
+        let can_differ = |earlier: &pb::Origin| !moment.is_exact && earlier.replaces == 0;
+        if jobs.iter().all(|job| job.earlier.as_ref().is_some_and(|origin| !can_differ(origin))) {
+            groups.clear();
+        }
+        let has_work = jobs.iter().any(|job| job.earlier.is_none() && job.name != DEFAULT_NAME);
+        let cuts = history.source.wait(history.archive.plan(&groups, moment.at, &moment.tolerance));
+        for job in jobs {
+            let cut = cuts.iter().find(|(group, _)| *group == job.from).map(|(_, cut)| cut);
+            match (&job.earlier, cut) {
+                (Some(earlier), Some(Ok(cut))) if has_work && earlier.slot != cut.slot.0 => job
+                    .fail(format!(
+                        "an earlier attempt has restored it as of {}, but the other stores need \
+                         {}: if it shares transactions with them, run `conclave store delete {}` \
+                         and repeat this command",
+                        Time(earlier.reached_ms),
+                        cut.reached,
+                        job.name
+                    )),
+                (Some(earlier), Some(Ok(cut)))
+                    if can_differ(earlier)
+                        && earlier.slot < cut.slot.0
+                        && !history.is_same(earlier.slot, cut) =>
+                {
+                    job.fail(format!(
+                        "it exists already, with the data as of {}, but this command means {}: \
+                         first run `conclave store delete {}`",
+                        Time(earlier.reached_ms),
+                        cut.reached,
+                        job.name
+                    ))
+                }
+                (Some(earlier), _) => {
+                    job.outcome.result = "unchanged";
+                    job.outcome.archived_id = Some(earlier.store);
+                    job.outcome.reached = Some(Time(earlier.reached_ms).to_string());
+                }
+                (None, Some(Ok(cut))) => {
+                    let notes = std::mem::take(&mut job.outcome.notes);
+                    job.outcome = Outcome::planned(&job.name, cut, history, moment);
+                    job.outcome.notes.extend(notes);
+                    job.cut = Some(cut.clone());
+                    let origin = job.origin();
+                    (origin.history, origin.store) = (history.id.0, cut.group.0);
+                    (origin.slot, origin.reached_ms) = (cut.slot.0, cut.reached.0);
+                    origin.requested_ms = moment.time().map_or(0, |time| time.0);
+                    origin.request.clone_from(&moment.request);
+                }
+                (None, Some(Err(error))) => job.fail(error),
+                (None, None) => job.fail(conclave_archive::Error::NotArchived),
+            }
+        }
+    }
+
+    /// Replays a store into a temporary snapshot.
+    pub(super) fn prepare(&self, job: &mut Job) -> Result<(), Failure> {
+        let (Some(cut), source) = (&job.cut, self.history.source) else { return Ok(()) };
+        let _turn = source.turn();
+        let last = job.above.and_then(|group| self.history.last_revision(&job.name, group));
+        let store = self.history.replay(&job.name, cut)?;
+        let follows = self.source_of(job, &store)?;
+        let mut out = BufWriter::with_capacity(1 << 20, source.scratch()?);
+        source.write(&store, &mut out)?;
+        let file = Arc::new(out.into_inner().map_err(|error| error.into_error())?.file);
+        let later = last.map_or(0, |last| (last - store.revision()).max(0));
+        let mut bump_revision = job.bump.saturating_add_signed(later);
+        if !follows.is_empty() {
+            // A standby needs the revisions of its source.
+            bump_revision = 0;
+            job.outcome.notes.push(still_standby(&job.name));
+        }
+        job.upload = Some(Upload { file, bump_revision, source: follows });
+        job.outcome.revision = Some(store.revision());
+        Ok(())
+    }
+
+    /// The encoded source that a restored store follows, or nothing. Only a promotion opens a
+    /// standby, so the newest known state of the store decides.
+    fn source_of(&self, job: &Job, store: &Restored) -> Result<Bytes, Failure> {
+        #[cfg(feature = "mutants")]
+        if conclave_consensus::NodeMutant::RestoreOpensStandby.is_on() {
+            return Ok(Bytes::new());
+        }
+        let then = store.reader().following();
+        let source = job.source.clone().unwrap_or_else(|| {
+            let is_earlier = then.is_some() && self.moment.at != At::Latest;
+            let newest = job.lineage.first().filter(|_| is_earlier);
+            let newest = newest.and_then(|group| self.history.latest(&job.name, *group).ok());
+            let following = newest.map_or_else(|| then.clone(), |store| store.reader().following());
+            following
+                .and_then(|following| following.source)
+                .map(|source| source.encode_to_vec().into())
+                .unwrap_or_default()
+        });
+        if then.is_some_and(|following| following.is_partial) {
+            return Err(
+                "at this moment, the standby had only a part of a new copy of its source: \
+                        choose an earlier --at"
+                    .into(),
+            );
+        }
+        Ok(source)
+    }
+
+    /// Creates a store from its prepared snapshot.
+    pub(super) fn send(&self, job: &mut Job, result: &'static str) -> Result<(), Failure> {
+        let Some(upload) = job.upload.take() else { return Ok(()) };
+        notice(&format!("{}: sending {}", job.name, bytes(upload.file.metadata()?.len())));
+        let (client, source) = (self.target.client(), self.history.source);
+        // This call finds a member that answers, and renews the login. The upload has one attempt.
+        source.wait(calls::list(client, DEFAULT_NAME))?;
+        let tenant = match job.origin().replaces {
+            0 => source.wait(upload.send(client, job.request.clone()))?,
+            _ => source.wait(upload.hold(client, job.request.clone()))?,
+        };
+        if let Some(store) = tenant.store.as_ref().filter(|store| store.state == "incomplete") {
+            job.held = Some(store.id);
+            return Ok(());
+        }
+        job.outcome.notes.extend(warnings(&tenant));
+        notice(&format!("{}: {result}", job.name));
+        (job.cut, job.outcome.result) = (None, result);
+        Ok(())
+    }
+
+    pub(super) fn report(&self, jobs: Vec<Job>, others: Vec<Outcome>) -> Result<ExitCode, Failure> {
+        let outcome = |job: Job| match job.cut {
+            Some(_) if !self.is_dry() => Outcome::new(&job.name, "skipped"),
+            _ => job.outcome,
+        };
+        let all: Vec<_> = jobs.into_iter().map(outcome).chain(others).collect();
+        report::print(self.arguments, &all)
+    }
+}

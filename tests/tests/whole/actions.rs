@@ -1,0 +1,175 @@
+//! The everyday work of the operator. Each action changes the model as the manual promises.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use conclave_client::{MultiTxn, Put, Txn};
+use testbed::elapsed;
+
+use crate::{
+    model::{State, Store},
+    operator::Operator,
+    tenants::new_key,
+};
+
+/// Whether the administrator's certificate can write to a store.
+pub(crate) fn is_open(store: &Store) -> bool {
+    store.credentials.is_empty() && store.source.is_none()
+}
+
+impl Operator {
+    /// Does one random thing to a cluster. An action that does not fit the stores does nothing.
+    pub(crate) async fn act(&mut self, at: usize) -> Result<()> {
+        let Some(store) = self.pick(at, |_| true) else { return self.create(at).await };
+        match self.choose(24) {
+            0..=2 => self.create(at).await,
+            3 | 4 => self.delete(store).await,
+            5 => self.undelete_or_purge(at).await,
+            6 | 7 => self.rotate_or_revoke(store).await,
+            8 => self.change_setting(store).await,
+            9 | 10 if self.clusters[at].was_calm_at(elapsed()) => {
+                self.clusters[at].toggle_user("guest").await
+            }
+            9..=12 => self.write_to_two(at).await,
+            13 | 14 => self.make_mistake(store).await,
+            15..=17 => self.rewind(store).await,
+            18 => self.copy(store).await,
+            19 => self.replace_by_snapshot(store).await,
+            20 | 21 => self.follow_or_promote(store).await,
+            22 => self.lose_and_restore(at).await,
+            _ => self.check_status(at).await.map(drop),
+        }
+    }
+
+    async fn create(&mut self, at: usize) -> Result<()> {
+        let Some(name) = self.free_name(at) else { return Ok(()) };
+        let mut words =
+            format!("store create {name} --engine={}", self.random.pick(&["raft", "paxos"]));
+        let credentials = Vec::from_iter(self.one_in(3).then(|| self.new_path()));
+        words.extend(credentials.iter().map(|path| format!(" --credentials={}", path.display())));
+        self.insist(at, &words).await?;
+        self.add(Store { name, cluster: at, credentials, ..Store::default() }).await
+    }
+
+    async fn delete(&mut self, index: usize) -> Result<()> {
+        if self
+            .stores
+            .iter()
+            .any(|other| other.source == Some(index) && other.state != State::Purged)
+        {
+            return Ok(());
+        }
+        let Store { cluster, ref name, .. } = self.stores[index];
+        self.insist(cluster, &format!("store delete {name}")).await?;
+        self.stop_user(index);
+        self.stores[index].state = State::Deleted;
+        Ok(())
+    }
+
+    async fn undelete_or_purge(&mut self, at: usize) -> Result<()> {
+        let Some(index) = self.any(&self.stores_in(at, State::Deleted)) else { return Ok(()) };
+        let id = self.stores[index].id;
+        if let Some(name) = self.free_name(at).filter(|_| self.one_in(2)) {
+            self.insist(at, &format!("store undelete {id} --new-name={name}")).await?;
+            let store = &mut self.stores[index];
+            (store.name, store.state, store.since) = (name, State::Active, elapsed());
+            self.start_tenant(index);
+        } else {
+            self.insist(at, &format!("store purge {id}")).await?;
+            self.stores[index].state = State::Purged;
+        }
+        Ok(())
+    }
+
+    async fn rotate_or_revoke(&mut self, index: usize) -> Result<()> {
+        let new = self.new_path();
+        let Store { cluster, ref name, ref credentials, .. } = self.stores[index];
+        if let [_, newer] = &credentials[..] {
+            let words = format!("store revoke {name} --except={}/authority.crt", newer.display());
+            self.insist(cluster, &words).await?;
+            let store = &mut self.stores[index];
+            store.revoked.push(store.credentials.remove(0));
+        } else if !credentials.is_empty() {
+            self.insist(cluster, &format!("store rotate {name} --credentials={}", new.display()))
+                .await?;
+            self.stores[index].credentials.push(new);
+            self.start_tenant(index);
+        }
+        Ok(())
+    }
+
+    async fn change_setting(&mut self, index: usize) -> Result<()> {
+        let Store { cluster, ref name, .. } = self.stores[index];
+        let weight = self.random.between(1, 9);
+        match self.random.below(3) {
+            0 if cluster == 0 => drop(self.insist(0, "node drain a1").await?),
+            1 if cluster == 0 => drop(self.insist(0, "node undrain a1").await?),
+            _ => {
+                self.insist(
+                    cluster,
+                    &format!("store set {name} --weight={weight} --compaction=20s"),
+                )
+                .await?;
+                ensure!(
+                    self.learn_id(index).await?["weight"] == weight,
+                    "check 2: the weight is not set"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the same key to two stores, in one transaction.
+    async fn write_to_two(&mut self, at: usize) -> Result<()> {
+        let Some(one) = self.pick(at, is_open) else { return Ok(()) };
+        let id = self.stores[one].id;
+        let Some(other) = self.pick(at, |store| is_open(store) && store.id != id) else {
+            return Ok(());
+        };
+        let (root, key, mut both) =
+            (self.clusters[at].client(None)?, new_key("both"), MultiTxn::new());
+        let stores = [&self.stores[one], &self.stores[other]];
+        for store in stores {
+            store.data.lock().begin(&key);
+            both = both.part(
+                &root.in_store(&store.name)?,
+                Txn::new().then(Put::new(key.clone(), key.clone())),
+            );
+        }
+        for (store, part) in
+            stores.iter().zip(both.run().await.map(|done| done.parts).unwrap_or_default())
+        {
+            store.data.lock().confirm(&key, part.revision.0);
+        }
+        Ok(())
+    }
+
+    /// Runs a command with a wrong cluster, name or file. The model stays as it is.
+    async fn make_mistake(&mut self, index: usize) -> Result<()> {
+        let (at, name, file) =
+            (self.stores[index].cluster, self.stores[index].name.clone(), self.new_path());
+        let (own, other) = (self.clusters[at].archive(), self.clusters[1 - at].archive());
+        fs::write(&file, "stores: []")?;
+        let (file, free) =
+            (file.display(), self.free_name(at).unwrap_or_else(|| "spare".to_owned()));
+        let mut mistakes = vec![
+            format!("store create {name}"),
+            format!("store create {free} --snapshot={file}"),
+            format!("store purge {}", self.stores[index].id),
+            format!("store replace {name} {file}"),
+            format!("store apply -f {file} --prune"),
+            format!("archive rewind {other} --store={name} --at=latest"),
+            format!("archive rewind {own} --store={name} --at=2001-01-01T00:00:00Z"),
+            format!("archive restore {other}"),
+            format!("archive restore {own}"),
+        ];
+        for store in self.stores.iter().filter(|store| store.cluster == at) {
+            for used in store.credentials.iter().chain(&store.revoked) {
+                mistakes.push(format!("store create {free} --credentials={}", used.display()));
+            }
+        }
+        let words = self.random.pick(&mistakes).clone();
+        ensure!(!self.attempt(at, &words).await.is_ok(), "check 2: `{words}` succeeds");
+        Ok(())
+    }
+}

@@ -1,0 +1,270 @@
+//! Compares a cluster with the model.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use conclave_api::etcdserverpb::{AuthUserListRequest, auth_client::AuthClient};
+use conclave_client::{Client, Config, Watch};
+use conclave_tests::access::ROOT;
+use serde_json::Value;
+use testbed::elapsed;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    time::sleep,
+};
+
+use crate::{
+    cluster::{SECOND, Said, items},
+    model::{State, Store},
+    operator::Operator,
+    restores::revision_of,
+    tenants::read_all,
+};
+
+/// Maximum time from the end of a fault until all is well. If the bucket loses the marker of a
+/// member, this member writes the next one only after five minutes.
+const RECOVERY_MAX: Duration = Duration::from_secs(330);
+
+/// What each node uses, by a description such as "tasks of a0".
+pub(crate) type Resources = BTreeMap<String, usize>;
+
+/// Whether a store in the output of a command has its three replicas. During a move, the output has
+/// the arriving replica in place of the leaving one.
+pub(crate) fn has_replicas(shown: &Value) -> bool {
+    let all = items(&shown["replicas"]);
+    all.len() == 3 && all.iter().filter(|replica| replica["arriving"] == true).count() <= 1
+}
+
+/// The report of a gap in the archive stays for an hour, and its remedy is to do nothing.
+fn is_well(status: &Said) -> bool {
+    let is_past = |problem: &Value| problem["kind"] == "archive-gap";
+    status.json["problems"].as_array().is_some_and(|all| all.iter().all(is_past))
+}
+
+impl Operator {
+    /// Runs all checks on a cluster without a fault.
+    pub(crate) async fn check_cluster(&mut self, at: usize) -> Result<()> {
+        let active = self.stores_in(at, State::Active);
+        for &index in &active {
+            self.catch_up(index).await?;
+        }
+        let status = self.follow_remedies(at).await?;
+        self.check_promises(at, &status, elapsed()).await?;
+        let listed = self.clusters[at].stores().await?;
+        let serving = listed.iter().filter(|shown| shown["state"] == "active").count();
+        ensure!(serving == active.len(), "check 2: the cluster has other stores: {listed:?}");
+        for store in self.stores.iter().filter(|store| store.cluster == at) {
+            let shown = listed.iter().find(|shown| shown["id"] == store.id);
+            let state = shown.and_then(|shown| shown["state"].as_str()).unwrap_or("purged");
+            let is_right = state.eq_ignore_ascii_case(&format!("{:?}", store.state));
+            ensure!(is_right, "check 2: the store {} is {state}, not {:?}", store.id, store.state);
+        }
+        let list = |to, request| async { AuthClient::new(to).user_list(request).await };
+        let users = self.clusters[at].client(None)?.ask(AuthUserListRequest {}, list).await?.users;
+        ensure!(
+            BTreeSet::from_iter(users.clone()) == self.clusters[at].users,
+            "check 3: the users are {users:?}"
+        );
+        self.check_credentials(at).await
+    }
+
+    /// Does what `conclave status` says until all is well, and returns its last answer.
+    async fn follow_remedies(&self, at: usize) -> Result<Said> {
+        let (cluster, began) = (&self.clusters[at], elapsed());
+        loop {
+            cluster.wait_ready().await?;
+            let status = cluster.run("status").await;
+            if is_well(&status) {
+                return Ok(status);
+            }
+            ensure!(
+                elapsed() - began < RECOVERY_MAX,
+                "check 5: it never gets well: {}",
+                status.text
+            );
+            sleep(2 * SECOND + (elapsed() - began) / 4).await;
+            for problem in items(&status.json["problems"])
+                .iter()
+                .filter(|problem| problem["kind"] == "incomplete")
+            {
+                let command = problem["remedy"].as_str().and_then(|text| text.split('`').nth(1));
+                cluster.run(command.context("no remedy")?.trim_start_matches("conclave ")).await;
+            }
+        }
+    }
+
+    /// Runs `conclave status`, and takes it at its word. Returns the time until which the archive
+    /// is complete, if the command says that all is well.
+    pub(crate) async fn check_status(&mut self, at: usize) -> Result<Option<Duration>> {
+        if self.fault.is_some() {
+            // The members need some time to notice a fault.
+            sleep(10 * SECOND).await;
+        }
+        let (asked, status) = (elapsed(), self.clusters[at].run("status").await);
+        if is_well(&status) { self.check_promises(at, &status, asked).await } else { Ok(None) }
+    }
+
+    async fn check_promises(
+        &mut self,
+        at: usize,
+        status: &Said,
+        asked: Duration,
+    ) -> Result<Option<Duration>> {
+        for index in self.stores_in(at, State::Active) {
+            self.check_data(index).await?;
+        }
+        let cluster = &self.clusters[at];
+        for shown in cluster.stores().await?.iter().filter(|shown| shown["state"] == "active") {
+            // A read of the data can reveal a damaged replica, which the cluster then replaces.
+            if !has_replicas(shown) && is_well(&cluster.run("status").await) {
+                // The catalog learns of a new voter a moment after the store's leader.
+                sleep(SECOND).await;
+                ensure!(
+                    !cluster.stores().await?.contains(shown),
+                    "check 5: replicas are missing: {shown}"
+                );
+            }
+        }
+        if asked < cluster.archive_doubtful_until || !cluster.bucket().is_dir() {
+            return Ok(None);
+        }
+        // The lag is rounded down, and the members keep their reports for a second.
+        let lag = status.json["archive_lag_seconds"].as_u64().context("no lag")? + 3;
+        let (archived_until, url) =
+            (asked.saturating_sub(Duration::from_secs(lag)), cluster.archive());
+        if let Some(index) = self.pick(at, |store| store.since < archived_until) {
+            let (file, Store { id, .. }) = (self.new_path(), &self.stores[index]);
+            let words = format!("archive export {url} {} --store={id} --at=latest", file.display());
+            let said = self.clusters[at].run(&words).await;
+            let revision = revision_of(&said, said.json[0]["name"].as_str().unwrap_or_default());
+            let revision = revision
+                .filter(|_| said.is_ok())
+                .with_context(|| format!("check 5: {}", said.text))?;
+            self.check_archived(index, archived_until, revision)?;
+        }
+        Ok(Some(archived_until))
+    }
+
+    pub(crate) fn check_archived(
+        &self,
+        index: usize,
+        until: Duration,
+        revision: i64,
+    ) -> Result<()> {
+        let writes = self.stores[index].data.lock().confirmed_before(until);
+        let missing = writes.iter().find(|(_, own)| *own > revision);
+        ensure!(missing.is_none(), "check 5: the archive lacks {missing:?}, from before {until:?}");
+        Ok(())
+    }
+
+    pub(crate) async fn check_data(&self, index: usize) -> Result<()> {
+        let (client, asked, store) = (self.client(index)?, elapsed(), &self.stores[index]);
+        let found = read_all(&client)
+            .await
+            .with_context(|| format!("check 5: {} does not serve", store.name))?;
+        if store.source.is_some() {
+            ensure!(
+                client.put("key", "").await.is_err(),
+                "check 2: the standby {} is open",
+                store.name
+            );
+            self.allow_copies();
+        }
+        let mut data = store.data.lock();
+        data.compare(&found, asked).and_then(|()| data.check_headers())
+    }
+
+    /// Tries the administrator's certificate and some credentials, on a random store and on their
+    /// own.
+    async fn check_credentials(&mut self, at: usize) -> Result<()> {
+        let mut all: Vec<(Option<PathBuf>, Option<usize>)> = vec![(None, None)];
+        for (index, store) in self.stores.iter().enumerate() {
+            let opens = (store.cluster == at && store.state == State::Active).then_some(index);
+            all.extend(store.credentials.iter().map(|path| (Some(path.clone()), opens)));
+            all.extend(store.revoked.iter().map(|path| (Some(path.clone()), None)));
+        }
+        for _ in 0..all.len().min(4) {
+            let (path, own) = all.swap_remove(self.random.index(all.len()));
+            let client = self.clusters[at].client(path.as_deref())?;
+            let mut cases =
+                vec![(client.clone(), "its own store".to_owned(), path.is_none() || own.is_some())];
+            if let Some(index) = self.pick(at, |_| true) {
+                let Store { name, credentials, .. } = &self.stores[index];
+                let opens = own == Some(index) || path.is_none() && credentials.is_empty();
+                cases.push((client.in_store(name)?, name.clone(), opens));
+            }
+            for (client, name, opens) in cases {
+                let read =
+                    if opens { client } else { client.with_timeout(SECOND / 10) }.get("key").await;
+                ensure!(read.is_ok() == opens, "check 3: {path:?} in {name}: {read:?}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts what the nodes use while no client is connected.
+    pub(crate) async fn resources(&self) -> Result<Resources> {
+        let mut used = Resources::new();
+        for cluster in &self.clusters {
+            // A node starts its threads for watches and its tunnels to other members at their first
+            // use.
+            for endpoint in cluster.endpoints() {
+                let client = Client::secured(Config::of([&endpoint]), &cluster.connection(None).1)?;
+                client.watch(Watch::new("key")).established().await?;
+                cluster.run(&format!("status --endpoints={endpoint}")).await;
+            }
+        }
+        sleep(2 * SECOND).await;
+        for cluster in &self.clusters {
+            for (node, ports) in cluster.nodes.iter().zip(&cluster.ports) {
+                let (name, mut metrics) = (node.machine(), String::new());
+                used.insert(format!("tasks of {name}"), node.tasks());
+                used.insert(format!("connections of {name}"), testbed::connections(name));
+                let mut stream = cluster.certificates.connect(ROOT, ports.client).await?;
+                stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+                stream.read_to_string(&mut metrics).await?;
+                let sum = |start: &str| -> usize {
+                    let lines = metrics.lines().filter(|line| line.starts_with(start));
+                    lines.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
+                };
+                // `default` and the catalog remain, and they have grown.
+                ensure!(metrics.contains("\nconclave_memory_used_bytes "), "no metric: {metrics}");
+                let rest = sum("conclave_memory_used_bytes ")
+                    .saturating_sub(sum("conclave_store_memory_bytes{"));
+                used.insert(format!("bytes of {name} that no store has"), rest);
+            }
+        }
+        Ok(used)
+    }
+
+    /// Purges all stores, and waits until the nodes have freed what these have used.
+    pub(crate) async fn check_end(&mut self, at_start: &Resources) -> Result<()> {
+        self.check_cluster(0).await?;
+        self.check_cluster(1).await?;
+        (0..self.stores.len()).for_each(|index| self.stop_user(index));
+        for at in 0..2 {
+            for index in self.stores_in(at, State::Active) {
+                self.clusters[at].run(&format!("store delete {}", self.stores[index].name)).await;
+            }
+            for shown in self.clusters[at].stores().await? {
+                let purge = format!("store purge {}", shown["id"]);
+                let is_purged = async || self.clusters[at].run(&purge).await.is_ok();
+                testbed::until("check 2: a deleted store is purged", is_purged).await;
+            }
+        }
+        let mut more = Resources::new();
+        for pause in [1, 3, 10, 20, 60] {
+            sleep(pause * SECOND).await;
+            more = self.resources().await?;
+            more.retain(|what, count| *count > at_start[what]);
+            if more.is_empty() {
+                return Ok(());
+            }
+        }
+        bail!("check 6: the nodes keep {more:?}; they began with {at_start:?}")
+    }
+}

@@ -1,0 +1,236 @@
+//! Starts the nodes of one cluster, and runs commands on it.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use conclave_api::etcdserverpb::{self as pb, auth_client::AuthClient};
+use conclave_client::{Client, Config, Tls};
+use conclave_tests::{
+    access::{Certificates, PASSWORD, ROOT},
+    processes::OPERATOR,
+};
+use serde_json::Value;
+use testbed::{Process, until};
+use xtask::server::Ports;
+
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+
+pub(crate) struct Cluster {
+    pub(crate) name: char,
+    pub(crate) nodes: Vec<Process>,
+    pub(crate) ports: Vec<Ports>,
+    pub(crate) certificates: Certificates,
+    pub(crate) archive_interval: Duration,
+    /// The users of `default`.
+    pub(crate) users: BTreeSet<String>,
+    /// The end of the last fault. `Duration::MAX` during a fault.
+    pub(crate) calm_since: Duration,
+    /// The members need until this time to notice that the archive has lost objects.
+    pub(crate) archive_doubtful_until: Duration,
+    directory: PathBuf,
+    engine: &'static str,
+    /// Counts the losses of the whole cluster.
+    generation: u32,
+}
+
+/// The result of a command.
+#[derive(Debug)]
+pub(crate) struct Said {
+    /// `None` if the command was killed.
+    pub(crate) code: Option<u8>,
+    pub(crate) json: Value,
+    /// Standard output and standard error.
+    pub(crate) text: String,
+}
+
+impl Said {
+    pub(crate) async fn by(process: &Process) -> Self {
+        let (code, output) = (process.wait().await, process.output());
+        let json = serde_json::from_str(&output).unwrap_or_default();
+        Self { code, json, text: output + &process.errors() }
+    }
+
+    pub(crate) fn is_ok(&self) -> bool {
+        self.code == Some(0)
+    }
+}
+
+/// The elements of a JSON array.
+pub(crate) fn items(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn start(machine: &str, words: &str) -> Process {
+    let mut command = Command::new("conclave");
+    Process::of_command(machine, conclave_node::program, command.args(words.split_whitespace()))
+}
+
+impl Cluster {
+    pub(crate) async fn start(
+        name: char,
+        size: usize,
+        engine: &'static str,
+        archive_interval: Duration,
+        root: &Path,
+    ) -> Result<Self> {
+        let mut cluster = Self {
+            name,
+            nodes: Vec::new(),
+            ports: Ports::free(size),
+            certificates: Certificates::create()?,
+            archive_interval,
+            users: BTreeSet::new(),
+            calm_since: Duration::ZERO,
+            archive_doubtful_until: Duration::ZERO,
+            directory: root.to_owned(),
+            engine,
+            generation: 0,
+        };
+        cluster.replace().await?;
+        cluster.toggle_user(ROOT).await?;
+        cluster.toggle_user(&format!("of-{name}")).await?;
+        let root = cluster.client(None)?;
+        let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
+        root.ask(grant, |to, grant| async { AuthClient::new(to).user_grant_role(grant).await })
+            .await?;
+        let enable = |to, request| async { AuthClient::new(to).auth_enable(request).await };
+        root.ask(pb::AuthEnableRequest {}, enable).await?;
+        Ok(cluster)
+    }
+
+    /// Kills all nodes, and starts an empty cluster with a new archive at the same addresses.
+    pub(crate) async fn replace(&mut self) -> Result<()> {
+        self.nodes.iter().for_each(Process::kill);
+        self.generation += 1;
+        fs::create_dir_all(self.bucket())?;
+        self.nodes = (0..self.ports.len()).map(|node| self.start_node(node, "")).collect();
+        self.wait_ready().await
+    }
+
+    pub(crate) fn start_node(&self, node: usize, flags: &str) -> Process {
+        let url = |port| format!("https://127.0.0.1:{port}");
+        let member =
+            |(at, ports): (usize, &Ports)| format!("{}{at}={}", self.name, url(ports.peer));
+        let members = Vec::from_iter(self.ports.iter().enumerate().map(member)).join(",");
+        let (client, peer) = (url(self.ports[node].client), url(self.ports[node].peer));
+        let (name, files) = (format!("{}{node}", self.name), self.certificates.dir().display());
+        let tls = format!(
+            "--cert-file={files}/server.pem --key-file={files}/server.key \
+             --trusted-ca-file={files}/ca.pem --client-cert-auth"
+        );
+        let words = format!(
+            "--name={name} --data-dir={} --initial-cluster={members} --listen-client-urls={client} \
+             --advertise-client-urls={client} --listen-peer-urls={peer} \
+             --initial-advertise-peer-urls={peer} {tls} {} --engine={} --archive-url={} \
+             --archive-interval={}s --snapshot-count=20 --snapshot-catchup-entries=10 \
+             --corrupt-check-time=30s --memory-limit=1GiB --bcrypt-cost=4 {flags}",
+            self.data_dir(node).display(),
+            tls.replace("--", "--peer-"),
+            self.engine,
+            self.archive(),
+            self.archive_interval.as_secs(),
+        );
+        start(&name, &words)
+    }
+
+    pub(crate) async fn wait_ready(&self) -> Result<()> {
+        for node in &self.nodes {
+            let is_ready = async || node.has_ended() || node.errors().contains("ready to serve");
+            until("check 5: a node becomes ready", is_ready).await;
+            ensure!(
+                !node.has_ended(),
+                "check 5: {node:?} ends: {:?}",
+                node.errors().lines().last()
+            );
+        }
+        Ok(())
+    }
+
+    pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
+        self.bucket().with_file_name(node.to_string())
+    }
+
+    pub(crate) fn bucket(&self) -> PathBuf {
+        self.directory.join(format!("{}-{}/bucket", self.name, self.generation))
+    }
+
+    pub(crate) fn archive(&self) -> String {
+        format!("file://{}", self.bucket().display())
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.ports.iter().map(|ports| format!("https://127.0.0.1:{}", ports.client)).collect()
+    }
+
+    /// The flags for the administrator's certificate. `prefix` begins each flag.
+    pub(crate) fn access(&self, prefix: &str) -> String {
+        let files = self.certificates.dir().display();
+        format!(
+            "{prefix}cacert={files}/ca.pem {prefix}cert={files}/root.pem {prefix}key={files}/root.key"
+        )
+    }
+
+    /// A client with the credentials in a directory, or with the administrator's certificate.
+    pub(crate) fn client(&self, credentials: Option<&Path>) -> Result<Client> {
+        let (config, tls) = self.connection(credentials);
+        Ok(Client::secured(config, &tls)?.with_timeout(30 * SECOND))
+    }
+
+    pub(crate) fn connection(&self, credentials: Option<&Path>) -> (Config, Tls) {
+        let mut tls = self.certificates.tls(ROOT);
+        let own =
+            credentials.map(|directory| (directory.join("tls.crt"), directory.join("tls.key")));
+        tls.certificate = own.or(tls.certificate);
+        (Config::of(self.endpoints()), tls)
+    }
+
+    /// Starts a command as the administrator.
+    pub(crate) fn begin(&self, words: &str) -> Process {
+        tracing::info!("{}$ conclave {words}", self.name);
+        let mut words = format!("{words} --json");
+        if !words.starts_with("archive export") && !words.starts_with("snapshot status") {
+            words += &format!(" {}", self.access("--"));
+            if !words.contains("--endpoints") {
+                words += &format!(" --endpoints={}", self.endpoints().join(","));
+            }
+        }
+        start(OPERATOR, &words)
+    }
+
+    pub(crate) async fn run(&self, words: &str) -> Said {
+        Said::by(&self.begin(words)).await
+    }
+
+    /// The result of `store list`, without `default`.
+    pub(crate) async fn stores(&self) -> Result<Vec<Value>> {
+        let said = self.run("store list").await;
+        let stores = said.json["stores"].as_array().with_context(|| said.text.clone())?;
+        Ok(stores.iter().filter(|store| store["name"] != "default").cloned().collect())
+    }
+
+    /// Adds a user to `default`, or deletes the user who has this name.
+    pub(crate) async fn toggle_user(&mut self, name: &str) -> Result<()> {
+        let (root, name) = (self.client(None)?, name.to_owned());
+        if self.users.remove(&name) {
+            let delete = |to, request| async { AuthClient::new(to).user_delete(request).await };
+            root.ask(pb::AuthUserDeleteRequest { name }, delete).await?;
+        } else {
+            self.users.insert(name.clone());
+            let user =
+                pb::AuthUserAddRequest { name, password: PASSWORD.into(), ..Default::default() };
+            root.ask(user, |to, user| async { AuthClient::new(to).user_add(user).await }).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the cluster has had no fault since a while before this time.
+    pub(crate) fn was_calm_at(&self, time: Duration) -> bool {
+        self.calm_since.saturating_add(3 * SECOND) <= time
+    }
+}

@@ -1,0 +1,177 @@
+//! Begins and ends faults. A cluster has one fault at a time, and no fault destroys a quorum for
+//! good.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Result;
+use conclave_tests::processes::OPERATOR;
+use testbed::{Process, cut, elapsed, set_clock_error};
+use tokio::time::sleep;
+
+use crate::{cluster::SECOND, operator::Operator};
+
+/// Only this node gets damaged files or loses its disk. Damage can stay unnoticed for long, and
+/// damage on two nodes would be the loss of a quorum.
+const FRAIL: usize = 0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Crash,
+    /// The node crashes a moment later, usually during a command.
+    LateCrash,
+    Stop,
+    Pause,
+    PowerCut,
+    Isolation,
+    OneWayLink,
+    OperatorsLink,
+    WrongClock,
+    DamagedFile,
+    LostDisk,
+    BucketAway,
+    BucketEmptied,
+    LostObject,
+}
+
+use Fault::*;
+
+const ALL: [Fault; 15] = [
+    Crash,
+    LateCrash,
+    LateCrash,
+    Stop,
+    Pause,
+    PowerCut,
+    Isolation,
+    OneWayLink,
+    OperatorsLink,
+    WrongClock,
+    DamagedFile,
+    LostDisk,
+    BucketAway,
+    BucketEmptied,
+    LostObject,
+];
+
+/// All files below a directory, sorted.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut all: Vec<_> =
+        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
+    all.sort();
+    all
+}
+
+impl Operator {
+    pub(crate) async fn begin_fault(&mut self, at: usize) -> Result<()> {
+        let (fault, store) = (ALL[self.choose(ALL.len() as u64) as usize], self.pick(at, |_| true));
+        let (cluster, random) = (&mut self.clusters[at], &mut self.random);
+        let index = if matches!(fault, DamagedFile | LostDisk) {
+            FRAIL
+        } else {
+            random.index(cluster.nodes.len())
+        };
+        let (node, bucket) = (cluster.nodes[index].clone(), cluster.bucket());
+        tracing::info!("fault: {fault:?} at {}", node.machine());
+        (self.fault, cluster.calm_since) = (Some((fault, at, index)), Duration::MAX);
+        let mut intervals_to_notice = 0;
+        match fault {
+            Crash | LostDisk => node.kill(),
+            LateCrash => self.doomed = Some(node),
+            Stop => node.terminate(),
+            Pause => node.pause(),
+            PowerCut => cluster.nodes.iter().for_each(Process::kill),
+            Isolation => {
+                for other in cluster.nodes.iter().filter(|other| other.machine() != node.machine())
+                {
+                    cut(node.machine(), other.machine());
+                    cut(other.machine(), node.machine());
+                }
+            }
+            OneWayLink => cut(node.machine(), cluster.nodes[(index + 1) % 3].machine()),
+            OperatorsLink => cut(node.machine(), OPERATOR),
+            WrongClock => set_clock_error(node.machine(), *random.pick(&[-600, -5, 5, 600])),
+            DamagedFile => {
+                node.kill();
+                node.wait().await;
+                let id = store.map_or(0, |store| self.stores[store].id);
+                let mut all = files(&cluster.data_dir(index).join(format!("state/group-{id}")));
+                all.retain(|file| file.metadata().is_ok_and(|file| file.len() > 0));
+                if !all.is_empty() {
+                    let file = random.pick(&all);
+                    let mut bytes = fs::read(file)?;
+                    let offset = random.index(bytes.len());
+                    tracing::info!("damaged: {} at {offset}", file.display());
+                    bytes[offset..].iter_mut().take(16).for_each(|byte| *byte ^= 0x55);
+                    fs::write(file, bytes)?;
+                }
+                cluster.nodes[index] = cluster.start_node(index, "");
+            }
+            BucketAway => {
+                fs::rename(&bucket, bucket.with_extension("away"))?;
+                fs::write(&bucket, "")?;
+            }
+            BucketEmptied => {
+                fs::remove_dir_all(&bucket).and_then(|()| fs::create_dir(&bucket))?;
+                intervals_to_notice = 2;
+            }
+            LostObject => {
+                let all = files(&bucket);
+                if let Some(file) = all.get(random.index(all.len().max(1))) {
+                    tracing::info!("lost: {}", file.display());
+                    fs::remove_file(file)?;
+                }
+                // docs/operations/archive.md states these times.
+                intervals_to_notice = 61;
+            }
+        }
+        if intervals_to_notice > 0 {
+            let noticed = elapsed() + intervals_to_notice * cluster.archive_interval + 10 * SECOND;
+            cluster.archive_doubtful_until = cluster.archive_doubtful_until.max(noticed);
+        }
+        Ok(())
+    }
+
+    /// Ends the fault, if there is one, and waits until all nodes are ready.
+    pub(crate) async fn heal(&mut self) -> Result<()> {
+        let Some((fault, at, index)) = self.fault.take() else { return Ok(()) };
+        tracing::info!("the fault ends");
+        let cluster = &mut self.clusters[at];
+        let (node, bucket) = (cluster.nodes[index].clone(), cluster.bucket());
+        match fault {
+            Crash | LateCrash | Stop => {
+                self.doomed.take().inspect(Process::kill);
+                testbed::within("a node stops", node.wait()).await;
+                cluster.nodes[index] = cluster.start_node(index, "");
+            }
+            LostDisk => {
+                node.wait().await;
+                fs::remove_dir_all(cluster.data_dir(index))?;
+                cluster.nodes[index] = cluster.start_node(index, "--rejoin");
+            }
+            PowerCut => {
+                for index in 0..cluster.nodes.len() {
+                    cluster.nodes[index].wait().await;
+                    cluster.nodes[index] = cluster.start_node(index, "");
+                }
+            }
+            Pause => node.resume(),
+            Isolation | OneWayLink | OperatorsLink => testbed::heal(),
+            WrongClock => set_clock_error(node.machine(), 0),
+            BucketAway => {
+                fs::remove_file(&bucket)?;
+                fs::rename(bucket.with_extension("away"), bucket)?;
+            }
+            DamagedFile | BucketEmptied | LostObject => {}
+        }
+        cluster.wait_ready().await?;
+        // Requests that were on their way take effect now, and not after the next command.
+        sleep(3 * SECOND).await;
+        cluster.calm_since = elapsed();
+        Ok(())
+    }
+}

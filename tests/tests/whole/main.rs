@@ -1,0 +1,90 @@
+//! The *random operator*: runs two whole clusters in the testbed, and does random things to them.
+//!
+//! The clusters have TLS, users and an archive. Tenants write, watch and hold leases through the
+//! real client. A run consists of *rounds*. Each round can begin with a fault. The operator then
+//! runs some real commands, with right or wrong arguments, and is sometimes interrupted. At the end
+//! of the round, the fault ends, and the clusters are compared with a model.
+//!
+//! Each failure names one of these checks:
+//!
+//! 1. An acknowledged write stays, unless a command has said that it discards it.
+//! 2. A command that exits with 0 has done what it says. A command that fails has changed nothing,
+//!    or finishes when it is repeated.
+//! 3. A credential opens exactly the stores that the model lists.
+//! 4. Under one `cluster_id`, revisions and terms never fall. No watch skips an event.
+//! 5. "All is well" means that each store serves, has its replicas, and can be restored to within
+//!    the stated lag. After the faults and the printed remedies, all is well.
+//! 6. When all stores are purged, tasks, connections and memory accounts are back where they began.
+//!
+//! `cargo xtask sim --whole` runs any seeds.
+
+mod actions;
+mod checks;
+mod cluster;
+mod faults;
+mod model;
+mod operator;
+mod restores;
+mod tenants;
+
+use std::{env, process::Command, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use conclave_consensus::{Mutant, NodeMutant};
+use testbed::Run;
+
+use self::operator::Operator;
+
+/// The default number of rounds in a run.
+const ROUNDS: u32 = 16;
+
+fn run(seed: u64, rounds: u32) -> Result<()> {
+    let command = format!("cargo xtask sim --whole --seeds {seed} --rounds {rounds}");
+    Run { seed, limit: Duration::from_secs(600) * (rounds + 2), command }.execute(async move || {
+        let mut operator = Operator::start(seed).await?;
+        let at_start = operator.resources().await?;
+        for _ in 0..rounds {
+            operator.round().await?;
+        }
+        operator.check_end(&at_start).await?;
+        println!("done: {:?}", operator.done);
+        println!("seconds: {}\ntrace: {:016x}", testbed::elapsed().as_secs(), testbed::trace());
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "no check: `cargo xtask sim --whole` starts it for each seed"]
+fn one_seed() -> Result<()> {
+    if let Ok(name) = env::var("CONCLAVE_MUTANT") {
+        let of_node = NodeMutant::named(&name).map(NodeMutant::choose_everywhere);
+        of_node
+            .or_else(|| Mutant::named(&name).map(Mutant::choose_everywhere))
+            .context("no such mutant")?;
+    }
+    run(testbed::seed(), env::var("CONCLAVE_ROUNDS").map_or(Ok(ROUNDS), |text| text.parse())?)
+}
+
+/// Runs a seed in a new process, where it repeats exactly, and returns its trace.
+fn trace_of(seed: u64, rounds: u32) -> Result<String> {
+    let mut command = Command::new(env::current_exe()?);
+    command.args(["--ignored", "--nocapture", "one_seed"]);
+    command.env("CONCLAVE_SEED", seed.to_string()).env("CONCLAVE_ROUNDS", rounds.to_string());
+    let output = command.output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let said = String::from_utf8(output.stdout)?;
+    Ok(said.lines().find(|line| line.starts_with("trace: ")).context("no trace")?.to_owned())
+}
+
+#[test]
+fn some_seeds_pass_with_different_traces() -> Result<()> {
+    ensure!(trace_of(1, ROUNDS)? != trace_of(2, ROUNDS)?);
+    Ok(())
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[test]
+fn a_seed_gives_the_same_trace_twice() -> Result<()> {
+    ensure!(trace_of(3, ROUNDS / 2)? == trace_of(3, ROUNDS / 2)?);
+    Ok(())
+}

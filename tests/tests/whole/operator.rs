@@ -1,0 +1,194 @@
+//! Runs the rounds, and the commands within them.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use conclave_client::Client;
+use conclave_sim::rng::Rng;
+use tempfile::TempDir;
+use testbed::{Process, elapsed};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    cluster::{Cluster, SECOND, Said},
+    faults::Fault,
+    model::{State, Store},
+    tenants,
+};
+
+pub(crate) struct Operator {
+    pub(crate) random: Rng,
+    pub(crate) clusters: [Cluster; 2],
+    /// All stores that have ever existed.
+    pub(crate) stores: Vec<Store>,
+    /// The present fault, with the indexes of its cluster and its node.
+    pub(crate) fault: Option<(Fault, usize, usize)>,
+    /// A node that crashes during the next command.
+    pub(crate) doomed: Option<Process>,
+    /// How often each command has succeeded.
+    pub(crate) done: BTreeMap<String, u32>,
+    /// Each run prefers a few actions and faults. With equal chances in all runs, a sequence of
+    /// three particular steps would be very rare.
+    favourites: [u64; 4],
+    directory: TempDir,
+}
+
+impl Operator {
+    pub(crate) async fn start(seed: u64) -> Result<Self> {
+        let (mut random, directory) = (Rng::new(seed), tempfile::tempdir()?);
+        let mut start = |name, size| {
+            let (engine, interval) = (random.pick(&["raft", "paxos"]), random.pick(&[2, 10, 30]));
+            Cluster::start(name, size, engine, *interval * SECOND, directory.path())
+        };
+        // In the larger cluster, one node forwards the calls of each store.
+        let clusters = tokio::try_join!(start('a', 4), start('b', 3))?.into();
+        let (stores, fault, doomed, done) = Default::default();
+        let favourites = [(); 4].map(|()| random.bits());
+        Ok(Self { random, clusters, stores, fault, doomed, done, favourites, directory })
+    }
+
+    pub(crate) async fn round(&mut self) -> Result<()> {
+        let at = usize::from(self.one_in(3));
+        if self.one_in(2) {
+            self.begin_fault(at).await?;
+        }
+        for _ in 0..self.random.between(2, 5) {
+            sleep(self.some_time(13)).await;
+            self.act(at).await?;
+        }
+        self.heal().await?;
+        self.check_cluster(at).await
+    }
+
+    /// A number below `count`. Half of the results are favourites of this run.
+    pub(crate) fn choose(&mut self, count: u64) -> u64 {
+        if self.one_in(2) {
+            self.random.pick(&self.favourites) % count
+        } else {
+            self.random.below(count)
+        }
+    }
+
+    pub(crate) fn one_in(&mut self, count: u64) -> bool {
+        self.random.below(count) == 0
+    }
+
+    /// Less than `2^bits` milliseconds. Each order of magnitude is equally likely.
+    fn some_time(&mut self, bits: u64) -> Duration {
+        let limit = 1 << self.random.between(5, bits);
+        Duration::from_millis(self.random.below(limit))
+    }
+
+    /// The indexes of a cluster's stores that are in this state.
+    pub(crate) fn stores_in(&self, at: usize, state: State) -> Vec<usize> {
+        let fits =
+            |index: &usize| (self.stores[*index].cluster, self.stores[*index].state) == (at, state);
+        (0..self.stores.len()).filter(fits).collect()
+    }
+
+    pub(crate) fn any<T: Clone>(&mut self, all: &[T]) -> Option<T> {
+        (!all.is_empty()).then(|| self.random.pick(all).clone())
+    }
+
+    /// A random active store of a cluster.
+    pub(crate) fn pick(&mut self, at: usize, fits: impl Fn(&Store) -> bool) -> Option<usize> {
+        let mut all = self.stores_in(at, State::Active);
+        all.retain(|index| fits(&self.stores[*index]));
+        self.any(&all)
+    }
+
+    /// A name that no active store of the cluster has. There are few names, so they come back.
+    pub(crate) fn free_name(&mut self, at: usize) -> Option<String> {
+        let (mut names, active) = (vec!["red", "green", "blue"], self.stores_in(at, State::Active));
+        names.retain(|name| active.iter().all(|index| self.stores[*index].name != *name));
+        self.any(&names).map(str::to_owned)
+    }
+
+    pub(crate) fn new_path(&mut self) -> PathBuf {
+        self.directory.path().join(format!("{:016x}", self.random.bits()))
+    }
+
+    /// Runs a command. It can be interrupted, and a doomed node crashes meanwhile.
+    pub(crate) async fn attempt(&mut self, at: usize, words: &str) -> Said {
+        let command = self.clusters[at].begin(words);
+        let _ = timeout(self.some_time(10), command.wait()).await;
+        self.doomed.take().inspect(Process::kill);
+        match self.random.below(8) {
+            0 => command.kill(),
+            1 => command.terminate(),
+            _ => {}
+        }
+        let said = Said::by(&command).await;
+        let name = Vec::from_iter(words.split(' ').take(2)).join(" ");
+        *self.done.entry(name).or_default() += u32::from(said.is_ok());
+        said
+    }
+
+    /// Runs a command. If it fails, ends the fault and repeats the command. The repetition can fail
+    /// because the work is done, so only the checks at the end of the round judge the result.
+    pub(crate) async fn insist(&mut self, at: usize, words: &str) -> Result<Said> {
+        let mut said = self.attempt(at, words).await;
+        for pause in [SECOND, 10 * SECOND] {
+            ensure!(said.code != Some(2), "the command line is wrong: {}", said.text);
+            if !said.is_ok() {
+                self.heal().await?;
+                sleep(pause).await;
+                said = self.clusters[at].run(words).await;
+            }
+        }
+        Ok(said)
+    }
+
+    /// Adds a store that a command has created to the model, and starts its tenant.
+    pub(crate) async fn add(&mut self, store: Store) -> Result<()> {
+        self.stores.push(store);
+        self.learn_id(self.stores.len() - 1).await?;
+        self.start_tenant(self.stores.len() - 1);
+        Ok(())
+    }
+
+    /// Asks for the id of an active store. Returns the answer of `store show`.
+    pub(crate) async fn learn_id(&mut self, index: usize) -> Result<serde_json::Value> {
+        let show = format!("store show {}", self.stores[index].name);
+        let said = self.insist(self.stores[index].cluster, &show).await?;
+        let id = said.json["id"].as_u64().filter(|_| said.json["state"] == "active");
+        let id = id.with_context(|| format!("check 2: a store is missing: {}", said.text))?;
+        if std::mem::replace(&mut self.stores[index].id, id) != id {
+            self.stores[index].since = elapsed();
+        }
+        Ok(said.json)
+    }
+
+    /// A client of a store, with its newest credentials.
+    pub(crate) fn client(&self, index: usize) -> Result<Client> {
+        let Store { cluster, credentials, name, .. } = &self.stores[index];
+        let client = self.clusters[*cluster].client(credentials.last().map(PathBuf::as_path))?;
+        Ok(client.in_store(name)?)
+    }
+
+    pub(crate) fn stop_user(&mut self, index: usize) {
+        self.stores[index].user.take().inspect(Process::kill);
+    }
+
+    /// Starts the tenant of a store anew, with the newest credentials. A standby has no tenant.
+    pub(crate) fn start_tenant(&mut self, index: usize) {
+        if self.stores[index].source.is_some() {
+            return;
+        }
+        self.stop_user(index);
+        let store = &mut self.stores[index];
+        let credentials = store.credentials.last().map(PathBuf::as_path);
+        let (mut config, tls) = self.clusters[store.cluster].connection(credentials);
+        config.endpoints.rotate_left(self.random.index(3));
+        // Credentials choose their store by themselves.
+        let (name, data) =
+            (credentials.is_none().then(|| store.name.clone()), Arc::clone(&store.data));
+        let label = format!("{}-{index}", store.name);
+        store.user.insert(Process::new("tenant")).run(async move || {
+            let client =
+                Client::secured(config, &tls).expect("check 2: the credentials are complete");
+            let named = name.map(|name| client.in_store(&name).expect("the name is valid"));
+            tenants::run(named.unwrap_or(client), label, data).await;
+        });
+    }
+}
