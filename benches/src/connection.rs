@@ -74,6 +74,8 @@ calls! {
     Authenticate = "/etcdserverpb.Auth/Authenticate",
     UserAdd = "/etcdserverpb.Auth/UserAdd",
     UserGrantRole = "/etcdserverpb.Auth/UserGrantRole",
+    RoleAdd = "/etcdserverpb.Auth/RoleAdd",
+    RoleGrantPermission = "/etcdserverpb.Auth/RoleGrantPermission",
     AuthEnable = "/etcdserverpb.Auth/AuthEnable",
     TenantSet = "/conclave.v1.Tenants/Set",
 }
@@ -303,6 +305,17 @@ impl Connection {
             answers: Answers::Awaited(response),
             unread: Answer::default(),
         })
+    }
+
+    /// Fails unless `/readyz` says that the node is ready.
+    pub(crate) async fn check_ready(&mut self) -> Result<()> {
+        let mut uri = self.uris[0].clone().into_parts();
+        uri.path_and_query = Some("/readyz".parse()?);
+        let mut ready = self.sender.clone().ready().await?;
+        let mut answer = ready.send_request(Request::get(uri).body(())?, true)?.0.await?;
+        let text = answer.body_mut().data().await;
+        anyhow::ensure!(answer.status().is_success(), "a node is not ready: {text:?}");
+        Ok(())
     }
 
     async fn begin(

@@ -99,6 +99,7 @@ impl Subject {
 }
 
 /// Opens connections to the nodes of a cluster.
+#[derive(Debug)]
 pub(crate) struct Dialer {
     endpoints: Vec<String>,
     tls: Option<Arc<Client>>,

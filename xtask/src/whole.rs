@@ -11,7 +11,7 @@ use xtask::command;
 
 use crate::test::programs;
 
-/// For more seeds, an optimised build saves time. A seed has the same trace in both builds.
+/// For more seeds, an optimised build saves time.
 const UNOPTIMISED_SEEDS_MAX: u64 = 20;
 
 /// Parses `A..B`, or a single seed.

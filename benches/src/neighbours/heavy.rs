@@ -30,7 +30,7 @@ const KEYS_LIMIT: &str = "memory-for-keys";
 /// The pause of a client after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// Maximum time for which a client repeats a write that it needs.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The time after which a client gives up its last request. The timeout of a node is shorter.
 const LAST_REQUEST_MAX: Duration = Duration::from_secs(8);
@@ -52,18 +52,40 @@ pub enum Case {
     LargePuts,
     /// Two clients request snapshots of 50 MB, and do not read.
     SlowSnapshots,
-    /// New keys of 1 KB, until the memory for keys is full.
+    /// 1,500 users get a role with 2,000 prefixes.
+    Roles,
+    /// 32 transactions copy 128 values of 1.4 MB each, with `ignore_value`.
+    Copies,
+    /// Nested transactions with 60,000 reads.
+    NestedReads,
+    /// 10,000 clients wait for one lock.
+    Waiters,
+    /// Like `compares`, but in the store `default`.
+    SlowDefault,
+    /// A node starts with damaged states of `default` and of the catalog.
+    Damage,
+    /// New keys of 1 KB until the memory for keys is full, and then their deletion. The neighbour
+    /// has 12 MB of keys.
     Growth,
 }
 
 impl Case {
-    /// All cases. The last one leaves the nodes full.
+    /// All cases.
     pub fn all() -> &'static [Self] {
         Self::value_variants()
     }
 
+    /// Whether a node also restarts with the data of the case, and catches up.
+    pub(super) fn restarts(self) -> bool {
+        matches!(self, Self::Roles | Self::Copies | Self::Damage | Self::Growth)
+    }
+
     pub(super) fn quota_bytes(self) -> u64 {
-        if self == Self::LargePuts { 128 << 20 } else { 0 }
+        match self {
+            Self::LargePuts => 128 << 20,
+            Self::Copies => 64 << 30,
+            _ => 0,
+        }
     }
 }
 
@@ -82,6 +104,8 @@ pub struct Size {
     pub megabytes: u64,
     /// The number of large puts.
     pub puts: u64,
+    /// The size of the cases with roles, copies, nested reads and waiters, in percent.
+    pub percent: u64,
     /// The time for which clients repeat their requests, or do not read.
     pub duration: Duration,
 }
@@ -91,7 +115,13 @@ impl Size {
     /// memory, which is the case [`Case::Growth`].
     pub(super) fn full(stores: usize, duration: Duration) -> Self {
         let stores = stores.max(1) as u64;
-        Self { keys: 200_000 / stores, megabytes: 50, puts: 1_500 / stores, duration }
+        Self {
+            keys: 200_000 / stores,
+            megabytes: 50,
+            puts: 1_500 / stores,
+            percent: 100 / stores.isqrt(),
+            duration,
+        }
     }
 }
 
@@ -158,7 +188,7 @@ pub(super) fn put(key: String, value_bytes: usize) -> PutRequest {
     PutRequest { key: key.into(), value: words.into_flattened().into(), ..Default::default() }
 }
 
-fn operation(put: PutRequest) -> RequestOp {
+pub(super) fn operation(put: PutRequest) -> RequestOp {
     RequestOp { request: Some(Request::RequestPut(put)) }
 }
 
@@ -195,12 +225,13 @@ impl Tenant<'_> {
     /// Writes the data that a case needs.
     pub(super) async fn prepare(&self, case: Case) -> Result<()> {
         let (keys, value_bytes) = match case {
-            Case::Compares => (self.size.keys, 16),
+            Case::Copies => return self.write_large_values().await,
+            Case::Compares | Case::SlowDefault => (self.size.keys, 16),
             Case::Delete => (10 * self.size.keys, 16),
             Case::UnreadLists | Case::UnreadWatches | Case::SlowSnapshots => {
                 (100 * self.size.megabytes, 10_000)
             }
-            Case::Logins | Case::LargePuts | Case::Growth => return Ok(()),
+            _ => return Ok(()),
         };
         let uncounted = Tenant { outcomes: &Outcomes::default(), ..*self };
         ensure!(uncounted.fill(keys, 16, value_bytes).await?, "the keys do not fit");
@@ -208,7 +239,12 @@ impl Tenant<'_> {
     }
 
     /// Writes keys, a hundred in each transaction. Returns false if the memory for keys is full.
-    async fn fill(&self, keys: u64, key_bytes: usize, value_bytes: usize) -> Result<bool> {
+    pub(super) async fn fill(
+        &self,
+        keys: u64,
+        key_bytes: usize,
+        value_bytes: usize,
+    ) -> Result<bool> {
         let (next, model) = (&Cell::new(0), &put(String::new(), value_bytes));
         let is_full = || self.outcomes.limits.borrow().contains_key(KEYS_LIMIT);
         let clients = self.site.clients(self.store, 4).await?;
@@ -235,7 +271,12 @@ impl Tenant<'_> {
 
     pub(super) async fn run(&self, case: Case) -> Result<()> {
         match case {
-            Case::Compares => self.repeat(1, Call::Txn, &compares(127)).await,
+            Case::Roles => self.grant_roles().await,
+            Case::Copies => self.copy_values().await,
+            Case::NestedReads => self.repeat(8, Call::Txn, &self.nested_reads()).await,
+            Case::Waiters => self.wait_for_lock().await,
+            Case::Damage => Ok(()),
+            Case::Compares | Case::SlowDefault => self.repeat(1, Call::Txn, &compares(127)).await,
             Case::Delete => self.delete().await,
             Case::UnreadLists => self.leave_unread(60, Call::Range, &Framed::new(&list())).await,
             Case::UnreadWatches => self.delete_watched().await,
@@ -251,9 +292,9 @@ impl Tenant<'_> {
         }
     }
 
-    /// Waits until the store has finished its work, and serves a read.
-    pub(super) async fn recover(&self) -> Result<()> {
-        let (mut client, began) = (self.site.connect(self.store, 0).await?, Instant::now());
+    /// Waits until the store has finished its work, and serves a read at a node.
+    pub(super) async fn recover(&self, node: usize) -> Result<()> {
+        let (mut client, began) = (self.site.connect(self.store, node).await?, Instant::now());
         let (get, outcomes) =
             (Framed::new(&RangeRequest { key: ALL, ..Default::default() }), Outcomes::default());
         while outcomes.of(client.call(Call::Range, &get)).await?.is_none() {
@@ -276,7 +317,7 @@ impl Tenant<'_> {
     }
 
     /// Deletes all keys, and then waits for the work that follows, such as the checkpoint.
-    async fn delete(&self) -> Result<()> {
+    pub(super) async fn delete(&self) -> Result<()> {
         let delete = Framed::new(&DeleteRangeRequest { key: ALL, range_end: ALL, prev_kv: false });
         let mut client = self.site.connect(self.store, 0).await?;
         self.outcomes.of(client.call(Call::DeleteRange, &delete)).await?;

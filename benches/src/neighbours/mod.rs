@@ -4,6 +4,7 @@
 //! `cargo xtask cluster neighbours` runs smaller sizes, and measures no time. Both make the checks
 //! of [`Site::try_case`].
 
+mod effects;
 mod heavy;
 mod neighbour;
 pub mod shares;
@@ -12,7 +13,7 @@ mod site;
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
 use futures::future::try_join_all;
 
@@ -20,6 +21,7 @@ pub use self::heavy::{Case, Size};
 use self::heavy::{Outcomes, Tenant};
 use self::neighbour::{Neighbour, Waits};
 pub use self::site::Site;
+use self::site::{NEIGHBOUR, NODES};
 use crate::subject::Subject;
 
 /// The memory limit of each node in the benchmark.
@@ -53,40 +55,76 @@ impl Site {
     /// # Errors
     /// Fails in these cases:
     ///
-    /// - The neighbour gets an error, or loses its lease or its leader.
+    /// - The neighbour gets an error, or loses its lease or its leader. A node is not ready.
     /// - A heavy tenant gets an error that etcd does not have, or is not served afterwards.
     /// - The trailer, the log or the status does not name the limit of a refusal.
     /// - A node exceeds its memory limit, or its log keeps far more than the data.
     pub async fn try_case(&self, case: Case, stores: usize, size: Size) -> Result<Report> {
-        let names: Vec<_> = (1..=stores).map(|at| format!("{case}-{at}-of-{stores}")).collect();
+        let mut names: Vec<_> = (1..=stores).map(|at| format!("{case}-{at}-of-{stores}")).collect();
+        try_join_all(names.iter().map(|name| self.create_store(name, case.quota_bytes()))).await?;
+        if case == Case::SlowDefault {
+            "default".clone_into(&mut names[0]);
+        }
         let outcomes = Outcomes::default();
         let tenants: Vec<_> = names
             .iter()
             .map(|store| Tenant { site: self, store, size, outcomes: &outcomes })
             .collect();
-        try_join_all(names.iter().map(|name| self.create_store(name, case.quota_bytes()))).await?;
+        if case == Case::Growth {
+            let neighbour =
+                Tenant { store: NEIGHBOUR, outcomes: &Outcomes::default(), ..tenants[0] };
+            ensure!(neighbour.fill(12_000, 1_000, 8).await?, "the neighbour's keys do not fit");
+        }
 
-        let neighbour = Neighbour::start(self, case == Case::SlowSnapshots).await?;
+        let neighbour = Neighbour::start(self, NODES, case == Case::SlowSnapshots).await?;
         let heavy = async {
             try_join_all(tenants.iter().map(|tenant| tenant.prepare(case))).await?;
             try_join_all(tenants.iter().map(|tenant| tenant.run(case))).await?;
-            try_join_all(tenants.iter().map(Tenant::recover)).await
+            try_join_all(tenants.iter().map(|tenant| tenant.recover(0))).await
         };
         let heavy = heavy.await;
         let (waits, threads) = (neighbour.stop().await?, self.highest("Threads:")?);
         heavy?;
 
-        let peak_bytes = self.highest("VmHWM:")? << 10;
-        let report = Report { case, stores, waits, outcomes, peak_bytes, threads };
-        ensure!(peak_bytes < self.memory_bytes, "a node exceeds its memory limit: {report}");
-        for limit in report.outcomes.limits() {
+        for limit in outcomes.limits() {
             self.check_reported(&limit).await?;
         }
+        let mut peak_bytes = self.highest("VmHWM:")? << 10;
+        if case.restarts() {
+            self.try_restart(case, &tenants).await.context("around the restart of a node")?;
+            peak_bytes = peak_bytes.max(self.highest("VmHWM:")? << 10);
+        }
+        let report = Report { case, stores, waits, outcomes, peak_bytes, threads };
+        ensure!(peak_bytes < self.memory_bytes, "a node exceeds its memory limit: {report}");
         if case == Case::LargePuts {
             let log_mib = self.log_bytes()? >> 20;
             ensure!(log_mib < 512 + 128 * stores as u64, "a log has {log_mib} MiB: {report}");
         }
         Ok(report)
+    }
+
+    /// Lets a node replay its log, and catch up with what it has missed.
+    async fn try_restart(&self, case: Case, tenants: &[Tenant<'_>]) -> Result<()> {
+        let recover = |node| try_join_all(tenants.iter().map(move |tenant| tenant.recover(node)));
+        self.kill_last(case == Case::Damage)?;
+        recover(0).await?;
+        Tenant { store: NEIGHBOUR, ..tenants[0] }.recover(0).await?;
+        let neighbour = Neighbour::start(self, NODES - 1, false).await?;
+        let heavy = async {
+            if case == Case::Copies {
+                try_join_all(tenants.iter().map(|tenant| tenant.run(case))).await?;
+            }
+            self.restart_last().await?;
+            recover(NODES - 1).await?;
+            if case == Case::Growth {
+                try_join_all(tenants.iter().map(Tenant::delete)).await?;
+                recover(NODES - 1).await?;
+            }
+            self.settle().await
+        };
+        let heavy = heavy.await;
+        neighbour.stop().await?;
+        heavy
     }
 }
 

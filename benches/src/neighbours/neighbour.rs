@@ -68,13 +68,14 @@ pub(super) struct Neighbour {
 }
 
 impl Neighbour {
-    /// With `saves`, the neighbour also takes snapshots.
-    pub(super) async fn start(site: &Site, saves: bool) -> Result<Self> {
+    /// With `saves`, the neighbour also takes snapshots. It uses the first `nodes` nodes. If these
+    /// are not all, its leader can change.
+    pub(super) async fn start(site: &Site, nodes: usize, saves: bool) -> Result<Self> {
         let ((running, stop), (ready, started)) = (watch::channel(()), oneshot::channel());
         let client = Client { site: site.clone(), waits: Waits::default(), stop };
         let thread = spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(client.run(saves, ready))?;
+            runtime.block_on(client.run(nodes, saves, ready))?;
             Ok(client.waits)
         });
         match started.await {
@@ -100,7 +101,7 @@ pub(super) fn create_watch(request: WatchCreateRequest) -> Framed {
 }
 
 impl Client {
-    async fn run(&self, saves: bool, ready: oneshot::Sender<()>) -> Result<()> {
+    async fn run(&self, nodes: usize, saves: bool, ready: oneshot::Sender<()>) -> Result<()> {
         let mut first = self.site.connect(NEIGHBOUR, 0).await?;
         let before: StatusResponse = first.ask(Call::Status, &()).await?;
         let grant = LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 };
@@ -108,13 +109,17 @@ impl Client {
         let _ = ready.send(());
         let snapshots = saves.then(|| self.repeat(first.clone(), Call::Snapshot, Framed::new(&())));
         tokio::try_join!(
-            try_join_all((0..NODES).map(|node| self.write(node, lease))),
+            try_join_all((0..nodes).map(|node| self.write(node, lease))),
+            try_join_all((0..nodes).map(|node| self.probe(node))),
             self.renew(first.clone(), lease),
             self.repeat(first.clone(), Call::Authenticate, login()),
             try_join_all(snapshots),
         )?;
         let after: StatusResponse = first.ask(Call::Status, &()).await?;
-        ensure!(before.raft_term == after.raft_term, "the neighbour has had an election");
+        ensure!(
+            nodes < NODES || before.raft_term == after.raft_term,
+            "the neighbour has had an election"
+        );
         Ok(())
     }
 
@@ -148,6 +153,15 @@ impl Client {
             if !self.pause(WRITE_PAUSE).await {
                 break;
             }
+        }
+        Ok(())
+    }
+
+    /// A load balancer would cut the neighbour off from a node that is not ready.
+    async fn probe(&self, node: usize) -> Result<()> {
+        let mut connection = self.site.connect(NEIGHBOUR, node).await?;
+        while self.pause(PAUSE).await {
+            connection.check_ready().await?;
         }
         Ok(())
     }

@@ -15,7 +15,8 @@ use crate::users::login;
 
 const STORES: [&str; 2] = ["few", "many"];
 /// The clients of this benchmark run until they are dropped.
-const SIZE: Size = Size { keys: 20_000, megabytes: 0, puts: 0, duration: Duration::MAX };
+const SIZE: Size =
+    Size { keys: 20_000, megabytes: 0, puts: 0, percent: 0, duration: Duration::MAX };
 const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Prints the rates of a busy store: alone, beside a quiet store, and beside a store with eight

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::connection::{Call, Connection, Framed};
 use crate::process::status_number;
-use crate::subject::{Running, Subject};
+use crate::subject::{Dialer, Running, Subject};
 use crate::users;
 
 /// The store of the neighbour.
@@ -27,7 +27,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Three nodes with the store of the neighbour.
 #[derive(Clone, Debug)]
 pub struct Site {
-    running: Arc<Running>,
+    running: Arc<Mutex<Running>>,
+    dialer: Arc<Dialer>,
     subject: Subject,
     pub(super) memory_bytes: u64,
 }
@@ -42,13 +43,59 @@ impl Site {
         subject
             .flags
             .extend(["--client-cert-auth".into(), format!("--memory-limit={memory_bytes}")]);
-        let site = Self { running: Arc::new(subject.start()?), subject, memory_bytes };
+        let running = subject.start()?;
+        let site = Self {
+            dialer: Arc::new(running.dialer()),
+            running: Arc::new(running.into()),
+            subject,
+            memory_bytes,
+        };
         site.create_store(NEIGHBOUR, 0).await?;
-        let (mut neighbour, mut term) = (site.connect(NEIGHBOUR, 0).await?, None);
+        site.settle().await?;
+        Ok(site)
+    }
+
+    fn running(&self) -> MutexGuard<'_, Running> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Kills the last node. With `damages`, also damages its states of `default` and of the
+    /// catalog.
+    pub(super) fn kill_last(&self, damages: bool) -> Result<()> {
+        let mut running = self.running();
+        let node = &mut running.cluster.servers_mut()[NODES - 1];
+        node.kill()?;
+        for group in ["state/group-1", "state/group-2"].into_iter().filter(|_| damages) {
+            // A group without a checkpoint has no files yet.
+            let group = node.data_dir().join(group);
+            fs::create_dir_all(group.join("generation-0"))?;
+            for generation in fs::read_dir(group)? {
+                fs::write(generation?.path().join("current"), [0x55; 16])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the last node again, and waits until it is ready.
+    pub(super) async fn restart_last(&self) -> Result<()> {
+        self.running().cluster.servers_mut()[NODES - 1].restart()?;
+        let began = Instant::now();
+        while let Err(error) =
+            async { self.connect(NEIGHBOUR, NODES - 1).await?.check_ready().await }.await
+        {
+            ensure!(began.elapsed() < 2 * PATIENCE, "the last node does not return: {error:#}");
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until the neighbour keeps its leader.
+    pub(super) async fn settle(&self) -> Result<()> {
+        let (mut neighbour, mut term) = (self.connect(NEIGHBOUR, 0).await?, None);
         for _ in 0..5 {
             let now = neighbour.ask::<StatusResponse>(Call::Status, &()).await?.raft_term;
             if term.replace(now) == Some(now) {
-                return Ok(site);
+                return Ok(());
             }
             sleep(SETTLING).await;
         }
@@ -56,7 +103,7 @@ impl Site {
     }
 
     pub(super) async fn create_store(&self, name: &str, quota_bytes: u64) -> Result<()> {
-        let mut cluster = self.running.connect_to(0).await?;
+        let mut cluster = self.dialer.connect_to(0).await?;
         let create = CreateRequest { name: name.into(), quota_bytes, ..Default::default() };
         cluster.call(Call::StoreCreate, &Framed::new(&create)).await?;
         let mut store = cluster.in_store(name)?;
@@ -65,7 +112,7 @@ impl Site {
     }
 
     pub(super) async fn connect(&self, store: &str, node: usize) -> Result<Connection> {
-        self.running.connect_to(node).await?.in_store(store)
+        self.dialer.connect_to(node).await?.in_store(store)
     }
 
     /// A handle for each client. All clients use the first node, which is the worst case for this
@@ -77,13 +124,13 @@ impl Site {
 
     /// The highest number that a node has after this label in `/proc/PID/status`.
     pub(super) fn highest(&self, label: &str) -> Result<u64> {
-        let mut pids = self.running.pids().into_iter();
+        let mut pids = self.running().pids().into_iter();
         pids.try_fold(0, |highest, pid| Ok(status_number(pid, label)?.max(highest)))
     }
 
     /// The size of the first node's log.
     pub(super) fn log_bytes(&self) -> Result<u64> {
-        let files = fs::read_dir(self.running.cluster.servers()[0].data_dir().join("log"))?;
+        let files = fs::read_dir(self.running().cluster.servers()[0].data_dir().join("log"))?;
         // The node may delete a file meanwhile.
         Ok(files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum())
     }
@@ -91,7 +138,7 @@ impl Site {
     /// The warnings and errors that the nodes have logged, except those about slow requests.
     pub fn warnings(&self) -> String {
         let logs: String =
-            self.running.cluster.servers().iter().map(|node| node.log_text()).collect();
+            self.running().cluster.servers().iter().map(|node| node.log_text()).collect();
         let is_warning =
             |line: &&str| ["warn", "error"].iter().any(|level| line.to_lowercase().contains(level));
         logs.split_inclusive('\n')
@@ -104,9 +151,9 @@ impl Site {
     pub(super) async fn check_reported(&self, limit: &str) -> Result<()> {
         ensure!(self.warnings().contains(limit), "no log names the limit {limit}");
         let mut status = Command::new(std::path::absolute(&self.subject.program)?);
-        status.current_dir(self.running.dir().join("certificates"));
+        status.current_dir(self.running().dir().join("certificates"));
         status.args(["status", "--cacert=ca.pem", "--cert=server.pem", "--key=server.key"]);
-        status.args(["--endpoints", &self.running.cluster.endpoints().join(",")]);
+        status.args(["--endpoints", &self.running().cluster.endpoints().join(",")]);
         let began = Instant::now();
         loop {
             let text = String::from_utf8(status.output()?.stdout)?;

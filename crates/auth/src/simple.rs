@@ -6,6 +6,7 @@
 //! other members for older tokens.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +44,7 @@ const SWEEP_TOKENS_MIN: usize = 1_000;
 
 #[derive(Debug)]
 struct Token {
-    user: String,
+    user: Arc<str>,
     /// The auth revision at which the user's password was checked.
     auth_revision: u64,
     expires: Instant,
@@ -52,6 +53,8 @@ struct Token {
 #[derive(Debug)]
 struct Known {
     tokens: BTreeMap<Fingerprint, Token>,
+    /// All tokens of a user share the name, which can have 32 KB.
+    users: BTreeSet<Arc<str>>,
     /// When the number of tokens reaches this value, the member removes the expired tokens.
     swept_at: usize,
 }
@@ -107,7 +110,11 @@ fn fingerprint(secret: &str) -> Fingerprint {
 impl SimpleTokens {
     /// Begins to collect the tokens that the store of `reader` issues.
     pub fn new(ttl: Duration, reader: &Reader) -> Arc<Self> {
-        let known = Mutex::new(Known { tokens: BTreeMap::new(), swept_at: SWEEP_TOKENS_MIN });
+        let known = Mutex::new(Known {
+            tokens: BTreeMap::new(),
+            users: BTreeSet::new(),
+            swept_at: SWEEP_TOKENS_MIN,
+        });
         let tokens = Arc::new(Self { ttl: ttl.min(TTL_MAX), known });
         let observer: Arc<dyn TokenObserver> = tokens.clone();
         reader.observe_tokens(&observer);
@@ -140,7 +147,7 @@ impl SimpleTokens {
     pub fn confirm(&self, digest: Bytes) -> Option<IssueToken> {
         let known = self.known.lock();
         let token = known.tokens.get(&digest[..]).filter(|token| Instant::now() < token.expires)?;
-        let (user, auth_revision) = (token.user.clone(), token.auth_revision);
+        let (user, auth_revision) = (token.user.to_string(), token.auth_revision);
         Some(IssueToken { user, digest, auth_revision, issued_unix_seconds: utc::now().as_secs() })
     }
 
@@ -171,8 +178,9 @@ impl TokenObserver for SimpleTokens {
             if age >= self.ttl + CLOCK_SKEW_MAX {
                 continue;
             }
-            if known.tokens.len() >= known.swept_at {
+            if known.tokens.len().max(known.users.len()) >= known.swept_at {
                 known.tokens.retain(|_, token| now < token.expires);
+                known.users.retain(|user| Arc::strong_count(user) > 1);
                 known.swept_at = SWEEP_TOKENS_MIN.max(2 * known.tokens.len());
             }
             if known.tokens.len() >= TOKENS_MAX {
@@ -180,8 +188,10 @@ impl TokenObserver for SimpleTokens {
                 let first = first.map(|(fingerprint, _)| *fingerprint);
                 first.and_then(|first| known.tokens.remove(&first));
             }
-            let (user, auth_revision) = (user.clone(), *auth_revision);
-            let token = Token { user, auth_revision, expires: now + self.ttl };
+            let user =
+                known.users.get(user.as_str()).map_or_else(|| user.as_str().into(), Arc::clone);
+            known.users.insert(Arc::clone(&user));
+            let token = Token { user, auth_revision: *auth_revision, expires: now + self.ttl };
             known.tokens.insert(fingerprint, token);
         }
     }

@@ -109,6 +109,18 @@ pub trait Stores: Send + Sync + fmt::Debug {
         0
     }
 
+    /// Whether this member's replica of the catalog cannot start before it is repaired.
+    #[doc(hidden)]
+    fn is_catalog_damaged(&self) -> bool {
+        false
+    }
+
+    /// Succeeds if this member reaches a quorum of the catalog.
+    #[doc(hidden)]
+    fn check_catalog(&self) -> BoxFuture<'_, Result<(), EtcdError>> {
+        Box::pin(std::future::ready(Err(EtcdError::NotCapable)))
+    }
+
     /// This node's view of the catalog, which can be outdated. `None` if the cluster has no
     /// catalog, which is the default. The method must be cheap.
     fn catalog_reader(&self) -> Option<&Reader> {

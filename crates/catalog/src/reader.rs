@@ -81,6 +81,13 @@ impl Reader {
         self.shared.read().catalog.version
     }
 
+    /// The version of the last checkpoint.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn durable_version(&self) -> u64 {
+        self.shared.read().durable
+    }
+
     /// The group that the next new store gets.
     #[must_use]
     pub fn next_group(&self) -> GroupId {

@@ -132,7 +132,8 @@ fn no_leader(members: &[pb::MemberNow], findings: &mut Findings) {
             format!(
                 "Start at least {missing} of these members: {}. If they already run, repair the \
                  network. Only if their data is lost, see \"Recover from a lost quorum\" in \
-                 docs/operations/lost-quorum.md.",
+                 docs/operations/lost-quorum.md. If they stop because a state is damaged, see \
+                 docs/operations/damage.md.",
                 names.join(", ")
             ),
         )

@@ -112,7 +112,8 @@ impl Account {
     /// Checks whether the tenant can add keys.
     ///
     /// # Errors
-    /// [`Limit::Keys`] if the keys of all tenants fill the budget.
+    /// [`Limit::Keys`] if the tenant's keys need as much memory as the keys of all tenants leave
+    /// free.
     pub fn check_growth(&self) -> Result<(), Limit> {
         match self.0.totals.keys_bytes_max() {
             Some(max) if self.bytes_of(Memory::Keys) >= max => Err(Limit::Keys),

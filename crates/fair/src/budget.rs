@@ -53,11 +53,14 @@ impl Totals {
         // The size of keys is an estimate. If it is too low, the rest shows as uncounted memory.
         let with_uncounted = keys.saturating_add(self.uncounted_bytes.load(Relaxed));
         let free_below = |end: usize, used: usize| (end * sixteenth).saturating_sub(used);
-        let free = free_below(11, keys).min(free_below(14, with_uncounted));
-        // Tenants with few keys can grow longer than those that have filled the memory.
-        // The smallest ones also outlast a burst of uncounted memory, such as a large merge.
-        let last = free_below(12, keys).min(free_below(16, with_uncounted));
-        (free <= sixteenth).then_some((free / 2).max(last / 16))
+        // A tenant must leave as much free as it holds. It needs this room when it deletes its
+        // keys, or when it loads a snapshot beside them. Until then, smaller tenants can use the
+        // room.
+        let free = free_below(11, keys).saturating_mul(2).min(free_below(14, with_uncounted));
+        // The smaller tenants also outlast a burst of uncounted memory, such as a large merge.
+        let max = free.max((free_below(12, keys) / 4).min(free_below(16, with_uncounted) / 2));
+        // Other nodes learn the limit before any tenant reaches it.
+        (keys >= max / 2).then_some(max)
     }
 }
 
@@ -135,7 +138,8 @@ impl Budget {
         self.totals.excess_bytes()
     }
 
-    /// A tenant whose keys need this much memory cannot add keys. `None` while all tenants can.
+    /// A tenant whose keys need this much memory cannot add keys. `None` while all tenants are far
+    /// from it.
     #[must_use]
     pub fn keys_bytes_max(&self) -> Option<usize> {
         self.totals.keys_bytes_max()

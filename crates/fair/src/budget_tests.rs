@@ -99,14 +99,15 @@ proptest! {
 fn the_tenant_that_fills_the_memory_with_keys_is_the_first_that_cannot_grow() {
     let budget = Budget::new(LIMIT);
     let [large, small] = [1, 2].map(|id| budget.account(id));
-    let (mut keys, _few) = (large.count(Memory::Keys, 600 * MIB), small.count(Memory::Keys, MIB));
+    let (mut keys, _few) =
+        (large.count(Memory::Keys, 400 * MIB), small.count(Memory::Keys, 48 * MIB));
     let growth = || [&large, &small].map(|account| account.check_growth().err());
     assert_eq!(growth(), [None, None]);
-    keys.resize(650 * MIB);
+    keys.resize(430 * MIB);
     assert_eq!(growth(), [Some(Limit::Keys), None]);
-    budget.report_resident(950 * MIB);
+    budget.report_resident(900 * MIB);
     assert_eq!(growth(), [Some(Limit::Keys), None], "during a merge");
-    keys.resize(720 * MIB);
+    keys.resize(520 * MIB);
     budget.report_resident(800 * MIB);
     assert_eq!(growth(), [Some(Limit::Keys), None], "after writes that were on their way");
     budget.report_resident(LIMIT);

@@ -112,7 +112,10 @@ impl Estimate<'_> {
                 }
                 Some(Request::RequestDeleteRange(delete)) => self.delete(delete),
                 Some(Request::RequestTxn(nested)) => self.txn(nested),
-                Some(Request::RequestPut(_)) | None => self.keys += 1,
+                Some(Request::RequestPut(put)) => {
+                    self.range(&put.key, &Bytes::new(), put.ignore_value)
+                }
+                None => self.keys += 1,
             }
         }
     }

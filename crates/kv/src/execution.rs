@@ -58,21 +58,27 @@ pub(crate) struct Execution<'a> {
 }
 
 impl Execution<'_> {
-    /// Applies the command of an entry. Returns the reply if a client waits for it. Returns `None`
-    /// if no client waits, or if the reply [comes
-    /// later](conclave_storage::StateMachine::take_late_replies).
-    pub(crate) fn apply(&mut self, state: &mut StateGuard<'_>, entry: &Entry) -> Option<Bytes> {
-        self.slot = entry.slot;
-        let answers = self.is_awaited(entry.id);
+    pub(crate) fn decode(state: &mut StateGuard<'_>, entry: &Entry) -> Result<Decoded, KvError> {
         let decode = || command::decode(entry.payload.clone());
         let decoded = match entry.payload.len() {
             ..=LOCKED_BYTES_MAX => decode(),
             _ => RwLockWriteGuard::unlocked_fair(state, decode),
-        };
-        let decoded = decoded.and_then(|decoded| {
-            feature::check(&decoded.operation, state.feature_level)?;
-            Ok(decoded)
-        });
+        }?;
+        feature::check(&decoded.operation, state.feature_level)?;
+        Ok(decoded)
+    }
+
+    /// Applies the command of an entry. Returns the reply if a client waits for it. Returns `None`
+    /// if no client waits, or if the reply [comes
+    /// later](conclave_storage::StateMachine::take_late_replies).
+    pub(crate) fn apply(
+        &mut self,
+        state: &mut StateGuard<'_>,
+        entry: &Entry,
+        decoded: Result<Decoded, KvError>,
+    ) -> Option<Bytes> {
+        self.slot = entry.slot;
+        let answers = self.is_awaited(entry.id);
         match decoded {
             Ok(command) if state.may_wait(&command.operation) || command.is_transaction_step() => {
                 self.apply_among_transactions(state, entry, command, answers)

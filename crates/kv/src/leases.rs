@@ -30,7 +30,7 @@ use conclave_storage::{StateError, StateView};
 use crc32fast::Hasher;
 
 use crate::{
-    auth::Ranges,
+    auth::{End, Union},
     command::KvError,
     layout::{self, LEASES, damaged},
 };
@@ -271,11 +271,17 @@ impl Leases {
     }
 
     /// Whether `ranges` contains all keys of a lease. Also true if the lease does not exist.
-    pub(crate) fn are_keys_in(&self, id: i64, ranges: &Ranges) -> bool {
-        let outside = |gap| {
-            self.all.get(&id).is_some_and(|lease| lease.keys.range::<[u8], _>(gap).next().is_some())
-        };
-        !ranges.gaps().any(outside)
+    pub(crate) fn are_keys_in(&self, id: i64, ranges: &Union<'_>) -> bool {
+        use std::ops::Bound::{Included, Unbounded};
+        let Some(lease) = self.all.get(&id) else { return true };
+        let mut from = Unbounded;
+        while let Some(key) = lease.keys.range::<[u8], _>((from, Unbounded)).next() {
+            match ranges.reach(key) {
+                Some(End::Before(end)) => from = Included(&end[..]),
+                reached => return reached.is_some(),
+            }
+        }
+        true
     }
 
     /// Estimated memory of the changes that are not in a checkpoint yet.

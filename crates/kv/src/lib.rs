@@ -97,6 +97,7 @@ mod changes;
 mod checkpoint;
 pub mod command;
 mod cost;
+mod effect;
 mod execution;
 pub mod feature;
 pub mod following;
@@ -138,6 +139,7 @@ pub use awaited::KeyObserver;
 pub use changes::{Changes, HistoryError, RevisionObserver};
 pub use command::{KvError, Reply};
 pub use conclave_api::conclave::kv::v1::RegisteredNode;
+pub use effect::Effect;
 pub use hash::{CHECKSUM_FORMAT, Checksum, Checksumming};
 pub use keeper::{Duty, Keeper, Proposed};
 pub use leases::{

@@ -1,14 +1,15 @@
 //! Applies the commands of the log to the store. The apply thread owns this state machine.
 
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, atomic::AtomicU64};
 use std::time::Duration;
 
 use conclave_consensus::{Entry, Kind, ProposalId, Slot, SnapshotMeta};
 use conclave_fair::{Account, Memory};
 use conclave_storage::{
-    Job, LateReplies, PieceSink, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine,
-    StateStore,
+    Job, LateReplies, PartLimits, PieceSink, Replies, SnapshotSink, SnapshotSource, StateError,
+    StateMachine, StateStore,
 };
 use parking_lot::RwLockWriteGuard;
 
@@ -20,7 +21,9 @@ use crate::{
     budget::{COUNTED_BYTES_MIN, counted},
     changes::Observers,
     checkpoint::{self, CheckpointJob},
+    command::Decoded,
     cost,
+    effect::may_be_large,
     execution::Execution,
     feature,
     head::HeadEntry,
@@ -149,6 +152,7 @@ impl Machine {
             state: StateLock::new(state, Arc::clone(&store)),
             store,
             engine_reads: AtomicU64::new(0),
+            outcomes_bytes: outcomes.size_bytes().into(),
             misses: Misses::default(),
             observers: Observers::default(),
             auth,
@@ -281,8 +285,21 @@ impl StateMachine for Machine {
         waits: &dyn Fn(ProposalId) -> bool,
         replies: &mut Replies,
     ) {
-        let mut replied_bytes = 0;
+        self.apply_part(entries, PartLimits::NONE, waits, replies);
+    }
+
+    fn apply_part(
+        &mut self,
+        entries: &[Entry],
+        limits: PartLimits,
+        waits: &dyn Fn(ProposalId) -> bool,
+        replies: &mut Replies,
+    ) -> usize {
+        let (mut replied_bytes, mut first_bytes, mut is_cut) = (0, None, false);
         for slice in entries.chunks(SLICE_ENTRIES) {
+            if is_cut {
+                break;
+            }
             // Handle entries without a command separately, so that they do not load an idle store's
             // keys into memory. Each new leader adds an entry without a command.
             if slice.iter().all(|entry| entry.kind != Kind::Command) {
@@ -304,10 +321,28 @@ impl StateMachine for Machine {
                 trace: &mut self.trace,
             };
             for entry in slice {
-                if !advance(&mut self.applied, entry) || entry.kind != Kind::Command {
+                if entry.slot <= self.applied || entry.kind != Kind::Command {
+                    advance(&mut self.applied, entry);
                     continue;
                 }
-                if let Some(mut reply) = execution.apply(&mut state, entry) {
+                let bytes = state.head.pending_bytes() + execution.outcomes.pending_bytes();
+                is_cut = bytes.saturating_sub(*first_bytes.get_or_insert(bytes)) >= limits.bytes;
+                if is_cut {
+                    break;
+                }
+                let command = Execution::decode(&mut state, entry);
+                if let (Ok(Decoded { operation, .. }), Some(bytes_max)) =
+                    (&command, limits.entry_bytes)
+                    && may_be_large(operation)
+                    && RwLockWriteGuard::unlocked(&mut state, || {
+                        self.shared.is_large(operation, bytes_max)
+                    })
+                {
+                    is_cut = true;
+                    break;
+                }
+                advance(&mut self.applied, entry);
+                if let Some(mut reply) = execution.apply(&mut state, entry, command) {
                     if reply.len() >= COUNTED_BYTES_MIN {
                         let memory = self.account.count(Memory::Answers, reply.len());
                         reply = counted(reply, memory);
@@ -352,6 +387,8 @@ impl StateMachine for Machine {
             }
         }
         self.shared.replies.lock().resize(0);
+        self.shared.outcomes_bytes.store(self.outcomes.size_bytes(), Ordering::Relaxed);
+        entries.partition_point(|entry| entry.slot <= self.applied)
     }
 
     fn take_late_replies(&mut self) -> LateReplies {
@@ -407,6 +444,10 @@ impl StateMachine for Machine {
         if state.head.is_frozen() {
             return None;
         }
+        // A large role takes long to encode, and readers must not wait for that.
+        let auth = RwLockWriteGuard::unlocked(&mut state, || {
+            self.shared.state.peek().auth.changed_pairs()
+        });
         let (record, live_keys) = (state.record(), state.live_keys);
         let stores_once = live_keys >= self.stored_once_from_keys && !state.keeps_first_layout;
         if stores_once {
@@ -414,7 +455,7 @@ impl StateMachine for Machine {
         }
         let entries = state.head.freeze();
         let leases = state.leases.freeze();
-        let auth = state.auth.freeze();
+        state.auth.freeze();
         let mut transactions =
             state.across.as_mut().map(|across| across.freeze()).unwrap_or_default();
         transactions.extend(state.stores.follower.freeze());

@@ -135,6 +135,8 @@ pub(crate) struct Outcomes {
     /// The clients, ordered by the slot of their last request. Each slot has only one request, so
     /// the last requests of two clients never have the same slot.
     by_use: BTreeMap<Slot, ClientId>,
+    /// The capacity of all lists of sequence numbers.
+    sequence_places: usize,
     /// Whether the clients are in memory. After [`unload`](Self::unload), only the engine has them
     /// until they are loaded again.
     is_loaded: bool,
@@ -174,16 +176,17 @@ impl Outcomes {
             }
         }
         let active = Changes::default();
-        Ok(Self { bounds, clients, by_use, is_loaded: true, active, frozen: None })
+        let sequence_places = clients.values().map(|client| client.sequences.capacity()).sum();
+        Ok(Self { bounds, clients, by_use, sequence_places, is_loaded: true, active, frozen: None })
     }
 
     pub(crate) fn is_loaded(&self) -> bool {
         self.is_loaded
     }
 
-    /// The estimated memory of the table of clients, if each client has half of its outcomes.
+    /// The estimated memory of the table of clients.
     pub(crate) fn size_bytes(&self) -> usize {
-        self.clients.len() * (CLIENT_COST_BYTES + OUTCOMES_MAX / 2 * size_of::<u64>())
+        self.clients.len() * CLIENT_COST_BYTES + self.sequence_places * size_of::<u64>()
     }
 
     pub(crate) fn may_unload(&self) -> bool {
@@ -193,7 +196,7 @@ impl Outcomes {
     /// Drops the clients from memory. The last checkpoint must contain them. Before the next
     /// request with an id, the caller must call [`load_again`](Self::load_again).
     pub(crate) fn unload(&mut self) {
-        self.is_loaded = false;
+        (self.is_loaded, self.sequence_places) = (false, 0);
         (self.clients, self.by_use) = (BTreeMap::new(), BTreeMap::new());
     }
 
@@ -253,7 +256,9 @@ impl Outcomes {
             self.active.drop_outcome(RequestId { sequence, ..id });
         }
         let at = sequences.binary_search(&id.sequence).unwrap_or_else(|at| at);
+        self.sequence_places -= sequences.capacity();
         sequences.insert(at, id.sequence);
+        self.sequence_places += sequences.capacity();
         self.active.keep(id, outcome);
         self.touch(id.client, slot);
         if self.clients.len() > self.bounds.clients_max {
@@ -264,6 +269,7 @@ impl Outcomes {
     fn drop_client(&mut self) {
         let Some((_, id)) = self.by_use.pop_first() else { return };
         if let Some(client) = self.clients.remove(&id) {
+            self.sequence_places -= client.sequences.capacity();
             for sequence in client.sequences {
                 self.active.drop_outcome(RequestId { client: id, sequence });
             }

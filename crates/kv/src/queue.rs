@@ -33,7 +33,7 @@ use conclave_api::etcdserverpb::{
     request_op::Request,
 };
 
-use crate::{command::KvError, reader::Reader};
+use crate::{command::KvError, interval::Interval, reader::Reader, state::Seen};
 
 /// A comparison that holds if `key` was created at the revision `created`. With 0, it holds if the
 /// key does not exist.
@@ -124,6 +124,9 @@ pub fn keys_of(folder: &Bytes) -> RangeRequest {
 /// because a network delay can make any answer just as old.
 pub const TURN_AGE_MAX: Duration = Duration::from_millis(100);
 
+/// Maximum number of keys that a waiter searches without releasing the lock of the state.
+const LOCKED_KEYS_MAX: usize = 1 << 15;
+
 /// The state of a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
@@ -173,7 +176,29 @@ impl Waiter {
         // Find the newest key that was created before the waiter's key. If there is no such key,
         // the waiter is the first in the queue, because no new key can come before the waiter's
         // key.
-        let newest = RangeRequest {
+        let (before, revision) = self.predecessor(reader)?;
+        // Check the waiter's own key last: if it exists now, it also existed while the queue was
+        // searched.
+        if self.own(reader)?.is_none() {
+            return Ok(Turn::Lost);
+        }
+        Ok(match before {
+            Some((key, created)) => {
+                self.before = Some((key.clone(), created));
+                Turn::Waits(key)
+            }
+            None if self.before.is_some() => Turn::Confirm,
+            None => Turn::Owns(revision),
+        })
+    }
+
+    /// The previous key in the queue with its creation revision, and the store's revision.
+    fn predecessor(&self, reader: &Reader) -> Result<(Option<(Bytes, i64)>, i64), KvError> {
+        let queue = keys_of(&self.folder);
+        if let Some(found) = self.predecessor_in_memory(reader, &queue) {
+            return Ok(found);
+        }
+        let mut response = reader.range(&RangeRequest {
             sort_order: SortOrder::Descend.into(),
             sort_target: SortTarget::Create.into(),
             limit: 1,
@@ -181,23 +206,35 @@ impl Waiter {
             // Keys are created at revision 2 or later, so this bound is at least 1. The value 0
             // would mean that there is no bound.
             max_create_revision: self.created - 1,
-            ..keys_of(&self.folder)
-        };
-        let mut response = reader.range(&newest)?;
-        let revision = response.header.map_or(0, |header| header.revision);
-        // Check the waiter's own key last: if it exists now, it also existed while the queue was
-        // searched.
-        if self.own(reader)?.is_none() {
-            return Ok(Turn::Lost);
-        }
-        Ok(match response.kvs.pop() {
-            Some(kv) => {
-                self.before = Some((kv.key.clone(), kv.create_revision));
-                Turn::Waits(kv.key)
+            ..queue
+        })?;
+        let before = response.kvs.pop().map(|kv| (kv.key, kv.create_revision));
+        Ok((before, response.header.map_or(0, |header| header.revision)))
+    }
+
+    /// A range request copies and sorts all keys, which takes many times as long. Returns `None` if
+    /// the queue is very long, or if the answer needs the engine.
+    fn predecessor_in_memory(
+        &self,
+        reader: &Reader,
+        queue: &RangeRequest,
+    ) -> Option<(Option<(Bytes, i64)>, i64)> {
+        let interval = Interval::new(&queue.key, &queue.range_end);
+        let state = reader.is_loaded().then(|| reader.shared.state.read())?;
+        let (mut before, mut created) = (None, 0);
+        for (at, (key, newest)) in state.range(&interval).enumerate() {
+            match state.see(key, newest, state.readable) {
+                _ if at == LOCKED_KEYS_MAX => return None,
+                Seen::InEngine => return None,
+                Seen::Generation(numbers, _)
+                    if (created + 1..self.created).contains(&numbers.created) =>
+                {
+                    (before, created) = (Some(key), numbers.created);
+                }
+                Seen::Generation(..) | Seen::Absent => {}
             }
-            None if self.before.is_some() => Turn::Confirm,
-            None => Turn::Owns(revision),
-        })
+        }
+        Some((before.map(|key| (Bytes::copy_from_slice(key), created)), state.readable))
     }
 
     /// Completes [`Turn::Confirm`]. Returns a revision at which the waiter held the lock or had

@@ -8,7 +8,6 @@
 //! transactions and transactions from the log, so both get the same answer.
 
 use conclave_api::{
-    conclave::kv::v1::command::Operation,
     errors::EtcdError,
     etcdserverpb::{
         RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op::Request,
@@ -18,7 +17,7 @@ use conclave_api::{
 use crate::{
     auth::{Access, Caller, Permit},
     budget::Room,
-    command::{self, AnyOperation, KvError, Revision},
+    command::{self, KvError, Revision},
     pages::View,
     range::{self, RangeStream},
     reader::Reader,
@@ -126,11 +125,10 @@ impl Reader {
     ) -> Result<Permit, EtcdError> {
         let permit = self.authorize(caller, Access::Identified)?;
         if self.requires_authentication() {
-            let operation = AnyOperation::Basic(Operation::Txn(request.clone()));
             // Only the permission for a put depends on the leases, which may be unloaded.
             let lock = &self.shared.state;
             let state = if only_reads(request) { lock.peek() } else { lock.read() };
-            state.authorize(caller, &operation)?;
+            state.authorize_txn(caller, request)?;
         }
         Ok(permit)
     }

@@ -12,7 +12,7 @@ use std::{
     ops::{Bound, ControlFlow},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -50,6 +50,11 @@ const FIRST_REVISION: i64 = 1;
 const UNLOADED_MAX: u64 = 10_000;
 /// Replaces [`UNLOADED_MAX`] while the node is short of memory.
 const UNLOADED_IF_SHORT_MAX: u64 = 200_000;
+/// The limits for unloading assume keys of at most this length. A store with longer keys stays
+/// loaded, because the node would give its memory to other stores, and then lack it for the next
+/// load.
+const UNLOADED_KEY_BYTES: u64 = 256;
+
 /// The store caches new values only if the capacity of the cache is at least this many bytes per
 /// key. With a smaller cache, eviction would have to examine many keys to find one cached value.
 const CACHE_BYTES_A_KEY_MIN: usize = 16;
@@ -248,6 +253,7 @@ impl State {
     pub(crate) fn may_unload(&mut self, is_memory_short: bool) -> bool {
         let size_max = if is_memory_short { UNLOADED_IF_SHORT_MAX } else { UNLOADED_MAX };
         self.live_keys + self.leases.len() as u64 <= size_max
+            && self.key_bytes as u64 <= size_max * UNLOADED_KEY_BYTES
             && !self.is_removing()
             && self.across.as_ref().is_none_or(|across| !across.is_pending())
             && self.head.shrink_if_empty()
@@ -543,6 +549,8 @@ pub(crate) struct Shared {
     /// How often the store has read a value or an older version of a key from the state engine.
     /// Used for metrics.
     pub(crate) engine_reads: AtomicU64,
+    /// The memory of the clients whose outcomes the store keeps.
+    pub(crate) outcomes_bytes: AtomicUsize,
     pub(crate) misses: Misses,
     /// Observers of the newest revision.
     pub(crate) observers: Observers,

@@ -26,13 +26,17 @@ use conclave_membership::{group::Group, has_no_data};
 use conclave_platform::task::spawn_blocking;
 use conclave_replica::{AddError, BarrierError, ProposeError};
 use conclave_storage::LogStore as _;
-use conclave_store::storage::OpenError;
+use conclave_store::{
+    replicated::NodeParts,
+    storage::{Mark, OpenError},
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
     Archive, NodeStores, PAUSE, ReplicaError,
     replicas::{hurried, sleeping},
 };
+use crate::recovery::is_state_damaged;
 
 /// The group of the catalog on this node.
 pub(crate) type CatalogGroup = Group<conclave_catalog::Reader>;
@@ -98,8 +102,24 @@ impl NodeStores {
         }
     }
 
+    /// Like [`start_catalog`](Self::start_catalog), but tries to replace a damaged state.
+    pub(super) async fn start_or_repair_catalog(&self) -> Result<CatalogGroup, ReplicaError> {
+        match self.start_catalog().await {
+            Err(ReplicaError::Open(error)) if is_state_damaged(&error) => {}
+            outcome => return outcome,
+        }
+        let NodeParts { storage, config, transport, .. } = &*self.node;
+        if let Some(ops) = storage.replace_state(CATALOG, config, transport).await? {
+            storage.damage.mark(CATALOG, Mark::Outdated).map_err(OpenError::State)?;
+            self.handle.append_log(CATALOG, ops).await?;
+        }
+        // Without a new state, the node uses the damaged one if it opens.
+        storage.damage.unmark(CATALOG, Mark::Damaged).map_err(OpenError::State)?;
+        self.start_catalog().await
+    }
+
     /// Starts this node's replica of the catalog, as soon as the cluster has a catalog.
-    pub(super) async fn start_catalog(&self) -> Result<CatalogGroup, ReplicaError> {
+    async fn start_catalog(&self) -> Result<CatalogGroup, ReplicaError> {
         let founders = self.founders().await;
         let own = |founder: &CatalogFounder| {
             (founder.replica, founder.node) == (self.replica_of_default.0, self.place.node)
@@ -116,7 +136,12 @@ impl NodeStores {
         let replica = catalog_replica(self.replica_of_default);
         let archive = self.archive.clone();
         let opening = spawn_blocking(move || {
+            node.storage.damage.check(CATALOG)?;
             let data = node.storage.group(CATALOG)?;
+            if data.state.checkpoint().is_none() && !data.has_no_data() {
+                // A repair or a mistake may have deleted a checkpoint.
+                node.storage.damage.mark(CATALOG, Mark::Outdated)?;
+            }
             let mut boot = data.boot_replica(replica, &initial)?;
             if leads_first {
                 boot = hurried(boot, node.config.election_timeout);
@@ -127,6 +152,8 @@ impl NodeStores {
             Ok::<_, OpenError>((data.setup(boot, machine, engine, settings)?, reader))
         });
         let (setup, reader) = opening.await?.inspect_err(|error| self.report_catalog(error))?;
+        let is_outdated = self.node.storage.damage.has(CATALOG, Mark::Outdated);
+        self.is_catalog_outdated.store(is_outdated, Ordering::Release);
         self.handle.add_group(setup).await?;
         tracing::info!(is_founder, "the catalog of stores runs");
         Ok(Group::of(CATALOG, self.handle.clone(), reader).ok_or(AddError::Stopped)?)

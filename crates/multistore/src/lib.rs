@@ -56,7 +56,7 @@ use conclave_catalog::{Place, Steward};
 use conclave_consensus::{GroupId, NodeId, ReplicaId};
 use conclave_platform::task::spawn;
 use conclave_replica::{AddError, DestroyError, Handle};
-use futures::future::join_all;
+use futures::{FutureExt as _, future::join_all};
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 use tokio::{
@@ -114,6 +114,10 @@ pub struct NodeStores {
     /// Whether this node knows the current DNS domain of the stores' host names. False from the
     /// node's start until its catalog is up to date.
     knows_domain: AtomicBool,
+    /// Whether the catalog has the mark `Outdated`, and has passed no barrier yet. Such a catalog
+    /// can list replicas that this node has destroyed and forgotten. If they started again, they
+    /// could vote twice.
+    is_catalog_outdated: AtomicBool,
     steward: Mutex<Steward>,
     /// The replicas that have started.
     #[doc(hidden)]
@@ -200,6 +204,7 @@ impl NodeStores {
             changes,
             catalog,
             knows_domain: AtomicBool::new(false),
+            is_catalog_outdated: AtomicBool::new(false),
             steward: Mutex::new(Steward::new(place)),
             hosted,
             unfilled: Mutex::default(),
@@ -236,7 +241,7 @@ impl NodeStores {
 
     async fn open_catalog(self: Arc<Self>) {
         let catalog = loop {
-            match self.start_catalog().await {
+            match self.start_or_repair_catalog().await {
                 Ok(catalog) => break catalog,
                 Err(error) => {
                     tracing::error!(%error, "cannot start this node's replica of the catalog");
@@ -246,8 +251,11 @@ impl NodeStores {
         };
         assert!(self.catalog.set(catalog.clone()).is_ok(), "only this task sets the catalog");
         self.changes.add_all();
-        self.confirm_catalog(&catalog).await;
-        let end = self.handle.ended(conclave_catalog::CATALOG).await;
+        let ended = self.handle.ended(conclave_catalog::CATALOG);
+        let end = tokio::select! {
+            end = ended => end,
+            end = self.confirm_catalog(&catalog).then(|()| std::future::pending()) => end,
+        };
         tracing::warn!(
             reason = %end,
             "this node's replica of the catalog has ended: this node does not notice changes of \

@@ -29,7 +29,11 @@ pub fn continue_alone(
     if has_no_data(&storage.wal.state(CATALOG)) {
         return Ok(());
     }
-    let stores = match force_catalog(config, bootstrap, storage) {
+    let mut stores = force_catalog(config, bootstrap, storage);
+    if stores.as_ref().is_err_and(is_state_damaged) && storage.discard_replayable(CATALOG)? {
+        stores = force_catalog(config, bootstrap, storage);
+    }
+    let stores = match stores {
         Err(error) if is_damaged(&error) => {
             tracing::error!(
                 %error,
@@ -113,10 +117,15 @@ fn force(
 /// without this group. Any other error concerns the whole node, so the start of the node fails, and
 /// the operator can try it again.
 pub(super) fn is_damaged(error: &OpenError) -> bool {
+    is_state_damaged(error) || matches!(error, OpenError::Boot(BootError::LogBehind { .. }))
+}
+
+/// Whether the state of a group is damaged, missing or too old, while its log seems intact.
+pub(super) fn is_state_damaged(error: &OpenError) -> bool {
     matches!(
         error,
         OpenError::State(StateError::Damaged(_) | StateError::NoGeneration(_))
             | OpenError::Store(conclave_kv::OpenError::Engine(StateError::Damaged(_)))
-            | OpenError::Boot(BootError::Gap { .. } | BootError::LogBehind { .. })
+            | OpenError::Boot(BootError::Gap { .. })
     )
 }

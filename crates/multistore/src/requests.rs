@@ -375,6 +375,14 @@ impl Stores for NodeStores {
         self.catalog.get().is_none_or(|catalog| catalog.reader.admits(store, client))
     }
 
+    fn is_catalog_damaged(&self) -> bool {
+        self.catalog.get().is_none() && self.repairs.has(conclave_catalog::CATALOG)
+    }
+
+    fn check_catalog(&self) -> BoxFuture<'_, Result<(), EtcdError>> {
+        Box::pin(async { self.catalog_barrier().await.map(drop) })
+    }
+
     fn catalog_version(&self) -> u64 {
         self.catalog.get().map_or(0, |catalog| catalog.reader.version())
     }

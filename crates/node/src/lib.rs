@@ -19,6 +19,7 @@ mod node;
 pub mod notify;
 mod program;
 mod recovery;
+mod repair;
 pub mod restore;
 mod run;
 mod start;

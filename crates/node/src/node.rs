@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 
 use crate::error::NodeError;
 use crate::recovery;
+use crate::repair;
 use crate::restore;
 use crate::start::{Running, start};
 
@@ -177,6 +178,11 @@ impl Node {
                 DataDir::claim(&config.data_dir)?.clear()?;
                 Self::begin(&config).await
             }
+            Err(error) if repair::damage(&error).is_some() => {
+                tracing::error!(%error, "this member must replace its state of the store default");
+                Box::pin(repair::replace_state(&config)).await?;
+                Self::begin(&config).await.map_err(repair::with_remedy)
+            }
             outcome => outcome,
         }
     }
@@ -242,13 +248,15 @@ impl Node {
         }
     }
 
-    /// Waits until the node must halt, for example because its disk failed. Returns the reason.
+    /// Waits until the node must halt, for example because its disk failed. Returns the reason. If
+    /// a state is damaged, the next [`start`](Self::start) tries to repair it.
     pub async fn halted(&self) -> NodeError {
         let group = &self.running.backend.store.group;
         let own = NodeId(self.running.backend.identity().member_id);
         let has_rejoin = self.running.backend.node().config.rejoin;
         tokio::select! {
             fatal = group.handle.failed() => fatal.into(),
+            damage = self.running.stores.restart_for_repair() => damage.into(),
             refusal = self.running.admission.dismissed() => NodeError::Dismissed(refusal),
             () = hash_check::fenced(group, own) => {
                 if let Err(error) = self.data_dir.fence(has_rejoin) {
@@ -259,6 +267,11 @@ impl Node {
                 wrong_data(has_rejoin, self.data_dir.path())
             }
         }
+    }
+
+    /// Whether this node has found damage that its next start tries to repair.
+    pub(crate) fn has_damaged_state(&self) -> bool {
+        !self.running.backend.node().storage.damage.found.borrow().is_empty()
     }
 
     /// Stops the node cleanly. If the node leads and another member can take over, the node

@@ -5,6 +5,7 @@ use std::io;
 
 use conclave_config::{API_VERSION, CONCLAVE_VERSION, Config, url};
 use conclave_platform::{process::Signals, task::Runtime};
+use conclave_replica::Fatal;
 use conclave_runtime::open_files;
 use rustix::io::Errno;
 use thiserror::Error;
@@ -13,6 +14,9 @@ use crate::error::NodeError;
 use crate::logging::{self, LoggingError};
 use crate::node::Node;
 use crate::notify::notify;
+
+/// Maximum number of restarts for repairs. Further damage ends the process.
+const RESTARTS_MAX: u32 = 3;
 
 /// The errors that end the process. A normal stop after a signal is not an error.
 #[derive(Debug, Error)]
@@ -100,11 +104,24 @@ async fn serve(config: Config) -> Result<(), RunError> {
         v2_deprecation = "write-only",
         "starting conclave"
     );
+    let mut restarts = 0;
+    while run_once(config.clone(), &mut signals, restarts < RESTARTS_MAX).await? {
+        restarts += 1;
+    }
+    Ok(())
+}
+
+/// Starts and stops a node. Returns whether it must start again, to repair a damaged state.
+async fn run_once(
+    config: Config,
+    signals: &mut Signals,
+    may_restart: bool,
+) -> Result<bool, RunError> {
     let node = tokio::select! {
         started = Node::start(config) => started?,
         signal = signals.next() => {
             tracing::info!(signal, "stopped before the node was ready");
-            return Ok(());
+            return Ok(false);
         }
     };
     // This notification must not wait for a quorum. The other members may start much later, and the
@@ -115,7 +132,7 @@ async fn serve(config: Config) -> Result<(), RunError> {
         tokio::select! {
             signal = signals.next() => {
                 tracing::info!(signal, "received signal; shutting down");
-                break Ok(());
+                break Ok(false);
             }
             error = node.halted() => break Err(error),
             // As in etcd, write this log line only when the node is able to serve requests.
@@ -125,6 +142,16 @@ async fn serve(config: Config) -> Result<(), RunError> {
             }
         }
     };
+    if let Err(
+        error @ (NodeError::State(_) | NodeError::Halted(Fatal::State { .. } | Fatal::Panicked(_))),
+    ) = &outcome
+        && may_restart
+        && node.has_damaged_state()
+    {
+        tracing::error!(%error, "the node restarts, to replace a damaged state");
+        node.shutdown().await;
+        return Ok(true);
+    }
     notify_manager("STOPPING=1");
     node.shutdown().await;
     tracing::info!("stopped");

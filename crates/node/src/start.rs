@@ -70,14 +70,19 @@ impl Running {
         // have disconnected.
         let in_use = self.backend.node().storage.in_use();
         drop((self.backend, self.stores));
-        let released = async {
-            while in_use() {
-                tokio::time::sleep(RELEASE_PAUSE).await;
-            }
-        };
-        if tokio::time::timeout(STOP_LIMIT, released).await.is_err() {
-            tracing::error!("a request still uses the data directory");
+        until_released(in_use).await;
+    }
+}
+
+/// Waits a limited time until the data directory is no longer in use.
+pub(crate) async fn until_released(in_use: impl Fn() -> bool) {
+    let released = async move {
+        while in_use() {
+            tokio::time::sleep(RELEASE_PAUSE).await;
         }
+    };
+    if tokio::time::timeout(STOP_LIMIT, released).await.is_err() {
+        tracing::error!("a request still uses the data directory");
     }
 }
 
@@ -110,7 +115,7 @@ pub(crate) async fn start(
     let shell_config = shell_config(config, bootstrap, storage.epoch, observer, &opened.budget);
     let peer_router = Arc::new(PeerRouter::new(Arc::clone(&opened.tokens)));
     let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&peer_router) as _));
-    let inbound = prepared.inbound();
+    let inbound = storage.inbound(Some(prepared.inbound()));
     network.connect(bootstrap);
     let log = Arc::clone(&storage.wal) as Arc<dyn LogStore>;
     let shell = prepared
@@ -155,6 +160,7 @@ fn open(
     let storage = NodeStorage::open_within(bootstrap, data_dir, of_log, budget.limit_bytes())?;
     let required_level = Arc::new(data_dir.required_level().expect("the directory is open"));
     storage.compress_when_allowed(Arc::clone(&required_level));
+    storage.damage.check(DATA)?;
     let data = storage.group(DATA)?;
     let log = Arc::clone(&storage.wal) as Arc<dyn LogStore>;
     let default_quota = Arc::new(data_dir.default_quota().expect("the directory is open"));
@@ -270,7 +276,7 @@ fn begin_tasks(
 }
 
 /// Creates the [`PeerAdmission`], which decides which nodes can connect.
-fn create_admission(
+pub(crate) fn create_admission(
     config: &Config,
     bootstrap: &Bootstrap,
     data_dir: &DataDir,

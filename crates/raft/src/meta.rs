@@ -37,6 +37,16 @@ pub(crate) struct Meta {
     pub(crate) promise: Duration,
 }
 
+impl crate::Raft {
+    /// The record of a stopped replica that has learned of a term. `None` if the record stays.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn record_in_term(record: &[u8], term: u64) -> Option<Bytes> {
+        let earlier = Meta::decode(record).filter(|meta| meta.term < term)?;
+        Some(Meta { term, vote: None, ..earlier }.encode())
+    }
+}
+
 impl Meta {
     pub(crate) fn encode(self) -> Bytes {
         let vote = self.vote.map_or(0, |replica| replica.0);

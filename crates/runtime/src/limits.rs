@@ -61,7 +61,7 @@ pub fn refuse_with(account: &Account, limit: Limit, mut status: Status) -> Statu
 pub fn remedy(limit: Limit) -> &'static str {
     match limit {
         Limit::Memory => "raise --memory-limit, or let the store's clients ask for less at once",
-        Limit::Keys => "delete and compact keys, raise --memory-limit, or add nodes",
+        Limit::Keys => "delete keys, users or roles, raise --memory-limit, or add nodes",
         Limit::Answers => "look for clients that do not read their answers, or list with a limit",
         Limit::Connections => {
             "look for a client that leaks connections, or raise the limit with `conclave store set \

@@ -55,11 +55,34 @@ pub(super) struct CheckCounts {
 /// at once. If the cluster has other stores, a load balancer must not cut them off because of it.
 pub(super) fn alarms_of_node(context: &ServiceContext, stores: &dyn Stores) -> Vec<AlarmMember> {
     let mut alarms = context.refusing_alarms();
-    let has_others = |of: &Reader| of.stores().iter().any(|store| store.state() == State::Active);
-    if !alarms.is_empty() && stores.catalog_reader().is_some_and(has_others) {
+    if !alarms.is_empty() && has_named_stores(stores) {
         alarms.clear();
     }
     alarms
+}
+
+fn has_named_stores(stores: &dyn Stores) -> bool {
+    let has_any = |all: &Reader| all.stores().iter().any(|store| store.state() == State::Active);
+    stores.catalog_reader().is_some_and(has_any)
+}
+
+/// Checks that this node can serve reads. With named stores, the check reads the catalog. A slow or
+/// damaged `default` would fail on all nodes at once, and a load balancer would cut off all
+/// tenants.
+pub(super) async fn read_of_node(
+    context: &ServiceContext,
+    stores: &dyn Stores,
+    serializable: bool,
+) -> Result<(), KvError> {
+    match has_named_stores(stores) {
+        true if serializable => Ok(()),
+        true => match stores.check_catalog().await {
+            // The stores of another program can lack this check.
+            Err(EtcdError::NotCapable) => check_read(context, false).await,
+            outcome => Ok(outcome?),
+        },
+        false => check_read(context, serializable).await,
+    }
 }
 
 impl Check {
@@ -88,8 +111,8 @@ impl Check {
                     false => Ok(()),
                 }
             }
-            Self::SerializableRead => check_read(context, true).await.map_err(text),
-            Self::LinearizableRead => check_read(context, false).await.map_err(text),
+            Self::SerializableRead => read_of_node(context, stores, true).await.map_err(text),
+            Self::LinearizableRead => read_of_node(context, stores, false).await.map_err(text),
             Self::NonLearner if context.backend.is_learner() => {
                 Err(EtcdError::NotSupportedForLearner.to_string())
             }

@@ -261,6 +261,10 @@ impl Dispatch {
             };
         let mut request = request.map(|body| body.limited(called.takes_one_message(), &memory));
         self.mark(method, &mut request);
+        // The servers of `default` answer these calls, but the client's own store pays.
+        if called.need == Need::Parts {
+            request.extensions_mut().insert(memory.account().clone());
+        }
         // The log of changes names the client.
         if matches!(METHODS[method].need, Need::Admin | Need::Root) {
             if let Some(access) = self.client.as_deref().and_then(Client::access) {

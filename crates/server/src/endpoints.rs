@@ -8,14 +8,14 @@ use conclave_backend::Stores;
 use conclave_config::API_VERSION;
 use conclave_console::Console;
 use conclave_runtime::open_files;
-use conclave_services::{ServiceContext, TransactionsService, check_read, methods::Calls};
+use conclave_services::{ServiceContext, TransactionsService, methods::Calls};
 use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use http::{Method, Response, StatusCode, Uri};
 use http_body_util::Full;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use super::checks::{CHECKS, Check, CheckCounts, LIVEZ, READYZ, alarms_of_node};
+use super::checks::{CHECKS, Check, CheckCounts, LIVEZ, READYZ, alarms_of_node, read_of_node};
 use super::exposition;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -165,7 +165,7 @@ impl Endpoints {
         } else if !serializable && self.context.backend.raft().leader.is_none() {
             Some("RAFT NO LEADER".to_owned())
         } else {
-            check_read(&self.context, serializable)
+            read_of_node(&self.context, &*self.stores, serializable)
                 .await
                 .err()
                 .map(|error| format!("RANGE ERROR:{error}"))

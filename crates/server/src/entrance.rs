@@ -84,7 +84,7 @@ pub(super) fn uses_data(method: &Method) -> bool {
     matches!(method.server, Kv | Watch | Lease | Lock | Election) || method.need == Need::Parts
 }
 
-fn boxed(
+pub(super) fn boxed(
     answer: impl Future<Output = Result<Response<Body>, Status>> + Send + 'static,
 ) -> ResponseFuture {
     Box::pin(async move { Ok(answer.await.unwrap_or_else(Status::into_http)) })

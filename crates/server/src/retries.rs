@@ -27,6 +27,9 @@ pub(super) const STARTING: &str =
 pub(super) const NO_CATALOG: &str =
     "etcdserver: this member does not know yet which store the request may use";
 
+/// The error of a member that cannot read its catalog.
+pub(super) const DAMAGED_CATALOG: &str = "etcdserver: the catalog of this member is damaged: start a member that has an intact one, or \
+     restore the cluster; see docs/operations/damage.md";
 /// The text that tells the Go client that a call has reached no server.
 const NO_CONNECTION: &str = "there is no connection available";
 /// The metadata with the text that [`NO_CONNECTION`] has replaced.
@@ -36,7 +39,7 @@ const LIMIT: &str = "conclave-limit";
 
 /// Whether a member has refused a call because it is starting. Such a call has no effect.
 pub(super) fn is_starting(status: &Status) -> bool {
-    [STARTING, NO_CATALOG].contains(&status.message())
+    [STARTING, NO_CATALOG, DAMAGED_CATALOG].contains(&status.message())
 }
 
 /// Whether a call comes from etcd's Go client.

@@ -20,6 +20,7 @@ use conclave_services::methods::{METHODS, Need, Server};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
+use hyper::body::Body as _;
 use ring::rand::{SystemRandom, generate};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
@@ -65,6 +66,9 @@ impl OtherStores {
             return refused(Status::failed_precondition(
                 "etcdserver: this call affects the whole cluster: send it to the store \"default\"",
             ));
+        }
+        if let Err(status) = self.refuse_damaged_catalog() {
+            return refused(status);
         }
         let all = Arc::clone(self);
         Box::pin(async move {
@@ -331,10 +335,17 @@ fn address_to_store(headers: &mut HeaderMap, store: &str, id: Option<u64>) {
 
 /// Reads the body of a call with one request. Stops early if the request is longer than
 /// `bytes_max`. The result then still makes the store's server refuse the request.
-async fn read_message(mut body: CallBody, bytes_max: usize) -> Result<Bytes, Status> {
+pub(super) async fn read_message(mut body: CallBody, bytes_max: usize) -> Result<Bytes, Status> {
     let mut message = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(Status::from_error)?;
+        // A message that this member has read before needs no second copy.
+        if let (CallBody::Gateway(rest), Some(whole)) = (&body, frame.data_ref())
+            && message.is_empty()
+            && rest.is_end_stream()
+        {
+            return Ok(whole.clone());
+        }
         message.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..]));
         if let Some([_, length @ ..]) = message.first_chunk::<PREFIX_BYTES>()
             && (u32::from_be_bytes(*length) as usize).max(message.len() - PREFIX_BYTES) > bytes_max

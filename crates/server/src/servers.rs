@@ -24,7 +24,7 @@ use conclave_api::v3electionpb::election_server::ElectionServer;
 use conclave_api::v3lockpb::lock_server::LockServer;
 use conclave_config::Config;
 use conclave_console::{Console, ConsoleService};
-use conclave_runtime::body_limits::{CallMemory, LimitedBody};
+use conclave_runtime::body_limits::{CallMemory, LimitedBody, PREFIX_BYTES};
 use conclave_services::{
     AuthService, ClusterService, ElectionService, FollowingService, HealthService, KvService,
     LeaseService, LockService, MaintenanceService, NodesService, ServiceContext, StoresService,
@@ -32,14 +32,17 @@ use conclave_services::{
     methods::{METHODS, Server},
 };
 use http::{HeaderMap, Request};
+use http_body_util::Full;
 use hyper::body::{Frame, Incoming, SizeHint};
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
+use super::entrance::boxed;
 use super::leaderless::{self, LeaderMonitor, ResponseFuture};
 use super::retries::{STARTING, WAIT_MAX};
+use super::routing::read_message;
 use super::stores::refused;
 
 /// Pause between two checks while a call waits for a replica that is starting.
@@ -130,6 +133,7 @@ pub(super) struct Servers {
     auth: AuthServer<AuthService>,
     console: ConsoleServer<ConsoleService>,
     leaderless: Arc<LeaderMonitor>,
+    message_bytes_max: usize,
 }
 
 impl Servers {
@@ -154,6 +158,7 @@ impl Servers {
             watch: WatchService::new(context.clone(), message_bytes_max),
             auth: AuthServer::new(AuthService(context.clone())),
             leaderless: LeaderMonitor::new(context.backend.clone(), config.election_timeout),
+            message_bytes_max,
             context,
         }
     }
@@ -200,11 +205,32 @@ impl Servers {
             || (method.server == Server::Watch && backend.awaits_first_barrier())
     }
 
+    /// Reads a transaction before tonic decodes it, because its operations decide where it runs.
+    fn answer_txn(
+        &self,
+        mut server: impl Service<Request<CallBody>, Future = ResponseFuture> + Send + 'static,
+        request: Request<CallBody>,
+    ) -> ResponseFuture {
+        let (context, bytes_max) = (Arc::clone(&self.context), self.message_bytes_max);
+        boxed(async move {
+            let (mut head, body) = request.into_parts();
+            let (message, payer) = (read_message(body, bytes_max).await?, head.extensions.remove());
+            let body = CallBody::Gateway(Body::new(Full::new(message.clone())));
+            let call = server.call(Request::from_parts(head, body));
+            let Ok(answer) = context
+                .run_txn(message.get(PREFIX_BYTES..).unwrap_or_default(), payer, call)
+                .await?;
+            Ok(answer)
+        })
+    }
+
     fn answer_now(&self, method: usize, request: Request<CallBody>) -> ResponseFuture {
         let requires_leader = leaderless::requires_leader(request.headers());
         let admission = self.context.admission(METHODS[method].need, &request);
+        let is_txn = || METHODS[method].path.ends_with("/Txn");
         // These clones are cheap, because a server contains only an `Arc` and a few settings.
         let future: ResponseFuture = match METHODS[method].server {
+            Server::Kv if is_txn() => self.answer_txn(self.kv.clone(), request),
             Server::Kv => self.kv.clone().call(request),
             Server::Cluster => self.cluster.clone().call(request),
             Server::Maintenance if METHODS[method].path.starts_with("/conclave.v1.Following/") => {
@@ -229,6 +255,9 @@ impl Servers {
             }
             Server::Stores => self.node.stores.clone().call(request),
             Server::Nodes => self.node.nodes.clone().call(request),
+            Server::Transactions if is_txn() => {
+                self.answer_txn(self.node.transactions.clone(), request)
+            }
             Server::Transactions => self.node.transactions.clone().call(request),
             Server::Console => self.console.clone().call(request),
             Server::Unimplemented => refused(unserved(METHODS[method].path)),

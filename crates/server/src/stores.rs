@@ -40,7 +40,7 @@ use super::entrance::uses_data;
 use super::forwarding::Forwarding;
 use super::handshake::Presented;
 use super::leaderless::ResponseFuture;
-use super::retries::{NO_CATALOG, WAIT_MAX};
+use super::retries::{DAMAGED_CATALOG, NO_CATALOG, WAIT_MAX};
 use super::server_cache::ServerCache;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::starting::Starting;
@@ -180,7 +180,10 @@ impl OtherStores {
     pub(super) async fn know_domain(&self, tries_others: bool) -> Result<(), Status> {
         let patience = if tries_others { WAIT_MAX } else { self.config.request_timeout() };
         let known = async {
-            while !self.stores.knows_domain() && !self.is_stopping() {
+            while !self.stores.knows_domain()
+                && !self.is_stopping()
+                && !self.stores.is_catalog_damaged()
+            {
                 sleep(PAUSE).await;
             }
         };
@@ -188,7 +191,16 @@ impl OtherStores {
         if self.stores.knows_domain() {
             return Ok(());
         }
-        Err(Status::unavailable(NO_CATALOG))
+        self.refuse_damaged_catalog().and(Err(Status::unavailable(NO_CATALOG)))
+    }
+
+    /// A repair can take long, so a client should not wait for it.
+    pub(super) fn refuse_damaged_catalog(&self) -> Result<(), Status> {
+        if self.stores.is_catalog_damaged() {
+            Err(Status::unavailable(DAMAGED_CATALOG))
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn is_stopping(&self) -> bool {

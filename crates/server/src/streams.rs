@@ -10,6 +10,7 @@
 //! each wake-up would schedule the task again, although the task is already running. To avoid this
 //! cost, the connection and the streams get their own wakers (`Signal`).
 
+use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,7 +34,28 @@ const POLLS_MAX: usize = 8;
 /// answers.
 const RUN_MAX: Duration = Duration::from_micros(250);
 
-type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
+thread_local! {
+    /// The time at which the streams of the running connection must pause. `None` after this time.
+    static RUN_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// One poll of [`FuturesUnordered`] goes on until a stream ends or yields. Thousands of calls that
+/// begin to wait for a lock would do neither. So each stream checks the time itself.
+struct Stream(Pin<Box<dyn Future<Output = ()> + Send>>);
+
+impl Future for Stream {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(until) = RUN_UNTIL.get() else {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        };
+        let polled = self.0.as_mut().poll(cx);
+        RUN_UNTIL.set(Some(until).filter(|until| Instant::now() < *until));
+        polled
+    }
+}
 
 /// Receives the streams that hyper starts. HTTP/2's limit of concurrent streams also limits the
 /// length of the list `started`.
@@ -46,7 +68,7 @@ pub(super) struct Streams {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
     fn execute(&self, stream: F) {
-        self.started.lock().push(Box::pin(stream));
+        self.started.lock().push(Stream(Box::pin(stream)));
     }
 }
 
@@ -159,7 +181,7 @@ impl Running {
 
     /// Runs the ready streams for a limited time.
     fn run_ready_streams(&mut self, cx: &mut Context<'_>) {
-        let began = Instant::now();
+        RUN_UNTIL.set(Some(Instant::now() + RUN_MAX));
         loop {
             self.streams.woken.store(false, SeqCst);
             match self.running.poll_next_unpin(cx) {
@@ -169,7 +191,7 @@ impl Running {
                 Poll::Pending if self.streams.woken.load(SeqCst) && has_budget_remaining() => {}
                 Poll::Ready(None) | Poll::Pending => return,
             }
-            if began.elapsed() >= RUN_MAX {
+            if RUN_UNTIL.get().is_none() {
                 // Let the connection write first, and then continue with the ready streams.
                 self.connection.woken.store(true, SeqCst);
                 self.streams.woken.store(true, SeqCst);

@@ -28,9 +28,10 @@ impl ServiceContext {
         if let Some(full) = self.disk_full(&command) {
             return Err(Status::resource_exhausted(full));
         }
-        self.check_growth(&command, false)?;
         self.wait_for_token(user).await?;
-        let command = match self.auth.caller(user)? {
+        let caller = self.auth.caller(user)?;
+        let _admitted = self.admit_effect(&command, caller.as_ref()).await?;
+        let command = match caller {
             Some(caller) => command::called_by(&command, &caller),
             None => command,
         };

@@ -25,13 +25,16 @@ use conclave_api::etcdserverpb::{
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
 };
 use conclave_auth::{Credentials, NewToken};
+use conclave_fair::Memory;
 use conclave_kv::auth::{AddUser, Caller, Change, ChangePassword, changes_new_store};
 use conclave_kv::feature::Feature;
 use conclave_kv::{Reader, Reply, command};
+use conclave_runtime::limits::refuse;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
 use super::context::{Origin, mismatched};
+use crate::encoding::{Answer, SHORT_BYTES, encode};
 
 /// etcd's error text if a user logs in with a password, but can authenticate only with a
 /// certificate. In etcd, this error has no gRPC code.
@@ -96,17 +99,33 @@ impl AuthService {
         Ok(true)
     }
 
-    /// Reads users and roles with the permissions of the request's sender.
-    async fn read<T, A>(
-        &self,
-        request: &Request<T>,
-        read: impl FnOnce(&Reader, Option<&Caller>, &T) -> Result<A, EtcdError>,
-    ) -> Result<(Option<ResponseHeader>, A), Status> {
+    /// Waits for a read barrier, and identifies the sender.
+    async fn caller_of_read<T>(&self, request: &Request<T>) -> Result<Option<Caller>, Status> {
         self.0.admit(request.metadata(), false)?;
         self.0.read_barrier().await?;
-        let caller = self.0.auth.caller(&Credentials::of(request))?;
-        let answer = read(self.0.backend.reader(), caller.as_ref(), request.get_ref())?;
-        Ok((Some(self.0.header()), answer))
+        Ok(self.0.auth.caller(&Credentials::of(request))?)
+    }
+
+    /// Lists users, roles or permissions. `read` also gets the header. A large list is a long read,
+    /// and counts like any other answer.
+    async fn list<T: Send + 'static, A: Answer>(
+        &self,
+        request: Request<T>,
+        read: impl FnOnce(&Reader, Option<&Caller>, T, Option<ResponseHeader>) -> Result<A, EtcdError>
+        + Send
+        + 'static,
+    ) -> Result<Response<A>, Status> {
+        let caller = self.caller_of_read(&request).await?;
+        let (header, account) = (Some(self.0.header()), self.0.account.clone());
+        let answer = move |reader: &Reader| {
+            let answer = read(reader, caller.as_ref(), request.into_inner(), header)?;
+            let room = account.try_reserve(Memory::Answers, answer.encoded_len());
+            encode(answer, room.map_err(|limit| refuse(&account, limit))?)
+        };
+        match self.0.backend.reader() {
+            reader if reader.auth_bytes() <= SHORT_BYTES => answer(reader),
+            _ => self.0.blocking(|reader| Ok(answer(reader))).await?,
+        }
     }
 
     /// Checks a password and issues a token for its user.
@@ -184,7 +203,8 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthStatusRequest>,
     ) -> Result<Response<AuthStatusResponse>, Status> {
-        let (header, status) = self.read(&request, |reader, _, _| Ok(reader.auth_status())).await?;
+        self.caller_of_read(&request).await?;
+        let (header, status) = (Some(self.0.header()), self.0.backend.reader().auth_status());
         Ok(Response::new(AuthStatusResponse {
             header,
             enabled: status.enabled,
@@ -236,19 +256,20 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserGetRequest>,
     ) -> Result<Response<AuthUserGetResponse>, Status> {
-        let read = |reader: &Reader, caller: Option<&Caller>, request: &AuthUserGetRequest| {
-            reader.roles_of(caller, &request.name)
-        };
-        let (header, roles) = self.read(&request, read).await?;
-        Ok(Response::new(AuthUserGetResponse { header, roles }))
+        self.list(request, |reader, caller, request, header| {
+            Ok(AuthUserGetResponse { header, roles: reader.roles_of(caller, &request.name)? })
+        })
+        .await
     }
 
     async fn user_list(
         &self,
         request: Request<AuthUserListRequest>,
     ) -> Result<Response<AuthUserListResponse>, Status> {
-        let (header, users) = self.read(&request, |reader, caller, _| reader.users(caller)).await?;
-        Ok(Response::new(AuthUserListResponse { header, users }))
+        self.list(request, |reader, caller, _, header| {
+            Ok(AuthUserListResponse { header, users: reader.users(caller)? })
+        })
+        .await
     }
 
     async fn user_delete(
@@ -304,19 +325,20 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleGetRequest>,
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
-        let read = |reader: &Reader, caller: Option<&Caller>, request: &AuthRoleGetRequest| {
-            reader.permissions_of(caller, &request.role)
-        };
-        let (header, perm) = self.read(&request, read).await?;
-        Ok(Response::new(AuthRoleGetResponse { header, perm }))
+        self.list(request, |reader, caller, request, header| {
+            Ok(AuthRoleGetResponse { header, perm: reader.permissions_of(caller, &request.role)? })
+        })
+        .await
     }
 
     async fn role_list(
         &self,
         request: Request<AuthRoleListRequest>,
     ) -> Result<Response<AuthRoleListResponse>, Status> {
-        let (header, roles) = self.read(&request, |reader, caller, _| reader.roles(caller)).await?;
-        Ok(Response::new(AuthRoleListResponse { header, roles }))
+        self.list(request, |reader, caller, _, header| {
+            Ok(AuthRoleListResponse { header, roles: reader.roles(caller)? })
+        })
+        .await
     }
 
     async fn role_delete(

@@ -18,6 +18,7 @@ use conclave_load::{Busy, KnownLocks, LeaseClients, Timeline};
 use conclave_metrics::Metrics;
 use conclave_runtime::{limiter::Limiter, memory, thread::cores};
 use conclave_tasks::Reads;
+use tokio::sync::Semaphore;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::MetadataMap;
@@ -84,6 +85,8 @@ const PERMISSION_ATTEMPTS_MAX: usize = 8;
 
 /// Number of threads for the long reads of other stores, while some stores use all cores.
 const SPARE_READS: usize = 4;
+/// Maximum number of cancelled calls that a store undoes at the same time. The others wait.
+const ROLLBACKS_MAX: usize = 64;
 
 /// The state that all services of a store share.
 pub struct ServiceContext {
@@ -108,6 +111,13 @@ pub struct ServiceContext {
     pub auth: Authenticator,
     /// Limits the number of long reads that run at the same time.
     pub(crate) long_reads: Limiter,
+    /// Runs the steps of calls with many operations. Such a call can also wait for `long_reads`, so
+    /// the two must not share their turns.
+    pub(crate) long_calls: Limiter,
+    /// Lets one command of the node copy many values at a time.
+    pub(crate) large_writes: Limiter,
+    /// Limits the commands that undo cancelled calls, because one connection can cancel thousands.
+    pub(crate) rollbacks: Semaphore,
     /// The reads that wait for a revision, or for the locks of a transaction.
     pub(super) reads: Reads,
     pub(crate) snapshots: Snapshots,
@@ -145,6 +155,11 @@ impl ServiceContext {
             lease_ttl_min_seconds: i64::try_from(lease_ttl_min.as_millis().div_ceil(1_000))
                 .unwrap_or(i64::MAX),
             stopping,
+            long_calls: Limiter::new(cores().div_ceil(2))
+                .with_spares(1)
+                .of_store(&account, Resource::Requests),
+            large_writes: Limiter::new(1).of_store(&account, Resource::Memory),
+            rollbacks: Semaphore::new(ROLLBACKS_MAX),
             long_reads: Limiter::new(cores())
                 .with_spares(SPARE_READS)
                 .of_store(&account, Resource::Reads),
@@ -178,6 +193,9 @@ impl ServiceContext {
             request_timeout: self.request_timeout,
             lease_ttl_min_seconds: self.lease_ttl_min_seconds,
             stopping,
+            long_calls: self.long_calls.of_store(&account, Resource::Requests),
+            large_writes: self.large_writes.of_store(&account, Resource::Memory),
+            rollbacks: Semaphore::new(ROLLBACKS_MAX),
             long_reads: self.long_reads.of_store(&account, Resource::Reads),
             reads: Reads::default(),
             snapshots: self.snapshots.of_store(&account),
@@ -285,8 +303,8 @@ impl ServiceContext {
                 None => Status::resource_exhausted(full),
             });
         }
-        self.check_growth(&command, origin.id.is_some())?;
         let mut caller = self.auth.caller(&origin.credentials)?;
+        let _admitted = self.admit_effect(&command, caller.as_ref()).await?;
         for _ in 1..PERMISSION_ATTEMPTS_MAX {
             let outcome = self.apply_as(caller.as_ref(), &command).await?;
             let Err(KvError::Etcd(EtcdError::AuthOldRevision | EtcdError::UserEmpty)) = outcome

@@ -7,6 +7,10 @@
 use std::mem::take;
 
 use bytes::Bytes;
+use conclave_api::etcdserverpb::AuthRoleGetResponse;
+use conclave_api::etcdserverpb::AuthRoleListResponse;
+use conclave_api::etcdserverpb::AuthUserGetResponse;
+use conclave_api::etcdserverpb::AuthUserListResponse;
 use conclave_api::etcdserverpb::{
     DeleteRangeResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse, PutResponse, RangeResponse,
     TxnResponse, response_op::Response as Op,
@@ -69,6 +73,10 @@ fn nested(tag: u32, field: impl Answer, out: &mut Pieces) {
     field.write(out);
 }
 
+impl Answer for AuthUserGetResponse {}
+impl Answer for AuthUserListResponse {}
+impl Answer for AuthRoleGetResponse {}
+impl Answer for AuthRoleListResponse {}
 impl Answer for PutResponse {}
 impl Answer for LeaseLeasesResponse {}
 impl Answer for LeaseTimeToLiveResponse {}

@@ -94,10 +94,11 @@ impl Drop for Rollback {
         };
         let context = self.context.clone();
         spawn_on(&runtime, async move {
+            let _turn = context.rollbacks.acquire().await;
             // The command uses the permissions of this member, because the sender may have lost its
             // own permissions in the meantime. If the deletion fails, the key stays until its lease
             // ends.
-            if let Err(error) = context.apply(&Origin::MEMBER, command).await {
+            if let Err(error) = Box::pin(context.apply(&Origin::MEMBER, command)).await {
                 tracing::debug!(
                     %error,
                     "cannot delete the key of a cancelled wait; its lease will delete it"

@@ -1,9 +1,8 @@
 //! Keeps the requests of a store within its share of the node's memory and threads.
 
-use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_fair::{Limit, Memory, Reservation};
-use conclave_kv::{KvError, Reader, alarms::takes_space};
+use conclave_kv::{KvError, Reader};
 use conclave_runtime::limits::{refuse, refuse_with, reserve};
 use tokio::time::timeout;
 use tonic::Status;
@@ -48,26 +47,6 @@ impl ServiceContext {
     pub(crate) async fn room_for(&self, bytes: usize) -> Result<Reservation, Status> {
         let room = reserve(&self.account, Memory::Answers, bytes, self.request_timeout).await;
         room.map_err(|limit| refuse(&self.account, limit))
-    }
-
-    /// Checks that all replicas have memory for more keys. They cannot refuse a committed write.
-    pub(crate) fn check_memory_for_keys(&self) -> Result<(), Limit> {
-        match self.backend.others_keys_bytes_max() {
-            Some(max) if self.account.bytes_of(Memory::Keys) as u64 >= max => Err(Limit::Keys),
-            _ => self.account.check_growth(),
-        }
-    }
-
-    /// Refuses a command that adds keys, if the keys fill the memory.
-    pub(crate) fn check_growth(&self, command: &Bytes, has_id: bool) -> Result<(), Status> {
-        match self.check_memory_for_keys().err().filter(|_| takes_space(command)) {
-            // An earlier attempt with this id may have taken effect, so the error is not final.
-            Some(limit) if has_id => {
-                Err(refuse_with(&self.account, limit, EtcdError::TooManyRequests.into()))
-            }
-            Some(limit) => Err(refuse(&self.account, limit)),
-            None => Ok(()),
-        }
     }
 
     /// Converts an error of the backend. If a queue was full, the result names `limit`.

@@ -29,7 +29,9 @@ pub use disk_space::DiskSpace;
 #[cfg(any(test, feature = "testing"))]
 pub use disk_volatile::VolatileDisk;
 pub use log_store::{Appended, HOST_GROUP, LogError, LogStore};
-pub use machine::{Job, LateReplies, Replies, SnapshotSink, SnapshotSource, StateMachine};
+pub use machine::{
+    Job, LateReplies, PartLimits, Replies, SnapshotSink, SnapshotSource, StateMachine,
+};
 pub use memory_log::MemoryLog;
 pub use pieces::{HeaderCheck, PieceSink, PieceSource};
 #[doc(hidden)]

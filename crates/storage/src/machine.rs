@@ -21,6 +21,20 @@ pub struct LateReplies {
     pub replies: Replies,
 }
 
+/// Where [`StateMachine::apply_part`] stops.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct PartLimits {
+    /// The part ends after its entries have added this many pending bytes.
+    pub bytes: usize,
+    /// The part ends before an entry that adds this much more than its own size.
+    pub entry_bytes: Option<usize>,
+}
+
+impl PartLimits {
+    pub const NONE: Self = Self { bytes: usize::MAX, entry_bytes: None };
+}
+
 /// Applies chosen entries in order. The result must be the same on every replica, so it must not
 /// depend on a clock, on randomness or on the iteration order of a hash map.
 ///
@@ -39,6 +53,20 @@ pub trait StateMachine: Send + fmt::Debug {
         waits: &dyn Fn(ProposalId) -> bool,
         replies: &mut Replies,
     );
+
+    /// Like [`apply`](Self::apply), but can stop at a limit. Returns the number of applied entries.
+    /// The limits never change the effect of an entry.
+    #[doc(hidden)]
+    fn apply_part(
+        &mut self,
+        entries: &[Entry],
+        _limits: PartLimits,
+        waits: &dyn Fn(ProposalId) -> bool,
+        replies: &mut Replies,
+    ) -> usize {
+        self.apply(entries, waits, replies);
+        entries.len()
+    }
 
     /// A rough estimate of the time that [`apply`](Self::apply) needs for an entry. The host limits
     /// the threads for long work, so that other groups stay quick. Earlier entries may not be

@@ -1,7 +1,10 @@
 //! Starts a consensus engine. Only this module depends on the crates of the engines.
 
+use bytes::Bytes;
 use conclave_config::engine::Engine;
-use conclave_consensus::{Boot, Consensus, Settings};
+use conclave_consensus::{
+    Ballot, Boot, Consensus, Entry, Kind, LogOp, LogState, ProposalId, Settings, SnapshotMeta,
+};
 use conclave_paxos::Paxos;
 use conclave_raft::Raft;
 use thiserror::Error;
@@ -27,6 +30,41 @@ pub fn boot_engine(
         Engine::Raft => Box::new(Raft::new(boot, settings)?),
         Engine::Paxos => Box::new(Paxos::new(boot, settings)?),
     })
+}
+
+/// The operations that let the log of a stopped replica continue a snapshot. They keep all votes,
+/// and all later entries that can still be chosen. `ballot` belongs to the log's entry at the slot
+/// of the snapshot.
+pub(crate) fn continue_snapshot(
+    engine: Engine,
+    log: &LogState,
+    ballot: Option<Ballot>,
+    mut snapshot: SnapshotMeta,
+) -> Vec<LogOp> {
+    let mut ops = Vec::new();
+    match engine {
+        Engine::Raft => {
+            ops.extend(Raft::record_in_term(&log.meta, snapshot.ballot.round).map(LogOp::Meta))
+        }
+        // Replicas can accept the same entry in different ballots, but a reset keeps later entries
+        // only if the ballots match. See `snapshot.rs` in `conclave-paxos`.
+        Engine::Paxos => {
+            snapshot.ballot = ballot.unwrap_or_default();
+            if ballot.is_none() && log.last > snapshot.slot {
+                let (slot, ballot) = (snapshot.slot, snapshot.ballot);
+                let filler = Entry {
+                    slot,
+                    ballot,
+                    kind: Kind::Noop,
+                    id: ProposalId::NONE,
+                    payload: Bytes::new(),
+                };
+                ops.push(LogOp::Accept { ballot, entries: filler.into() });
+            }
+        }
+    }
+    ops.push(LogOp::Reset(Box::new(snapshot)));
+    ops
 }
 
 #[cfg(test)]

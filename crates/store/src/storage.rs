@@ -1,6 +1,9 @@
 //! Opens the durable data of a node: the log, which all consensus groups of the node share, and the
 //! state of each group.
 
+mod damage;
+mod fetch;
+
 use std::{
     path::{Path, PathBuf},
     sync::{
@@ -29,6 +32,8 @@ use conclave_storage::{
 };
 
 use crate::boot::{EngineError, boot_engine};
+
+pub use self::damage::{Damage, Mark};
 
 /// The group of the store `default`. The membership of this group determines the members of the
 /// cluster.
@@ -84,6 +89,9 @@ pub struct NodeStorage {
     directories: [PathBuf; 2],
     /// Number of times that the node has opened a group since its start.
     opened: AtomicU64,
+    #[doc(hidden)]
+    pub damage: Arc<Damage>,
+    arrivals: Arc<fetch::Arrivals>,
 }
 
 /// The log and the state of one group.
@@ -142,7 +150,17 @@ impl NodeStorage {
         let engine =
             LsmEngine::open_with_caches(path.join(STATE), &LsmOptions { cache_bytes }, caches)?;
         let (node, directories) = (NodeId(member_id), [data_dir.log_dir(), path.join(STATE)]);
-        Ok(Self { wal, epoch, engine, node, directories, opened: AtomicU64::new(0) })
+        let (damage, arrivals) = (Damage::new(path.join(STATE)), Arc::default());
+        Ok(Self {
+            wal,
+            epoch,
+            engine,
+            node,
+            directories,
+            opened: AtomicU64::new(0),
+            damage,
+            arrivals,
+        })
     }
 
     /// Compresses the states as soon as the versions without compression refuse the data directory.
@@ -154,6 +172,9 @@ impl NodeStorage {
     pub fn group(&self, id: GroupId) -> Result<GroupStorage, OpenError> {
         let generation = self.wal.state(id).reset.map_or(0, |reset| reset.generation);
         let state = self.engine.store(id, generation)?;
+        if id < conclave_catalog::FIRST {
+            self.damage.observe(id, &*state);
+        }
         let checkpoint = state.checkpoint().map(|checkpoint| checkpoint.meta);
         // The seed is different on each node, after each start, and each time that a group is
         // opened.

@@ -276,7 +276,9 @@ impl AsyncWrite for Stream {
         }
         let count = packet.len();
         if count > 0 {
-            record(count as u64);
+            // The size is not part of the trace. It depends on facts of the real machine, such as
+            // the names of temporary directories.
+            record(u64::MAX);
             pipe.send(packet);
         }
         Poll::Ready(Ok(count))

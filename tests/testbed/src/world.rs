@@ -94,7 +94,7 @@ pub(crate) fn record(event: u64) {
     assert_ne!(events, SPINS_MAX, "a task spins, so the time stands still");
 }
 
-/// A digest of the run so far: the time and the process of each poll, and the size of each packet.
+/// A digest of the run so far: the time and the process of each poll, and the time of each packet.
 pub fn trace() -> u64 {
     change(|state| state.trace)
 }

@@ -10,7 +10,8 @@ use conclave_tests::trial::{engine, program};
 
 /// The unread lists and the unread events would each need more than this.
 const MEMORY_BYTES: u64 = 512 << 20;
-const SIZE: Size = Size { keys: 10_000, megabytes: 12, puts: 60, duration: Duration::from_secs(2) };
+const SIZE: Size =
+    Size { keys: 10_000, megabytes: 12, puts: 60, percent: 15, duration: Duration::from_secs(2) };
 
 #[tokio::test]
 async fn no_heavy_use_of_a_store_hurts_its_neighbour() -> Result<()> {

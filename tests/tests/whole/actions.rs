@@ -7,6 +7,7 @@ use conclave_client::{MultiTxn, Put, Txn};
 use testbed::elapsed;
 
 use crate::{
+    greed::GREEDY,
     model::{State, Store},
     operator::Operator,
     tenants::new_key,
@@ -21,7 +22,7 @@ impl Operator {
     /// Does one random thing to a cluster. An action that does not fit the stores does nothing.
     pub(crate) async fn act(&mut self, at: usize) -> Result<()> {
         let Some(store) = self.pick(at, |_| true) else { return self.create(at).await };
-        match self.choose(24) {
+        match self.choose(25) {
             0..=2 => self.create(at).await,
             3 | 4 => self.delete(store).await,
             5 => self.undelete_or_purge(at).await,
@@ -36,6 +37,9 @@ impl Operator {
             18 => self.copy(store).await,
             19 => self.replace_by_snapshot(store).await,
             20 | 21 => self.follow_or_promote(store).await,
+            23 if self.clusters[at].was_calm_at(elapsed()) && !self.done.contains_key(GREEDY) => {
+                self.admit_greedy_tenant(at).await
+            }
             22 => self.lose_and_restore(at).await,
             _ => self.check_status(at).await.map(drop),
         }

@@ -9,13 +9,9 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use conclave_api::etcdserverpb::{AuthUserListRequest, auth_client::AuthClient};
 use conclave_client::{Client, Config, Watch};
-use conclave_tests::access::ROOT;
 use serde_json::Value;
 use testbed::elapsed;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    time::sleep,
-};
+use tokio::time::sleep;
 
 use crate::{
     cluster::{SECOND, Said, items},
@@ -221,20 +217,13 @@ impl Operator {
         sleep(2 * SECOND).await;
         for cluster in &self.clusters {
             for (node, ports) in cluster.nodes.iter().zip(&cluster.ports) {
-                let (name, mut metrics) = (node.machine(), String::new());
+                let name = node.machine();
                 used.insert(format!("tasks of {name}"), node.tasks());
                 used.insert(format!("connections of {name}"), testbed::connections(name));
-                let mut stream = cluster.certificates.connect(ROOT, ports.client).await?;
-                stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-                stream.read_to_string(&mut metrics).await?;
-                let sum = |start: &str| -> usize {
-                    let lines = metrics.lines().filter(|line| line.starts_with(start));
-                    lines.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
-                };
                 // `default` and the catalog remain, and they have grown.
-                ensure!(metrics.contains("\nconclave_memory_used_bytes "), "no metric: {metrics}");
-                let rest = sum("conclave_memory_used_bytes ")
-                    .saturating_sub(sum("conclave_store_memory_bytes{"));
+                let starts = ["conclave_memory_used_bytes ", "conclave_store_memory_bytes{"];
+                let [all, of_stores] = cluster.metrics(ports, starts).await?;
+                let rest = all.saturating_sub(of_stores);
                 used.insert(format!("bytes of {name} that no store has"), rest);
             }
         }

@@ -17,9 +17,11 @@ use conclave_tests::{
 };
 use serde_json::Value;
 use testbed::{Process, until};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use xtask::server::Ports;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const MEMORY_BYTES: usize = 128 << 20;
 
 pub(crate) struct Cluster {
     pub(crate) name: char,
@@ -129,7 +131,7 @@ impl Cluster {
              --advertise-client-urls={client} --listen-peer-urls={peer} \
              --initial-advertise-peer-urls={peer} {tls} {} --engine={} --archive-url={} \
              --archive-interval={}s --snapshot-count=20 --snapshot-catchup-entries=10 \
-             --corrupt-check-time=30s --memory-limit=1GiB --bcrypt-cost=4 {flags}",
+             --corrupt-check-time=30s --memory-limit={MEMORY_BYTES} --bcrypt-cost=4 {flags}",
             self.data_dir(node).display(),
             tls.replace("--", "--peer-"),
             self.engine,
@@ -227,6 +229,23 @@ impl Cluster {
             root.ask(user, |to, user| async { AuthClient::new(to).user_add(user).await }).await?;
         }
         Ok(())
+    }
+
+    /// The sum of the metrics of a node whose lines begin with each of these texts.
+    pub(crate) async fn metrics<const N: usize>(
+        &self,
+        ports: &Ports,
+        starts: [&str; N],
+    ) -> Result<[usize; N]> {
+        let (mut stream, mut text) =
+            (self.certificates.connect(ROOT, ports.client).await?, String::new());
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+        stream.read_to_string(&mut text).await?;
+        ensure!(text.contains(starts[0]), "no metric: {text}");
+        Ok(starts.map(|start| {
+            let lines = text.lines().filter(|line| line.starts_with(start));
+            lines.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
+        }))
     }
 
     /// Whether the cluster has had no fault since a while before this time.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::Result;
+use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_tests::processes::OPERATOR;
 use testbed::{Process, cut, elapsed, set_clock_error};
 use tokio::time::sleep;
@@ -39,7 +40,7 @@ pub(crate) enum Fault {
 
 use Fault::*;
 
-const ALL: [Fault; 15] = [
+const ALL: [Fault; 16] = [
     Crash,
     LateCrash,
     LateCrash,
@@ -55,6 +56,7 @@ const ALL: [Fault; 15] = [
     BucketAway,
     BucketEmptied,
     LostObject,
+    DamagedFile,
 ];
 
 /// All files below a directory, sorted.
@@ -98,7 +100,9 @@ impl Operator {
             DamagedFile => {
                 node.kill();
                 node.wait().await;
-                let id = store.map_or(0, |store| self.stores[store].id);
+                let named = store.map(|store| self.stores[store].id);
+                let id =
+                    *random.pick(&Vec::from_iter(named.into_iter().chain([DEFAULT.0, CATALOG.0])));
                 let mut all = files(&cluster.data_dir(index).join(format!("state/group-{id}")));
                 all.retain(|file| file.metadata().is_ok_and(|file| file.len() > 0));
                 if !all.is_empty() {

@@ -15,6 +15,8 @@
 //! 5. "All is well" means that each store serves, has its replicas, and can be restored to within
 //!    the stated lag. After the faults and the printed remedies, all is well.
 //! 6. When all stores are purged, tasks, connections and memory accounts are back where they began.
+//! 7. Beside a greedy tenant, the other stores accept writes, and each node stays within its memory
+//!    limit.
 //!
 //! `cargo xtask sim --whole` runs any seeds.
 
@@ -22,6 +24,7 @@ mod actions;
 mod checks;
 mod cluster;
 mod faults;
+mod greed;
 mod model;
 mod operator;
 mod restores;

@@ -241,7 +241,16 @@ impl Operator {
         stores.iter().for_each(|index| self.stop_user(*index));
         tracing::info!("fault: all disks of {} are lost", self.clusters[at].name);
         self.clusters[at].replace().await?;
-        let said = self.insist(at, &format!("archive restore {url}")).await?;
+        let mut said = self.insist(at, &format!("archive restore {url}")).await?;
+        // Soon after a gap, the command cannot prove that transactions stay whole. It prints this
+        // remedy.
+        if said.text.contains("that both archives have, or restore the stores separately") {
+            for row in items(&said.json).iter().filter(|row| row["result"] == "failed") {
+                let name = row["name"].as_str().unwrap_or_default();
+                self.insist(at, &format!("archive restore {url} --store={name}")).await?;
+            }
+            said = self.insist(at, &format!("archive restore {url}")).await?;
+        }
         ensure!(said.is_ok(), "check 5: the cluster cannot be restored: {}", said.text);
         self.allow_copies();
         for index in self.stores_in(at, State::Deleted) {

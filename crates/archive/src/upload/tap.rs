@@ -11,8 +11,8 @@ use std::{
 use bytes::Bytes;
 use conclave_consensus::{Entry, GroupId, ProposalId, Slot, SnapshotMeta};
 use conclave_storage::{
-    Job, LateReplies, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine, StateStore,
-    StateView,
+    Job, LateReplies, PartLimits, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine,
+    StateStore, StateView,
 };
 
 use super::{
@@ -189,6 +189,20 @@ impl<M: Archived> StateMachine for Tap<M> {
     ) {
         self.machine.apply(entries, waits, replies);
         self.copy(entries);
+    }
+
+    fn apply_part(
+        &mut self,
+        entries: &[Entry],
+        limits: PartLimits,
+        waits: &dyn Fn(ProposalId) -> bool,
+        replies: &mut Replies,
+    ) -> usize {
+        let applied = self.machine.apply_part(entries, limits, waits, replies);
+        if applied > 0 {
+            self.copy(&entries[..applied]);
+        }
+        applied
     }
 
     fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>> {

@@ -284,7 +284,9 @@ impl Case<'_> {
         }
         if let Some(damage) = &facts.damage {
             let remedy = if [CATALOG.0, DEFAULT.0].contains(&facts.id) {
-                "Check the disk. Then start the member with an empty data directory and --rejoin."
+                "The member replaces this state by itself, if all members run and one has an \
+                 intact state. Check its disk. If no state is intact, restore the cluster: see \
+                 docs/operations/damage.md."
             } else if has_quorum(self.views) {
                 "The cluster rebuilds the replica by itself, unless the moves are stopped. Check \
                  the disk of this member."

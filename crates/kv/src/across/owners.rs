@@ -17,7 +17,7 @@ use conclave_consensus::{Entry, NodeId, ProposalId, Slot};
 use conclave_twopc::{
     Decision, Decisions, DecisionsConfig, Epoch, Listener, Lock, LockTable, LogRefusal, Patience,
     Refusal, Reply, ResourceManager, ResourceManagerConfig, ResourceRecord, TxnId, Vote,
-    locks::{Acquired, LockError},
+    locks::{Acquired, LockError, Span},
     resource::{Deferred, Effect, Input, ResourceError},
 };
 use prost::Message;
@@ -48,6 +48,11 @@ const EPOCHS_MAX: usize = 128;
 /// Maximum number of clients that wait for the answer to one command. If another client arrives,
 /// the store drops the oldest client, which must ask again.
 const CLIENTS_MAX: usize = 32;
+
+/// Estimated memory of an owner of locks, without its command and its locks.
+const OWNER_BYTES: usize = 1_500;
+/// Estimated memory of a lock or of a record, without its keys or its contents.
+pub(super) const ITEM_BYTES: usize = 300;
 
 /// The constant time that the store passes to the state machines of `conclave-twopc`. It never
 /// advances, because replicated state must not depend on a clock.
@@ -93,6 +98,8 @@ pub(super) struct Owner {
     /// If the command revokes a lease, this field holds the keys that the lease had when the
     /// command began to wait.
     pub(super) revoked_keys: Vec<Bytes>,
+    /// The estimated memory of this owner and its locks.
+    pub(super) size_bytes: usize,
 }
 
 impl Owner {
@@ -110,6 +117,7 @@ impl Owner {
             vote: None,
             clients: Vec::new(),
             revoked_keys: Vec::new(),
+            size_bytes: 0,
         }
     }
 
@@ -190,6 +198,11 @@ pub(crate) struct Across {
     /// A reusable buffer for the effects of `participant`.
     effects: Vec<Effect>,
     bytes: usize,
+    /// The sum of [`Owner::size_bytes`]. Unlike `bytes`, it never changes the effect of a command.
+    owners_bytes: usize,
+    /// The estimated memory of the decisions and of the finished transactions at the last
+    /// checkpoint.
+    pub(super) records_bytes: usize,
     /// Whether locks were released since the last [`Report`] to the store's observers.
     has_released: bool,
     /// Whether the last [`Report`] to the store's observers said that transactions are pending.
@@ -225,6 +238,8 @@ impl Across {
             arrivals: 0,
             effects: Vec::new(),
             bytes: 0,
+            owners_bytes: 0,
+            records_bytes: 0,
             has_released: false,
             was_pending: false,
             is_unreported: false,
@@ -244,6 +259,10 @@ impl Across {
     pub(crate) fn changing(&mut self) -> &mut Self {
         (self.is_unreported, self.is_unsaved) = (true, true);
         self
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.owners_bytes + self.records_bytes
     }
 
     /// Whether any locks exist. If there are none, no command has to wait.
@@ -303,13 +322,20 @@ impl Across {
         if bytes > BYTES_MAX {
             return Err(Refusal::Full);
         }
+        let locked = locks.iter().map(|lock| match &lock.span {
+            Span::Key(key) | Span::Range(key, None) => ITEM_BYTES + key.len(),
+            Span::Range(key, Some(end)) => ITEM_BYTES + key.len() + end.len(),
+        });
+        let revoked = owner.revoked_keys.iter().map(Bytes::len);
+        let size_bytes = OWNER_BYTES + owner.command.len() + locked.chain(revoked).sum::<usize>();
         let acquired =
             self.locks.acquire_owned(owner.txn, locks, patience).map_err(|why| match why {
                 LockError::Full => Refusal::Full,
                 LockError::Conflict | LockError::Again(_) => Refusal::Conflict,
             })?;
         (self.bytes, self.arrivals) = (bytes, self.arrivals + 1);
-        self.owners.insert(owner.txn, Owner { arrival: self.arrivals, ..owner });
+        self.owners_bytes += size_bytes;
+        self.owners.insert(owner.txn, Owner { arrival: self.arrivals, size_bytes, ..owner });
         Ok(acquired == Acquired::Granted)
     }
 
@@ -318,6 +344,7 @@ impl Across {
     pub(super) fn release(&mut self, txn: TxnId, granted: &mut Granted) {
         let Some(owner) = self.owners.remove(&txn) else { return };
         self.bytes -= owner.command.len();
+        self.owners_bytes -= owner.size_bytes;
         let mut txns = Vec::new();
         self.locks.release(txn, &mut txns);
         granted.extend(txns.into_iter().filter_map(|txn| self.arrival(txn)));

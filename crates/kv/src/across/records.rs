@@ -19,7 +19,7 @@ use prost::Message;
 
 use super::{
     Across,
-    owners::{Owner, Role},
+    owners::{ITEM_BYTES, Owner, Role},
     wire,
 };
 use crate::{
@@ -48,7 +48,7 @@ impl Across {
     }
 
     fn restore(records: Vec<Record>) -> Result<Self, KvError> {
-        let stored_records = records.len() as u32;
+        let (stored_records, records_bytes) = (records.len() as u32, size_bytes(&records));
         let (mut decisions, mut promises, mut owners) = (None, Vec::new(), Vec::new());
         for record in records {
             let decision = match record {
@@ -98,6 +98,7 @@ impl Across {
         }
         let mut across = Self::new(promises);
         (across.decisions, across.stored_records) = (decisions, stored_records);
+        across.records_bytes = records_bytes;
         // Add the commands (`owners`) in their stored order, because the lock table grants locks in
         // the order of the requests.
         for owner in owners {
@@ -137,7 +138,9 @@ impl Across {
         if !std::mem::take(&mut self.is_unsaved) {
             return Vec::new();
         }
-        let records = self.records().into_iter().map(|record| Some(encode(record)));
+        let records = self.records();
+        self.records_bytes = size_bytes(&records);
+        let records = records.into_iter().map(|record| Some(encode(record)));
         let pairs = (0..).map(key).zip(records);
         let mut pairs: Vec<(Bytes, Option<Bytes>)> = pairs.collect();
         let written = pairs.len() as u32;
@@ -191,6 +194,7 @@ impl Owner {
             vote: vote.map(wire::to_vote),
             clients: clients.into_iter().map(client).collect(),
             revoked_keys,
+            size_bytes: 0,
         })
     }
 }
@@ -230,6 +234,18 @@ fn promise_record(record: ResourceRecord) -> Option<Record> {
         | ResourceRecord::Finished { .. }
         | ResourceRecord::Alone { .. } => None,
     }
+}
+
+/// The estimated memory of what the records describe. The owners of locks have their own sizes.
+fn size_bytes(records: &[Record]) -> usize {
+    let sizes = records.iter().map(|record| match record {
+        Record::LockOwner(_) => 0,
+        Record::Finished(finished) => {
+            ITEM_BYTES + finished.sequences.len() * 2 * size_of::<TxnId>()
+        }
+        other => ITEM_BYTES + other.encoded_len(),
+    });
+    sizes.sum()
 }
 
 fn encode(record: Record) -> Bytes {

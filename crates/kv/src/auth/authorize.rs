@@ -7,7 +7,7 @@ use conclave_api::{
     etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
 };
 
-use super::{Auth, Caller, Change, Ranges, User, identified};
+use super::{Auth, Caller, Change, Union, Use, identified};
 use crate::{command::AnyOperation, interval::Interval, leases::Leases, state::State};
 
 /// Whether an error means that the caller lacks permission. The same request can succeed later, for
@@ -18,6 +18,18 @@ pub(crate) fn is_refusal(error: EtcdError) -> bool {
 }
 
 impl State {
+    /// Like [`authorize`](Self::authorize), for a transaction.
+    pub(crate) fn authorize_txn(
+        &self,
+        caller: Option<&Caller>,
+        txn: &TxnRequest,
+    ) -> Result<(), EtcdError> {
+        match self.auth.is_enabled() {
+            true => self.auth.keys(caller, &self.leases, |rights| rights.permit_txn(txn)),
+            false => Ok(()),
+        }
+    }
+
     /// Checks whether the caller of a command has permission, before the command has any effect.
     pub(crate) fn authorize(
         &self,
@@ -52,11 +64,11 @@ impl State {
             Operation::DeleteRange(delete) => {
                 auth.keys(caller, leases, |rights| rights.permit_delete(delete))
             }
-            Operation::Txn(txn) => auth.keys(caller, leases, |rights| rights.permit_txn(txn)),
+            Operation::Txn(txn) => self.authorize_txn(caller, txn),
             Operation::LeaseGrant(_) => identified(caller).map(drop),
             // Revoking a lease deletes its keys, so the caller must be allowed to write these keys.
             Operation::LeaseRevoke(revoke) => {
-                auth.lease_keys(caller, leases, revoke.id, |user| &user.writable)
+                auth.lease_keys(caller, leases, revoke.id, Use::Write)
             }
             Operation::Compaction(_) => auth.root(caller),
             // The members propose these commands themselves, so there is no caller to check.
@@ -78,7 +90,11 @@ impl Auth {
         allow: impl FnOnce(&Rights<'_>) -> bool,
     ) -> Result<(), EtcdError> {
         let user = self.user_of_keys(caller)?;
-        permitted(user.is_root() || allow(&Rights { user, leases }))
+        if user.is_root() {
+            return Ok(());
+        }
+        let [readable, writable] = [Use::Read, Use::Write].map(|usage| self.keys_of(user, usage));
+        permitted(allow(&Rights { readable, writable, leases }))
     }
 
     /// Returns an error unless the caller has permission for all keys of a lease.
@@ -91,14 +107,14 @@ impl Auth {
         caller: Option<&Caller>,
         leases: &Leases,
         lease: i64,
-        granted: fn(&User) -> &Ranges,
+        usage: Use,
     ) -> Result<(), EtcdError> {
         identified(caller)?;
         if leases.weight(lease).0 == 0 || self.root(caller).is_ok() {
             return Ok(());
         }
         let user = self.user_of_keys(caller)?;
-        permitted(leases.are_keys_in(lease, granted(user)))
+        permitted(leases.are_keys_in(lease, &self.keys_of(user, usage)))
     }
 }
 
@@ -108,19 +124,20 @@ pub(super) fn permitted(is_permitted: bool) -> Result<(), EtcdError> {
 
 /// The permissions of a user without the role `root`.
 struct Rights<'a> {
-    user: &'a User,
+    readable: Union<'a>,
+    writable: Union<'a>,
     leases: &'a Leases,
 }
 
 impl Rights<'_> {
     fn permit_put(&self, PutRequest { key, lease, prev_kv, .. }: &PutRequest) -> bool {
         let key = Interval::new(key, &Default::default());
-        self.user.writable.contain(&key)
-            && (!prev_kv || self.user.readable.contain(&key))
+        self.writable.contain(&key)
+            && (!prev_kv || self.readable.contain(&key))
             // As in etcd, a user can attach a key to a lease only if the user may revoke the lease.
             // Revoking deletes the lease's keys, so the user needs write permission for all these
             // keys.
-            && self.leases.are_keys_in(*lease, &self.user.writable)
+            && self.leases.are_keys_in(*lease, &self.writable)
     }
 
     fn permit_delete(
@@ -128,15 +145,14 @@ impl Rights<'_> {
         DeleteRangeRequest { key, range_end, prev_kv }: &DeleteRangeRequest,
     ) -> bool {
         let keys = Interval::new(key, range_end);
-        self.user.writable.contain(&keys) && (!prev_kv || self.user.readable.contain(&keys))
+        self.writable.contain(&keys) && (!prev_kv || self.readable.contain(&keys))
     }
 
     /// Checks the permissions for both branches, although only one of them runs. If only the
     /// running branch were checked, a permission error would reveal the result of the comparison.
     fn permit_txn(&self, TxnRequest { compare, success, failure }: &TxnRequest) -> bool {
-        let is_readable = |key: &Bytes, range_end: &Bytes| {
-            self.user.readable.contain(&Interval::new(key, range_end))
-        };
+        let is_readable =
+            |key: &Bytes, range_end: &Bytes| self.readable.contain(&Interval::new(key, range_end));
         let permit = |op: &RequestOp| match &op.request {
             Some(Request::RequestRange(range)) => is_readable(&range.key, &range.range_end),
             Some(Request::RequestPut(put)) => self.permit_put(put),

@@ -12,8 +12,8 @@ use conclave_api::{
 };
 
 use super::{
-    AddUser, Auth, Change, ChangePassword, IssueToken, NAME_BYTES_MAX, Password, Permissions, ROOT,
-    User, records::RecordKey,
+    AddUser, Auth, Change, ChangePassword, IssueToken, NAME_BYTES_MAX, Password, ROOT, Role, User,
+    name_bytes, records::RecordKey, role::PERMISSION_BYTES,
 };
 use crate::interval::Interval;
 
@@ -28,21 +28,20 @@ pub fn changes_new_store(change: &Change) -> Result<bool, EtcdError> {
 }
 
 impl Auth {
-    /// Estimates how many permissions a change must combine again.
+    /// Estimates how many permissions a change must examine.
     pub(crate) fn steps_of(&self, change: &Change) -> usize {
-        let of_role = |role: &str| self.roles.get(role).map_or(0, Permissions::len);
-        let of_user = |user: &User| user.roles.iter().map(|role| 1 + of_role(role)).sum::<usize>();
         match change {
-            Change::GrantRole(AuthUserGrantRoleRequest { user, role })
-            | Change::RevokeRole(AuthUserRevokeRoleRequest { name: user, role }) => {
-                of_role(role) + self.users.get(user.as_str()).map_or(0, of_user)
+            // The search for the role's users takes about a sixteenth of a step for each user.
+            Change::DeleteRole(AuthRoleDeleteRequest { role }) => {
+                let bytes = self.roles.get(role.as_str()).map_or(0, Role::size_bytes);
+                self.users.len() / 16 + bytes / PERMISSION_BYTES
             }
-            Change::DeleteRole(AuthRoleDeleteRequest { role })
-            | Change::GrantPermission(AuthRoleGrantPermissionRequest { name: role, .. })
-            | Change::RevokePermission(AuthRoleRevokePermissionRequest { role, .. }) => {
-                let users = self.users.values().filter(|user| user.roles.contains(role.as_str()));
-                // The search for the users takes about a sixteenth of a step for each user.
-                self.users.len() / 16 + users.map(of_user).sum::<usize>()
+            Change::GrantPermission(AuthRoleGrantPermissionRequest {
+                name: role,
+                perm: Some(Permission { key, range_end, .. }),
+            })
+            | Change::RevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end }) => {
+                self.roles.get(role.as_str()).map_or(0, |role| role.steps_without(key, range_end))
             }
             _ => 0,
         }
@@ -112,9 +111,11 @@ impl Auth {
         if self.users.contains_key(name.as_str()) {
             return Err(EtcdError::UserAlreadyExist);
         }
-        let password = if no_password { Password::None } else { Password::Hashed(password_hash) };
+        let password = Password::new(&password_hash, no_password);
         self.record_change(RecordKey::User(name.as_str().into()));
-        self.users.insert(name.into(), User::new(password, self.revision));
+        let user = User::new(password, self.revision);
+        self.size_bytes += name_bytes(&name) + user.size_bytes();
+        self.users.insert(name.into(), user);
         Ok(())
     }
 
@@ -122,7 +123,8 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(EtcdError::InvalidAuthMgmt);
         }
-        self.users.remove(name).ok_or(EtcdError::UserNotFound)?;
+        let user = self.users.remove(name).ok_or(EtcdError::UserNotFound)?;
+        self.size_bytes -= name_bytes(name) + user.size_bytes();
         self.record_change(RecordKey::User(name.into()));
         Ok(())
     }
@@ -133,7 +135,9 @@ impl Auth {
     ) -> Result<(), EtcdError> {
         let user = self.users.get_mut(name.as_str()).ok_or(EtcdError::UserNotFound)?;
         if user.password != Password::None {
-            user.password = Password::Hashed(password_hash);
+            self.size_bytes -= user.password.size_bytes();
+            user.password = Password::new(&password_hash, false);
+            self.size_bytes += user.password.size_bytes();
         }
         user.password_revision = self.revision + 1;
         self.record_change(RecordKey::User(name.into()));
@@ -148,7 +152,7 @@ impl Auth {
             return Err(EtcdError::RoleNotFound);
         }
         if user.roles.insert(role.into()) {
-            user.combine(&self.roles);
+            self.size_bytes += name_bytes(role);
             self.record_change(RecordKey::User(name.into()));
         }
         Ok(())
@@ -162,7 +166,7 @@ impl Auth {
         if !user.roles.remove(role) {
             return Err(EtcdError::RoleNotGranted);
         }
-        user.combine(&self.roles);
+        self.size_bytes -= name_bytes(role);
         self.record_change(RecordKey::User(name.into()));
         Ok(())
     }
@@ -172,7 +176,8 @@ impl Auth {
         if self.roles.contains_key(name) {
             return Err(EtcdError::RoleAlreadyExist);
         }
-        self.roles.insert(name.into(), Permissions::new());
+        self.size_bytes +=
+            name_bytes(name) + self.roles.entry(name.into()).or_default().size_bytes();
         self.record_change(RecordKey::Role(name.into()));
         Ok(())
     }
@@ -181,10 +186,11 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(EtcdError::InvalidAuthMgmt);
         }
-        self.roles.remove(name).ok_or(EtcdError::RoleNotFound)?;
+        let role = self.roles.remove(name).ok_or(EtcdError::RoleNotFound)?;
+        self.size_bytes -= name_bytes(name) + role.size_bytes();
         for (user_name, user) in &mut self.users {
             if user.roles.remove(name) {
-                user.combine(&self.roles);
+                self.size_bytes -= name_bytes(name);
                 self.changed.insert(RecordKey::User(user_name.clone()));
             }
         }
@@ -203,10 +209,10 @@ impl Auth {
         if key.is_empty() || Interval::new(&key, &range_end).bounds().is_none() {
             return Err(EtcdError::InvalidAuthMgmt);
         }
-        let role = self.roles.get_mut(name).ok_or(EtcdError::RoleNotFound)?;
-        role.insert((key, range_end), allowed);
-        self.permissions_changed(name);
-        Ok(())
+        self.change_role(name, |role| {
+            role.grant(&key, &range_end, allowed);
+            true
+        })
     }
 
     fn revoke_permission(
@@ -215,17 +221,23 @@ impl Auth {
         key: Bytes,
         range_end: Bytes,
     ) -> Result<(), EtcdError> {
-        let role = self.roles.get_mut(name).ok_or(EtcdError::RoleNotFound)?;
-        role.remove(&(key, range_end)).ok_or(EtcdError::PermissionNotGranted)?;
-        self.permissions_changed(name);
-        Ok(())
+        self.change_role(name, |role| role.revoke(&key, &range_end))
     }
 
-    fn permissions_changed(&mut self, role: &str) {
-        for user in self.users.values_mut().filter(|user| user.roles.contains(role)) {
-            user.combine(&self.roles);
+    /// `change` returns false if the role lacks the permission that it needs.
+    fn change_role(
+        &mut self,
+        name: &str,
+        change: impl FnOnce(&mut Role) -> bool,
+    ) -> Result<(), EtcdError> {
+        let role = self.roles.get_mut(name).ok_or(EtcdError::RoleNotFound)?;
+        let others_bytes = self.size_bytes - role.size_bytes();
+        if !change(role) {
+            return Err(EtcdError::PermissionNotGranted);
         }
-        self.record_change(RecordKey::Role(role.into()));
+        self.size_bytes = others_bytes + role.size_bytes();
+        self.record_change(RecordKey::Role(name.into()));
+        Ok(())
     }
 
     /// Adds a user's new token to a queue, which the store later passes to its token observers.

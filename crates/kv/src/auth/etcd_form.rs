@@ -3,14 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use conclave_api::authpb::{
-    Permission, Role, User as StoredUser, UserAddOptions, permission::Type,
-};
+use conclave_api::authpb::{Role, User as StoredUser, UserAddOptions};
 
-use super::{
-    Auth, FIRST_REVISION, NAME_BYTES_MAX, Password, Permissions, ROOT, User,
-    records::{RecordKey, messages},
-};
+use super::{Auth, FIRST_REVISION, NAME_BYTES_MAX, Password, ROOT, User, records::RecordKey};
 
 /// All data about users, in etcd's storage format.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -36,9 +31,9 @@ impl Auth {
                 options: Some(UserAddOptions { no_password }),
             }
         });
-        let roles = self.roles.iter().map(|(name, permissions)| Role {
+        let roles = self.roles.iter().map(|(name, role)| Role {
             name: Bytes::copy_from_slice(name.as_bytes()),
-            key_permission: messages(permissions),
+            key_permission: role.messages(),
         });
         EtcdAuth {
             enabled: self.enabled,
@@ -60,20 +55,17 @@ impl Auth {
         for Role { name, key_permission } in etcd.roles {
             let name = name_of(&name)?;
             auth.changed.insert(RecordKey::Role(name.clone()));
-            auth.roles.insert(name, permissions(key_permission)?);
+            let role = super::Role::of(key_permission).ok_or("a permission has an unknown type")?;
+            auth.roles.insert(name, role);
         }
         for StoredUser { name, password, roles, options } in etcd.users {
             let name = name_of(&name)?;
             auth.changed.insert(RecordKey::User(name.clone()));
-            let password = match options {
-                Some(UserAddOptions { no_password: true }) => Password::None,
-                _ => Password::Hashed(password),
-            };
+            let password = Password::new(&password, options.is_some_and(|it| it.no_password));
             let roles: BTreeSet<Box<str>> = roles.into_iter().map(Into::into).collect();
-            let mut user = User { roles, ..User::new(password, FIRST_REVISION) };
-            user.combine(&auth.roles);
-            auth.users.insert(name, user);
+            auth.users.insert(name, User { roles, ..User::new(password, FIRST_REVISION) });
         }
+        auth.measure();
         if auth.enabled && !auth.users.get(ROOT).is_some_and(User::is_root) {
             return Err("authentication is enabled, but there is no user root");
         }
@@ -107,12 +99,4 @@ fn name_of(name: &[u8]) -> Result<Box<str>, &'static str> {
         Ok(name) if (1..=NAME_BYTES_MAX).contains(&name.len()) => Ok(name.into()),
         _ => Err("the name of a user or role is not text, or too long"),
     }
-}
-
-fn permissions(stored: Vec<Permission>) -> Result<Permissions, &'static str> {
-    let permission = |Permission { perm_type, key, range_end }: Permission| {
-        let allowed = Type::try_from(perm_type).map_err(|_| "a permission has an unknown type")?;
-        Ok(((key, range_end), allowed))
-    };
-    stored.into_iter().map(permission).collect()
 }

@@ -46,6 +46,7 @@ mod etcd_form;
 mod ranges;
 mod reader;
 mod records;
+mod role;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,16 +54,17 @@ use bytes::Bytes;
 pub use conclave_api::conclave::kv::v1::{
     AddUser, Caller, ChangePassword, IssueToken, change_auth::Change,
 };
-use conclave_api::{authpb::permission::Type, errors::EtcdError};
+use conclave_api::errors::EtcdError;
 
 pub(crate) use self::authorize::is_refusal;
 pub use self::changes::changes_new_store;
 pub(crate) use self::etcd_form::EtcdAuth;
-pub(crate) use self::ranges::Ranges;
+pub(crate) use self::ranges::{End, Union};
 pub(crate) use self::reader::AuthFront;
 pub use self::reader::{Access, AuthStatus, Permit, StoredPassword, TokenObserver};
 use self::records::RecordKey;
-use crate::{interval::Interval, validate::KEY_BYTES_MAX};
+use self::role::{Role, Use};
+use crate::validate::KEY_BYTES_MAX;
 
 /// The name of both a user and a role. The user always exists while authentication is enabled. The
 /// role allows everything.
@@ -75,6 +77,17 @@ pub const NAME_BYTES_MAX: usize = KEY_BYTES_MAX;
 /// The auth revision of a new store, as in etcd.
 const FIRST_REVISION: u64 = 1;
 
+/// Estimated memory of a user, without its name, its password and its roles.
+const USER_BYTES: usize = 400;
+/// Names, passwords and the keys of permissions count this many times. A checkpoint and a list need
+/// copies of them.
+const TEXT_FACTOR: usize = 3;
+
+/// The estimated memory of a name in a map or in a set.
+fn name_bytes(name: &str) -> usize {
+    48 + name.len() * TEXT_FACTOR
+}
+
 /// All users and roles.
 #[derive(Clone, Debug)]
 pub(crate) struct Auth {
@@ -83,15 +96,14 @@ pub(crate) struct Auth {
     /// Tokens are valid only if they were issued at this auth revision or later.
     tokens_from: u64,
     users: BTreeMap<Box<str>, User>,
-    roles: BTreeMap<Box<str>, Permissions>,
+    roles: BTreeMap<Box<str>, Role>,
+    /// The estimated memory of all users and roles.
+    size_bytes: usize,
     /// The records to write with the next checkpoint.
     changed: BTreeSet<RecordKey>,
     /// Issued tokens that the token observers have not received yet.
     issued: Vec<IssueToken>,
 }
-
-/// The permissions of a role: maps each `(key, range_end)` to the granted type of access.
-type Permissions = BTreeMap<(Bytes, Bytes), Type>;
 
 #[derive(Clone, Debug)]
 struct User {
@@ -99,9 +111,6 @@ struct User {
     /// The auth revision at which the user was added or last got a new password.
     password_revision: u64,
     roles: BTreeSet<Box<str>>,
-    /// `readable` and `writable` combine the permissions of all roles of the user.
-    readable: Ranges,
-    writable: Ranges,
 }
 
 /// How a user can authenticate.
@@ -110,6 +119,20 @@ enum Password {
     Hashed(Bytes),
     /// The user can authenticate only with a certificate.
     None,
+}
+
+impl Password {
+    /// Copies the hash. A slice of a log entry would keep the whole buffer of the entry.
+    fn new(hash: &[u8], no_password: bool) -> Self {
+        if no_password { Self::None } else { Self::Hashed(Bytes::copy_from_slice(hash)) }
+    }
+
+    fn size_bytes(&self) -> usize {
+        match self {
+            Self::Hashed(hash) => hash.len() * TEXT_FACTOR,
+            Self::None => 0,
+        }
+    }
 }
 
 impl std::fmt::Debug for Password {
@@ -129,6 +152,7 @@ impl Default for Auth {
             tokens_from: 0,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
+            size_bytes: 0,
             changed: BTreeSet::new(),
             issued: Vec::new(),
         }
@@ -137,35 +161,39 @@ impl Default for Auth {
 
 impl User {
     fn new(password: Password, password_revision: u64) -> Self {
-        Self {
-            password,
-            password_revision,
-            roles: BTreeSet::new(),
-            readable: Ranges::default(),
-            writable: Ranges::default(),
-        }
+        Self { password, password_revision, roles: BTreeSet::new() }
     }
 
     fn is_root(&self) -> bool {
         self.roles.contains(ROOT)
     }
 
-    /// Combines the permissions of the user's roles.
-    fn combine(&mut self, roles: &BTreeMap<Box<str>, Permissions>) {
-        let granted = || self.roles.iter().filter_map(|role| roles.get(role)).flatten();
-        let ranges = |unless: Type| {
-            granted()
-                .filter(|(_, allowed)| **allowed != unless)
-                .map(|((key, range_end), _)| Interval::new(key, range_end))
-                .collect()
-        };
-        (self.readable, self.writable) = (ranges(Type::Write), ranges(Type::Read));
+    fn size_bytes(&self) -> usize {
+        let roles: usize = self.roles.iter().map(|role| name_bytes(role)).sum();
+        USER_BYTES + self.password.size_bytes() + roles
     }
 }
 
 impl Auth {
     pub(crate) fn is_enabled(&self) -> bool {
         self.enabled
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.size_bytes
+    }
+
+    /// Computes the size after a load or an import.
+    fn measure(&mut self) {
+        let users = self.users.iter().map(|(name, user)| name_bytes(name) + user.size_bytes());
+        let roles = self.roles.iter().map(|(name, role)| name_bytes(name) + role.size_bytes());
+        self.size_bytes = users.chain(roles).sum();
+    }
+
+    /// The keys that the roles of a user permit.
+    fn keys_of(&self, user: &User, usage: Use) -> Union<'_> {
+        let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
+        Union::of(roles.map(|role| role.ranges(usage)).collect())
     }
 
     /// Returns the tokens that were issued since the last call.

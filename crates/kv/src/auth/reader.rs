@@ -15,9 +15,7 @@ use conclave_api::{
 };
 use parking_lot::RwLock;
 
-use super::{
-    Auth, Caller, IssueToken, Password, ROOT, authorize::permitted, identified, records::messages,
-};
+use super::{Auth, Caller, IssueToken, Password, ROOT, Use, authorize::permitted, identified};
 use crate::{interval::Interval, reader::Reader};
 
 /// Number of keys after which a permission check releases the lock of the state, so that writes can
@@ -135,6 +133,13 @@ impl Reader {
         AuthStatus { enabled, revision }
     }
 
+    /// The estimated memory of all users and roles.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn auth_bytes(&self) -> usize {
+        self.shared.state.peek().auth.size_bytes()
+    }
+
     /// Registers an observer for issued tokens. The store notifies the observer until the observer
     /// is dropped.
     pub fn observe_tokens(&self, observer: &Arc<dyn TokenObserver>) {
@@ -182,9 +187,9 @@ impl Reader {
             Access::Read { key, range_end } => {
                 let user = auth.user_of_keys(caller)?;
                 let keys = Interval::new(key, range_end);
-                permitted(user.is_root() || user.readable.contain(&keys))?;
+                permitted(user.is_root() || auth.keys_of(user, Use::Read).contain(&keys))?;
             }
-            Access::RenewLease(id) => auth.lease_keys(caller, leases, id, |user| &user.writable)?,
+            Access::RenewLease(id) => auth.lease_keys(caller, leases, id, Use::Write)?,
             Access::ReadKeys(keys) => {
                 drop(state);
                 self.authorize_keys(caller, keys)?;
@@ -205,7 +210,7 @@ impl Reader {
         }
         let state = self.shared.state.read();
         let (auth, leases) = (&state.auth, &state.leases);
-        !auth.enabled || auth.lease_keys(caller, leases, id, |user| &user.readable).is_ok()
+        !auth.enabled || auth.lease_keys(caller, leases, id, Use::Read).is_ok()
     }
 
     /// Checks whether the caller is allowed to read each of these keys. Releases the lock of the
@@ -216,8 +221,8 @@ impl Reader {
             if auth.root(caller).is_ok() {
                 return Ok(());
             }
-            let user = auth.user_of_keys(caller)?;
-            let is_readable = |key| user.readable.contain(&Interval::new(key, &Bytes::new()));
+            let readable = auth.keys_of(auth.user_of_keys(caller)?, Use::Read);
+            let is_readable = |key| readable.contain(&Interval::new(key, &Bytes::new()));
             permitted(page.iter().all(is_readable))?;
         }
         identified(caller).map(drop)
@@ -235,7 +240,7 @@ impl Reader {
             }
             let page = leases.infos_from(id, LEASES_PAGE);
             for lease in &page {
-                auth.lease_keys(caller, leases, lease.granted.id, |user| &user.readable)?;
+                auth.lease_keys(caller, leases, lease.granted.id, Use::Read)?;
             }
             let last = page.last().filter(|_| page.len() == LEASES_PAGE);
             from = last.and_then(|last| last.granted.id.checked_add(1));
@@ -318,7 +323,7 @@ impl Reader {
                 let (perm_type, range_end) = (Type::Readwrite.into(), Bytes::from_static(&[0]));
                 return Ok(vec![Permission { perm_type, range_end, key: Bytes::new() }]);
             }
-            Ok(messages(permissions))
+            Ok(permissions.messages())
         })
     }
 

@@ -3,15 +3,12 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use conclave_api::{
-    authpb::{Permission, permission::Type},
-    conclave::kv::v1::{AuthRecord, RoleRecord, UserRecord},
-};
+use conclave_api::conclave::kv::v1::{AuthRecord, RoleRecord, UserRecord};
 use conclave_storage::{StateError, StateView};
 use crc32fast::Hasher;
 use prost::Message;
 
-use super::{Auth, FIRST_REVISION, Password, Permissions, ROOT, User};
+use super::{Auth, FIRST_REVISION, Password, ROOT, Role, User};
 use crate::layout::{AUTH, damaged};
 
 /// Estimated memory of a changed record, including the key-value pair that a checkpoint writes for
@@ -65,9 +62,7 @@ impl Auth {
                 break;
             }
             match RecordKey::decode(&key)? {
-                RecordKey::Role(name) => {
-                    drop(auth.roles.insert(name, permissions(decode(record)?)?))
-                }
+                RecordKey::Role(name) => drop(auth.roles.insert(name, role(decode(record)?)?)),
                 RecordKey::Settings => {
                     let AuthRecord { enabled, revision, tokens_from } = decode(record)?;
                     auth = Self { enabled, revision, tokens_from, ..auth };
@@ -82,7 +77,7 @@ impl Auth {
         if auth.enabled && !auth.users.get(ROOT).is_some_and(User::is_root) {
             return Err(damaged("authentication is enabled without the user root"));
         }
-        auth.users.values_mut().for_each(|user| user.combine(&auth.roles));
+        auth.measure();
         Ok(auth)
     }
 
@@ -91,11 +86,15 @@ impl Auth {
         self.changed.len() * CHANGE_COST_BYTES
     }
 
-    /// Returns the key-value pairs that a checkpoint must replace or remove in the state engine.
-    /// The pairs are in ascending order. The next call returns only later changes.
-    pub(crate) fn freeze(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
-        let changed = std::mem::take(&mut self.changed);
-        changed.into_iter().map(|key| (key.encode(), self.record(&key))).collect()
+    /// The key-value pairs that a checkpoint must replace or remove in the state engine, in
+    /// ascending order.
+    pub(crate) fn changed_pairs(&self) -> Vec<(Bytes, Option<Bytes>)> {
+        self.changed.iter().map(|key| (key.encode(), self.record(key))).collect()
+    }
+
+    /// Records that a checkpoint has taken the [changed pairs](Self::changed_pairs).
+    pub(crate) fn freeze(&mut self) {
+        self.changed.clear();
     }
 
     /// Adds all users and roles to a checksum.
@@ -112,7 +111,7 @@ impl Auth {
     fn record(&self, key: &RecordKey) -> Option<Bytes> {
         let record = match key {
             RecordKey::Role(name) => {
-                RoleRecord { permissions: messages(self.roles.get(name)?) }.encode_to_vec()
+                RoleRecord { permissions: self.roles.get(name)?.messages() }.encode_to_vec()
             }
             RecordKey::Settings => {
                 let Self { enabled, revision, tokens_from, .. } = *self;
@@ -133,32 +132,17 @@ impl Auth {
     }
 }
 
-/// Converts the permissions of a role to messages of the API. The messages are ordered by key and
-/// range end.
-pub(super) fn messages(permissions: &Permissions) -> Vec<Permission> {
-    let message = |((key, range_end), allowed): (&(Bytes, Bytes), &Type)| Permission {
-        perm_type: (*allowed).into(),
-        key: key.clone(),
-        range_end: range_end.clone(),
-    };
-    permissions.iter().map(message).collect()
-}
-
 fn decode<M: Message + Default>(record: Bytes) -> Result<M, StateError> {
     M::decode(record).map_err(|_| damaged("a record about users"))
 }
 
-fn permissions(RoleRecord { permissions }: RoleRecord) -> Result<Permissions, StateError> {
-    let permission = |Permission { perm_type, key, range_end }| {
-        let allowed = Type::try_from(perm_type);
-        Ok(((key, range_end), allowed.map_err(|_| damaged("a permission of an unknown kind"))?))
-    };
-    permissions.into_iter().map(permission).collect()
+fn role(RoleRecord { permissions }: RoleRecord) -> Result<Role, StateError> {
+    Role::of(permissions).ok_or_else(|| damaged("a permission of an unknown kind"))
 }
 
 fn user(record: UserRecord) -> User {
     let UserRecord { password_hash, no_password, roles, password_revision } = record;
-    let password = if no_password { Password::None } else { Password::Hashed(password_hash) };
+    let password = Password::new(&password_hash, no_password);
     let roles = roles.into_iter().map(Into::into).collect();
     User { roles, ..User::new(password, password_revision) }
 }

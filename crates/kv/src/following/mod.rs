@@ -146,6 +146,10 @@ impl Follower {
         std::iter::once(record).chain(pieces).collect()
     }
 
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.pieces.iter().map(Bytes::len).sum()
+    }
+
     /// `None` if the store does not follow.
     pub(crate) fn following(&self) -> Option<&Following> {
         self.record.source.is_some().then_some(&self.record)
@@ -190,7 +194,7 @@ impl Follower {
         }
         // The copy lets the node free the buffer in which the log entry has arrived.
         self.pieces.push(Bytes::copy_from_slice(&data));
-        if self.pieces.iter().map(Bytes::len).sum::<usize>() > BATCH_BYTES_MAX {
+        if self.size_bytes() > BATCH_BYTES_MAX {
             self.take_pieces();
             return Err(EtcdError::RequestTooLarge);
         }

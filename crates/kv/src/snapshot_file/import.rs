@@ -133,7 +133,7 @@ pub fn import_at_level<R: Read + Seek>(
     let numbers = source.numbers()?;
     let leases = source.leases()?;
     let damaged = |why| ImportError::Damaged { bucket: AUTH, key: ENABLED.to_owned(), why };
-    let mut auth = Auth::from_etcd(source.auth()?).map_err(damaged)?;
+    let auth = Auth::from_etcd(source.auth()?).map_err(damaged)?;
     let of_data = if auth.has_changes() { Feature::Users.level() } else { LEVEL_FIRST };
     let feature_level = of_data.max(first_level);
     let mut parts = Parts {
@@ -167,7 +167,7 @@ pub fn import_at_level<R: Read + Seek>(
         feature_level: if feature_level > LEVEL_FIRST { feature_level } else { 0 },
         ..parts.record(revision)
     };
-    parts.write(record, leases.collect(), auth.freeze())?;
+    parts.write(record, leases.collect(), auth.changed_pairs())?;
     parts.release_orphans()?;
     Ok(Imported { revision, compact_revision: compacted, feature_level })
 }

@@ -47,9 +47,48 @@ impl State {
         self.keys.len()
     }
 
-    /// The estimated memory of the loaded keys and leases.
+    /// The estimated memory of the state, without the cache and the unsaved changes. The test
+    /// program `accounting` compares it with the allocator's count.
     pub(crate) fn index_bytes(&self) -> usize {
-        self.keys.len() * KEY_COST_BYTES + self.key_bytes + self.leases.size_bytes()
+        // The pattern has no `..`, so that a new field cannot be forgotten.
+        let Self {
+            keys,
+            key_bytes,
+            leases,
+            auth,
+            across,
+            stores,
+            // These fields have their own accounts.
+            head: _,
+            cached_bytes: _,
+            // These fields have small, fixed limits.
+            registry: _,
+            alarms: _,
+            mark: _,
+            evict_from: _,
+            joint: _,
+            pages: _,
+            cached_bytes_max: _,
+            earned_bytes: _,
+            top: _,
+            readable: _,
+            compacted: _,
+            removed_to: _,
+            forgotten: _,
+            last_deletion: _,
+            live_keys: _,
+            feature_level: _,
+            layout: _,
+            keeps_first_layout: _,
+            unloaded_leases: _,
+            incarnation: _,
+        } = self;
+        keys.len() * KEY_COST_BYTES
+            + key_bytes
+            + leases.size_bytes()
+            + auth.size_bytes()
+            + across.as_ref().map_or(0, |across| across.size_bytes())
+            + stores.follower.size_bytes()
     }
 
     pub(super) fn reduce_earned(&mut self) {

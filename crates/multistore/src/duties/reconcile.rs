@@ -11,6 +11,7 @@ use conclave_catalog::{Action, Here};
 use conclave_consensus::GroupId;
 use conclave_membership::has_no_data;
 use conclave_storage::{LogStore as _, is_destroyed};
+use conclave_store::storage::Mark;
 use tokio::time::Instant;
 
 use super::queue::{Duty, RETRY_PAUSE};
@@ -57,11 +58,15 @@ impl NodeStores {
     /// must be repeated.
     #[doc(hidden)]
     pub async fn visit(&self, group: GroupId) -> bool {
+        let catalog = self.catalog().await;
+        if self.is_catalog_outdated.load(Ordering::Acquire) {
+            // `confirm_catalog` asks for another visit.
+            return true;
+        }
         if let Err(error) = self.discard_interrupted(group).await {
             tracing::debug!(group = group.0, %error, "cannot remove an incomplete store yet");
             return false;
         }
-        let catalog = self.catalog().await;
         loop {
             let listing = catalog.reader.listing(group);
             let here = self.here(group);
@@ -127,6 +132,13 @@ impl NodeStores {
         }
         self.knows_domain.store(true, Ordering::Release);
         self.steward.lock().confirm();
-        conclave_catalog::CatalogObserver::checkpointed(&*self.changes);
+        let was_outdated = self.is_catalog_outdated.swap(false, Ordering::AcqRel);
+        self.changes.add_all();
+        if was_outdated {
+            let (reader, current) = (&catalog.reader, catalog.reader.version());
+            self.changes.wait_for(|| (reader.durable_version() >= current).then_some(())).await;
+            // If the mark stays, the next start only waits for a barrier again.
+            let _ = self.node.storage.damage.unmark(catalog.id(), Mark::Outdated);
+        }
     }
 }

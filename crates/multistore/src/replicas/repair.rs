@@ -24,7 +24,7 @@ use conclave_membership::{
 };
 use conclave_platform::task::spawn;
 use conclave_replica::GroupEnd;
-use conclave_storage::StateStore;
+use conclave_storage::{StateError, StateStore};
 use conclave_store::{
     replicated::ReplicatedBackend,
     storage::{DATA, OpenError},
@@ -34,7 +34,7 @@ use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{NodeStores, catalog::catch_up, recovery::is_damaged};
@@ -92,7 +92,7 @@ impl Condition {
         let group = GroupId(self.group);
         let remedy = match group >= FIRST {
             true => "the cluster rebuilds it if most replicas are healthy",
-            false => "empty this member's directories, and start it with --rejoin",
+            false => "this member replaces a damaged state if another member has an intact one",
         };
         tracing::error!(
             %group,
@@ -175,6 +175,9 @@ impl NodeStores {
     /// Why this node's replica of a group is damaged. `None` again after the rebuild.
     #[doc(hidden)]
     pub fn damage(&self, group: GroupId) -> Option<String> {
+        if let Some(error) = self.node.storage.damage.found.borrow().get(&group) {
+            return Some(error.to_string());
+        }
         let cases = self.repairs.cases.lock();
         cases
             .get(&group)
@@ -217,6 +220,10 @@ impl NodeStores {
     }
 
     async fn is_healthy(&self, Question { group, replica }: Question) -> bool {
+        if GroupId(group) < FIRST {
+            // The other member needs only a checkpoint, so no quorum is necessary.
+            return self.damage(GroupId(group)).is_none();
+        }
         let hosted = self.hosted.read().get(&GroupId(group)).cloned();
         let Some(hosted) = hosted.filter(|hosted| hosted.replica.0 == replica) else {
             return false;
@@ -225,6 +232,49 @@ impl NodeStores {
         // at which the other replica may have failed.
         timeout(3 * self.node.config.election_timeout, catch_up(&hosted.group)).await == Ok(true)
             && hosted.condition.cause.get().is_none()
+    }
+
+    /// Waits until this node should restart, to replace the state of `default` or of the catalog.
+    /// Returns the damage.
+    ///
+    /// The restart must not take the quorum from any store. So all other members must run, and
+    /// damaged members take turns in the order of their ids.
+    #[doc(hidden)]
+    pub async fn restart_for_repair(&self) -> StateError {
+        let (mut found, own) = (self.node.storage.damage.found.subscribe(), self.place.node);
+        let mut since = Instant::now();
+        loop {
+            let damaged = found.borrow_and_update().clone();
+            if damaged.is_empty() {
+                // The wait cannot fail, because `self` owns the sender.
+                let _ = found.changed().await;
+                since = Instant::now();
+            }
+            for (group, error) in damaged {
+                let ask = |id| async move {
+                    let question = Question { group: group.0, replica: 0 };
+                    let answer = timeout(DELAY, calls::ask(&self.handle, NodeId(id), &question));
+                    Some((id, answer.await.ok()??.is_unhealthy))
+                };
+                let others = self.node.members.list().into_iter().map(|member| member.id);
+                let answers = join_all(others.filter(|id| *id != own).map(ask)).await;
+                let Some(answers) = answers.into_iter().collect::<Option<Vec<_>>>() else {
+                    since = Instant::now();
+                    continue;
+                };
+                // A catalog that has not started needs no restart.
+                let runs = group == DATA
+                    || self.catalog.get().is_some() && found.borrow().contains_key(&group);
+                let rank = answers.iter().filter(|(id, _)| *id < own).count() as u32 + 1;
+                if runs
+                    && answers.iter().any(|(_, is_damaged)| !is_damaged)
+                    && since.elapsed() >= rank * DELAY
+                {
+                    return error;
+                }
+            }
+            sleep(DELAY / 10).await;
+        }
     }
 
     /// Has the damaged replicas of this node rebuilt. Runs until the task is aborted.

@@ -11,8 +11,7 @@ use super::*;
 impl Cluster {
     /// Damages the state of a group at a stopped member.
     pub(super) fn damage(&self, at: usize, group: GroupId) {
-        let state = format!("state/group-{}/generation-0", group.0);
-        let state = self.configs[at].data_dir.join(state);
+        let state = self.files(at, group);
         // A group without a checkpoint has no files yet.
         std::fs::create_dir_all(&state).unwrap();
         std::fs::write(state.join("current"), "damaged").unwrap();
@@ -47,21 +46,29 @@ async fn a_damaged_store_does_not_keep_the_survivor_of_a_lost_quorum_from_starti
 
 #[testbed::test]
 async fn a_damaged_catalog_does_not_keep_the_survivor_of_a_lost_quorum_from_starting() {
-    let mut cluster = Cluster::start(2).await;
-    cluster.create(0, "a").await;
+    let mut cluster = Cluster::with_short_logs(2, Engine::Raft).await;
     cluster.survive_with_damage(CATALOG).await;
     put(&cluster.open(0, "default").await, "k", "1").await;
 }
 
+#[testbed::test]
+async fn the_survivor_of_a_lost_quorum_rebuilds_its_catalog_from_a_complete_log() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.create(0, "a").await;
+    cluster.survive_with_damage(CATALOG).await;
+    put(&cluster.open(0, "a").await, "k", "1").await;
+}
+
 impl Cluster {
-    /// Creates the store `a`. Stops all members when each has two values of `k` on its disk.
-    async fn with_saved_key(size: usize, engine: Engine) -> (Self, GroupId) {
+    /// Creates the store `a`. Stops all members when each has two values of `k` in the files of the
+    /// store `name`.
+    pub(super) async fn with_saved_key(size: usize, engine: Engine, name: &str) -> (Self, GroupId) {
         let mut cluster = Self::start_with(size, |config| {
             (config.engine, config.snapshot_count) = (engine, 1);
         })
         .await;
         cluster.create(0, "a").await;
-        let group = GroupId(cluster.open(0, "a").await.store_id());
+        let group = GroupId(cluster.open(0, name).await.store_id());
         // The start of a store reads the first block of a table. A large value before `k` keeps the
         // first value of `k` out of this block. One revision brings both into the same table.
         let success = [("before", "-".repeat(20_000)), ("k", value())].map(|(key, value)| {
@@ -69,12 +76,13 @@ impl Cluster {
             RequestOp { request: Some(Request::RequestPut(put)) }
         });
         let both = TxnRequest { success: success.into(), ..TxnRequest::default() };
-        propose(&cluster.open(0, "a").await, command::txn(Revision::Next, &both)).await;
+        propose(&cluster.open(0, name).await, command::txn(Revision::Next, &both)).await;
         for at in 0..size {
-            let store = cluster.open(at, "a").await;
+            let store = cluster.open(at, name).await;
             put(&store, "k", "new").await;
             let slot = store.raft().committed_index;
-            let backend = cluster.stores(at).hosted.read()[&group].backend().unwrap();
+            let hosted = cluster.stores(at).hosted.read().get(&group).and_then(|it| it.backend());
+            let backend = hosted.unwrap_or_else(|| Arc::clone(&cluster.stores(at).default));
             let saved = async {
                 while backend.store.state.checkpoint().is_none_or(|last| last.meta.slot.0 < slot) {
                     put(&store, "other", "").await;
@@ -88,13 +96,14 @@ impl Cluster {
         (cluster, group)
     }
 
-    fn files(&self, at: usize, group: GroupId) -> PathBuf {
+    pub(super) fn files(&self, at: usize, group: GroupId) -> PathBuf {
         let state = self.configs[at].data_dir.join(format!("state/group-{}", group.0));
-        std::fs::read_dir(state).unwrap().next().unwrap().unwrap().path()
+        let found = std::fs::read_dir(&state).into_iter().flatten().next();
+        found.map_or(state.join("generation-0"), |entry| entry.unwrap().path())
     }
 
     /// Flips a bit in the first value of `k`.
-    fn damage_value(&self, at: usize, group: GroupId) {
+    pub(super) fn damage_value(&self, at: usize, group: GroupId) {
         for table in std::fs::read_dir(self.files(at, group).join("tables")).unwrap() {
             let path = table.unwrap().path();
             let mut bytes = std::fs::read(&path).unwrap();
@@ -105,8 +114,12 @@ impl Cluster {
         }
     }
 
-    async fn first_value(&self, at: usize) -> Result<bytes::Bytes, tonic::Status> {
-        let client = self.plain_client(at, "a");
+    pub(super) async fn first_value(
+        &self,
+        at: usize,
+        name: &str,
+    ) -> Result<bytes::Bytes, tonic::Status> {
+        let client = self.plain_client(at, name);
         let range = RangeRequest { key: "k".into(), revision: 2, ..RangeRequest::default() };
         let found = KvClient::new(client.channel.clone()).range(client.request(range)).await?;
         Ok(found.into_inner().kvs.remove(0).value)
@@ -122,7 +135,7 @@ impl Cluster {
         })
         .await;
         self.open(at, "a").await;
-        assert_eq!(self.first_value(at).await.unwrap(), value());
+        assert_eq!(self.first_value(at, "a").await.unwrap(), value());
     }
 }
 
@@ -134,11 +147,11 @@ fn value() -> String {
 #[ignore = "gate: heavy load"]
 async fn damaged_replicas_are_rebuilt_on_three_nodes_and_fail_no_read() {
     for engine in Engine::ALL {
-        let (mut cluster, group) = Cluster::with_saved_key(3, engine).await;
+        let (mut cluster, group) = Cluster::with_saved_key(3, engine, "a").await;
         cluster.damage_value(0, group);
         cluster.start_all().await;
         get(&cluster.open(1, "a").await, "k").await;
-        assert_eq!(cluster.first_value(0).await.unwrap(), value());
+        assert_eq!(cluster.first_value(0, "a").await.unwrap(), value());
         cluster.wait_until_rebuilt(0, group).await;
 
         cluster.stop(1).await;
@@ -151,7 +164,7 @@ async fn damaged_replicas_are_rebuilt_on_three_nodes_and_fail_no_read() {
 
 #[testbed::test]
 async fn the_last_copy_stays_and_its_node_is_ready() {
-    let (mut cluster, group) = Cluster::with_saved_key(1, Engine::Raft).await;
+    let (mut cluster, group) = Cluster::with_saved_key(1, Engine::Raft, "a").await;
     let pointer = cluster.files(0, group).join("current");
     let intact = std::fs::read(&pointer).unwrap();
     std::fs::remove_file(&pointer).unwrap();
@@ -165,7 +178,7 @@ async fn the_last_copy_stays_and_its_node_is_ready() {
     cluster.damage_value(0, group);
     cluster.start_all().await;
     get(&cluster.open(0, "a").await, "other").await;
-    let refused = cluster.first_value(0).await.unwrap_err();
+    let refused = cluster.first_value(0, "a").await.unwrap_err();
     assert!(refused.message().contains("damaged"), "{refused}");
     assert!(cluster.stores(0).damage(group).is_some());
     assert_eq!(get(&cluster.open(0, "a").await, "k").await.unwrap(), "new");

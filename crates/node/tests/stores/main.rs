@@ -10,6 +10,7 @@ mod damage;
 mod departures;
 mod domain;
 mod drains;
+mod effects;
 mod forwarding;
 #[path = "../shared/cluster.rs"]
 mod harness;
@@ -21,6 +22,7 @@ mod plain_client;
 mod planned_work;
 mod purging;
 mod readiness;
+mod repair;
 mod restart_grace;
 mod sealing;
 mod trust;

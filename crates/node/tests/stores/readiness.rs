@@ -1,6 +1,8 @@
 //! Tests when a member becomes ready, so that an operator can restart or replace the next member.
 
 use conclave_catalog::CATALOG;
+use conclave_config::engine::Engine;
+use conclave_kv::RevisionObserver;
 use conclave_membership::Departures as _;
 use conclave_multistore::PATIENCE;
 use conclave_platform::net::TcpStream;
@@ -11,15 +13,44 @@ use super::*;
 impl Cluster {
     /// Waits until `/readyz` answers 200.
     pub(super) async fn wait_until_ready(&self, at: usize) {
-        let address = self.node(at).client_addr();
-        until("the member is ready", async || {
-            let mut http = TcpStream::connect(address).await.unwrap();
-            http.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
-            let mut answer = String::new();
-            http.read_to_string(&mut answer).await.unwrap();
-            answer.contains(" 200 ")
-        })
-        .await;
+        until("the member is ready", async || self.passes(at, "readyz").await).await;
+    }
+
+    async fn passes(&self, at: usize, check: &str) -> bool {
+        let mut http = TcpStream::connect(self.node(at).client_addr()).await.unwrap();
+        http.write_all(format!("GET /{check} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        http.read_to_string(&mut answer).await.unwrap();
+        answer.contains(" 200 ")
+    }
+}
+
+/// Makes each write of a store take long.
+#[derive(Debug)]
+struct Slow;
+
+impl RevisionObserver for Slow {
+    fn advanced(&self) {
+        conclave_platform::thread::sleep(Duration::from_secs(9));
+    }
+}
+
+#[testbed::test]
+async fn a_member_with_named_stores_is_ready_beside_a_slow_default_but_not_alone() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "a").await;
+    cluster.wait_until_ready(0).await;
+    let slow: Arc<dyn RevisionObserver> = Arc::new(Slow);
+    cluster.open(0, "default").await.reader().observe(&slow);
+    cluster.put(1, "k", "").await;
+    for check in ["readyz", "health", "livez"] {
+        assert!(cluster.passes(0, check).await, "{check}");
+    }
+    sleep(Duration::from_secs(10)).await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    for check in ["readyz", "health", "livez"] {
+        assert_eq!(cluster.passes(0, check).await, check == "livez", "{check}");
     }
 }
 
@@ -27,8 +58,7 @@ impl Cluster {
 /// to the store `default`.
 #[testbed::test]
 async fn a_member_that_does_not_know_the_domain_never_becomes_ready() {
-    let mut cluster = Cluster::start(1).await;
-    cluster.create(0, "a").await;
+    let mut cluster = Cluster::with_short_logs(1, Engine::Raft).await;
     cluster.stop(0).await;
     cluster.damage(0, CATALOG);
     cluster.start_all().await;

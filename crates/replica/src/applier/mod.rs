@@ -11,7 +11,9 @@ use bytes::Bytes;
 use conclave_consensus::{
     Entries, Entry, GroupId, Kind, Mark, Membership, ProposalId, Slot, SnapshotMeta, Time,
 };
-use conclave_storage::{Job, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine};
+use conclave_storage::{
+    Job, PartLimits, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine,
+};
 
 /// Decides when a checkpoint is taken.
 #[derive(Clone, Copy, Debug)]
@@ -225,10 +227,28 @@ impl Applier {
         waits: &dyn Fn(ProposalId) -> bool,
         replies: &mut Replies,
     ) -> bool {
-        let Some(last) = entries.last() else { return false };
-        let (mut changed, told) = (false, replies.len());
+        self.apply_within(entries, PartLimits::NONE, waits, replies).1
+    }
+
+    /// Also returns the number of applied entries.
+    fn apply_within(
+        &mut self,
+        entries: &[Entry],
+        limits: PartLimits,
+        waits: &dyn Fn(ProposalId) -> bool,
+        replies: &mut Replies,
+    ) -> (usize, bool) {
+        if entries.is_empty() {
+            return (0, false);
+        }
         for (entry, expected) in entries.iter().zip(self.at.slot.0 + 1..) {
             assert_eq!(entry.slot.0, expected, "entries are applied in order, each once");
+        }
+        let (mut changed, told) = (false, replies.len());
+        let entries = &entries[..self.machine.apply_part(entries, limits, waits, replies)];
+        let Some(last) = entries.last() else { return (0, false) };
+        let mut by_machine = told;
+        for entry in entries {
             self.has_new_commands |= entry.kind == Kind::Command;
             self.logged_bytes += entry.payload.len();
             if entry.kind == Kind::Config {
@@ -237,12 +257,11 @@ impl Applier {
                 self.at.config = Membership::decode(&entry.payload)
                     .expect("a chosen configuration is well-formed");
                 if waits(entry.id) {
-                    replies.push((entry.id, Bytes::new()));
+                    replies.insert(by_machine, (entry.id, Bytes::new()));
+                    by_machine += 1;
                 }
             }
         }
-        let by_machine = replies.len();
-        self.machine.apply(entries, waits, replies);
         let late = self.machine.take_late_replies();
         let is_due = |id| waits(id) && !late.postponed.contains(&id);
         if !has_one_reply_each(entries, &is_due, &replies[by_machine..]) {
@@ -250,7 +269,7 @@ impl Applier {
         }
         replies.extend(late.replies);
         (self.at.slot, self.at.ballot) = (last.slot, last.ballot);
-        changed
+        (entries.len(), changed)
     }
 
     /// Returns a checkpoint to run on another thread, if one is due. A checkpoint is due in these

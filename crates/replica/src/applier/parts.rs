@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use conclave_consensus::Kind;
+use conclave_consensus::{Entries, Kind, ProposalId, Slot};
+use conclave_storage::{PartLimits, Replies};
 
 use super::{Applier, ApplyWork};
 use crate::Length;
@@ -70,6 +71,31 @@ impl Applier {
             }
         };
         Some((work, delay))
+    }
+
+    /// Like [`apply`](Self::apply), but stops after about [`PART_BYTES`] of changes, and before an
+    /// entry that adds more than `entry_bytes`. The other entries leave `entries`, and return to
+    /// the queue.
+    pub(crate) fn apply_part(
+        &mut self,
+        entries: &mut Entries,
+        entry_bytes: Option<usize>,
+        waits: &dyn Fn(ProposalId) -> bool,
+        replies: &mut Replies,
+    ) -> bool {
+        let limits = PartLimits { bytes: PART_BYTES, entry_bytes };
+        let (applied, changed) = self.apply_within(entries, limits, waits, replies);
+        if applied < entries.len() {
+            self.waiting.push_front(ApplyWork::Entries(entries.slice(applied..entries.len())));
+            self.is_begun = true;
+            entries.truncate(applied);
+        }
+        changed
+    }
+
+    /// Whether a durable checkpoint contains this slot.
+    pub(crate) fn has_saved(&self, slot: Slot) -> bool {
+        self.checkpointed >= slot
     }
 
     pub(crate) fn has_work(&self) -> bool {

@@ -15,6 +15,7 @@ use super::{
     clock,
     ending::Ending,
     shared::Shared,
+    upkeep::Chore,
 };
 use crate::{HostInput, PieceRequest, SnapshotTransfers, SnapshotTurn, isolation};
 
@@ -95,6 +96,10 @@ fn serve(shared: &Shared, transfers: &mut SnapshotTransfers, opened: &mut Opened
         add_work(shared, *group, Resource::Snapshots, began);
         if let Some(error) = error {
             tracing::warn!(%group, %error, "snapshot cannot be read");
+        } else if body.is_empty() && after.pieces == 0 {
+            // The checkpoint is too old for the other node, and an idle group might never write a
+            // newer one.
+            shared.applies.push(*group, ApplyJob::Chore(Chore::Checkpoint));
         }
         tracing::debug!(
             %group,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use conclave_consensus::{GroupId, SnapshotMeta};
+use conclave_consensus::{GroupId, LogOp, SnapshotMeta};
 use conclave_storage::{HOST_GROUP, is_destroyed};
 use tokio::sync::oneshot;
 
@@ -147,6 +147,15 @@ impl Handle {
         let begin = |answer| Departure::Begin { group, snapshot, answer };
         let has_begun = self.change_log(group, begin).await?;
         if has_begun { Ok(()) } else { Err(DestroyError::NotEmpty(group)) }
+    }
+
+    /// Appends operations to the log of a group that does not run, and syncs them.
+    ///
+    /// # Errors
+    /// Fails if the node has the group, or is stopping.
+    #[doc(hidden)]
+    pub async fn append_log(&self, group: GroupId, ops: Vec<LogOp>) -> Result<(), DestroyError> {
+        self.change_log(group, |answer| Departure::Append { group, ops, answer }).await
     }
 
     /// Reserves the id of a stopped group, and passes a job for its log to the log thread. That

@@ -46,6 +46,12 @@ pub(super) enum Departure {
         group: GroupId,
         answer: oneshot::Sender<()>,
     },
+    /// Appends operations atomically.
+    Append {
+        group: GroupId,
+        ops: Vec<LogOp>,
+        answer: oneshot::Sender<()>,
+    },
     /// Removes the tombstone of a destroyed log. The answer is false if the log is not destroyed.
     Forget {
         group: GroupId,
@@ -202,6 +208,9 @@ impl<'a> Writer<'a> {
                     true
                 }
                 Departure::Destroy { group, .. } => self.destroy(*group)?,
+                Departure::Append { group, ops, .. } => {
+                    self.log.try_append(&[(*group, ops.clone())])?.elements > 0
+                }
                 Departure::Forget { .. } => true,
                 Departure::Begin { group, snapshot, .. } => self.begin(*group, snapshot)?,
             };
@@ -227,7 +236,7 @@ impl<'a> Writer<'a> {
                     self.shared.applies.push(ending.group.id, ApplyJob::End(ending))
                 }
                 // Ignore the result of `send`, which fails if the caller no longer waits.
-                Departure::Destroy { group, answer } => {
+                Departure::Destroy { group, answer } | Departure::Append { group, answer, .. } => {
                     self.shared.groups.release(group);
                     let _ = answer.send(());
                 }

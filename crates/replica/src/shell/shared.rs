@@ -1,6 +1,7 @@
 //! The data that the shell's threads and its handles share.
 
 use std::{
+    collections::VecDeque,
     fmt,
     sync::{
         Arc, OnceLock,
@@ -66,6 +67,8 @@ pub(super) struct Shared {
     pub(super) upkeep: Mailbox<UpkeepInput>,
     /// Held by the thread that unloads a large group.
     pub(super) unloading: Mutex<()>,
+    /// The groups that have a large entry. The first one has the turn.
+    pub(super) large_entries: Mutex<VecDeque<GroupId>>,
     pub(super) budget: Budget,
     urgent_groups: Vec<GroupId>,
     /// The memory for changes that no checkpoint contains yet.
@@ -180,6 +183,7 @@ impl Shared {
             checkpoints: Pool::new(checkpoint::THREADS, Resource::Checkpoints),
             upkeep: Mailbox::new(usize::MAX),
             unloading: Mutex::new(()),
+            large_entries: Mutex::default(),
             budget: config.budget.clone(),
             urgent_groups: config.urgent_groups.clone(),
             unsaved_space: Space::new(limit_bytes / 8, 4 * MIB),

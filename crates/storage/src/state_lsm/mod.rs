@@ -190,6 +190,20 @@ impl LsmEngine {
     pub fn compress_when(&self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) {
         let _ = self.shared.may_compress.set(Box::new(is_allowed));
     }
+
+    /// Opens a group as if it were empty, and neither reads nor deletes its files. Use the result
+    /// only to [build](StateStore::build) a generation beside a damaged one.
+    ///
+    /// # Errors
+    /// Fails if the group is in use.
+    #[doc(hidden)]
+    pub fn store_for_repair(&self, group: GroupId) -> Result<Arc<dyn StateStore>, StateError> {
+        let mut open = self.shared.open.lock();
+        self.shared.check_closed(&open, group)?;
+        let handle = OpenGroup::new(group, self.shared.directory.clone());
+        open.insert(group, Arc::downgrade(&handle));
+        Ok(Arc::new(LsmState::new(self.shared.clone(), handle, Present::new())))
+    }
 }
 
 impl Shared {

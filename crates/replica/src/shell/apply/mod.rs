@@ -1,5 +1,6 @@
 //! Runs the `apply` threads. In its turn, a group handles its jobs and applies some entries.
 
+mod large;
 mod snapshots;
 mod space;
 
@@ -8,10 +9,10 @@ use std::{
     time::Duration,
 };
 
-use conclave_consensus::{Entry, Time};
+use conclave_consensus::{Entries, Time};
 use conclave_storage::{Replies, scheduling};
 
-use self::{snapshots::Arriving, space::Usage};
+use self::{large::LargeEntry, snapshots::Arriving, space::Usage};
 use super::{
     GroupEnd,
     catchup::CatchupJob,
@@ -94,6 +95,7 @@ pub(super) struct Applying {
     arriving: Arriving,
     applier: Box<Applier>,
     usage: Usage,
+    large: LargeEntry,
     /// The measured lengths of the last two parts. They correct estimates that are too low. One
     /// slow part proves nothing, because the thread may have waited for a CPU core.
     measured: [Length; 2],
@@ -118,6 +120,7 @@ pub(super) fn add(shared: &Shared, group: Arc<Group>, applier: Box<Applier>) {
     let of = Applying {
         usage: Usage::new(shared, &group.account),
         group: Arc::clone(&group),
+        large: LargeEntry::None,
         arriving: Arriving::default(),
         applier,
         measured: [Length::Short; 2],
@@ -138,15 +141,18 @@ pub(super) fn run(shared: &Shared, thread: usize) {
     let mut results = ApplyResults::default();
     shared.applies.run(
         thread,
-        |turn, config, jobs| {
+        |turn, group, jobs| {
             scheduling::on_wakeup();
-            jobs.drain(..).for_each(|job| config.handle(shared, job, &mut results));
+            jobs.drain(..).for_each(|job| group.handle(shared, job, &mut results));
             let next =
-                config.run(&mut results, |config, results| config.proceed(shared, turn, results));
+                group.run(&mut results, |group, results| group.proceed(shared, turn, results));
+            if !group.is_usable() {
+                group.end_large_turn(shared);
+            }
             // The group's next turn can run on another thread, and must not overtake these results.
             results.report(shared);
             match next.flatten() {
-                _ if config.ending.is_some() && !config.is_checkpointing => Next::Leave,
+                _ if group.ending.is_some() && !group.is_checkpointing => Next::Leave,
                 Some(length) if !shared.applies.is_closed() => Next::Work(length),
                 _ => Next::Sleep,
             }
@@ -256,7 +262,7 @@ impl Applying {
                 }
                 self.store_piece(results);
                 results.report(shared);
-            } else if self.is_resting || !self.applier.has_work() {
+            } else if self.is_resting || !self.applier.has_work() || self.waits_for_large(shared) {
                 break;
             } else if self.group.is_isolated
                 && let Some(job) = self.applier.load()
@@ -269,8 +275,11 @@ impl Applying {
                     self.fail(results, GroupEnd::State(source));
                 }
             } else {
-                let (entries, length) =
-                    if has_one_group { (usize::MAX, Length::Short) } else { self.plan(turn) };
+                let (entries, length) = match self.large {
+                    LargeEntry::Next => (1, Length::Long),
+                    _ if has_one_group => (usize::MAX, Length::Short),
+                    _ => self.plan(turn),
+                };
                 if must_wait(length) {
                     return Some(length);
                 }
@@ -283,7 +292,7 @@ impl Applying {
                     shared.upkeep.push(UpkeepInput::Rest(now.after(delay), self.group.id));
                 }
                 match work {
-                    ApplyWork::Entries(entries) => self.apply(shared, &entries, now, results),
+                    ApplyWork::Entries(entries) => self.apply(shared, entries, now, results),
                     ApplyWork::Install { mark, meta } => self.install(shared, mark, &meta, results),
                 }
             }
@@ -306,13 +315,22 @@ impl Applying {
     fn apply(
         &mut self,
         shared: &Shared,
-        entries: &[Entry],
+        mut entries: Entries,
         began: Time,
         results: &mut ApplyResults,
     ) {
+        let (bytes_max, waits) = (self.entry_bytes_max(shared), |id| shared.waiters.awaits(id));
+        let offered = entries.len();
+        let changed =
+            self.applier.apply_part(&mut entries, bytes_max, &waits, &mut results.replies);
+        if entries.is_empty() && offered > 0 {
+            return self.ask_for_large_turn(shared);
+        }
+        if self.large == LargeEntry::Next {
+            self.large = LargeEntry::Unsaved(self.applier.applied());
+        }
         let Self { group, applier, .. } = self;
-        let changed = applier.apply(entries, &|id| shared.waiters.awaits(id), &mut results.replies);
-        for entry in entries {
+        for entry in entries.iter() {
             if entry.payload.len() > window::SMALL_BYTES && shared.waiters.is_ours(entry.id) {
                 group.window.release(entry.id);
             }

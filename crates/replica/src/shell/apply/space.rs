@@ -39,6 +39,8 @@ const IDLE_LOG_BYTES: usize = 1 << 20;
 const IDLE_LOG_AFTER: Duration = Duration::from_secs(30);
 /// It takes long to drop an index of this size, so only one thread at a time does it.
 const LARGE_INDEX_BYTES: usize = 4 << 20;
+/// A smaller growth of the index counts only at the next chore.
+const KEYS_STEP_BYTES: usize = 64 << 10;
 /// A checkpoint up to this size is short work.
 const SHORT_CHECKPOINT_BYTES: usize = 256 << 10;
 /// A checkpoint up to this size is at most medium work.
@@ -157,6 +159,7 @@ impl Applying {
 
     pub(super) fn checkpoint_if_due(&mut self, shared: &Shared, now: Time) {
         self.count_unsaved();
+        self.save_large(shared);
         // A new checkpoint would only delay the installation that replaces it.
         if !self.applier.installs_next()
             && let Some(job) = self.applier.due_checkpoint(now)
@@ -166,11 +169,16 @@ impl Applying {
     }
 
     fn count_unsaved(&mut self) {
+        // A fast writer adds many megabytes of keys between two chores.
+        let keys_bytes = self.applier.machine().index_bytes();
+        if keys_bytes > self.usage.keys.bytes() + KEYS_STEP_BYTES {
+            self.usage.keys.resize(keys_bytes);
+        }
         self.usage.unsaved.set_roughly(self.applier.pending_bytes());
         self.applier.allow_pending(self.usage.unsaved.allowance());
     }
 
-    fn start_checkpoint(&mut self, shared: &Shared, job: Box<dyn Job>) {
+    pub(super) fn start_checkpoint(&mut self, shared: &Shared, job: Box<dyn Job>) {
         let bytes = self.usage.unsaved.bytes();
         let length = if bytes > MEDIUM_CHECKPOINT_BYTES {
             Length::Long
