@@ -149,14 +149,44 @@ impl Effect {
         bytes
     }
 
+    /// The commands that hold the locks of transactions across stores, or wait for them. One later
+    /// entry can run all of them.
+    #[must_use]
+    pub fn postponed(reader: &Reader) -> Vec<Bytes> {
+        reader
+            .shared
+            .state
+            .peek()
+            .across
+            .as_ref()
+            .map(|across| across.commands())
+            .unwrap_or_default()
+    }
+
+    fn frees(&self, shared: &Shared) -> bool {
+        match &self.operation {
+            AnyOperation::Basic(Operation::DeleteRange(DeleteRangeRequest {
+                key,
+                range_end,
+                ..
+            })) => shared.state.read().range(&Interval::new(key, range_end)).next().is_some(),
+            AnyOperation::Basic(Operation::LeaseRevoke(lease)) => {
+                shared.state.read().leases.contains(lease.id)
+            }
+            _ => false,
+        }
+    }
+
     /// Whether the command can add state that stays in memory after the next checkpoint.
     #[must_use]
     pub fn grows(&self, reader: &Reader) -> bool {
         let shared = &reader.shared;
-        // The store remembers each client that sends ids. This must not prevent a deletion, unless
-        // these clients are what fills the memory.
+        // The store remembers each client that sends ids. That counts only if these clients are
+        // what fills the memory, and it never prevents a deletion.
         let outcomes_bytes = shared.outcomes_bytes.load(Ordering::Relaxed);
-        if self.has_id && outcomes_bytes > shared.state.peek().index_bytes().max(OUTCOMES_BYTES_MIN)
+        if self.has_id
+            && outcomes_bytes > shared.state.peek().index_bytes().max(OUTCOMES_BYTES_MIN)
+            && !self.frees(shared)
         {
             return true;
         }

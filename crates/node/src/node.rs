@@ -22,7 +22,10 @@ use conclave_platform::task::spawn_blocking;
 use conclave_server::{Forwarded, Listeners, Server};
 use conclave_store::hash_check;
 use conclave_transport::{Stream, TunnelFuture};
-use tokio::task::JoinHandle;
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep_until},
+};
 
 use crate::error::NodeError;
 use crate::recovery;
@@ -251,12 +254,21 @@ impl Node {
     /// Waits until the node must halt, for example because its disk failed. Returns the reason. If
     /// a state is damaged, the next [`start`](Self::start) tries to repair it.
     pub async fn halted(&self) -> NodeError {
+        self.halted_with_repairs_from(Instant::now()).await
+    }
+
+    /// Before `from`, damage halts the node only if the node cannot go on.
+    pub(crate) async fn halted_with_repairs_from(&self, from: Instant) -> NodeError {
+        let repair = async {
+            sleep_until(from).await;
+            self.running.stores.restart_for_repair().await
+        };
         let group = &self.running.backend.store.group;
         let own = NodeId(self.running.backend.identity().member_id);
         let has_rejoin = self.running.backend.node().config.rejoin;
         tokio::select! {
             fatal = group.handle.failed() => fatal.into(),
-            damage = self.running.stores.restart_for_repair() => damage.into(),
+            damage = repair => damage.into(),
             refusal = self.running.admission.dismissed() => NodeError::Dismissed(refusal),
             () = hash_check::fenced(group, own) => {
                 if let Err(error) = self.data_dir.fence(has_rejoin) {

@@ -1,7 +1,7 @@
 //! Runs one node as a process: it starts the logging and the async runtime, handles signals, and
 //! notifies the service manager.
 
-use std::io;
+use std::{io, time::Duration};
 
 use conclave_config::{API_VERSION, CONCLAVE_VERSION, Config, url};
 use conclave_platform::{process::Signals, task::Runtime};
@@ -9,14 +9,16 @@ use conclave_replica::Fatal;
 use conclave_runtime::open_files;
 use rustix::io::Errno;
 use thiserror::Error;
+use tokio::time::Instant;
 
 use crate::error::NodeError;
 use crate::logging::{self, LoggingError};
 use crate::node::Node;
 use crate::notify::notify;
 
-/// Maximum number of restarts for repairs. Further damage ends the process.
-const RESTARTS_MAX: u32 = 3;
+/// Maximum number of restarts for repairs within [`RESTART_PERIOD`].
+const RESTARTS_MAX: usize = 3;
+const RESTART_PERIOD: Duration = Duration::from_secs(3_600);
 
 /// The errors that end the process. A normal stop after a signal is not an error.
 #[derive(Debug, Error)]
@@ -104,9 +106,10 @@ async fn serve(config: Config) -> Result<(), RunError> {
         v2_deprecation = "write-only",
         "starting conclave"
     );
-    let mut restarts = 0;
-    while run_once(config.clone(), &mut signals, restarts < RESTARTS_MAX).await? {
-        restarts += 1;
+    let mut allowed_from = [Instant::now(); RESTARTS_MAX];
+    while run_once(config.clone(), &mut signals, allowed_from[0]).await? {
+        allowed_from[0] = Instant::now() + RESTART_PERIOD;
+        allowed_from.rotate_left(1);
     }
     Ok(())
 }
@@ -115,7 +118,7 @@ async fn serve(config: Config) -> Result<(), RunError> {
 async fn run_once(
     config: Config,
     signals: &mut Signals,
-    may_restart: bool,
+    restarts_from: Instant,
 ) -> Result<bool, RunError> {
     let node = tokio::select! {
         started = Node::start(config) => started?,
@@ -134,7 +137,7 @@ async fn run_once(
                 tracing::info!(signal, "received signal; shutting down");
                 break Ok(false);
             }
-            error = node.halted() => break Err(error),
+            error = node.halted_with_repairs_from(restarts_from) => break Err(error),
             // As in etcd, write this log line only when the node is able to serve requests.
             () = node.ready(), if !is_ready => {
                 is_ready = true;
@@ -145,7 +148,7 @@ async fn run_once(
     if let Err(
         error @ (NodeError::State(_) | NodeError::Halted(Fatal::State { .. } | Fatal::Panicked(_))),
     ) = &outcome
-        && may_restart
+        && Instant::now() >= restarts_from
         && node.has_damaged_state()
     {
         tracing::error!(%error, "the node restarts, to replace a damaged state");

@@ -30,11 +30,13 @@ impl ServiceContext {
         }
         self.wait_for_token(user).await?;
         let caller = self.auth.caller(user)?;
-        let _admitted = self.admit_effect(&command, caller.as_ref()).await?;
+        let mut admitted = self.admit_effect(&command, user).await?;
         let command = match caller {
             Some(caller) => command::called_by(&command, &caller),
             None => command,
         };
-        self.propose(command).await.map_err(|error| self.at_limit(error, Limit::Writes))
+        let reply = self.propose(command).await;
+        admitted.applied();
+        reply.map_err(|error| self.at_limit(error, Limit::Writes))
     }
 }

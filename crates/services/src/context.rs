@@ -303,8 +303,14 @@ impl ServiceContext {
                 None => Status::resource_exhausted(full),
             });
         }
+        let mut admitted = self.admit_effect(&command, &origin.credentials).await?;
+        let outcome = self.apply_admitted(origin, command).await;
+        admitted.applied();
+        outcome
+    }
+
+    async fn apply_admitted(&self, origin: &Origin, command: Bytes) -> Result<Reply, Status> {
         let mut caller = self.auth.caller(&origin.credentials)?;
-        let _admitted = self.admit_effect(&command, caller.as_ref()).await?;
         for _ in 1..PERMISSION_ATTEMPTS_MAX {
             let outcome = self.apply_as(caller.as_ref(), &command).await?;
             let Err(KvError::Etcd(EtcdError::AuthOldRevision | EtcdError::UserEmpty)) = outcome

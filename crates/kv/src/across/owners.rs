@@ -265,6 +265,10 @@ impl Across {
         self.owners_bytes + self.records_bytes
     }
 
+    pub(crate) fn commands(&self) -> Vec<Bytes> {
+        self.owners().iter().map(|owner| owner.command.clone()).collect()
+    }
+
     /// Whether any locks exist. If there are none, no command has to wait.
     pub(crate) fn has_locks(&self) -> bool {
         !self.locks.is_empty()

@@ -18,12 +18,16 @@ pub(crate) enum End {
 }
 
 impl End {
+    fn reaches(&self, key: &[u8]) -> bool {
+        !matches!(self, Self::Before(end) if **end < *key)
+    }
+
     pub(super) fn is_after(&self, key: &[u8]) -> bool {
         !matches!(self, Self::Before(end) if **end <= *key)
     }
 }
 
-/// A set of keys, as ranges by their first key. Ranges that overlap are merged.
+/// A set of keys, as ranges by their first key. Ranges that overlap or touch are merged.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges(BTreeMap<Bytes, End>);
 
@@ -39,9 +43,11 @@ impl Ranges {
     }
 
     fn merge(&mut self, first: &Bytes, mut end: End) {
-        let first = self.around(first).map_or(first, |(earlier, _)| earlier).clone();
+        let earlier =
+            self.0.range::<Bytes, _>(..=first).next_back().filter(|(_, end)| end.reaches(first));
+        let first = earlier.map_or(first, |(earlier, _)| earlier).clone();
         while let Some((next, next_end)) = self.0.range::<Bytes, _>(&first..).next()
-            && end.is_after(next)
+            && end.reaches(next)
         {
             end = end.max(next_end.clone());
             self.0.remove(&next.clone());
@@ -75,8 +81,8 @@ pub(crate) struct Union<'a> {
 impl<'a> Union<'a> {
     pub(super) fn of(sets: Vec<&'a Ranges>) -> Self {
         let lookups = match sets.len() {
-            ..=4 => usize::MAX,
-            count => 4 + sets.iter().map(|set| set.0.len()).sum::<usize>() / count,
+            ..=1 => usize::MAX,
+            count => 16 + sets.iter().map(|set| set.0.len()).sum::<usize>() / count,
         };
         Self { sets, lookups_left: lookups.into(), merged: OnceCell::new() }
     }

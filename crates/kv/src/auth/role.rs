@@ -146,7 +146,7 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig {
-            cases: 2_000,
+            cases: 1_000,
             failure_persistence: None,
             ..ProptestConfig::default()
         })]
@@ -156,7 +156,7 @@ mod tests {
             count in 1..7_usize,
             ranges in vec(range(), 6),
             changes in vec((0..6_usize, 0..6_usize, option::of(select(&TYPES[..]))), 0..14),
-            asked in vec(range(), 8),
+            asked in vec(range(), 24),
         ) {
             let (mut roles, mut model) = (vec![Role::default(); count], BTreeMap::new());
             for (role, at, allowed) in changes {

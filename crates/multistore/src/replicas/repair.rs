@@ -164,6 +164,12 @@ struct Answer {
     /// A member of an older version never sets this field. The removal still needs a quorum.
     #[prost(bool, tag = "24")]
     is_unhealthy: bool,
+    /// Whether some replicas of the member do not vote yet, or are being rebuilt.
+    #[prost(bool, tag = "25")]
+    is_recovering: bool,
+    /// Whether the member waits for its own [restart](NodeStores::restart_for_repair).
+    #[prost(bool, tag = "26")]
+    will_restart: bool,
 }
 
 impl Call for Question {
@@ -237,43 +243,37 @@ impl NodeStores {
     /// Waits until this node should restart, to replace the state of `default` or of the catalog.
     /// Returns the damage.
     ///
-    /// The restart must not take the quorum from any store. So all other members must run, and
+    /// The restart must not take the quorum from any store. So all other members must be ready, and
     /// damaged members take turns in the order of their ids.
     #[doc(hidden)]
     pub async fn restart_for_repair(&self) -> StateError {
         let (mut found, own) = (self.node.storage.damage.found.subscribe(), self.place.node);
-        let mut since = Instant::now();
         loop {
-            let damaged = found.borrow_and_update().clone();
-            if damaged.is_empty() {
-                // The wait cannot fail, because `self` owns the sender.
-                let _ = found.changed().await;
-                since = Instant::now();
-            }
+            // The wait cannot fail, because `self` owns the sender.
+            drop(found.wait_for(|all| !all.is_empty()).await);
+            // Members that find damage at about the same time learn of each other in this pause.
+            sleep(DELAY).await;
+            // A catalog that has not started needs no restart.
+            let has_catalog = self.catalog.get().is_some();
+            let damaged = found.borrow().clone();
             for (group, error) in damaged {
                 let ask = |id| async move {
                     let question = Question { group: group.0, replica: 0 };
-                    let answer = timeout(DELAY, calls::ask(&self.handle, NodeId(id), &question));
-                    Some((id, answer.await.ok()??.is_unhealthy))
+                    let answer = timeout(DELAY, calls::ask(&self.handle, NodeId(id), &question))
+                        .await
+                        .ok()??;
+                    let goes_first = answer.is_recovering || answer.will_restart && id < own;
+                    (!goes_first).then_some(!answer.is_unhealthy)
                 };
                 let others = self.node.members.list().into_iter().map(|member| member.id);
-                let answers = join_all(others.filter(|id| *id != own).map(ask)).await;
-                let Some(answers) = answers.into_iter().collect::<Option<Vec<_>>>() else {
-                    since = Instant::now();
-                    continue;
-                };
-                // A catalog that has not started needs no restart.
-                let runs = group == DATA
-                    || self.catalog.get().is_some() && found.borrow().contains_key(&group);
-                let rank = answers.iter().filter(|(id, _)| *id < own).count() as u32 + 1;
-                if runs
-                    && answers.iter().any(|(_, is_damaged)| !is_damaged)
-                    && since.elapsed() >= rank * DELAY
+                let intact = join_all(others.filter(|id| *id != own).map(ask)).await;
+                if (group == DATA || has_catalog)
+                    && !intact.contains(&None)
+                    && intact.contains(&Some(true))
                 {
                     return error;
                 }
             }
-            sleep(DELAY / 10).await;
         }
     }
 
@@ -281,7 +281,17 @@ impl NodeStores {
     pub(crate) async fn repair_stores(self: Arc<Self>) {
         self.peer_router.route(&self, |stores, question: Question, respond| {
             spawn(async move {
-                calls::reply(respond, &Answer { is_unhealthy: !stores.is_healthy(question).await });
+                let is_unhealthy = !stores.is_healthy(question).await;
+                let is_rebuilding = stores
+                    .repairs
+                    .cases
+                    .lock()
+                    .range(FIRST..)
+                    .any(|(_, case)| case.stage != Stage::Rebuilt);
+                let is_recovering = is_rebuilding
+                    || GroupId(question.group) < FIRST && !stores.is_ready(Instant::now());
+                let will_restart = !stores.node.storage.damage.found.borrow().is_empty();
+                calls::reply(respond, &Answer { is_unhealthy, is_recovering, will_restart });
             });
         });
         let (repairs, default) = (&self.repairs, &*self.default.store.state);

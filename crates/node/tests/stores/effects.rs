@@ -5,7 +5,8 @@ use conclave_api::etcdserverpb::{
     request_op::Request,
 };
 use conclave_fair::{Budget, Memory};
-use conclave_kv::RevisionObserver;
+use conclave_kv::{RevisionObserver, across};
+use conclave_twopc::{Epoch, Patience, TxnId};
 use parking_lot::Mutex;
 use tonic::Status;
 
@@ -75,6 +76,19 @@ async fn a_transaction_is_refused_only_if_its_effect_or_its_operations_cannot_fi
     assert_eq!(cluster.transact("a", all_of(std::iter::repeat_n(nested, 40))).await.unwrap(), 40);
     let empty = TxnRequest { success: vec![RequestOp::default(); 250_000], ..Default::default() };
     assert_eq!(limit_of(cluster.transact("a", empty).await), "memory");
+}
+
+/// The entry that releases the lock would run all commands that wait for it.
+#[testbed::test]
+async fn copies_that_wait_for_a_lock_count_even_after_their_client_has_left() {
+    let cluster = small_node().await;
+    let store = cluster.filled("a", 17).await;
+    store.require(conclave_kv::feature::Feature::Transactions).await.unwrap();
+    let txn = TxnId { epoch: Epoch(1), sequence: 1 };
+    store.propose(across::prepare(txn, &copies(1), Patience::None)).await.unwrap();
+    let waiting = store.propose(command::txn(Revision::Next, &copies(17)));
+    assert!(timeout(Duration::from_millis(50), waiting).await.is_err());
+    assert_eq!(limit_of(cluster.transact("a", copies(17)).await), "memory");
 }
 
 /// Records the most that several stores have had unsaved at the same time.

@@ -4,13 +4,17 @@
 //! twenty groups could apply such entries at once. So the groups take turns, and a turn lasts until
 //! the group's checkpoint has saved the entry. All other entries wait for no other group.
 
+use std::time::Duration;
+
 use conclave_consensus::Slot;
 
-use super::{ApplyJob, Applying, Shared};
+use super::{ApplyJob, Applying, Shared, clock};
 
 /// An entry is large if it adds more than this part of the memory limit, as a divisor.
 const LARGE_SHARE: usize = 64;
 const LARGE_BYTES_MIN: usize = 4 << 20;
+/// A group without a large entry for this time gets the next turn.
+const RARE: Duration = Duration::from_secs(60);
 
 /// The place of a group in [`Shared::large_entries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +50,10 @@ impl Applying {
     pub(super) fn ask_for_large_turn(&mut self, shared: &Shared) {
         assert_eq!(self.large, LargeEntry::None, "a group has one place in the queue");
         self.large = LargeEntry::Next;
-        shared.large_entries.lock().push_back(self.group.id);
+        let (mut queue, now) = (shared.large_entries.lock(), clock::now());
+        let is_rare = self.last_large.replace(now).is_none_or(|last| now.since(last) >= RARE);
+        let place = if is_rare { queue.len().min(1) } else { queue.len() };
+        queue.insert(place, self.group.id);
     }
 
     /// Starts the checkpoint after a large entry, or ends the turn.

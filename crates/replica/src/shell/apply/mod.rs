@@ -96,6 +96,7 @@ pub(super) struct Applying {
     applier: Box<Applier>,
     usage: Usage,
     large: LargeEntry,
+    last_large: Option<Time>,
     /// The measured lengths of the last two parts. They correct estimates that are too low. One
     /// slow part proves nothing, because the thread may have waited for a CPU core.
     measured: [Length; 2],
@@ -121,6 +122,7 @@ pub(super) fn add(shared: &Shared, group: Arc<Group>, applier: Box<Applier>) {
         usage: Usage::new(shared, &group.account),
         group: Arc::clone(&group),
         large: LargeEntry::None,
+        last_large: None,
         arriving: Arriving::default(),
         applier,
         measured: [Length::Short; 2],
