@@ -86,7 +86,8 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<DefragmentResponse>, Status> {
         self.0.admit(request.metadata(), true)?;
         self.0.backend.reader().reclaim();
-        Ok(Response::new(DefragmentResponse { header: Some(self.0.header()) }))
+        // etcd sends no header here.
+        Ok(Response::new(DefragmentResponse { header: None }))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {

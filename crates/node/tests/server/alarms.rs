@@ -173,6 +173,7 @@ async fn the_status_and_the_metrics_show_the_quota() {
         let line = format!("etcd_server_quota_backend_bytes {shown}");
         assert!(metrics.lines().any(|found| found == line), "{line}");
         let defragmented = client.defragment(DefragmentRequest::default()).await;
+        assert_eq!(defragmented.as_ref().unwrap().get_ref().header, None);
         assert_eq!(told(defragmented), "ok");
     }
 }
