@@ -43,6 +43,9 @@ pub use foreign::{AuthorityError, check_authority};
 pub use issuers::Issuers;
 #[cfg(feature = "make")]
 pub use make::{Authority, Subject, self_signed};
+#[cfg(feature = "make")]
+#[doc(hidden)]
+pub use make::{Usage, private_key};
 pub use protocol::Protocol;
 pub use reload::CHECK_EVERY;
 pub use server::{Admitted, HANDSHAKE_LIMIT, Server, client_certificate};

@@ -1,5 +1,4 @@
-//! Makes certificates for development clusters and for tests: either self-signed, or signed by an
-//! [`Authority`].
+//! Makes certificates: either self-signed, or signed by an [`Authority`].
 
 use std::ops::Range;
 
@@ -86,6 +85,21 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
+/// Makes a private key in PEM form, for [`Authority::certify`].
+#[doc(hidden)]
+pub fn private_key() -> Result<String, TlsError> {
+    Ok(new_key()?.serialize_pem())
+}
+
+/// The ends of a connection that can present a certificate.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum Usage {
+    Server,
+    Client,
+    Both,
+}
+
 /// Makes a self-signed certificate.
 ///
 /// # Errors
@@ -169,6 +183,23 @@ impl Authority {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         self.sign(&params)
+    }
+
+    /// Makes a certificate for an existing private key. Both are in PEM form.
+    #[doc(hidden)]
+    pub fn certify(&self, subject: &Subject, key: &str, usage: Usage) -> Result<String, TlsError> {
+        let mut params = subject.params()?;
+        match usage {
+            Usage::Server => params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
+            Usage::Client => params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth],
+            Usage::Both => {}
+        }
+        params.use_authority_key_identifier_extension = true;
+        // The default serial number depends only on the key, so a renewal would repeat it.
+        let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new());
+        let serial = random.map_err(|_| rcgen::Error::RingUnspecified)?.expose();
+        params.serial_number = Some(SerialNumber::from_slice(&serial));
+        Ok(params.signed_by(&KeyPair::from_pem(key)?, &self.0)?.pem())
     }
 
     fn sign(&self, params: &CertificateParams) -> Result<Made, TlsError> {
