@@ -90,6 +90,9 @@ select.addEventListener('change', () => {
   location.hash = write({ view: shown.view, store: select.value });
 });
 
+/** The user as whom `conclave console` sends the requests of this page. */
+let userOfCommand = '';
+
 function showUser(store) {
   const name = session.user(store);
   const logOut = () => {
@@ -98,7 +101,7 @@ function showUser(store) {
   };
   const content = name
     ? [el('span', null, name), button('Log out', logOut, { class: 'quiet' })]
-    : [];
+    : [userOfCommand && el('span', null, userOfCommand)];
   document.getElementById('user').replaceChildren(...content);
 }
 
@@ -125,3 +128,7 @@ addEventListener('unhandledrejection', (event) => {
 addEventListener('hashchange', go);
 go();
 readStores();
+if (session.secret()) {
+  userOfCommand = (await readOnce('console/caller', null).catch(() => ({}))).user ?? '';
+  showUser(shown.store);
+}

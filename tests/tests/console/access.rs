@@ -69,6 +69,25 @@ fn users_log_in_and_see_what_their_roles_allow() -> Result<()> {
 }
 
 #[test]
+fn a_closed_default_asks_for_a_login_that_also_opens_protected_stores() -> Result<()> {
+    let Some(site) = Site::own(1)? else { return Ok(()) };
+    site.node.call("stores/create", &json!({"name": "shop"}))?;
+    site.node.store("shop").put("k", "of shop")?;
+    site.node.call("stores/set", &json!({"name": "shop", "client_cert_names": ["shop"]}))?;
+    create_users(&site)?;
+    site.node.login("root", "root's")?.call("tenants/cluster", &json!({"default_closed": true}))?;
+    site.open("")?;
+    log_in(&site, "ann", "ann's")?;
+    site.page.click(".notice button", "Log in as another user")?;
+    log_in(&site, "root", "root's")?;
+    site.page.until("pick('td a', 'shop')")?;
+    site.open("keys?store=shop&key=k")?;
+    site.page.until("text('pre.value') === 'of shop' && pick('.row a', 'k')")?;
+    site.page.click("#user button", "Log out")?;
+    site.page.until("pick('.notice', 'Your user may not do this') && !pick('pre.value')")
+}
+
+#[test]
 fn a_login_that_ends_loses_no_work() -> Result<()> {
     let Some(site) = Site::own(1)? else { return Ok(()) };
     site.node.put("app/key", "old")?;

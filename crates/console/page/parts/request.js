@@ -20,6 +20,7 @@ const UNAVAILABLE = 14;
 const UNAUTHENTICATED = 16;
 /** Errors that a new login solves. They begin with "etcdserver: ". */
 const LOGIN = /user name is empty|invalid auth token|revision of auth store is old/;
+const CLOSED = /is closed to all but administrators/;
 
 /**
  * An error that the page shows to the user. `isUncertain` means that the call can have had its
@@ -77,7 +78,7 @@ export function pause(milliseconds, signal) {
   });
 }
 
-function failureOf(status, answer) {
+function failureOf(status, answer, token) {
   if (status === 404 && !answer) {
     const where = 'Open the console at an address for clients to see everything.';
     return new Failure('refused', `This address shows only the state of the cluster. ${where}`);
@@ -90,6 +91,7 @@ function failureOf(status, answer) {
   if (code === UNAUTHENTICATED || (code === INVALID && LOGIN.test(message))) {
     return new Failure('login', message);
   }
+  if (code === DENIED && !token && CLOSED.test(message)) return new Failure('login', message);
   if (code === DENIED) return new Failure('denied', message);
   if (code === UNAVAILABLE || code === DEADLINE || (!answer && status >= 502)) {
     return new Failure('waiting', `The node answers, but cannot serve the store: ${message}.`);
@@ -97,10 +99,12 @@ function failureOf(status, answer) {
   return new Failure('refused', message, [undefined, UNKNOWN, EXISTS, INTERNAL].includes(code));
 }
 
-async function attempt(method, body, store, id, signal) {
+async function attempt(method, body, store, { id, signal, asAdministrator } = {}) {
   const headers = { 'Content-Type': 'application/json' };
   if (store) headers['conclave-store'] = store;
-  const token = session.token(store);
+  if (asAdministrator || session.administered.has(store)) headers['conclave-administrator'] = true;
+  if (session.secret()) headers['console-secret'] = session.secret();
+  const token = session.token(asAdministrator ? 'default' : store);
   if (token) headers.Authorization = token;
   if (id) headers['conclave-request-id'] = id;
   const limits = [AbortSignal.timeout(PATIENCE_MS), signal].filter(Boolean);
@@ -128,7 +132,7 @@ async function attempt(method, body, store, id, signal) {
   } catch {
     // A proxy in front of the node can answer with a page instead of JSON.
   }
-  if (!response.ok || !answer) throw failureOf(response.status, answer);
+  if (!response.ok || !answer) throw failureOf(response.status, answer, token);
   return answer;
 }
 
@@ -137,6 +141,16 @@ async function attempt(method, body, store, id, signal) {
  * once if the node does not answer or needs a login.
  */
 export const readOnce = (method, store = 'default') => attempt(method, {}, store);
+
+/** Tries to enter a store with the login of an administrator of the cluster. */
+async function enter(store) {
+  if (store === 'default' || !session.token('default')) return false;
+  const asked = attempt('console/caller', {}, store, { asAdministrator: true });
+  if (!(await asked.catch(() => ({}))).is_root) return false;
+  session.administered.add(store);
+  session.logins.dispatchEvent(new Event('change'));
+  return true;
+}
 
 /**
  * Calls a method of the gateway, for example `kv/range`, and returns its answer.
@@ -154,7 +168,7 @@ export async function call(method, body, { store = 'default', id, signal, find }
     for (;;) {
       const sent = session.token(store);
       try {
-        return await attempt(method, body, store, id, signal);
+        return await attempt(method, body, store, { id, signal });
       } catch (failure) {
         if (failure.kind === 'waiting') {
           report(attempts, failure);
@@ -162,6 +176,8 @@ export async function call(method, body, { store = 'default', id, signal, find }
           await pause(RETRY_MS, signal);
           const found = await find?.();
           if (found) return found;
+        } else if (!sent && ['login', 'denied'].includes(failure.kind) && (await enter(store))) {
+          signal?.throwIfAborted();
         } else if (failure.kind === 'login') {
           // The user can have logged in while this attempt was under way.
           if (session.token(store) === sent) await session.renew(store, failure.message);

@@ -3,7 +3,28 @@
 
 import { el } from './dom.js';
 
-const name = (store) => `conclave login ${store}`;
+// The link of `conclave console` has a secret, with which the page can use the command's
+// credentials. A cookie would not do, because the browser sends it to all ports of this machine.
+const SECRET = 'conclave secret';
+const isLocal = ['127.0.0.1', 'localhost'].includes(location.hostname);
+
+function takeSecret() {
+  const [, secret, view] = location.hash.match(/^#secret=([\w-]+)(.*)/) ?? [];
+  if (!secret || !isLocal) return false;
+  localStorage.setItem(SECRET, secret);
+  history.replaceState(null, '', `#${view}`);
+  return true;
+}
+takeSecret();
+addEventListener('hashchange', () => takeSecret() && location.reload());
+
+export const secret = () => localStorage.getItem(SECRET);
+
+/** The stores that an administrator has entered with the login of `default`. */
+export const administered = new Set();
+const owner = (store) => (administered.has(store) ? 'default' : store);
+
+const name = (store) => `conclave login ${owner(store)}`;
 
 const saved = (store) => JSON.parse(sessionStorage.getItem(name(store)) ?? 'null');
 
@@ -16,6 +37,7 @@ export const logins = new EventTarget();
 function save(store, login) {
   if (login) sessionStorage.setItem(name(store), JSON.stringify(login));
   else sessionStorage.removeItem(name(store));
+  if (owner(store) === 'default') administered.clear();
   logins.dispatchEvent(new Event('change'));
 }
 
@@ -49,7 +71,8 @@ const dialogs = new Map();
 /**
  * Asks for a login, and returns when the user has logged in. Fails if the user closes the dialog.
  */
-export function renew(store, reason) {
+export function renew(wanted, reason) {
+  const store = owner(wanted);
   if (!dialogs.has(store)) {
     const done = ask(store, reason).finally(() => dialogs.delete(store));
     dialogs.set(store, done);
@@ -81,6 +104,7 @@ function ask(store, reason) {
     { class: 'login' },
     el('h2', null, `Log in to ${store}`),
     el('p', null, explanation),
+    el('p', null, 'If you have only a certificate, run ', el('code', null, 'conclave console'), '.'),
     el('label', null, 'User', login),
     el('label', null, 'Password', password),
     error,

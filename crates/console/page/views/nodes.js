@@ -3,6 +3,7 @@
 import { openDialog } from '../parts/dialog.js';
 import { button, el } from '../parts/dom.js';
 import { call } from '../parts/request.js';
+import { secret } from '../parts/session.js';
 import { table } from '../parts/table.js';
 import { byName, count, some } from '../parts/units.js';
 
@@ -131,7 +132,7 @@ export async function addNode() {
   const url = el('input', {
     required: true,
     type: 'url',
-    placeholder: `${location.protocol}//10.0.0.4:2380`,
+    placeholder: `${secret() ? 'https:' : location.protocol}//10.0.0.4:2380`,
     spellcheck: 'false',
   });
   const content = [
