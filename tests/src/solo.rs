@@ -233,14 +233,16 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// Parses the output of a program that has ended. The output must consist of JSON log lines,
-    /// followed by exactly one other line.
+    /// Parses the output of a program that has ended. The output must consist of JSON log lines
+    /// and warnings, followed by exactly one other line.
     fn new(status: ExitStatus, text: &str) -> Result<Self> {
         let code =
             status.code().with_context(|| format!("ended by a signal ({status}):\n{text}"))?;
         let (lines, last) = text.trim_end().rsplit_once('\n').unwrap_or(("", text.trim_end()));
         ensure!(
-            lines.lines().all(|line| line.starts_with('{')),
+            lines
+                .lines()
+                .all(|line| line.starts_with('{') || line.starts_with("conclave: warning: ")),
             "more than one line gives a reason:\n{text}"
         );
         let line = last

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::str::FromStr;
 
-use conclave_config::flags::{clean, parse_bool};
+use conclave_config::flags::{clean, nearest_of, parse_bool};
 use thiserror::Error;
 
 use crate::Command;
@@ -17,7 +17,7 @@ pub struct Flag {
     /// The name of the flag, without dashes.
     pub name: &'static str,
     /// A word that stands for the value in the help text. Empty if the flag is a switch.
-    value: &'static str,
+    pub value: &'static str,
     /// The description for the help text.
     pub help: &'static str,
 }
@@ -37,9 +37,12 @@ impl Flag {
         Self { name, value: "", help }
     }
 
+    pub fn short(&self) -> Option<char> {
+        SHORT.iter().find(|(_, name)| *name == self.name)?.0.chars().next()
+    }
+
     pub fn usage(&self) -> String {
-        let short = SHORT.iter().find(|(_, name)| *name == self.name);
-        let short = short.map_or(String::new(), |(short, _)| format!("-{short}, "));
+        let short = self.short().map_or(String::new(), |short| format!("-{short}, "));
         let value = if self.value.is_empty() { "" } else { " " };
         format!("{short}--{}{value}{}", self.name, self.value)
     }
@@ -68,8 +71,12 @@ pub enum UsageError {
     /// The command has two words, but the second word is missing or wrong.
     #[error("use one of: conclave {}", .0.join(", conclave "))]
     Incomplete(Vec<&'static str>),
-    #[error("unknown flag {flag}; see conclave {command} --help")]
-    UnknownFlag { flag: String, command: &'static str },
+    #[error("unknown command {0:?}{hint}; see conclave help", hint = suggest("conclave ", *.1))]
+    UnknownCommand(String, Option<&'static str>),
+    #[error("unknown flag {flag}{}; see conclave {command} --help", suggest("--", *.meant))]
+    UnknownFlag { flag: String, command: &'static str, meant: Option<&'static str> },
+    #[error("invalid operand {0:?}: {1}")]
+    InvalidOperand(String, &'static str),
     #[error("flag needs an argument: --{0}")]
     MissingValue(&'static str),
     #[error("invalid value {value:?} for --{flag}: {expected}")]
@@ -97,6 +104,10 @@ pub enum UsageError {
     NoPassword(&'static str),
 }
 
+fn suggest(prefix: &str, meant: Option<&str>) -> String {
+    meant.map_or(String::new(), |meant| format!(" (did you mean {prefix}{meant}?)"))
+}
+
 /// The flags and operands of a command.
 #[derive(Debug, Default)]
 pub struct Arguments {
@@ -120,25 +131,29 @@ impl Arguments {
         let has_own_store = command.flags.iter().any(|flag| flag.name == "store");
         let mut parsed = Self { has_own_store, ..Self::default() };
         parsed.read_environment(command, environment);
+        // Keys and values can begin and end with any character.
+        let is_data = command.operands.first() == Some(&"KEY");
+        let operand_of = |text: &str| if is_data { text } else { clean(text) }.to_owned();
         let mut arguments = arguments.iter().map(|argument| {
             argument.to_str().ok_or_else(|| UsageError::NotUnicode(argument.clone()))
         });
         while let Some(argument) = arguments.next().transpose()? {
             if argument == "--" {
                 for operand in arguments.by_ref() {
-                    parsed.operands.push(clean(operand?).to_owned());
+                    parsed.operands.push(operand_of(operand?));
                 }
                 break;
             }
             // A single dash is an operand, and stands for standard input or output.
             let Some(body) = argument.strip_prefix('-').filter(|body| !body.is_empty()) else {
-                parsed.operands.push(clean(argument).to_owned());
+                parsed.operands.push(operand_of(argument));
                 continue;
             };
             let (name, inline) = match body.split_once('=') {
                 Some((name, value)) => (name, Some(value)),
                 None => (body, None),
             };
+            let typed = name.trim_start_matches('-');
             let full = SHORT.iter().find(|(short, _)| *short == name).map(|(_, full)| *full);
             let name = full.or_else(|| name.strip_prefix('-')).unwrap_or_default();
             if name == "help" {
@@ -147,6 +162,7 @@ impl Arguments {
             let flag = find(name).ok_or_else(|| UsageError::UnknownFlag {
                 flag: argument.split('=').next().unwrap_or(argument).to_owned(),
                 command: command.name,
+                meant: nearest_of(typed, command.all_flags().map(|flag| flag.name).chain(["help"])),
             })?;
             let value = match inline {
                 Some(value) => value,
@@ -160,7 +176,7 @@ impl Arguments {
             parsed.values.insert(flag.name, value.to_owned());
             parsed.typed.push(flag.name);
         }
-        if parsed.operands.len() != command.operands.len() {
+        if !command.takes_operands(parsed.operands.len()) {
             return Err(UsageError::Operands(command.usage()));
         }
         Ok(Some(parsed))
@@ -280,7 +296,10 @@ mod tests {
     #[test]
     fn mistakes_are_named() {
         for (line, hint) in [
-            ("--endpoint=a:1", "unknown flag --endpoint; see conclave status --help"),
+            (
+                "--endpoint=a:1",
+                "--endpoint (did you mean --endpoints?); see conclave status --help",
+            ),
             ("-x", "unknown flag -x"),
             ("--endpoints", "flag needs an argument: --endpoints"),
             ("--json=perhaps", "invalid value \"perhaps\" for --json"),

@@ -12,7 +12,8 @@ use crate::{
 pub struct Command {
     /// The name of the command: one or two words, such as `status` or `snapshot save`.
     pub name: &'static str,
-    /// The names of the command's operands, such as `FILE`. All of them are required.
+    /// The names of the command's operands, such as `FILE`. `[FILE]` is optional, and `FILE...`
+    /// can be repeated.
     pub operands: &'static [&'static str],
     /// One line for the help text.
     pub summary: &'static str,
@@ -37,6 +38,12 @@ impl Command {
     /// The name and the operands.
     pub fn usage(&self) -> String {
         [&[self.name][..], self.operands].concat().join(" ")
+    }
+
+    pub(crate) fn takes_operands(&self, count: usize) -> bool {
+        let required = self.operands.iter().filter(|name| !name.starts_with('[')).count();
+        let repeats = self.operands.last().is_some_and(|name| name.ends_with("..."));
+        count >= required && (repeats || count <= self.operands.len())
     }
 
     /// The flags that several commands have, in groups with a title. Environment variables can also
@@ -74,10 +81,12 @@ impl Command {
                 let _ = writeln!(text, "  {}\n    {}", flag.usage(), flag.help);
             }
         }
-        text.push_str(
-            "\nAs for etcdctl, variables set the flags for output and connection: \
+        if self.connects {
+            text.push_str(
+                "\nAs for etcdctl, variables set the flags for output and connection: \
              ETCDCTL_ENDPOINTS sets --endpoints.\n",
-        );
+            );
+        }
         text
     }
 }

@@ -56,7 +56,7 @@ pub const SOURCE_FLAGS: &[Flag] = &[
 ];
 
 /// Maximum time to wait for an answer from the cluster.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings for connections to the members of a cluster.
 #[derive(Debug)]
@@ -67,6 +67,8 @@ pub struct Connection {
     /// The value of `--store`. `None` if the flag is not set; the host name of the endpoint can
     /// then select the store.
     store: Option<String>,
+    /// Replaces the client's limit for the size of an answer.
+    pub answer_bytes_max: Option<usize>,
 }
 
 impl Connection {
@@ -128,6 +130,7 @@ impl Connection {
             tls,
             user: user.map(|(name, password)| (name.to_owned(), password.to_owned())),
             store: text("store").map(str::to_owned),
+            answer_bytes_max: None,
         })
     }
 
@@ -157,7 +160,8 @@ impl Connection {
         let defaults = Config::of(endpoints);
         // Give each member at least a third of `request_timeout` to answer.
         let attempt_timeout = defaults.attempt_timeout.max(request_timeout / 3);
-        let config = Config { request_timeout, attempt_timeout, ..defaults };
+        let answer_bytes_max = self.answer_bytes_max.unwrap_or(defaults.answer_bytes_max);
+        let config = Config { request_timeout, attempt_timeout, answer_bytes_max, ..defaults };
         let mut client = Client::secured(config, &self.tls)?;
         if let Some(store) = &self.store {
             client = client.in_store(store)?;

@@ -1,8 +1,9 @@
 #![doc = include_str!("../README.md")]
 //!
 //! To add a command, define a constant of type `Command` in the command's own file, and add the
-//! constant to `COMMANDS`. The parser and `--help` use that constant. A command writes its result
-//! with `print`, and returns an error for [`run`] to show.
+//! constant to `COMMANDS`. The parser and `--help` use that constant. A new first word also needs a
+//! line in `help.rs`. A command writes its result with `print`, and returns an error for [`run`] to
+//! show.
 //!
 //! Exit codes: 0 if all is well, 1 if the command failed or found a problem, and 2 if the command
 //! line is wrong.
@@ -11,6 +12,11 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod check;
+mod completion;
+mod console;
+mod help;
+mod init;
+mod keys;
 mod node;
 mod snapshot;
 mod status;
@@ -20,7 +26,6 @@ mod txn;
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::fmt::Write as _;
 use std::process::ExitCode;
 
 use conclave_admin::{
@@ -33,6 +38,16 @@ use conclave_datadir::restorer::Restorer;
 
 /// All commands, in the order of the help text.
 const COMMANDS: &[Command] = &[
+    init::COMMAND,
+    init::FINISH,
+    init::ADD,
+    init::RENEW,
+    keys::GET,
+    keys::PUT,
+    keys::DEL,
+    keys::WATCH,
+    console::COMMAND,
+    completion::COMMAND,
     status::COMMAND,
     top::COMMAND,
     check::COMMAND,
@@ -83,17 +98,18 @@ pub fn run(
     restorer: &dyn Restorer,
 ) -> Option<ExitCode> {
     let words: Vec<&str> = arguments.iter().map_while(|argument| argument.to_str()).collect();
-    let command = match find(&words)? {
-        Ok(command) => command,
-        Err(error) => return Some(fail(&error, &Arguments::default())),
+    let show = |text: Result<String, UsageError>| match text {
+        Ok(text) => print(&text).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS),
+        Err(error) => fail(&error, &Arguments::default()),
     };
-    let rest = &arguments[command.name.split(' ').count()..];
-    let parsed = match Arguments::parse(command, rest, environment) {
+    let start = leading_flags(&words);
+    let words = words.get(start..)?;
+    let Some(command) = find(words) else { return help::instead_of(words).map(show) };
+    let end = start + command.name.split(' ').count();
+    let rest = [&arguments[..start], &arguments[end..]].concat();
+    let parsed = match Arguments::parse(command, &rest, environment) {
         Ok(Some(parsed)) => parsed,
-        Ok(None) => {
-            return Some(print(&command.help()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
-        }
-        Err(error) => return Some(fail(&error, &Arguments::default())),
+        other => return Some(show(other.map(|_| help::of_command(command)))),
     };
     let outcome = match command.run {
         Run::Plain(run) => run(&parsed),
@@ -102,37 +118,34 @@ pub fn run(
     Some(outcome.unwrap_or_else(|error| fail(&*error, &parsed)))
 }
 
-/// Finds the command whose name is at the start of `words`. Returns `None` if no command matches.
-/// Returns an error if only the first word of a two-word name matches.
-fn find(words: &[&str]) -> Option<Result<&'static Command, UsageError>> {
-    let (first, second) = (words.first()?, words.get(1));
-    let mut known = Vec::new();
-    for command in COMMANDS {
-        match command.name.split_once(' ') {
-            None if command.name == *first => return Some(Ok(command)),
-            Some((group, name)) if group == *first => {
-                if second == Some(&name) {
-                    return Some(Ok(command));
-                }
-                known.push(command.name);
-            }
-            _ => {}
-        }
+/// Counts the words before the command. As in `etcdctl`, the flags for the connection and the
+/// output can come first. A node has no flags with these names.
+fn leading_flags(words: &[&str]) -> usize {
+    let mut count = 0;
+    while let Some(word) = words.get(count) {
+        let name = word.split('=').next().unwrap_or_default();
+        let name = if name == "-w" { Some("write-out") } else { name.strip_prefix("--") };
+        let Some(flag) = status::COMMAND.all_flags().find(|it| Some(it.name) == name) else {
+            break;
+        };
+        count += if word.contains('=') || flag.value.is_empty() { 1 } else { 2 };
     }
-    (!known.is_empty()).then_some(Err(UsageError::Incomplete(known)))
+    count
+}
+
+/// Finds the command with the longest name at the start of `words`.
+fn find(words: &[&str]) -> Option<&'static Command> {
+    let fits = |command: &&Command| words.starts_with(&Vec::from_iter(command.name.split(' ')));
+    COMMANDS.iter().filter(fits).max_by_key(|command| command.name.len())
 }
 
 #[doc(hidden)]
 pub use store::apply::names_in_file;
 
-/// The list of commands at the end of the help text of `conclave --help`.
+/// The list of commands, as `conclave help` shows it.
 #[must_use]
 pub fn list() -> String {
-    let mut text = "\nCommands; `conclave COMMAND --help` describes one:\n".to_owned();
-    for command in COMMANDS {
-        let _ = writeln!(text, "  {}\n    {}", command.usage(), command.summary);
-    }
-    text
+    help::overview()
 }
 
 /// Shows an error and its first cause as one line on standard error.
@@ -151,13 +164,7 @@ mod tests {
     #[test]
     fn names_and_flags_of_commands_are_unique() {
         for (at, command) in COMMANDS.iter().enumerate() {
-            let others = &COMMANDS[..at];
-            let is_same = |other: &Command| {
-                other.name == command.name
-                    || command.name.split(' ').next() == Some(other.name)
-                    || other.name.split(' ').next() == Some(command.name)
-            };
-            assert!(!others.iter().any(is_same), "{}", command.name);
+            assert!(COMMANDS[..at].iter().all(|it| it.name != command.name), "{}", command.name);
             let mut names: Vec<_> = command.all_flags().map(|flag| flag.name).collect();
             names.sort_unstable();
             let all = names.len();
@@ -169,10 +176,8 @@ mod tests {
     #[test]
     fn arguments_for_a_node_are_no_command() {
         for words in [&[][..], &["--name", "status"], &["gateway"], &["--help"]] {
-            assert!(find(words).is_none(), "{words:?}");
+            assert!(find(words).is_none() && help::instead_of(words).is_none(), "{words:?}");
         }
-        assert!(
-            matches!(find(&["status", "--json"]), Some(Ok(command)) if command.name == "status")
-        );
+        assert!(matches!(find(&["status", "--json"]), Some(command) if command.name == "status"));
     }
 }

@@ -236,10 +236,14 @@ impl<M: Fn(String) -> ConfigError> Reader<'_, M> {
                     let outcome = self.set(flag, path, value);
                     self.settings.warn_if_removed(name, outcome)?;
                 }
-                None => self
-                    .settings
-                    .notices
-                    .push(format!("unrecognized configuration file key {path}")),
+                None => {
+                    // In a section, a key often differs from the name of its flag.
+                    let meant = SECTION_KEYS.iter().find(|(_, flag)| *flag == key.text);
+                    let meant = meant.map(|(key, _)| format!(" (did you mean {key}?)"));
+                    let meant = meant.unwrap_or_default();
+                    let notice = format!("unrecognized configuration file key {path}{meant}");
+                    self.settings.notices.push(notice);
+                }
             }
         }
         Ok(())

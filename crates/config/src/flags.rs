@@ -30,32 +30,21 @@ pub fn find(name: &str) -> Option<&'static Flag> {
 /// The known flag that the user probably meant. `None` if no flag has a similar name.
 #[must_use]
 pub fn nearest(name: &str) -> Option<&'static str> {
-    let names = FLAGS.iter().map(|flag| flag.name).chain(["help", "version"]);
+    nearest_of(name, FLAGS.iter().map(|flag| flag.name).chain(["help", "version"]))
+}
+
+/// The one of `names` that the user probably meant.
+#[doc(hidden)]
+pub fn nearest_of<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let distance_max = |known: &str| 1 + known.len() / 5;
     names
         // Compare the lengths first, because that is much cheaper. The distance between two names
         // is at least the difference of their lengths.
         .filter(|known| name.len().abs_diff(known.len()) <= distance_max(known))
-        .map(|known| (distance(name, known), known))
+        .map(|known| (strsim::osa_distance(name, known), known))
         .filter(|&(distance, known)| distance <= distance_max(known))
         .min_by_key(|&(distance, _)| distance)
         .map(|(_, known)| known)
-}
-
-/// The Levenshtein distance: how many bytes must be inserted, deleted or replaced to turn one text
-/// into the other.
-fn distance(left: &str, right: &str) -> usize {
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (i, a) in left.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, b) in right.bytes().enumerate() {
-            let substituted = diagonal + usize::from(a != b);
-            diagonal = row[j + 1];
-            row[j + 1] = substituted.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[right.len()]
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ Usage:
     Start a server. Without flags, it is a cluster of one member on http://localhost:2379.
 
   conclave COMMAND [arguments]
-    Run a command for operators. The list of commands is at the end.
+    Run a command for operators. `conclave help` lists the commands.
 
   conclave --version
     Show the versions of conclave and of its etcd API.

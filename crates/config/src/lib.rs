@@ -306,11 +306,32 @@ pub fn parse(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Invocation, ConfigError> {
-    match sources::collect(arguments, environment)? {
+    read(arguments, environment, &mut Settings::default())
+}
+
+/// Like [`parse`]. Before it fails, it passes each notice to `explain`, because an ignored setting
+/// is often the cause of the error.
+#[doc(hidden)]
+pub fn parse_explained(
+    arguments: impl IntoIterator<Item = OsString>,
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+    explain: impl FnMut(String),
+) -> Result<Invocation, ConfigError> {
+    let mut settings = Settings::default();
+    let outcome = read(arguments, environment, &mut settings);
+    outcome.inspect_err(|_| settings.notices.into_iter().for_each(explain))
+}
+
+fn read(
+    arguments: impl IntoIterator<Item = OsString>,
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+    settings: &mut Settings,
+) -> Result<Invocation, ConfigError> {
+    match sources::collect(arguments, environment, settings)? {
         Line::Help => Ok(Invocation::Print(help())),
         Line::Version => Ok(Invocation::Print(version())),
-        Line::Serve(mut settings) => {
-            let config = Config::from_settings(&settings)?;
+        Line::Serve => {
+            let config = Config::from_settings(settings)?;
             config.validate()?;
             let data_dir = settings.data_dir();
             if config.data_dir != data_dir {
@@ -327,7 +348,7 @@ pub fn parse(
                         .to_owned(),
                 );
             }
-            Ok(Invocation::Serve { config: Box::new(config), notices: settings.notices })
+            Ok(Invocation::Serve { config: Box::new(config), notices: settings.notices.clone() })
         }
     }
 }

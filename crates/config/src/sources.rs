@@ -19,7 +19,7 @@ use super::values::clean;
 #[derive(Debug)]
 pub(super) enum Line {
     /// Run a node.
-    Serve(Settings),
+    Serve,
     /// Print the help text.
     Help,
     /// Print the version.
@@ -34,29 +34,29 @@ type Argument = (&'static Flag, String, Source);
 pub(super) fn collect(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
+    settings: &mut Settings,
 ) -> Result<Line, ConfigError> {
-    let mut settings = Settings::default();
     let mut given = Vec::new();
-    if let Some(line) = read_arguments(arguments, &mut given, &mut settings)? {
+    if let Some(line) = read_arguments(arguments, &mut given, settings)? {
         return Ok(line);
     }
     let variables = variables(environment);
     if let Some(file) = config_file(&given, &variables)? {
         // Do not check the values of the flags and the variables, because the configuration file
         // replaces all of them.
-        let mut settings = Settings::default();
-        settings.notices.push(format!(
+        *settings = Settings::default();
+        file::read(&file, settings)?;
+        settings.notices.insert(0, format!(
             "loaded the configuration file {}; other flags and environment variables are ignored",
             file.display()
         ));
-        file::read(&file, &mut settings)?;
-        return Ok(Line::Serve(settings));
+        return Ok(Line::Serve);
     }
     for (flag, value, source) in given {
         settings.set(flag, &value, source)?;
     }
-    read_environment(variables, &mut settings)?;
-    Ok(Line::Serve(settings))
+    read_environment(variables, settings)?;
+    Ok(Line::Serve)
 }
 
 fn config_file(

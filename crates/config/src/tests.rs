@@ -356,8 +356,9 @@ fn settings(arguments: &[&str], environment: &[(&str, &str)]) -> Config {
     let arguments = arguments.iter().map(OsString::from);
     let environment =
         environment.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
-    match sources::collect(arguments, environment) {
-        Ok(Line::Serve(settings)) => Config::from_settings(&settings).unwrap(),
+    let mut settings = Settings::default();
+    match sources::collect(arguments, environment, &mut settings) {
+        Ok(Line::Serve) => Config::from_settings(&settings).unwrap(),
         other => panic!("{other:?}"),
     }
 }

@@ -79,6 +79,28 @@ pub fn serves(path: &str) -> bool {
     routes::strip_gateway_prefix(path).is_some()
 }
 
+/// Answers one JSON request outside of a node. `call` gets the path of the gRPC method and the
+/// request in protobuf form. The method must not have streams.
+#[doc(hidden)]
+pub async fn translate<A: Future<Output = Result<bytes::Bytes, Status>>>(
+    path: &str,
+    text: &[u8],
+    call: impl FnOnce(&'static str, bytes::Bytes) -> A,
+) -> Result<Response<Body>, Status> {
+    let path = method_at(path).ok_or_else(|| Status::not_found("Not Found"))?;
+    let method = json::Method::at(path);
+    let request = method.request().from_json(text).map_err(requests::invalid)?;
+    let json = method.response().to_json(call(path, request.into()).await?);
+    let json = json.map_err(|error| Status::internal(error.to_string()))?;
+    Ok(json_response(StatusCode::OK, Body::new(Full::<bytes::Bytes>::from(json))))
+}
+
+/// The gateway's response for an error.
+#[doc(hidden)]
+pub fn refusal(status: &Status) -> Response<Body> {
+    failure::response(status)
+}
+
 /// Answers requests to the gateway.
 pub struct Gateway {
     request_timeout: Duration,

@@ -22,11 +22,13 @@ pub fn program(arguments: &[OsString], variables: &[(OsString, OsString)]) -> Ex
     if let Some(code) = commands::run(arguments, variables.iter().cloned()) {
         return code;
     }
-    match config::parse(arguments.iter().cloned(), variables.iter().cloned()) {
+    let warn = |notice| drop(Output::Errors.print(&format!("conclave: warning: {notice}\n")));
+    match config::parse_explained(arguments.iter().cloned(), variables.iter().cloned(), warn) {
         Ok(Invocation::Print(mut text)) => {
             // The text is either the help or the version.
             if text == config::help() {
-                text.push_str(&commands::list());
+                let commands = commands::list();
+                text = format!("{commands}\n{text}\n`conclave help` shows only the commands.\n");
             } else {
                 text = version(&text);
             }

@@ -14,6 +14,7 @@ use conclave_tls::{Certificate, Subject, read_authorities};
 
 pub use self::commands::{LIST, RELEASE, REVOKE, ROTATE};
 use self::folder::Folder;
+pub use self::folder::variables;
 use super::{calls, client};
 use crate::Failure;
 use crate::arguments::{Arguments, Flag, UsageError};

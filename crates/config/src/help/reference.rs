@@ -35,16 +35,15 @@ fn write_page(page: &mut String) -> fmt::Result {
         }
     }
 
-    page.push_str("\n## Accepted without effect\n\n| flag | warning in the log |\n|---|---|\n");
+    page.push_str("\n## Accepted without effect\n\n");
     for flag in FLAGS.iter().filter(|flag| is_ignored(flag)) {
-        writeln!(page, "| `--{}` | {} |", flag.name, cell(flag.help))?;
+        let colon = if flag.help.is_empty() { "" } else { ": " };
+        writeln!(page, "- `--{}`{colon}{}", flag.name, cell(flag.help))?;
     }
+    IGNORED.iter().try_for_each(|old| writeln!(page, "- `--{old}`"))?;
 
-    page.push_str("\n## Old flags\n\n| flag | meaning |\n|---|---|\n");
-    for (old, new) in RENAMED {
-        writeln!(page, "| `--{old}` | `--{new}` |")?;
-    }
-    IGNORED.iter().try_for_each(|old| writeln!(page, "| `--{old}` | ignored |"))
+    page.push_str("\n## Old flags\n\n| flag | new name |\n|---|---|\n");
+    RENAMED.iter().try_for_each(|(old, new)| writeln!(page, "| `--{old}` | `--{new}` |"))
 }
 
 fn code(value: &str) -> String {

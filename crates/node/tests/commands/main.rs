@@ -8,7 +8,10 @@ mod cluster;
 mod damage;
 #[path = "../shared/cluster.rs"]
 mod harness;
+mod help;
 mod import;
+mod init;
+mod keys;
 mod metrics;
 mod node;
 mod restore;

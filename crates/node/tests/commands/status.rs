@@ -104,12 +104,3 @@ async fn mistakes_and_silent_endpoints_have_different_exit_codes() {
     assert_eq!((mistake.code, &*mistake.output), (2, ""), "{mistake:?}");
     assert!(mistake.errors.contains("unknown flag --endpoint"), "{mistake:?}");
 }
-
-#[testbed::test]
-async fn the_help_texts_list_commands_and_their_flags() {
-    let help = conclave("--help").await;
-    assert!(help.output.contains("\n  status\n") && help.output.contains("--data-dir"), "{help:?}");
-    let help = conclave("status --help").await;
-    assert!(help.output.contains("-w, --write-out FORMAT"), "{help:?}");
-    assert!(!conclave("--version").await.output.contains("status"));
-}

@@ -55,7 +55,7 @@ impl Folder {
             servers,
             made.certificate,
             made.key,
-            self.variables(),
+            variables(&self.path, &self.endpoints),
             secret,
             authority.certificate(),
         ];
@@ -67,18 +67,6 @@ impl Folder {
 
     fn quoted_path(&self, name: &str) -> String {
         quoted(self.path.join(name))
-    }
-
-    fn variables(&self) -> String {
-        let [servers, certificate, key, ..] = FILES.map(|name| self.quoted_path(name));
-        format!(
-            "export ETCDCTL_ENDPOINTS={}\n\
-             export ETCDCTL_CACERT={servers}\n\
-             export ETCDCTL_CERT={certificate}\n\
-             export ETCDCTL_KEY={key}\n\
-             unset ETCDCTL_USER ETCDCTL_PASSWORD ETCDCTL_STORE\n",
-            quoted(&self.endpoints)
-        )
     }
 
     fn secret(&self, texts: [&str; 3]) -> String {
@@ -103,6 +91,19 @@ impl Folder {
             quoted(&self.endpoints)
         )
     }
+}
+
+/// The text of `etcdctl.env`, for the certificates in `dir`.
+pub fn variables(dir: &Path, endpoints: &str) -> String {
+    let [servers, certificate, key, ..] = FILES.map(|name| quoted(dir.join(name)));
+    format!(
+        "export ETCDCTL_ENDPOINTS={}\n\
+         export ETCDCTL_CACERT={servers}\n\
+         export ETCDCTL_CERT={certificate}\n\
+         export ETCDCTL_KEY={key}\n\
+         unset ETCDCTL_USER ETCDCTL_PASSWORD ETCDCTL_STORE\n",
+        quoted(endpoints)
+    )
 }
 
 fn pem(der: &[u8]) -> String {

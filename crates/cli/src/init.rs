@@ -1,0 +1,132 @@
+//! `conclave init`: writes the certificates and settings of a secured cluster, and renews them.
+//!
+//! The nodes demand client certificates from their first start, and only the administrator has one.
+//! This protects the cluster until `init finish` has enabled its users.
+
+mod folder;
+mod plan;
+mod running;
+
+use std::process::ExitCode;
+
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::{Arguments, Flag, UsageError},
+    output::Format,
+};
+use serde_json::json;
+
+use self::folder::Folder;
+use self::plan::{Node, Plan};
+pub(super) use self::running::{ADD, FINISH};
+
+const DIR: Flag = Flag::new("dir", "DIR", "The folder of the cluster. Default: cluster.");
+const DAYS: Flag =
+    Flag::new("days", "NUMBER", "For how long the certificates are valid. Default: 365.");
+const HOSTS: Flag = Flag::new(
+    "hosts",
+    "HOST,...",
+    "All further names under which clients reach the nodes, such as *.stores.example.",
+);
+
+/// The authorities are valid for this time.
+const DAYS_MAX: u32 = 3650;
+
+pub(super) const COMMAND: Command = Command {
+    name: "init",
+    operands: &["NAME=HOST..."],
+    summary: "Write the certificates and settings of a secured cluster. For other ports than 2379 \
+              and 2380, write NAME=HOST:PORT:PEER_PORT.",
+    connects: false,
+    flags: &[DIR, DAYS, HOSTS, Flag::new("engine", "ENGINE", "raft or paxos. Default: raft.")],
+    run: Run::Plain(create),
+};
+
+pub(super) const RENEW: Command = Command {
+    name: "init renew",
+    operands: &[],
+    summary: "Renew the certificates of the nodes and of the administrator. All keys stay.",
+    connects: false,
+    flags: &[DIR, DAYS, HOSTS],
+    run: Run::Plain(renew),
+};
+
+fn dir(arguments: &Arguments) -> &str {
+    arguments.text(DIR.name).unwrap_or("cluster")
+}
+
+fn days(arguments: &Arguments) -> Result<u32, UsageError> {
+    match arguments.value(DAYS.name)?.unwrap_or(365) {
+        days @ 1..=DAYS_MAX => Ok(days),
+        _ => Err(UsageError::NotInRange { operand: "--days", max: DAYS_MAX }),
+    }
+}
+
+fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let (format, days) = (Format::of(arguments)?, days(arguments)?);
+    let hosts = plan::hosts(arguments.text(HOSTS.name).unwrap_or_default())?;
+    let engine = match arguments.text("engine").unwrap_or("raft") {
+        engine @ ("raft" | "paxos") => engine.to_owned(),
+        _ => return Err(UsageError::Contradiction("--engine must be raft or paxos").into()),
+    };
+    let mut plan = Plan { hosts, engine, ..Plan::default() };
+    for operand in arguments.operands() {
+        let node = Node::parse(operand);
+        plan.add(node.map_err(|error| crate::help::mistyped("init", operand).unwrap_or(error))?)?;
+    }
+    let folder = Folder::create(dir(arguments), plan, days)?;
+    let text = format!(
+        "{}\nWhen all nodes run:\n  conclave init finish --dir={} --store=NAME\n",
+        how_to_start(&folder, &folder.plan.nodes),
+        folder.shown("")
+    );
+    report(format, &folder, &text)
+}
+
+fn renew(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let (format, days) = (Format::of(arguments)?, days(arguments)?);
+    let mut folder = Folder::open(dir(arguments))?;
+    if let Some(hosts) = arguments.text(HOSTS.name) {
+        folder.plan.hosts = plan::hosts(hosts)?;
+    }
+    folder.renew(days)?;
+    let text = format!(
+        "The new certificates are valid for {days} days. The machines do not have them yet.\n\
+         Copy the files *.crt of each folder into the folder on its machine:\n{}\
+         With systemd, run `sudo ./install` there again. No node needs a restart.\n",
+        places(&folder, &folder.plan.nodes)
+    );
+    report(format, &folder, &text)
+}
+
+fn places(folder: &Folder, nodes: &[Node]) -> String {
+    nodes.iter().map(|it| format!("  {} to {}\n", folder.shown(&it.folder()), it.host)).collect()
+}
+
+fn how_to_start(folder: &Folder, nodes: &[Node]) -> String {
+    format!(
+        "Copy each folder to its machine:\n{}\
+         In the folder, run `sudo ./install` for systemd, or `./start` in a shell.\n",
+        places(folder, nodes)
+    )
+}
+
+/// Prints `text`, and says which files are secret.
+fn report(format: Format, folder: &Folder, text: &str) -> Result<ExitCode, Failure> {
+    let path = |name: &str| folder.path.join(name).to_string_lossy().into_owned();
+    let result = json!({
+        "nodes": Vec::from_iter(folder.plan.nodes.iter().map(|node| path(&node.folder()))),
+        "endpoints": folder.plan.endpoints(),
+        "administrator": path(folder::VARIABLES),
+        "keep_offline": folder::OFFLINE.map(path),
+    });
+    let [authorities, nodes] = folder::OFFLINE.map(|name| folder.shown(name));
+    format.print(&result, || {
+        format!(
+            "{text}\nOnce the machines have their files, keep these folders offline:\n  \
+             {authorities}\n  {nodes}\n\
+             Their keys open all data. Only `init add` and `init renew` need them.\n"
+        )
+    })?;
+    Ok(ExitCode::SUCCESS)
+}

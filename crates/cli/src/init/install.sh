@@ -1,0 +1,52 @@
+#!/bin/sh
+# Installs and starts this node as a service of systemd. A later run installs renewed certificates,
+# and keeps the keys, the settings and the unit.
+set -eu
+cd "$(dirname "$0")"
+etc=/etc/conclave
+unit=/etc/systemd/system/conclave.service
+
+fail() {
+  echo "install: $*" >&2
+  exit 1
+}
+
+# A running node must never read half of a file.
+place() {
+  install --mode="$3" --group=conclave "$1" "$2.new"
+  mv "$2.new" "$2"
+}
+
+[ -w /etc ] || fail "run this script with sudo"
+[ -x /usr/local/bin/conclave ] || fail "first copy the program to /usr/local/bin/conclave"
+for key in server.key peer.key; do
+  if [ -e "$etc/$key" ] || [ -e "$etc/conclave.env" ]; then
+    cmp -s "$key" "$etc/$key" || fail "$etc belongs to another node: check the folder and the machine"
+  fi
+done
+[ ! -e data ] || fail "this node has run in a shell: stop it, move its folder data to" \
+  "/var/lib/conclave/data, and try again"
+
+[ -n "$(getent passwd conclave)" ] ||
+  useradd --system --user-group --home-dir /var/lib/conclave --shell /usr/sbin/nologin conclave
+[ -d "$etc" ] || install -d --mode=755 "$etc"
+for file in server.key peer.key ca.crt peer-ca.crt server.crt peer.crt; do
+  cmp -s "$file" "$etc/$file" || place "$file" "$etc/$file" 640
+done
+[ -e "$unit" ] || place conclave.service "$unit" 644
+
+settings=$(mktemp)
+trap 'rm -f "$settings"' EXIT
+sed "s|_FILE=\./|_FILE=$etc/|" conclave.env > "$settings"
+[ -e "$etc/conclave.env" ] || place "$settings" "$etc/conclave.env" 640
+if grep -vxFf "$etc/conclave.env" "$settings" >&2; then
+  echo "install: $etc/conclave.env lacks the lines above, and stays as it is" >&2
+fi
+
+# A renewal must not start a node that has stopped because of its disk.
+if systemctl is-enabled --quiet conclave; then
+  echo "The certificates are installed. A running node uses them without a restart."
+else
+  systemctl enable --now --no-block conclave
+  echo "The node is starting. To see its log, run: journalctl -u conclave"
+fi
