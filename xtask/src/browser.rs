@@ -3,6 +3,7 @@
 //! Chromium's own driver, `chromedriver`, controls the browser. This module sends it the commands
 //! of the WebDriver standard, which are JSON over HTTP.
 
+use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::thread;
@@ -36,6 +37,17 @@ const POLL: Duration = Duration::from_millis(50);
 /// The driver's program, if it is installed.
 pub fn program() -> Option<PathBuf> {
     workspace::on_path("chromedriver")
+}
+
+/// Starts a command that runs `conclave console`. Also returns the link that it prints.
+///
+/// # Errors
+/// If the command ends without a link.
+pub fn console(command: &mut Command) -> Result<(Process, String)> {
+    let (mut process, mut link) = (Process::spawn(command.stdout(Stdio::piped()))?, String::new());
+    BufReader::new(process.0.stdout.as_mut().context("no output")?).read_line(&mut link)?;
+    ensure!(link.starts_with("http"), "conclave console has printed no link");
+    Ok((process, link.trim_end().to_owned()))
 }
 
 /// A running driver.

@@ -6,10 +6,11 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use xtask::browser::{Browser, Page};
+use xtask::browser::{self, Browser, Page};
 use xtask::gateway::Gateway;
 use xtask::server::Launch;
 use xtask::workspace;
@@ -48,7 +49,7 @@ const HEALTHY: [Picture; 7] = [
     Picture {
         name: "locks",
         view: "held?tab=locks",
-        ready: "pick('td li', '127.0.0.1:')",
+        ready: "pick('td li', 'root at 127.0.0.1:')",
         size: DESKTOP,
         is_dark: true,
     },
@@ -110,21 +111,30 @@ pub(crate) fn run() -> Result<()> {
     for store in STORES {
         node.call("stores/create", &json!({"name": store}))?;
     }
+    node.call("auth/user/add", &json!({"name": "root", "password": "root"}))?;
+    node.call("auth/user/grant", &json!({"user": "root", "role": "root"}))?;
+    node.call("tenants/cluster", &json!({"default_closed": true}))?;
+    node.call("auth/enable", &json!({}))?;
     let browser = Browser::start()?;
     let console = format!("{}/console/", cluster.servers()[0].endpoint());
     let clients = browser.page()?;
     clients.open(&console)?;
-    clients.until("pick('h1')")?;
+    clients.until("pick('dialog')")?;
     clients.run(&format!("{SAMPLE}\nawait write(); work();"))?;
 
     let folder = workspace::root().join(FOLDER);
     fs::create_dir_all(&folder)?;
     let page = browser.page()?;
+    let mut command = Command::new(workspace::tested_node()?);
+    command.args(["console", "--user=root:root", "--endpoints", &cluster.servers()[0].endpoint()]);
+    let (_command, link) = browser::console(command.env_clear())?;
+    page.open(&link)?;
+    let console = link.split('#').next().unwrap_or_default();
     for picture in &HEALTHY {
-        take(&page, &console, picture, &folder)?;
+        take(&page, console, picture, &folder)?;
     }
     cluster.servers_mut()[2].kill()?;
-    take(&page, &console, &BROKEN, &folder)
+    take(&page, console, &BROKEN, &folder)
 }
 
 fn take(page: &Page, console: &str, picture: &Picture, folder: &Path) -> Result<()> {

@@ -84,7 +84,6 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     for server in cluster.servers() {
         println!("{}  {}  process {}", server.name(), server.endpoint(), server.pid());
     }
-    println!("console: {}/console/", cluster.servers()[0].endpoint());
     println!("data and logs: {}", args.data_dir.display());
     if !args.release && args.conclave.is_none() {
         println!("This is a development build. `--release` runs the fast one.");
@@ -92,24 +91,23 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let proof =
         certificates.map_or(Vec::new(), |dir| tls_flags(dir, ["ca.pem", "root.pem", "root.key"]));
     let connection = [&["--endpoints".to_owned(), hosts.join(",")], &*proof].concat();
-    println!("try: etcdctl {} put hello world", line(&connection));
+    let conclave = line(&[program.display().to_string()]);
+    match has_tls {
+        true => println!("console: {conclave} console {}", line(&connection)),
+        false => println!("console: {}/console/", cluster.servers()[0].endpoint()),
+    }
+    println!("try: {conclave} {} put hello world", line(&connection));
     let credentials = args.secure.then(|| data_dir.join("credentials"));
     create_stores(&program, &connection, args.stores, credentials.as_deref())?;
     if let Some(credentials) = credentials {
         for name in (1..=args.stores).map(|store| format!("store-{store}")) {
             let files = tls_flags(&credentials.join(&name), ["ca.crt", "tls.crt", "tls.key"]);
             let flags = line(&[&connection[..2], &files].concat());
-            println!("{name}: etcdctl {flags} put hello {name}");
+            println!("{name}: {conclave} {flags} put hello {name}");
         }
     } else if args.stores > 0 {
         println!("stores: default, and store-1 to store-{}", args.stores);
-        println!("try: {} status --store store-1 {}", program.display(), line(&connection));
-        let curl = line(&[&["curl".to_owned()], &*proof].concat());
-        let url = cluster.servers()[0].endpoint();
-        println!(
-            "try: {curl} -H 'conclave-store: store-1' -d '{{\"key\": \"aGVsbG8=\"}}' \
-             {url}/v3/kv/range"
-        );
+        println!("try: {conclave} {} put hello world --store store-1", line(&connection));
     }
     println!("Ctrl-C ends all nodes.");
 

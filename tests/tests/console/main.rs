@@ -6,6 +6,7 @@
 
 mod access;
 mod cluster;
+mod command;
 mod editing;
 mod fleet;
 mod keys;

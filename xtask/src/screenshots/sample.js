@@ -1,7 +1,10 @@
 // The data and the clients of the cluster in the pictures.
 
+let token;
+
 const ask = async (method, body, store = 'default') => {
   const headers = { 'conclave-store': store };
+  if (token && store === 'default') headers.Authorization = token;
   const answer = await fetch(`/v3/${method}`, {
     method: 'POST',
     headers,
@@ -23,6 +26,7 @@ const lease = async (seconds) => (await ask('lease/grant', { TTL: String(seconds
 
 /** Writes the data, and lets clients wait for locks. */
 async function write() {
+  ({ token } = await ask('auth/authenticate', { name: 'root', password: 'root' }));
   for (const name of ['catalogue', 'mail', 'search', 'shipping']) {
     await put(`config/${name}`, JSON.stringify({ enabled: true, replicas: name.length }));
   }
