@@ -67,10 +67,10 @@ fn each_block_is_in_the_list_of_a_test() -> Result<()> {
 
 #[test]
 fn the_index_links_to_each_page() -> Result<()> {
-    let index = read("docs/operations/README.md")?;
+    let index = read("docs/README.md")?;
     for page in fs::read_dir(workspace::root().join("docs/operations"))? {
         let name = page?.file_name().to_string_lossy().into_owned();
-        let is_listed = name == "README.md" || index.contains(&format!("]({name}"));
+        let is_listed = index.contains(&format!("](operations/{name}"));
         ensure!(is_listed, "the index lacks {name}");
     }
     Ok(())

@@ -18,6 +18,7 @@ cargo() {
 }
 
 useradd() { echo "${!#}" >> "$ROOT/etc/passwd"; }
+getent() { grep -sx "$2" "$ROOT/etc/$1"; }
 
 with_account() {
   local word words=()
@@ -37,6 +38,10 @@ chown() { with_account chown "$@"; }
 
 # The test carries out the request, and then removes the file.
 systemctl() {
+  case $1 in
+    is-enabled) [ -e "$ROOT/enabled" ]; return ;;
+    enable) touch "$ROOT/enabled" ;;
+  esac
   echo "$@" > "$ROOT/request.new"
   mv "$ROOT/request.new" "$ROOT/request"
   while [ -e "$ROOT/request" ]; do sleep 0.02; done

@@ -62,6 +62,9 @@ impl Machine {
                 let address = format!("10.0.0.{number}:{usual}");
                 text = text.replace(&address, &format!("127.0.0.1\0{port}"));
             }
+            // An operand of `conclave init`.
+            let both = format!("=127.0.0.1\0{}\0{}", ports.client, ports.peer);
+            text = text.replace(&format!("=10.0.0.{number}"), &both);
         }
         let is_left = ["10.0.0.", ":2379", ":2380"].iter().any(|part| text.contains(part));
         ensure!(!is_left, "this text has an address that the test does not know:\n{text}");

@@ -11,6 +11,13 @@ use crate::site::Site;
 use crate::systemd::Service;
 
 const BUILD: &str = "cargo install";
+const INIT: &str = "conclave init n1";
+const INSTALL_FOLDER: &str = "n1/install";
+const FINISH: &str = "init finish";
+const USE_ADMINISTRATOR: &str = "admin/etcdctl.env";
+const ADD_NODE: &str = "init add";
+const RENEW: &str = "init renew";
+const KEYS: &str = "conclave del";
 const INSTALL: &str = "useradd";
 const START: &str = "\nsudo systemctl enable --now --no-block";
 const START_BY_HAND: &str = "--initial-cluster n1=http:";
@@ -56,7 +63,9 @@ const UPGRADE: &str = "/usr/local/bin/\nsudo systemctl restart";
 const WAIT_UNTIL_READY: &str = "/readyz";
 
 /// The blocks that each test must run.
-pub(crate) const LISTS: [&[&str]; 7] = [BY_HAND, SET_UP, TENANTS, UPKEEP, LOSS, ARCHIVE, ETCD];
+pub(crate) const LISTS: [&[&str]; 8] =
+    [FIRST, BY_HAND, SET_UP, TENANTS, UPKEEP, LOSS, ARCHIVE, ETCD];
+const FIRST: &[&str] = &[INIT, INSTALL_FOLDER, FINISH, USE_ADMINISTRATOR, KEYS, ADD_NODE, RENEW];
 const BY_HAND: &[&str] = &[BUILD, START_BY_HAND, START_BY_HAND_WITH_TLS, USE_CERTIFICATE];
 const SET_UP: &[&str] = &[
     INSTALL,
@@ -117,10 +126,9 @@ fn install(site: &mut Site, on: usize) -> Result<()> {
 fn set_up(site: &mut Site) -> Result<()> {
     FOUNDERS.into_iter().try_for_each(|on| install(site, on))?;
     on_founders(site, START)?;
+    site.follow(1, USE_CERTIFICATE)?;
     on_founders(site, WAIT_UNTIL_READY)?;
-    for block in
-        [USE_CERTIFICATE, ADD_USERS, USE_ROOT, ADD_STORE, CHOOSE_CLIENTS, ADD_USERS_OF_STORE]
-    {
+    for block in [ADD_USERS, USE_ROOT, ADD_STORE, CHOOSE_CLIENTS, ADD_USERS_OF_STORE] {
         site.follow(1, block)?;
     }
     site.run(1, &format!("{AS_APP} etcdctl put /app/k of-default"))?;
@@ -147,6 +155,47 @@ fn check_refusals(site: &mut Site, on: usize) -> Result<()> {
     let as_root = format!("! {IN_DEFAULT} {AS_TENANT} ETCDCTL_PASSWORD=r");
     site.expect(on, &format!("{as_root} etcdctl get k"), "authentication failed")?;
     site.expect(on, &format!("{as_root} conclave store list"), "permission denied")
+}
+
+#[test]
+fn five_commands_give_a_secured_cluster_that_grows_and_is_renewed() -> Result<()> {
+    fn install(site: &mut Site, on: usize) -> Result<()> {
+        site.run(on, "install ~/.cargo/bin/conclave /usr/local/bin/")?;
+        site.deliver(on)?;
+        site.follow(on, INSTALL_FOLDER).map(drop)
+    }
+    Site::test(FIRST, |site| {
+        site.follow(1, BUILD)?;
+        site.follow(1, INIT)?;
+        FOUNDERS.into_iter().try_for_each(|on| install(site, on))?;
+        site.follow(1, FINISH)?;
+        site.follow(1, USE_ADMINISTRATOR)?;
+        site.expect(1, "etcdctl auth status", "Status: true")?;
+        site.follow(1, KEYS)?;
+        site.run(
+            1,
+            r"(. cluster/stores/shop/etcdctl.env
+            printf '\377\0\n' | conclave put ' a '
+            if conclave put ' a '; then exit 1; fi
+            cmp <(etcdctl get ' a ') <(printf ' a \n\377\0\n\n')
+            for flag in --limit=1 --keys-only --print-value-only --rev=2; do
+              cmp <(conclave get '' --prefix $flag) <(etcdctl get '' --prefix $flag)
+            done)",
+        )?;
+
+        site.follow(1, ADD_NODE)?;
+        install(site, 4)?;
+        site.follow(4, WAIT_UNTIL_READY)?;
+        site.follow(1, RENEW)?;
+        for on in 1..=4 {
+            site.run(on, "echo CONCLAVE_LOG_LEVEL=info >> /etc/conclave/conclave.env")?;
+            install(site, on)?;
+            site.run(on, "grep LOG_LEVEL /etc/conclave/conclave.env")?;
+            let get = format!("{IN_DEFAULT} conclave get k --store=shop");
+            site.until(on, &format!("{get} && grep 'certificates have changed' /journal"))?;
+        }
+        site.expect(1, "cp n2/*.key n1 && ! sudo n1/install", "belongs to another node")
+    })
 }
 
 #[test]
@@ -336,6 +385,8 @@ fn data_and_users_move_from_etcd_and_back() -> Result<()> {
         site.follow(OLD, ADD_USERS)?;
         site.follow(OLD, USE_ROOT)?;
         site.run(OLD, "etcdctl put /app/k of-etcd")?;
+        site.follow(1, BUILD)?;
+        site.expect(OLD, "! conclave del /app/k --store=shop", "has no stores")?;
 
         site.follow(1, USE_CERTIFICATE)?;
         site.follow(1, SAVE_ETCD)?;

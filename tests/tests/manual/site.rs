@@ -93,6 +93,16 @@ impl Site {
         self.run(on, &block)
     }
 
+    /// Copies a folder from `conclave init` to its machine. Its script `install` gets the paths and
+    /// the programs of this machine.
+    pub(crate) fn deliver(&mut self, on: usize) -> Result<()> {
+        self.run(on, "cp -r cluster/nodes/n1 .")?;
+        let file = self.work.join(format!("n{on}/install"));
+        let script = self.machines[on].adapt(&fs::read_to_string(&file)?)?;
+        let programs = include_str!("commands.sh");
+        Ok(fs::write(file, format!("#!/usr/bin/env bash\n{programs}trap - EXIT\n{script}"))?)
+    }
+
     /// Starts a script that has the addresses and paths of the manual.
     pub(crate) fn start(&mut self, on: usize, script: &str) -> Result<Process> {
         let machine = &self.machines[on];
