@@ -61,12 +61,17 @@ pub(crate) fn run() -> Result<()> {
         Stage::cargo(&format!("fmt of {folder}"), &check)
     }));
     first.push(Stage::cargo("tidy", "xtask tidy"));
+    let has_mdbook = workspace::on_path("mdbook").is_some();
+    first.extend(has_mdbook.then(|| Stage::cargo("book", "xtask docs")));
     first.extend(has_deny.then(|| Stage::cargo("dependencies", DENY)));
     first.push(Stage::cargo("cargo xtask test", "xtask test"));
     let mut ended = stages::run(first)?;
     ended.extend(stages::run_beside(foreground(), background(), stages::IDLE)?);
     if !has_deny {
         skipped::record("dependencies were not checked, because cargo-deny is not installed");
+    }
+    if !has_mdbook {
+        skipped::record("the book was not built, because mdbook is not installed");
     }
     stages::summarize(&ended, started)
 }

@@ -14,6 +14,7 @@ mod certs;
 mod ci;
 mod clients;
 mod cluster;
+mod docs;
 mod etcd_recipes;
 mod fuzz;
 mod metadata;
@@ -100,6 +101,8 @@ enum Task {
     /// Measure in the simulator how long writes stop after the loss of links or leaders. Draws
     /// docs/partitions.svg.
     Recovery(recovery::Args),
+    /// Make a book with search from the documentation, in target/book (needs mdbook).
+    Docs,
     /// Take the pictures of the console for the README and its manual (needs chromedriver).
     Screenshots,
     /// Run libFuzzer on every decoder (needs a nightly compiler and cargo-fuzz).
@@ -145,6 +148,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::BenchHashring => bench_hashring::run(),
         Task::BenchEmbed(args) => bench_embed::run(&args),
         Task::Recovery(args) => recovery::run(&args),
+        Task::Docs => docs::run(),
         Task::Screenshots => screenshots::run(),
         Task::Fuzz(args) => fuzz::run(&args),
         Task::Tidy => tidy::run(),

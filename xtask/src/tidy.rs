@@ -20,12 +20,12 @@
 
 mod edges;
 mod errors;
-mod links;
+pub(crate) mod links;
 mod manifests;
 mod packages;
 mod readmes;
 mod rules;
-mod sources;
+pub(crate) mod sources;
 mod stories;
 mod test_features;
 mod twice;

@@ -32,12 +32,12 @@ pub(super) fn check(findings: &mut Vec<String>) -> Result<()> {
 }
 
 /// The text without its fenced code blocks.
-fn prose(markdown: &str) -> String {
+pub(crate) fn prose(markdown: &str) -> String {
     markdown.split("```").step_by(2).collect()
 }
 
 /// The relative targets of `[text](target)` and `[name]: target`, outside of code spans.
-fn links(prose: &str) -> Vec<String> {
+pub(crate) fn links(prose: &str) -> Vec<String> {
     let text: String = prose.split('`').step_by(2).collect();
     let inline = text.split("](").skip(1);
     let named = text.lines().filter_map(|line| Some(line.strip_prefix('[')?.split_once("]: ")?.1));
@@ -45,8 +45,9 @@ fn links(prose: &str) -> Vec<String> {
     targets.filter(|target| !target.contains(':')).map(str::to_owned).collect()
 }
 
-fn resolves(files: &Files, from: &str, link: &str) -> bool {
-    let (relative, anchor) = link.split_once('#').unwrap_or((link, ""));
+/// The path to which a link in the file `from` leads. `None` if it leaves the repository.
+pub(crate) fn target(from: &str, link: &str) -> Option<String> {
+    let relative = link.split('#').next()?;
     let mut parts: Vec<_> = from.split('/').collect();
     if !relative.is_empty() {
         parts.pop();
@@ -54,11 +55,16 @@ fn resolves(files: &Files, from: &str, link: &str) -> bool {
     for part in relative.split('/').filter(|part| !["", "."].contains(part)) {
         if part != ".." {
             parts.push(part);
-        } else if parts.pop().is_none() {
-            return false;
+        } else {
+            parts.pop()?;
         }
     }
-    let target = parts.join("/");
+    Some(parts.join("/"))
+}
+
+fn resolves(files: &Files, from: &str, link: &str) -> bool {
+    let Some(target) = target(from, link) else { return false };
+    let anchor = link.split_once('#').map_or("", |(_, anchor)| anchor);
     if anchor.is_empty() {
         return files.keys().any(|file| Path::new(file).starts_with(&target));
     }

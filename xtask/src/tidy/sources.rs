@@ -123,7 +123,7 @@ fn unsafe_code(metadata: &Metadata, findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn tracked_files() -> Result<Vec<String>> {
+pub(crate) fn tracked_files() -> Result<Vec<String>> {
     let listed =
         Command::new("git").current_dir(workspace::root()).args(["ls-files", "-z"]).output();
     let listed = listed.context("starting git")?;
