@@ -21,12 +21,15 @@ use self::plan::{Node, Plan};
 pub(super) use self::running::{ADD, FINISH};
 
 const DIR: Flag = Flag::new("dir", "DIR", "The folder of the cluster. Default: cluster.");
-const DAYS: Flag =
-    Flag::new("days", "NUMBER", "For how long the certificates are valid. Default: 365.");
+const DAYS: Flag = Flag::new(
+    "days",
+    "NUMBER",
+    "For how long the certificates are valid. Default: as before, or 365.",
+);
 const HOSTS: Flag = Flag::new(
     "hosts",
     "HOST,...",
-    "All further names under which clients reach the nodes, such as *.stores.example.",
+    "Further names under which clients reach the nodes, such as *.stores.example.",
 );
 
 /// The authorities are valid for this time.
@@ -55,9 +58,9 @@ fn dir(arguments: &Arguments) -> &str {
     arguments.text(DIR.name).unwrap_or("cluster")
 }
 
-fn days(arguments: &Arguments) -> Result<u32, UsageError> {
-    match arguments.value(DAYS.name)?.unwrap_or(365) {
-        days @ 1..=DAYS_MAX => Ok(days),
+fn days(arguments: &Arguments) -> Result<Option<u32>, UsageError> {
+    match arguments.value(DAYS.name)? {
+        days @ (None | Some(1..=DAYS_MAX)) => Ok(days),
         _ => Err(UsageError::NotInRange { operand: "--days", max: DAYS_MAX }),
     }
 }
@@ -69,12 +72,12 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         engine @ ("raft" | "paxos") => engine.to_owned(),
         _ => return Err(UsageError::Contradiction("--engine must be raft or paxos").into()),
     };
-    let mut plan = Plan { hosts, engine, ..Plan::default() };
+    let mut plan = Plan { hosts, engine, days: days.unwrap_or(365), ..Plan::default() };
     for operand in arguments.operands() {
         let node = Node::parse(operand);
         plan.add(node.map_err(|error| crate::help::mistyped("init", operand).unwrap_or(error))?)?;
     }
-    let folder = Folder::create(dir(arguments), plan, days)?;
+    let folder = Folder::create(dir(arguments), plan)?;
     let text = format!(
         "{}\nWhen all nodes run:\n  conclave init finish --dir={} --store=NAME\n",
         how_to_start(&folder, &folder.plan.nodes),
@@ -87,8 +90,12 @@ fn renew(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, days) = (Format::of(arguments)?, days(arguments)?);
     let mut folder = Folder::open(dir(arguments))?;
     if let Some(hosts) = arguments.text(HOSTS.name) {
-        folder.plan.hosts = plan::hosts(hosts)?;
+        let mut new = plan::hosts(hosts)?;
+        new.retain(|host| !folder.plan.hosts.contains(host));
+        folder.plan.hosts.extend(new);
     }
+    let days = days.unwrap_or(folder.plan.days);
+    folder.plan.days = days;
     folder.renew(days)?;
     let text = format!(
         "The new certificates are valid for {days} days. The machines do not have them yet.\n\

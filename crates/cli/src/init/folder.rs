@@ -53,13 +53,16 @@ fn id(authority: &Authority) -> Result<String, Failure> {
 
 impl Folder {
     /// Writes a new folder. A folder that has the same plan already stays as it is.
-    pub(super) fn create(dir: &str, plan: Plan, days: u32) -> Result<Self, Failure> {
+    pub(super) fn create(dir: &str, plan: Plan) -> Result<Self, Failure> {
         let path = absolute(dir)?;
         if path.join(PLAN).exists() {
             let found = Self::open(dir)?;
             if found.plan != (Plan { authorities: found.plan.authorities.clone(), ..plan }) {
                 let remedy = "choose another --dir, or add a node with `conclave init add`";
                 return Err(format!("{dir:?} has other nodes or settings: {remedy}").into());
+            }
+            for node in &found.plan.nodes {
+                found.read(&format!("{}/peer.key", node.folder()))?;
             }
             notice(&format!("{dir:?} has this cluster already, so no file has changed"));
             return Ok(found);
@@ -76,7 +79,7 @@ impl Folder {
         for (at, (file, name)) in AUTHORITIES.into_iter().enumerate() {
             folder.plan.authorities[at] = id(&Authority::with_key(name, &folder.key(file)?)?)?;
         }
-        let (signer, nodes) = (folder.signer(days)?, &folder.plan.nodes);
+        let (signer, nodes) = (folder.signer(folder.plan.days)?, &folder.plan.nodes);
         let members = nodes.iter().map(|node| format!("{}={}", node.name, node.urls()[1]));
         let members = Vec::from_iter(members).join(",");
         nodes.iter().try_for_each(|node| folder.write_node(&signer, node, &members, "new"))?;
@@ -122,6 +125,18 @@ impl Folder {
         self.write(PLAN, &(serde_json::to_string_pretty(&self.plan)? + "\n"))?;
         let variables = credentials::variables(&self.path.join("admin"), &self.plan.endpoints());
         self.write(VARIABLES, &variables)
+    }
+
+    /// Refuses the folder of an earlier node with the same name, because its keys can be stolen.
+    pub(super) fn check_unused(&self, node: &Node) -> Result<(), Failure> {
+        if self.plan.nodes.contains(node) || !self.place.join(node.folder()).exists() {
+            return Ok(());
+        }
+        let dir = self.shown(&node.folder());
+        Err(format!(
+            "{dir} has the keys of an earlier node or attempt: move it away, and try again"
+        )
+        .into())
     }
 
     pub(super) fn write_node(

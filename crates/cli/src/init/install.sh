@@ -24,6 +24,13 @@ for key in server.key peer.key; do
     cmp -s "$key" "$etc/$key" || fail "$etc belongs to another node: check the folder and the machine"
   fi
 done
+# The certificates of all nodes have the same file names, so they are easy to mix up.
+if command -v openssl > /dev/null; then
+  for name in server peer; do
+    [ "$(openssl x509 -in $name.crt -noout -pubkey)" = "$(openssl pkey -in $name.key -pubout)" ] ||
+      fail "$name.crt does not match $name.key: copy the certificates of this node"
+  done
+fi
 [ ! -e data ] || fail "this node has run in a shell: stop it, move its folder data to" \
   "/var/lib/conclave/data, and try again"
 
@@ -44,9 +51,11 @@ if grep -vxFf "$etc/conclave.env" "$settings" >&2; then
 fi
 
 # A renewal must not start a node that has stopped because of its disk.
-if systemctl is-enabled --quiet conclave; then
+if [ -e "$etc/installed" ] || systemctl is-enabled --quiet conclave; then
   echo "The certificates are installed. A running node uses them without a restart."
+  echo "A stopped node stays stopped. To start it, run: systemctl start conclave"
 else
   systemctl enable --now --no-block conclave
+  touch "$etc/installed"
   echo "The node is starting. To see its log, run: journalctl -u conclave"
 fi

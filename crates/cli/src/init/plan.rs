@@ -12,6 +12,8 @@ pub(super) struct Plan {
     /// The ids of the authorities for the client port and for the peer port.
     pub(super) authorities: [String; 2],
     pub(super) engine: String,
+    /// For how long new certificates are valid.
+    pub(super) days: u32,
     /// Further names in the certificates for the client port.
     pub(super) hosts: Vec<String>,
     pub(super) nodes: Vec<Node>,

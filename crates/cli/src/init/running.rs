@@ -154,7 +154,8 @@ fn has_started(member: &Member) -> bool {
 fn add(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, node) = (Format::of(arguments)?, Node::parse(&arguments.operands()[0])?);
     let mut folder = Folder::open(dir(arguments))?;
-    let (signer, [_, url]) = (folder.signer(days(arguments)?)?, node.urls());
+    let (signer, [_, url]) =
+        (folder.signer(days(arguments)?.unwrap_or(folder.plan.days))?, node.urls());
     let text = block_on(async {
         let client = client(&as_administrator(&folder, "")?).await?;
         let all = members(&client).await.map_err(|error| {
@@ -176,6 +177,7 @@ fn add(arguments: &Arguments) -> Result<ExitCode, Failure> {
             return Err(format!("the member {name:?} has this address: choose another").into());
         }
         let list = initial_cluster(&node, &others)?;
+        folder.check_unused(&node)?;
         // The nodes that have left the cluster also leave the plan.
         folder.plan.nodes.retain(|known| {
             others

@@ -139,12 +139,15 @@ async fn a_node_joins_and_renewed_certificates_need_no_restart() {
     let _fourth = made.start("n4");
     until("the start", async || works(&add).await.contains("is a member already")).await;
     fails(&made.init(&format!("add {}", operand("n2"))), 1, "has the name n2").await;
+    fs::create_dir(made.dir.join("nodes/n6")).unwrap();
+    fails(&made.init(&format!("add {}", operand("n6"))), 1, "keys of an earlier node").await;
 
     // The tenant keeps its old copy of the authority. Only new certificates have this name.
     let put = made.flags("stores/shop").replace("127.0.0.1", "db.localhost") + "put k v";
     fails(&put, 1, "db.localhost").await;
     let old = files(&made.dir.join("nodes"), ".crt");
     works(&made.init("renew --days=700 --hosts=db.localhost")).await;
+    assert!(works(&made.init("renew --hosts=other.localhost")).await.contains("700 days"));
     works(&put).await;
     assert!(old.iter().all(|(path, text)| fs::read(path).unwrap() != *text));
     assert_eq!(files(&made.dir, ".key"), keys);
