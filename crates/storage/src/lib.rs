@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![cfg_attr(not(feature = "lsm"), allow(dead_code, reason = "helpers of the state engine"))]
 
 pub mod conformance;
 mod descriptors;
@@ -16,6 +17,7 @@ mod memory_log;
 mod pieces;
 pub mod scheduling;
 mod simulation;
+#[cfg(feature = "lsm")]
 mod state_lsm;
 mod state_memory;
 mod state_record;
@@ -36,6 +38,7 @@ pub use memory_log::MemoryLog;
 pub use pieces::{HeaderCheck, PieceSink, PieceSource};
 #[doc(hidden)]
 pub use simulation::Simulation;
+#[cfg(feature = "lsm")]
 pub use state_lsm::{LsmEngine, LsmOptions};
 pub use state_memory::{MemoryEngine, MemoryState};
 pub use state_store::{
