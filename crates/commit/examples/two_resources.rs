@@ -8,7 +8,7 @@ use std::{
     error::Error,
     future::ready,
     sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -32,8 +32,9 @@ struct Resource(Mutex<State>);
 struct State {
     amount: i64,
     /// Changes of prepared transactions. The resource has promised to make each change if its
-    /// transaction commits, and to drop the change if its transaction aborts.
-    prepared: BTreeMap<TxnId, i64>,
+    /// transaction commits, and to drop the change if its transaction aborts. Each change has the
+    /// time of its promise.
+    prepared: BTreeMap<TxnId, (i64, Instant)>,
     committed: BTreeSet<TxnId>,
 }
 
@@ -59,11 +60,11 @@ impl State {
         // Other prepared transactions can still commit, so subtract the amounts that they would
         // take.
         let others = self.prepared.iter().filter(|(other, _)| **other != txn);
-        let left = self.amount + others.map(|(_, change)| (*change).min(0)).sum::<i64>();
+        let left = self.amount + others.map(|(_, (change, _))| (*change).min(0)).sum::<i64>();
         if left + change < 0 {
             return Err(Refusal::Rejected(format!("only {left} left").into()).into());
         }
-        self.prepared.insert(txn, change);
+        self.prepared.entry(txn).or_insert((change, Instant::now()));
         Ok(Vote::default())
     }
 
@@ -71,7 +72,7 @@ impl State {
         let change = self.prepared.remove(&txn);
         if let Outcome::Commit(_) = outcome {
             match change {
-                Some(change) => self.amount += change,
+                Some((change, _)) => self.amount += change,
                 None if self.committed.contains(&txn) => {}
                 None => return Err(ParticipantError::NotPrepared),
             }
@@ -100,6 +101,17 @@ impl Participant for Resource {
         Box::pin(ready(self.state().finish(txn, &outcome)))
     }
 
+    /// After a crash, the manager finds the undecided transactions with this method.
+    fn in_doubt(
+        &self,
+        prepared_for: Duration,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<Vec<TxnId>, ParticipantError>> {
+        let state = self.state();
+        let old = state.prepared.iter().filter(|(_, (_, since))| since.elapsed() >= prepared_for);
+        Box::pin(ready(Ok(old.map(|(txn, _)| *txn).take(limit).collect())))
+    }
+
     /// The manager calls this method if the transaction has no other participant.
     fn commit_one_phase(
         &self,
@@ -125,6 +137,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let manager = TransactionManager::start(Arc::new(MemoryLog::default()), Options::of("shop"));
     manager.register(ACCOUNT, Arc::clone(&account) as _);
     manager.register(STOCK, Arc::clone(&stock) as _);
+    manager.recovered().await?;
 
     for price in [30, 90, 30, 30] {
         let parts = vec![(ACCOUNT, Bytes::from(format!("-{price}"))), (STOCK, Bytes::from("-1"))];

@@ -39,12 +39,14 @@ use crate::{
     conversation::Conversation,
     metrics::{Counter, Metrics},
     options::Options,
+    recovery::Resolver,
 };
 
 /// A registered participant and its optional recovery task. The task resolves the participant's
 /// prepared transactions.
 pub(crate) struct Registered {
     pub(crate) participant: Arc<dyn Participant>,
+    pub(crate) resolver: Arc<Resolver>,
     pub(crate) recovery: Option<AbortHandle>,
 }
 

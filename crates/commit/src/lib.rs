@@ -65,3 +65,4 @@ pub use manager::{CommitError, Committed, TransactionManager};
 pub use metrics::MetricsSnapshot;
 pub use ongoing::Ongoing;
 pub use options::Options;
+pub use recovery::RecoveryError;

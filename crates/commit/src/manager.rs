@@ -19,7 +19,7 @@ use crate::{
     dispatch::{Dispatcher, Registered},
     metrics::MetricsSnapshot,
     options::Options,
-    recovery,
+    recovery::{self, RecoveryError, Resolver},
 };
 
 /// The result of a committed transaction.
@@ -118,12 +118,27 @@ impl TransactionManager {
     /// The manager also starts recovery for this participant. Recovery finishes the prepared
     /// transactions of dead coordinators. [`Options::recovers`] can switch recovery off.
     pub fn register(&self, id: ParticipantId, participant: Arc<dyn Participant>) {
-        let recovery = self.dispatcher.options.recovers.then(|| {
-            let (dispatcher, participant) =
-                (Arc::clone(&self.dispatcher), Arc::clone(&participant));
-            spawn(recovery::resolve_in_doubt(dispatcher, id, participant)).abort_handle()
-        });
-        self.dispatcher.participants.write().insert(id, Registered { participant, recovery });
+        let resolver = Arc::new(Resolver::new(id, Arc::clone(&participant)));
+        let recovery =
+            self.dispatcher.options.recovers.then(|| {
+                spawn(Arc::clone(&resolver).run(Arc::clone(&self.dispatcher))).abort_handle()
+            });
+        let registered = Registered { participant, resolver, recovery };
+        self.dispatcher.participants.write().insert(id, registered);
+    }
+
+    /// Waits until the registered participants have finished the transactions that are prepared
+    /// now. Call this method after [`register`](Self::register), before your program reads their
+    /// data. It also works without [`Options::recovers`].
+    ///
+    /// An undecided transaction is aborted only after [`Options::in_doubt_after`], because another
+    /// manager may still run it. The call waits as long as the log or a participant does not
+    /// answer. To limit the time, use `tokio::time::timeout`.
+    ///
+    /// # Errors
+    /// See [`RecoveryError`]. All other transactions are finished, and the manager stays usable.
+    pub async fn recovered(&self) -> Result<(), RecoveryError> {
+        recovery::complete(&self.dispatcher).await
     }
 
     /// Commits the whole transaction or nothing. Returns as soon as the decision is durable. At

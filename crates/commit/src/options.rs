@@ -9,7 +9,7 @@ use conclave_twopc::CoordinatorConfig;
 ///
 /// After a coordinator dies, its transactions stay prepared in a database for at most
 /// [`in_doubt_after`](Self::in_doubt_after) + [`recover_every`](Self::recover_every) + the time of
-/// three requests. This bound holds only under two conditions:
+/// four requests. This bound holds only under two conditions:
 ///
 /// - The database is registered with a running manager.
 /// - The database and the decision log answer.

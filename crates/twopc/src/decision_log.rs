@@ -55,7 +55,8 @@ pub trait DecisionLog: Send + Sync {
     /// `resolve` should wait for that call and return its decision.
     ///
     /// # Errors
-    /// See [`LogError`].
+    /// See [`LogError`]. [`LogRefusal::EpochEnded`] means that another log has assigned the epoch.
+    /// Only that log knows the outcome.
     fn resolve(&self, txn: TxnId) -> BoxFuture<'_, Result<Decision, LogError>>;
 
     /// Removes transactions that every participant has carried out. If the call is lost,

@@ -92,6 +92,9 @@ pub struct DecisionsConfig {
     /// The number of this log. It is part of every [epoch](Epoch::log) that the log assigns. If
     /// several logs share participants, give each log a different number, and never change it.
     /// Default 0.
+    ///
+    /// Choose a random number for each new log on a disk, and store it there. Otherwise a program
+    /// that starts with an empty directory aborts transactions that the real log has committed.
     pub log: u32,
     /// Maximum number of epochs that are live or still have stored commits. Default 1,024.
     ///

@@ -9,7 +9,7 @@ use std::fmt;
 ///
 /// The upper 32 bits are the [number of the log](crate::DecisionsConfig::log) that assigned the
 /// epoch. So two logs never assign the same epoch, and a transaction's id tells a participant which
-/// log has the outcome. If there is only one log, its number is usually 0.
+/// log has the outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Epoch(pub u64);

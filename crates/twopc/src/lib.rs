@@ -213,6 +213,8 @@ pub use locks::{Lock, LockTable};
 pub use message::{Reply, Request};
 #[cfg(feature = "mutants")]
 pub use mutant::Mutant;
+#[doc(hidden)]
+pub use participant::InDoubtMissing;
 pub use participant::{OnePhase, Participant, ParticipantError};
 pub use resource::{ResourceManager, ResourceManagerConfig, ResourceRecord, ResourceStatus};
 pub use transaction::{AllPrepared, Outcome, Patience, Refusal, Rule, Transaction, Vote};

@@ -95,8 +95,13 @@ pub trait Participant: Send + Sync {
     /// Returns up to `limit` transactions that have been in the prepared state for longer than
     /// `prepared_for`. The participant measures this time with its own clock. For each of these
     /// transactions, the application asks the decision log for the outcome and calls
-    /// [`finish`](Self::finish). The default implementation returns no transaction. This default is
-    /// correct for a participant that asks the log by itself.
+    /// [`finish`](Self::finish).
+    ///
+    /// Implement this method. Without it, a transaction keeps its locks for ever if its coordinator
+    /// dies before the decision. A participant that asks the log by itself returns an empty list.
+    ///
+    /// The default implementation returns no transaction. It fails if `limit` is 0, so that a
+    /// caller can recognise it and warn.
     ///
     /// # Errors
     /// [`ParticipantError::Unavailable`].
@@ -105,10 +110,19 @@ pub trait Participant: Send + Sync {
         prepared_for: Duration,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<TxnId>, ParticipantError>> {
-        let _ = (prepared_for, limit);
-        Box::pin(std::future::ready(Ok(Vec::new())))
+        let _ = prepared_for;
+        Box::pin(std::future::ready(match limit {
+            0 => Err(ParticipantError::Unavailable(Box::new(InDoubtMissing))),
+            _ => Ok(Vec::new()),
+        }))
     }
 }
+
+/// The error of the default implementation of [`Participant::in_doubt`].
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+#[error("it does not implement `in_doubt`")]
+pub struct InDoubtMissing;
 
 /// The result of a transaction that a single participant decided.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

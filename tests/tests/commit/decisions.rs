@@ -13,7 +13,9 @@ use anyhow::{Result, ensure};
 use conclave_client::Client;
 use conclave_commit::{
     ConclaveLog, conformance,
-    twopc::{DecisionLog, Outcome, ParticipantId, Proposal, TxnId, Verdict},
+    twopc::{
+        DecisionLog, Epoch, LogError, LogRefusal, Outcome, ParticipantId, Proposal, TxnId, Verdict,
+    },
 };
 use conclave_tests::solo::Solo;
 
@@ -54,5 +56,23 @@ async fn a_decision_that_the_cluster_refuses_becomes_an_abort() -> Result<()> {
     ensure!(commit(1, 9_000).await?.outcome == Outcome::Abort);
     ensure!(commit(1, 9).await?.outcome == Outcome::Abort, "the first decision is final");
     ensure!(commit(2, 9).await?.outcome != Outcome::Abort);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_does_not_abort_the_transactions_of_another_log() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = tokio::task::block_in_place(|| Solo::start(dir.path()))?;
+    let client = Client::connect([format!("127.0.0.1:{}", node.ports().client)])?;
+    let [real, wrong] = ["real/", "wrong/"]
+        .map(|prefix| ConclaveLog::new(client.clone(), prefix, Duration::from_secs(10)));
+    let epoch = real.open(b"m").await?;
+    real.end(epoch).await?;
+    wrong.open(b"m").await?;
+    for epoch in [epoch, Epoch(epoch.0 + 1_000)] {
+        let answer = wrong.resolve(TxnId { epoch, sequence: 1 }).await;
+        ensure!(matches!(answer, Err(LogError::Refused(LogRefusal::EpochEnded))), "{answer:?}");
+    }
+    ensure!(real.resolve(TxnId { epoch, sequence: 1 }).await?.outcome == Outcome::Abort);
     Ok(())
 }

@@ -66,6 +66,10 @@ const PAGE: u32 = 500;
 /// Any number of coordinators can share one log, each under a unique name. Any machine can look up
 /// an outcome for a blocked participant.
 ///
+/// A log with a wrong prefix, or on a wrong cluster, leaves the transactions of the real log alone.
+/// It recognises them by the history of the store. So this protection ends when the store compacts
+/// the revision at which their coordinator has started.
+///
 /// A transaction can also change stores of the cluster: see [`own_part`](Self::own_part).
 #[derive(Debug)]
 pub struct ConclaveLog {
@@ -270,6 +274,19 @@ impl ConclaveLog {
         }
     }
 
+    /// Refuses an epoch that this log has certainly not assigned. The number of an epoch is the
+    /// revision at which its key was created.
+    async fn check_assigned(&self, epoch: Epoch) -> Result<(), LogError> {
+        let keys = Get::new(Keys::prefix(format!("{}epochs/", self.prefix)));
+        let is_own = match self.client.read(keys.at(revision(epoch))).await {
+            Ok(found) => found.kvs.iter().any(|key| epoch_in(key) == epoch),
+            Err(error) if error.is(EtcdError::FutureRev) => false,
+            Err(error) if error.is(EtcdError::Compacted) => true,
+            Err(error) => return Err(unavailable(error)),
+        };
+        if is_own { Ok(()) } else { Err(LogRefusal::EpochEnded.into()) }
+    }
+
     async fn begin_epoch(&self, owner: &[u8]) -> Result<Epoch, LogError> {
         let key = self.epoch_key(owner);
         let former =
@@ -436,7 +453,13 @@ impl DecisionLog for ConclaveLog {
     }
 
     fn resolve(&self, txn: TxnId) -> BoxFuture<'_, Result<Decision, LogError>> {
-        Box::pin(async move { Ok(Decision { outcome: self.abort(txn).await?, own: None }) })
+        Box::pin(async move {
+            let outcome = self.abort(txn).await?;
+            if outcome == Outcome::Abort {
+                self.check_assigned(txn.epoch).await?;
+            }
+            Ok(Decision { outcome, own: None })
+        })
     }
 
     fn forget(&self, txns: Vec<TxnId>, floor: TxnId) -> BoxFuture<'_, Result<(), LogError>> {

@@ -23,6 +23,7 @@
 use std::{
     fmt,
     future::ready,
+    hash::{BuildHasher as _, RandomState},
     io, mem,
     path::Path,
     sync::Arc,
@@ -58,8 +59,16 @@ pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;
 const COPIED_AFTER: usize = 100_000;
 /// The `GroupId` that the decision log uses if it does not share its write-ahead log.
 const GROUP: GroupId = GroupId(1);
+/// The highest number of a log. Epochs then stay below 2⁵³, so a participant can keep them in a
+/// signed integer or in a number of JavaScript.
+const NUMBER_MAX: u64 = (1 << 21) - 1;
 
 /// A decision log on a local disk.
+///
+/// A new log gets a random [number](Epoch::log), which is part of the id of each transaction. If a
+/// program starts with a wrong or empty directory, recovery leaves the transactions of the real log
+/// alone. Never restore the directory from a back-up: the copy has the same number, but lacks
+/// decisions.
 pub struct WalLog {
     shared: Arc<Shared>,
     writer: Option<JoinHandle<()>>,
@@ -147,7 +156,7 @@ impl WalLog {
             .map_err(|error| WalLogError::Directory(Arc::new(error)))?;
         // The write-ahead log uses this id to reject files of other logs. So the id must be unique.
         // A random number achieves that.
-        let log_id = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0);
+        let log_id = RandomState::new().hash_one(0);
         let wal = Wal::open(Arc::new(disk), WalOptions { log_id, ..WalOptions::default() })?;
         Self::over(Arc::new(wal), GROUP)
     }
@@ -158,8 +167,17 @@ impl WalLog {
     /// # Errors
     /// See [`WalLogError`].
     pub fn over(log: Arc<dyn LogStore>, group: GroupId) -> Result<Self, WalLogError> {
-        let (mut decisions, next) = replay(&*log, group)?;
-        for record in decisions.records() {
+        let (found, next) = replay(&*log, group)?;
+        let records = found.records();
+        // The highest epoch contains the number of the log. A log without any epoch is new.
+        let number = match records.first() {
+            Some(DecisionRecord::Allotted(epoch)) if *epoch != Epoch(0) => epoch.log(),
+            _ => (1 + RandomState::new().hash_one(0) % NUMBER_MAX) as u32,
+        };
+        let mut decisions =
+            Decisions::new(DecisionsConfig { log: number, ..DecisionsConfig::default() });
+        records.iter().for_each(|record| decisions.replay(record));
+        for record in records {
             if let DecisionRecord::Opened { epoch, .. } = record {
                 // Ignore the record that `end` returns. The writer thread starts with a copy of the
                 // whole state, which already includes this change.

@@ -13,6 +13,7 @@
 //! let manager = TransactionManager::start(Arc::new(WalLog::open("decisions")?), Options::of("teller-1"));
 //! manager.register(LEFT, Arc::new(left.clone()));
 //! manager.register(RIGHT, Arc::new(right.clone()));
+//! manager.recovered().await?;
 //!
 //! let (from, to) = (left.begin().await?, right.begin().await?);
 //! from.execute("UPDATE accounts SET balance = balance - 5 WHERE id = 7", &[]).await?;

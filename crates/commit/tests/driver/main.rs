@@ -12,4 +12,5 @@ mod ongoing;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod recovery;
+mod restarts;
 mod store;
