@@ -7,7 +7,6 @@
 //! - [`Repeat`] says whether an attempt with an unknown outcome can be repeated.
 
 use std::{
-    fmt,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -30,7 +29,7 @@ use crate::{
     backoff::random_bits,
     config::{Config, RequestIds},
     endpoint::Endpoints,
-    error::{ConfigError, Error},
+    error::{ConfigError, Error, reason_of},
     login::{Login, RENEWALS_MAX, TOKEN, Token, User},
     moment::Moment,
     outcome::{Verdict, is_disk_full, judge},
@@ -58,6 +57,7 @@ pub(crate) struct Shared {
     pub(crate) config: Config,
     ways: Vec<Channel>,
     endpoints: Mutex<Endpoints>,
+    contact: Mutex<Contact>,
     numbering: Numbering,
     /// Whether the servers deduplicate requests by their id, as detected by
     /// [`honours_ids`](Self::honours_ids). All users and stores share this result.
@@ -67,6 +67,16 @@ pub(crate) struct Shared {
     /// requests to other stores.
     asking: OnceCell<bool>,
     pub(crate) login: Login,
+}
+
+/// Whether the client reaches a server.
+#[derive(Clone, Debug)]
+enum Contact {
+    /// No attempt has ended yet.
+    Untried,
+    Answered,
+    /// No server has answered since this failure. The text has the endpoint and the reason.
+    Failed(String),
 }
 
 /// One attempt: the connection, the endpoint's index, and the time at which the request was sent.
@@ -103,6 +113,7 @@ impl Shared {
         let ids_are_honoured = Arc::clone(&self.ids_are_honoured);
         let state = Self::over(self.ways.clone(), self.config.clone(), login, ids_are_honoured);
         state.endpoints.lock().prefer(self.endpoints.lock().current());
+        *state.contact.lock() = self.contact.lock().clone();
         state
     }
 
@@ -119,6 +130,7 @@ impl Shared {
             config,
             ways,
             endpoints: Mutex::new(endpoints),
+            contact: Mutex::new(Contact::Untried),
             numbering,
             ids_are_honoured,
             asking: OnceCell::new(),
@@ -173,14 +185,28 @@ impl Shared {
 
     pub(crate) fn answered(&self, attempt: &Attempt) {
         self.endpoints.lock().answered(attempt.endpoint);
+        *self.contact.lock() = Contact::Answered;
     }
 
-    pub(crate) fn failed(&self, attempt: &Attempt, why: &dyn fmt::Display) {
-        tracing::debug!(
-            endpoint = self.config.endpoints.get(attempt.endpoint),
-            %why,
-            "an attempt failed"
-        );
+    /// The error for a wait that has timed out, if the client reaches no server.
+    pub(crate) fn unreachable(&self, waited: Duration) -> Option<Error> {
+        let why = match &*self.contact.lock() {
+            Contact::Answered => return None,
+            Contact::Untried => format!("no answer from {}", self.config.endpoints.join(", ")),
+            Contact::Failed(why) => why.clone(),
+        };
+        Some(Error::Unavailable { waited, last: Some(Box::new(Status::unavailable(why))) })
+    }
+
+    pub(crate) fn failed(&self, attempt: &Attempt, status: &Status) {
+        let (endpoint, why) = (&self.config.endpoints[attempt.endpoint], reason_of(status));
+        tracing::debug!(endpoint, %why, "an attempt failed");
+        let mut contact = self.contact.lock();
+        // One slow request does not show that a server which has answered before is gone.
+        if !matches!((&*contact, judge(status)), (Contact::Answered, Verdict::Unknown)) {
+            *contact = Contact::Failed(format!("{endpoint}: {why}"));
+        }
+        drop(contact);
         self.endpoints.lock().failed(attempt.endpoint, attempt.asked, Moment::now());
     }
 
@@ -322,7 +348,7 @@ impl Shared {
                     if let Verdict::Final(error) = judge(&status) {
                         return Err(progress.refuse_unseen(error, status, began.elapsed()));
                     }
-                    self.failed(&attempt, &status.message());
+                    self.failed(&attempt, &status);
                     progress.last = Some(Box::new(status));
                     continue;
                 }
@@ -356,7 +382,7 @@ impl Shared {
                 Verdict::NoEffect => {}
                 Verdict::Unknown => progress.unknown = true,
             }
-            self.failed(&attempt, &status.message());
+            self.failed(&attempt, &status);
             progress.last = Some(Box::new(status));
             if progress.unknown && !may_repeat {
                 return Err(progress.give_up(began.elapsed()));
@@ -464,6 +490,20 @@ mod tests {
 
     fn given_up(repeat: Repeat, unknown: bool) -> Error {
         Progress { repeat, unknown, last: None }.give_up(Duration::from_secs(1))
+    }
+
+    #[tokio::test]
+    async fn a_server_that_has_answered_counts_as_reachable_until_it_cannot_serve() {
+        let shared = Shared::new(Config::of(["127.0.0.1:0"]), &Tls::default()).unwrap();
+        let attempt = shared.attempt(None).await.unwrap();
+        let why = || shared.unreachable(Duration::ZERO).map(|error| error.reason());
+        shared.answered(&attempt);
+        shared.failed(&attempt, &no_answer());
+        assert_eq!(why(), None);
+        shared.failed(&attempt, &EtcdError::NoLeader.into());
+        assert_eq!(why().unwrap(), "127.0.0.1:0: etcdserver: no leader");
+        shared.answered(&attempt);
+        assert_eq!(why(), None);
     }
 
     #[test]

@@ -99,7 +99,7 @@ fn because(last: &Option<Box<Status>>) -> String {
 
 /// Returns the server's message. If there was no answer, returns the root cause of the failure. The
 /// outer errors in the chain of causes are omitted, because they contain only internal names.
-fn reason_of(status: &Status) -> String {
+pub(crate) fn reason_of(status: &Status) -> String {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     match causes.last() {
         Some(first) => first.to_string(),

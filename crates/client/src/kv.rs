@@ -38,6 +38,8 @@ impl fmt::Display for Revision {
 }
 
 /// A lease's id.
+///
+/// JavaScript rounds numbers above 2⁵³, and most ids are larger. Pass an id to it as a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LeaseId(pub i64);

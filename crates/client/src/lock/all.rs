@@ -81,7 +81,8 @@ pub async fn lock_all(mutexes: &[Mutex]) -> Result<MultiGuard, LockError> {
 /// # Errors
 /// See [`LockError`]; [`LockError::TimedOut`] after `limit`.
 pub async fn lock_all_within(mutexes: &[Mutex], limit: Duration) -> Result<MultiGuard, LockError> {
-    timeout(limit, lock_all(mutexes)).await.unwrap_or(Err(LockError::TimedOut(limit)))
+    let outcome = timeout(limit, lock_all(mutexes)).await;
+    outcome.unwrap_or_else(|_| Err(LockError::after(limit, mutexes.iter().map(|it| &it.entry))))
 }
 
 /// Acquires all these mutexes, but only if all of them are free. If one of them is not free,

@@ -62,9 +62,9 @@ impl Entry {
             None => acquiring.await,
             // After a timeout, `acquiring` is dropped, and the client revokes the lock's lease in
             // the background.
-            Some(limit) => {
-                timeout(limit, acquiring).await.unwrap_or(Err(LockError::TimedOut(limit)))
-            }
+            Some(limit) => timeout(limit, acquiring)
+                .await
+                .unwrap_or_else(|_| Err(LockError::after(limit, [self]))),
         }
     }
 

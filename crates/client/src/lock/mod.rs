@@ -69,7 +69,8 @@ pub const TTL_DEFAULT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// The lock was not free within the given time.
+    /// The lock was not free within the given time. If the client reaches no server at the end of
+    /// this time, the error is [`Request`](Self::Request) instead.
     #[error("the lock was not free within {0:?}")]
     TimedOut(Duration),
     /// The client lost its place in the queue. Call `lock` again to enter at the end of the queue.
@@ -97,6 +98,14 @@ pub enum LockError {
     /// The server ended the watch for the lock.
     #[error("the watch for the lock ended: {0}")]
     Watch(WatchError),
+}
+
+impl LockError {
+    /// The error for a wait in these queues that has reached its time limit.
+    fn after<'a>(limit: Duration, queues: impl IntoIterator<Item = &'a Entry>) -> Self {
+        let error = queues.into_iter().find_map(|queue| queue.client().shared.unreachable(limit));
+        error.map_or(Self::TimedOut(limit), Self::Request)
+    }
 }
 
 impl From<Error> for LockError {

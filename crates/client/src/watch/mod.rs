@@ -151,7 +151,7 @@ pub struct Batch {
     pub events: Vec<Event>,
 }
 
-/// Why a watch has ended permanently.
+/// Why a watch has ended permanently, or was not [established](Watcher::established) in time.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
@@ -171,7 +171,8 @@ pub enum WatchError {
         /// The server's reason.
         reason: String,
     },
-    /// The server refused the stream.
+    /// The server refused the stream. If the error [is transient](Error::is_transient), no server
+    /// has confirmed the watch in time, and the watcher stays usable.
     #[error("the watch failed: {0}")]
     Refused(Error),
 }
@@ -234,8 +235,18 @@ impl Watcher {
     /// reports all events.
     ///
     /// # Errors
-    /// See [`WatchError`].
+    /// See [`WatchError`]. After the client's [timeout](Client::with_timeout), the error is
+    /// [`WatchError::Refused`] with the failure of the connection. You can then call this method
+    /// again.
     pub async fn established(&mut self) -> Result<Revision, WatchError> {
+        let waited = self.client.timeout;
+        timeout(waited, self.confirmation()).await.unwrap_or_else(|_| {
+            let error = self.client.shared.unreachable(waited);
+            Err(WatchError::Refused(error.unwrap_or(Error::NoAnswer { waited, last: None })))
+        })
+    }
+
+    async fn confirmation(&mut self) -> Result<Revision, WatchError> {
         loop {
             if let Some(revision) = self.established {
                 return Ok(revision);
@@ -377,12 +388,12 @@ impl Watcher {
                 Ok(())
             }
             Ok(None) => {
-                shared.failed(&attempt, &"the token is refused");
+                shared.failed(&attempt, &Status::unavailable("the token is refused"));
                 Ok(())
             }
             Err(status) => {
                 self.end_if_final(&status)?;
-                self.client.shared.failed(&attempt, &status.message());
+                self.client.shared.failed(&attempt, &status);
                 Ok(())
             }
         }
@@ -413,7 +424,7 @@ impl Watcher {
             // The attempt that opened a long-lived stream can be that old. So set `asked`, the
             // start time of the attempt, to the current time. The new failure is then recorded.
             let attempt = Attempt { asked: crate::Moment::now(), ..open.attempt };
-            self.client.shared.failed(&attempt, &why);
+            self.client.shared.failed(&attempt, &Status::unavailable(why));
         }
     }
 

@@ -7,6 +7,7 @@ mod multi_txn;
 mod request_ids;
 mod sessions;
 mod spawned;
+mod unreachable;
 mod unread;
 
 use std::convert::Infallible;

@@ -1,0 +1,47 @@
+//! A wait with a time limit names the connection if no server answers.
+
+use std::time::Duration;
+
+use conclave_client::{
+    Client, Error, LockError, Mutex, RwLock, Semaphore, Watch, WatchError, lock_all_within,
+};
+use tokio::{net::TcpSocket, time::timeout};
+
+const LIMIT: Duration = Duration::from_millis(50);
+
+async fn errors(client: &Client) -> Vec<Error> {
+    let locks = [
+        Mutex::new(client, "a").lock_within(LIMIT).await.map(drop),
+        RwLock::new(client, "a").read_within(LIMIT).await.map(drop),
+        Semaphore::new(client, "a", 2).acquire_within(LIMIT).await.map(drop),
+        lock_all_within(&[Mutex::new(client, "a")], LIMIT).await.map(drop),
+    ];
+    let mut errors = Vec::from(locks.map(|outcome| match outcome {
+        Err(LockError::Request(error)) => error,
+        other => panic!("{other:?}"),
+    }));
+    match client.with_timeout(LIMIT).watch(Watch::new("a")).established().await {
+        Err(WatchError::Refused(error)) => errors.push(error),
+        other => panic!("{other:?}"),
+    }
+    errors
+}
+
+#[tokio::test]
+async fn the_error_names_a_closed_port_and_a_silent_server() {
+    for (listens, why) in [(false, "refused"), (true, "no answer")] {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let endpoint = socket.local_addr().unwrap().to_string();
+        let _listener = if listens { Some(socket.listen(16).unwrap()) } else { None };
+        let client = Client::connect([endpoint.clone()]).unwrap();
+        let is_named = |error: &Error| {
+            let text = error.to_string();
+            assert!(error.is_transient() && text.contains(&endpoint), "{text}");
+            text.contains(why)
+        };
+        // On a busy machine, the limit can pass before the system refuses the connection.
+        let named = async { while !errors(&client).await.iter().all(is_named) {} };
+        timeout(Duration::from_secs(60), named).await.unwrap();
+    }
+}
