@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use conclave_consensus::Mutant;
 use conclave_consensus::{
     Ballot, Boot, Consensus, Effect, Entries, Entry, Input, Kind, LogOp, LossRule, Mark,
-    Membership, MembershipError, Message, NodeId, Peers, Progress, ProposalId, Random, ReplicaId,
-    Settings, SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
+    Membership, MembershipError, Message, NodeId, ProposalId, Random, ReplicaId, Settings,
+    SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
     parts::{
-        Delivery, Fetch, IdleProgress, Lease, MemoryLimits, Outbox, OwnProposals, Priority,
-        ReadQuestions, ReadRounds, Sleep, Suspicion, Transfers,
+        Delivery, Fetch, Leadership, MemoryLimits, Outbox, OwnProposals, Priority, ReadQuestions,
+        Sleep, Suspicion,
     },
 };
 
@@ -84,9 +84,11 @@ pub(crate) enum Role {
 }
 
 /// The additional state of a leader.
+pub(crate) type Leader = Leadership<Peer, BallotState>;
+
+/// The part of a leader's state that only Paxos needs.
 #[derive(Clone, Debug)]
-pub(crate) struct Leader {
-    pub(crate) peers: Peers<Peer>,
+pub(crate) struct BallotState {
     /// The last slot for which phase 1 found an entry. After this slot is chosen, the leader knows
     /// every value that was chosen in earlier ballots.
     pub(crate) recovered: Slot,
@@ -96,12 +98,6 @@ pub(crate) struct Leader {
     /// Whether the entry that ends this leader's configuration (the *stop*) is chosen. After that,
     /// the leader's only job is to help the other replicas enter the next configuration.
     pub(crate) is_over: bool,
-    /// The time at which the leader sends its next heartbeats (*beats*).
-    pub(crate) beat_due: Time,
-    pub(crate) reads: ReadRounds,
-    pub(crate) transfers: Transfers,
-    pub(crate) lease: Lease,
-    pub(crate) idle_progress: IdleProgress,
     /// The earliest time at which this leader starts a new election if a peer refuses its ballot.
     /// Just after an election, all replicas send their waiting requests. The delay lets the leader
     /// serve these requests first. As a candidate, it could not answer reads.
@@ -316,7 +312,7 @@ impl Paxos {
     /// Whether this replica leads and knows every entry that was chosen before its ballot.
     pub(crate) fn is_serving(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        self.chosen >= leader.recovered && !leader.is_over
+        self.chosen >= leader.protocol.recovered && !leader.protocol.is_over
     }
 
     pub(crate) fn is_sole_voter(&self) -> bool {
@@ -460,14 +456,11 @@ impl Consensus for Paxos {
     }
 
     fn next_deadline(&self) -> Option<Time> {
-        let election = self.settings.timing.election;
         let role = match &self.role {
             _ if self.is_asleep() => self.sleep.deadline(),
             Role::Leader(leader) => {
-                let beat = (!leader.peers.is_empty()).then_some(leader.beat_due);
                 let waits_since = self.outbox.waits_since().filter(|_| !self.is_sole_voter());
-                let stall = waits_since.map(|since| since.after(election));
-                [beat, stall, leader.transfers.due()].into_iter().flatten().min()
+                leader.deadline(waits_since, &self.settings)
             }
             Role::Candidate(candidate) => Some(candidate.beat_due),
             Role::Follower => self.members.current().is_voter(self.id).then_some(self.election_due),
@@ -498,21 +491,8 @@ impl Consensus for Paxos {
     }
 
     fn status(&self) -> Status {
-        // `is_active` alone is not enough: the peer must also have answered in this ballot. Each
-        // membership change begins a new leadership, and a new leader initially counts every peer
-        // as active. So after each change, a dead replica would look active. The caller could then
-        // remove replicas that the group still needs.
-        let has_answered = |peer: &Peer| peer.follows && self.is_active(peer);
         let progress = match &self.role {
-            Role::Leader(leader) => leader
-                .peers
-                .iter()
-                .map(|(replica, peer)| Progress {
-                    replica,
-                    matched: peer.matched,
-                    active: has_answered(peer) || (self.is_asleep() && self.is_alive(replica)),
-                })
-                .collect(),
+            Role::Leader(leader) => leader.progress(&self.sleeper(), &self.sleep, &self.settings),
             _ => Vec::new(),
         };
         Status {

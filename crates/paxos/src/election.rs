@@ -58,12 +58,10 @@
 
 use std::collections::BTreeMap;
 
-use conclave_consensus::{
-    Ballot, MEMBERS_MAX, Membership, ReplicaId, Slot, Time, parts::LiveFollower,
-};
+use conclave_consensus::{Ballot, MEMBERS_MAX, Membership, ReplicaId, Slot, Time};
 
 use crate::{
-    core::{Leader, Paxos, Role},
+    core::{Paxos, Role},
     progress::Peer,
     proposal::Waiting,
     wire::{self, Beat, BeatReply, Body},
@@ -525,12 +523,12 @@ impl Paxos {
         if !may_be_followed || !is_last || leader.transfers.is_under_way() || !self.may_campaign() {
             self.resign();
             self.election_due = self.now;
-        } else if self.now >= leader.anew_after
+        } else if self.now >= leader.protocol.anew_after
             && is_followed_by(|peer| !peer.refused && peer.follows)
         {
             // Keep the proposals that arrive during the election, unless this leader has proposed a
             // *stop*. A stop ends the configuration, and no proposal may follow it.
-            let keeps = leader.stop.is_none();
+            let keeps = leader.protocol.stop.is_none();
             self.campaign(false);
             if let Role::Candidate(candidate) = &mut self.role {
                 candidate.waiting = keeps.then(Waiting::default);
@@ -540,12 +538,6 @@ impl Paxos {
 
     pub(crate) fn is_active(&self, peer: &Peer) -> bool {
         peer.contact.is_active(self.now, &self.settings)
-    }
-
-    /// The followers that have answered this leader recently.
-    pub(crate) fn live_followers(&self, leader: &Leader) -> impl Iterator<Item = LiveFollower> {
-        let live = leader.peers.iter().filter(|(_, peer)| self.is_active(peer));
-        live.map(|(replica, peer)| peer.as_follower(replica))
     }
 
     /// Handles a tick of the leader. The leader steps down if it has no quorum, or if its disk

@@ -161,7 +161,7 @@ impl Paxos {
             match &self.role {
                 // This leader's configuration has ended. The leader keeps its role only to inform
                 // the other replicas of the change.
-                Role::Leader(leader) if leader.is_over => {}
+                Role::Leader(leader) if leader.protocol.is_over => {}
                 Role::Leader(_) => self.on_refused_as_leader(from),
                 // The configuration of the candidate's ballot has ended.
                 Role::Candidate(_) if nack.config > self.ballot().config => self.give_up(),

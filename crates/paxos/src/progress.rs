@@ -10,7 +10,7 @@
 
 use conclave_consensus::{
     LogReadId, ReplicaId, Settings, Slot, Time,
-    parts::{Contact, Inflight, LiveFollower},
+    parts::{Contact, Follower, Inflight, LiveFollower},
 };
 
 /// A follower can acknowledge ranges of slots beyond a gap in its log. The leader remembers at most
@@ -70,6 +70,29 @@ pub(crate) struct Peer {
     inflight: Inflight,
 }
 
+impl Follower for Peer {
+    fn contact(&self) -> &Contact {
+        &self.contact
+    }
+
+    fn contact_mut(&mut self) -> &mut Contact {
+        &mut self.contact
+    }
+
+    fn has_answered(&self) -> bool {
+        self.follows
+    }
+
+    fn as_follower(&self, replica: ReplicaId) -> LiveFollower {
+        LiveFollower {
+            replica,
+            matched: self.matched,
+            priority: self.contact.priority,
+            is_replicating: self.mode == Mode::Replicate,
+        }
+    }
+}
+
 impl Peer {
     pub(crate) fn new(now: Time) -> Self {
         Self {
@@ -88,15 +111,6 @@ impl Peer {
             read: None,
             awaits: Slot(0),
             inflight: Inflight::default(),
-        }
-    }
-
-    pub(crate) fn as_follower(&self, replica: ReplicaId) -> LiveFollower {
-        LiveFollower {
-            replica,
-            matched: self.matched,
-            priority: self.contact.priority,
-            is_replicating: self.mode == Mode::Replicate,
         }
     }
 

@@ -39,7 +39,10 @@ impl Paxos {
             return Ok(());
         }
         let Role::Leader(leader) = &self.role else { return self.keep(batch) };
-        if leader.transfers.is_under_way() || leader.stop.is_some() || leader.is_over {
+        if leader.transfers.is_under_way()
+            || leader.protocol.stop.is_some()
+            || leader.protocol.is_over
+        {
             // This leader refuses proposals during a leadership transfer, and after it has proposed
             // a *stop*. A stop is the entry that ends a configuration. In both cases the leadership
             // will end soon, so the error is `NotLeader`, not `Busy`.
@@ -69,7 +72,10 @@ impl Paxos {
     /// these slots are decided.
     pub(crate) fn propose_noops(&mut self, upto: Slot) {
         let Role::Leader(leader) = &self.role else { return };
-        if leader.transfers.is_under_way() || leader.stop.is_some() || leader.is_over {
+        if leader.transfers.is_under_way()
+            || leader.protocol.stop.is_some()
+            || leader.protocol.is_over
+        {
             return;
         }
         let last = self.log.last().0;

@@ -2,15 +2,11 @@
 
 use std::time::Duration;
 
-use conclave_consensus::{
-    Epoch, NodeId, ReplicaId, Slot, Time,
-    parts::{IdleProgress, Sleeper},
-};
+use conclave_consensus::{Epoch, NodeId, ReplicaId, Slot, Time, parts::Sleeper};
 
 use crate::{
     core::{Leader, Paxos, Role},
     election::can_lead,
-    progress::Peer,
 };
 
 impl Paxos {
@@ -18,11 +14,11 @@ impl Paxos {
         self.sleep.is_asleep()
     }
 
-    pub(crate) fn is_alive(&self, replica: ReplicaId) -> bool {
+    fn is_alive(&self, replica: ReplicaId) -> bool {
         self.sleep.is_alive(self.members.current(), replica, self.now)
     }
 
-    fn sleeper(&self) -> Sleeper<'_> {
+    pub(crate) fn sleeper(&self) -> Sleeper<'_> {
         let (replica, now, leader) = (self.id, self.now, self.leader);
         Sleeper { replica, now, membership: self.members.current(), leader, can_lead }
     }
@@ -56,16 +52,7 @@ impl Paxos {
         }
         let (now, election) = (self.now, self.settings.timing.election);
         if let Role::Leader(leader) = &mut self.role {
-            for (replica, peer) in leader.peers.iter_mut() {
-                // While asleep, this leader got no answers from followers, only the host's reports
-                // about nodes. So treat each follower as if it had just answered, unless its node
-                // was last reported as silent.
-                if self.sleep.was_alive(self.members.current(), replica) {
-                    peer.contact.heard = now;
-                }
-            }
-            leader.idle_progress = IdleProgress::default();
-            leader.beat_due = now;
+            leader.wake(now, self.members.current(), &self.sleep);
         } else {
             // This follower does not wait for a full election timeout, because the leader has
             // already been silent for long enough. The delay is random, so that the followers do
@@ -113,26 +100,16 @@ impl Paxos {
     }
 
     fn is_idle(&self, leader: &Leader) -> bool {
-        let (last, membership) = (self.log.last(), self.members.current());
-        let rests = |(replica, peer): (ReplicaId, &Peer)| {
-            let follower = peer.as_follower(replica);
-            !self.is_alive(replica)
-                || (peer.knows == last && follower.needs_nothing(membership, last, &self.settings))
-        };
-        self.settings.quiesce
-            && self.is_serving()
+        let last = self.log.last();
+        self.is_serving()
             && self.chosen == last
             && self.persisted == last
             && self.outbox.waits_since().is_none()
-            && leader.stop.is_none()
+            && leader.protocol.stop.is_none()
             && self.members.is_settled()
-            && !membership.is_joint()
-            && leader.leaving.is_empty()
-            && !leader.transfers.is_under_way()
-            && leader.reads.is_empty()
+            && leader.protocol.leaving.is_empty()
             && leader.peers.values().all(|peer| !peer.refused)
-            && leader.peers.iter().all(rests)
-            && can_lead(membership, &|replica| replica == self.id || self.is_alive(replica))
+            && leader.may_sleep(&self.sleeper(), &self.sleep, &self.settings, last, |it| it.knows)
     }
 
     /// Must be called at each heartbeat. Decides whether the heartbeat asks the followers to sleep.
@@ -148,13 +125,9 @@ impl Paxos {
     /// reported that they sleep.
     pub(crate) fn sleep_if_followers_sleep(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        let sleeps = |(replica, peer): (ReplicaId, &Peer)| {
-            let is_present =
-                self.is_alive(replica) || peer.contact.is_active(self.now, &self.settings);
-            !is_present || leader.idle_progress.is_granted(peer.contact.sleeps_since)
-        };
-        let asks = leader.idle_progress.asks();
-        if asks && leader.peers.iter().all(sleeps) && self.is_idle(leader) {
+        if leader.followers_sleep(&self.sleeper(), &self.sleep, &self.settings)
+            && self.is_idle(leader)
+        {
             self.sleep.begin();
         }
     }

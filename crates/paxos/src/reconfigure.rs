@@ -104,13 +104,15 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else {
             return Err(StepError::NotLeader { leader: self.leader });
         };
-        if leader.transfers.is_under_way() || leader.is_over {
+        if leader.transfers.is_under_way() || leader.protocol.is_over {
             return Err(StepError::NotLeader { leader: None });
         }
         if !self.is_serving() {
             return Err(StepError::NotServing);
         }
-        if leader.stop.is_some() || !self.members.is_settled() || self.members.current().is_joint()
+        if leader.protocol.stop.is_some()
+            || !self.members.is_settled()
+            || self.members.current().is_joint()
         {
             return Err(StepError::ChangeInProgress);
         }
@@ -168,7 +170,7 @@ impl Paxos {
             self.own.add(at, at);
         }
         if let Role::Leader(leader) = &mut self.role {
-            leader.stop = Some(at);
+            leader.protocol.stop = Some(at);
         }
     }
 
@@ -206,7 +208,7 @@ impl Paxos {
         let may_campaign =
             self.meta.promise.ballot().config >= number && self.members.current().is_voter(self.id);
         match &mut self.role {
-            Role::Leader(leader) => leader.is_over = true,
+            Role::Leader(leader) => leader.protocol.is_over = true,
             Role::Candidate(_) if !may_campaign => {
                 self.become_follower(None);
                 self.election_due = self.now;
@@ -232,7 +234,7 @@ impl Paxos {
     /// Starts an election in the next configuration without delay. Does so only if this leader's
     /// configuration has ended, and the leader is a voter in the next configuration.
     pub(crate) fn campaign_in_next_config(&mut self) {
-        let is_over = matches!(&self.role, Role::Leader(leader) if leader.is_over);
+        let is_over = matches!(&self.role, Role::Leader(leader) if leader.protocol.is_over);
         if is_over && self.members.current().is_voter(self.id) && !self.disk_stalls() {
             self.campaign(true);
         }
@@ -242,7 +244,7 @@ impl Paxos {
     /// be a voter that holds every entry of the old configuration.
     pub(crate) fn hand_over_to_next_config(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        if !leader.is_over {
+        if !leader.protocol.is_over {
             return;
         }
         let (voters, at) = (&self.members.current().voters, self.members.at());
@@ -271,7 +273,7 @@ impl Paxos {
     /// the leader also proposes the final configuration.
     pub(crate) fn settle_if_held(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        if leader.is_over {
+        if leader.protocol.is_over {
             return;
         }
         if !self.members.is_settled() {
@@ -312,7 +314,7 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else { return };
         // This leader proposes nothing during a leadership transfer. Whichever replica leads after
         // the transfer will propose the final configuration.
-        if leader.transfers.is_under_way() || leader.stop.is_some() {
+        if leader.transfers.is_under_way() || leader.protocol.stop.is_some() {
             return;
         }
         #[cfg(feature = "mutants")]
@@ -336,7 +338,7 @@ impl Paxos {
         let (now, settled) = (self.now, self.members.is_settled());
         let Role::Leader(leader) = &mut self.role else { return };
         let peers = &mut leader.peers;
-        leader.leaving.retain_mut(|leaving| {
+        leader.protocol.leaving.retain_mut(|leaving| {
             let stays = !settled || now < *leaving.until.get_or_insert(now.after(span));
             if !stays {
                 peers.remove(leaving.replica);
@@ -351,7 +353,7 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else { return false };
         self.is_serving()
             && !leader.transfers.is_under_way()
-            && leader.stop.is_none()
+            && leader.protocol.stop.is_none()
             && self.members.is_settled()
             && !self.members.current().is_joint()
     }
@@ -363,7 +365,7 @@ impl Paxos {
         if !self.may_start_change() {
             return;
         }
-        let (live, membership) = (self.live_followers(leader), self.members.current());
+        let (live, membership) = (leader.live(self.now, &self.settings), self.members.current());
         let changes = due_promotions(live, membership, self.log.last(), &self.settings);
         // If no learner is ready, `changes` is empty, and `next_config` returns an error.
         if let Ok(next) = self.next_config(&changes) {

@@ -40,13 +40,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
-use conclave_consensus::{
-    Ballot, Entry, Kind, Peers, ProposalId, ReplicaId, Slot, Time,
-    parts::{IdleProgress, Lease, ReadRounds, Transfers},
-};
+use conclave_consensus::{Ballot, Entry, Kind, Peers, ProposalId, ReplicaId, Slot, Time};
 
 use crate::{
-    core::{Leader, Paxos, Role},
+    core::{BallotState, Leader, Paxos, Role},
     progress::Peer,
     proposal::Waiting,
     synod::{Acceptance, Reports},
@@ -378,19 +375,9 @@ impl Paxos {
         }
         let leaving = self.leaving_now();
         self.leader = Some(self.id);
-        self.role = Role::Leader(Box::new(Leader {
-            peers,
-            recovered: end,
-            stop,
-            is_over: false,
-            beat_due: now.after(self.settings.timing.heartbeat),
-            reads: ReadRounds::default(),
-            transfers: Transfers::new(now, self.settings.timing.election),
-            lease: Lease::default(),
-            idle_progress: IdleProgress::default(),
-            anew_after: now.after(self.settings.timing.heartbeat),
-            leaving,
-        }));
+        let anew_after = now.after(self.settings.timing.heartbeat);
+        let state = BallotState { recovered: end, stop, is_over: false, anew_after, leaving };
+        self.role = Role::Leader(Box::new(Leader::new(peers, state, now, &self.settings)));
         self.announce_leadership();
         self.advance_chosen();
     }

@@ -405,7 +405,7 @@ impl Paxos {
         let mut moved = false;
         loop {
             let Role::Leader(leader) = &self.role else { return };
-            if leader.is_over {
+            if leader.protocol.is_over {
                 break;
             }
             let from = self.chosen.next();
@@ -419,7 +419,7 @@ impl Paxos {
                     leader.peers.get(replica).map_or(Slot(0), |peer| peer.accepted_run_end(from))
                 }
             };
-            let end = leader.stop.unwrap_or(self.log.last()).min(self.log.last());
+            let end = leader.protocol.stop.unwrap_or(self.log.last()).min(self.log.last());
             #[cfg(feature = "mutants")]
             let end = if Mutant::RecoveredBeyondStop.is_on() { self.log.last() } else { end };
             if end < from {

@@ -23,7 +23,7 @@ impl Paxos {
             return Err(StepError::NotLeader { leader: self.leader });
         };
         Transfers::check_target(self.id, to, self.members.current())?;
-        if leader.is_over {
+        if leader.protocol.is_over {
             return Err(StepError::Busy);
         }
         leader.transfers.begin(id, to, self.now)?;
@@ -67,7 +67,7 @@ impl Paxos {
         if !self.may_start_change() || !leader.transfers.may_prefer(self.now) {
             return;
         }
-        let (live, membership) = (self.live_followers(leader), self.members.current());
+        let (live, membership) = (leader.live(self.now, &self.settings), self.members.current());
         if let Some(to) = preferred_voter(live, membership, self.chosen, &self.settings) {
             // This transfer is never refused: no other transfer is under way, and `to` is a voter.
             let _ = self.transfer(ProposalId::NONE, to);

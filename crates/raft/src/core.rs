@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use conclave_consensus::Mutant;
 use conclave_consensus::{
     Ballot, Boot, Consensus, Effect, Entries, Entry, Input, Kind, LogOp, LossRule, Mark,
-    Membership, MembershipError, Message, NodeId, Peers, Progress, ProposalId, Random, ReplicaId,
-    Settings, SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
+    Membership, MembershipError, Message, NodeId, ProposalId, Random, ReplicaId, Settings,
+    SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
     parts::{
-        Delivery, Fetch, IdleProgress, Lease, MemoryLimits, Outbox, OwnProposals, Priority,
-        ReadQuestions, ReadRounds, Sleep, Suspicion, Transfers,
+        Delivery, Fetch, Leadership, MemoryLimits, Outbox, OwnProposals, Priority, ReadQuestions,
+        Sleep, Suspicion,
     },
 };
 
@@ -87,17 +87,13 @@ pub(crate) enum Role {
 }
 
 /// The additional state of a leader.
+pub(crate) type Leader = Leadership<Peer, TermState>;
+
+/// The part of a leader's state that only Raft needs.
 #[derive(Clone, Debug)]
-pub(crate) struct Leader {
-    pub(crate) peers: Peers<Peer>,
+pub(crate) struct TermState {
     /// The slot of the first entry of the leader's term.
     pub(crate) began_at: Slot,
-    /// The time at which the leader sends its next heartbeats (*beats*).
-    pub(crate) beat_due: Time,
-    pub(crate) reads: ReadRounds,
-    pub(crate) transfers: Transfers,
-    pub(crate) lease: Lease,
-    pub(crate) idle_progress: IdleProgress,
     /// Removed peers. They still receive messages for a while, so that they learn of their removal.
     pub(crate) leaving: Vec<Leaving>,
 }
@@ -259,7 +255,7 @@ impl Raft {
 
     /// Whether this replica leads and has committed an entry of its term.
     pub(crate) fn is_serving(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if self.committed >= leader.began_at)
+        matches!(&self.role, Role::Leader(leader) if self.committed >= leader.protocol.began_at)
     }
 
     pub(crate) fn is_sole_voter(&self) -> bool {
@@ -358,14 +354,11 @@ impl Consensus for Raft {
     }
 
     fn next_deadline(&self) -> Option<Time> {
-        let election = self.settings.timing.election;
         let role = match &self.role {
             _ if self.is_asleep() => self.sleep.deadline(),
             Role::Leader(leader) => {
-                let beat = (!leader.peers.is_empty()).then_some(leader.beat_due);
                 let waits_since = self.outbox.waits_since().filter(|_| !self.is_sole_voter());
-                let stall = waits_since.map(|since| since.after(election));
-                [beat, stall, leader.transfers.due()].into_iter().flatten().min()
+                leader.deadline(waits_since, &self.settings)
             }
             _ => self.may_campaign().then_some(self.election_due),
         };
@@ -392,20 +385,8 @@ impl Consensus for Raft {
     }
 
     fn status(&self) -> Status {
-        // `is_active` alone is not enough, because a new leader initially counts every peer as
-        // active. The peer must also have answered this leader. Without this check, a dead replica
-        // would look active, and the caller could remove replicas that the group still needs.
-        let is_active = |peer: &Peer| peer.has_answered && self.is_active(peer);
         let progress = match &self.role {
-            Role::Leader(leader) => leader
-                .peers
-                .iter()
-                .map(|(replica, peer)| Progress {
-                    replica,
-                    matched: peer.matched,
-                    active: is_active(peer) || (self.is_asleep() && self.is_alive(replica)),
-                })
-                .collect(),
+            Role::Leader(leader) => leader.progress(&self.sleeper(), &self.sleep, &self.settings),
             _ => Vec::new(),
         };
         Status {
@@ -451,7 +432,7 @@ impl Consensus for Raft {
     /// then either chosen or lost.
     fn loss_rule(&self) -> Option<LossRule> {
         match &self.role {
-            Role::Leader(leader) => Some(LossRule::At(leader.began_at)),
+            Role::Leader(leader) => Some(LossRule::At(leader.protocol.began_at)),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => None,
         }
     }

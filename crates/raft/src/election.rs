@@ -10,13 +10,10 @@ use std::{cmp::Ordering, collections::BTreeSet};
 
 #[cfg(feature = "mutants")]
 use conclave_consensus::Mutant;
-use conclave_consensus::{
-    Ballot, Kind, Membership, ProposalId, ReplicaId, Slot,
-    parts::{IdleProgress, Lease, LiveFollower, ReadRounds, Transfers},
-};
+use conclave_consensus::{Ballot, Kind, Membership, ProposalId, ReplicaId, Slot};
 
 use crate::{
-    core::{Leader, Raft, Role},
+    core::{Leader, Raft, Role, TermState},
     progress::Peer,
     wire::{Body, Candidacy, VoteReply},
 };
@@ -289,16 +286,8 @@ impl Raft {
         let peers = others.map(|replica| (replica, Peer::new(next, self.now))).collect();
         self.leader = Some(self.id);
         self.called = false;
-        self.role = Role::Leader(Box::new(Leader {
-            peers,
-            began_at: next,
-            beat_due: self.now.after(self.settings.timing.heartbeat),
-            reads: ReadRounds::default(),
-            transfers: Transfers::new(self.now, self.settings.timing.election),
-            lease: Lease::default(),
-            idle_progress: IdleProgress::default(),
-            leaving: Vec::new(),
-        }));
+        let state = TermState { began_at: next, leaving: Vec::new() };
+        self.role = Role::Leader(Box::new(Leader::new(peers, state, self.now, &self.settings)));
         // The new leader appends an entry immediately. Until an entry of its own term is committed,
         // it does not know which earlier entries are committed (Raft paper, sections 5.4.2 and 8).
         if next == Slot(1) {
@@ -321,12 +310,6 @@ impl Raft {
 
     pub(crate) fn is_active(&self, peer: &Peer) -> bool {
         peer.contact.is_active(self.now, &self.settings)
-    }
-
-    /// The followers that have answered this leader recently.
-    pub(crate) fn live_followers(&self, leader: &Leader) -> impl Iterator<Item = LiveFollower> {
-        let live = leader.peers.iter().filter(|(_, peer)| self.is_active(peer));
-        live.map(|(replica, peer)| peer.as_follower(replica))
     }
 
     /// Handles a tick of the leader. The leader steps down if it does not hear from a quorum, or if

@@ -33,15 +33,7 @@ impl Raft {
     /// elected.
     pub(crate) fn holds_lease(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let vouches_from = |replica| {
-            if replica == self.id {
-                Some(self.now)
-            } else {
-                leader.peers.get(replica)?.contact.vouches_from
-            }
-        };
-        let (membership, transfers) = (self.members.current(), &leader.transfers);
         self.is_serving()
-            && leader.lease.holds(self.now, &self.settings, membership, transfers, vouches_from)
+            && leader.holds_lease(self.id, self.now, self.members.current(), &self.settings)
     }
 }

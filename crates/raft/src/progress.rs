@@ -12,7 +12,7 @@
 
 use conclave_consensus::{
     Ballot, LogReadId, ReplicaId, Settings, Slot, Time,
-    parts::{Contact, Inflight, LiveFollower},
+    parts::{Contact, Follower, Inflight, LiveFollower},
 };
 
 /// How the leader sends entries to a follower.
@@ -61,6 +61,29 @@ pub(crate) struct Peer {
     inflight: Inflight,
 }
 
+impl Follower for Peer {
+    fn contact(&self) -> &Contact {
+        &self.contact
+    }
+
+    fn contact_mut(&mut self) -> &mut Contact {
+        &mut self.contact
+    }
+
+    fn has_answered(&self) -> bool {
+        self.has_answered
+    }
+
+    fn as_follower(&self, replica: ReplicaId) -> LiveFollower {
+        LiveFollower {
+            replica,
+            matched: self.matched,
+            priority: self.contact.priority,
+            is_replicating: self.mode == Mode::Replicate,
+        }
+    }
+}
+
 impl Peer {
     pub(crate) fn new(next: Slot, now: Time) -> Self {
         Self {
@@ -76,15 +99,6 @@ impl Peer {
             awaits: Slot(0),
             known: None,
             inflight: Inflight::default(),
-        }
-    }
-
-    pub(crate) fn as_follower(&self, replica: ReplicaId) -> LiveFollower {
-        LiveFollower {
-            replica,
-            matched: self.matched,
-            priority: self.contact.priority,
-            is_replicating: self.mode == Mode::Replicate,
         }
     }
 

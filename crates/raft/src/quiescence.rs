@@ -5,15 +5,11 @@
 
 use std::time::Duration;
 
-use conclave_consensus::{
-    Epoch, NodeId, ReplicaId, Time,
-    parts::{IdleProgress, Sleeper},
-};
+use conclave_consensus::{Epoch, NodeId, ReplicaId, Time, parts::Sleeper};
 
 use crate::{
     core::{Leader, Raft, Role},
     election::can_lead,
-    progress::Peer,
 };
 
 impl Raft {
@@ -21,11 +17,11 @@ impl Raft {
         self.sleep.is_asleep()
     }
 
-    pub(crate) fn is_alive(&self, replica: ReplicaId) -> bool {
+    fn is_alive(&self, replica: ReplicaId) -> bool {
         self.sleep.is_alive(self.members.current(), replica, self.now)
     }
 
-    fn sleeper(&self) -> Sleeper<'_> {
+    pub(crate) fn sleeper(&self) -> Sleeper<'_> {
         let (replica, now, leader) = (self.id, self.now, self.leader);
         Sleeper { replica, now, membership: self.members.current(), leader, can_lead }
     }
@@ -59,16 +55,7 @@ impl Raft {
         }
         let (now, election) = (self.now, self.settings.timing.election);
         if let Role::Leader(leader) = &mut self.role {
-            for (replica, peer) in leader.peers.iter_mut() {
-                // While asleep, this leader got no answers from followers, only the host's reports
-                // about nodes. So treat each follower as if it had just answered, unless its node
-                // was last reported as silent.
-                if self.sleep.was_alive(self.members.current(), replica) {
-                    peer.contact.heard = now;
-                }
-            }
-            leader.idle_progress = IdleProgress::default();
-            leader.beat_due = now;
+            leader.wake(now, self.members.current(), &self.sleep);
         } else {
             // This follower does not wait for a full election timeout, because the leader has
             // already been silent for long enough. The delay is random, so that the followers do
@@ -109,24 +96,14 @@ impl Raft {
     }
 
     fn is_idle(&self, leader: &Leader) -> bool {
-        let (last, membership) = (self.log.last(), self.members.current());
-        let rests = |(replica, peer): (ReplicaId, &Peer)| {
-            let follower = peer.as_follower(replica);
-            !self.is_alive(replica)
-                || (peer.told == last && follower.needs_nothing(membership, last, &self.settings))
-        };
-        self.settings.quiesce
-            && self.is_serving()
+        let last = self.log.last();
+        self.is_serving()
             && self.committed == last
             && self.persisted.slot() == last
             && self.outbox.waits_since().is_none()
             && self.members.is_settled()
-            && !membership.is_joint()
-            && leader.leaving.is_empty()
-            && !leader.transfers.is_under_way()
-            && leader.reads.is_empty()
-            && leader.peers.iter().all(rests)
-            && can_lead(membership, &|replica| replica == self.id || self.is_alive(replica))
+            && leader.protocol.leaving.is_empty()
+            && leader.may_sleep(&self.sleeper(), &self.sleep, &self.settings, last, |it| it.told)
     }
 
     /// Must be called at each heartbeat. Decides whether the heartbeat asks the followers to sleep.
@@ -142,13 +119,9 @@ impl Raft {
     /// reported that they sleep.
     pub(crate) fn sleep_if_followers_sleep(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        let sleeps = |(replica, peer): (ReplicaId, &Peer)| {
-            let is_present =
-                self.is_alive(replica) || peer.contact.is_active(self.now, &self.settings);
-            !is_present || leader.idle_progress.is_granted(peer.contact.sleeps_since)
-        };
-        let asks = leader.idle_progress.asks();
-        if asks && leader.peers.iter().all(sleeps) && self.is_idle(leader) {
+        if leader.followers_sleep(&self.sleeper(), &self.sleep, &self.settings)
+            && self.is_idle(leader)
+        {
             self.sleep.begin();
         }
     }

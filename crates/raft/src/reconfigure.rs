@@ -168,13 +168,16 @@ impl Raft {
             }
             #[cfg(feature = "mutants")]
             if conclave_consensus::Mutant::ReplicaIdReused.is_on() {
-                leader.leaving.retain(|leaving| !membership.nodes.contains_key(&leaving.replica));
+                leader
+                    .protocol
+                    .leaving
+                    .retain(|leaving| !membership.nodes.contains_key(&leaving.replica));
             }
             for replica in
                 leader.peers.replicas().filter(|replica| !membership.nodes.contains_key(replica))
             {
-                if leader.leaving.iter().all(|leaving| leaving.replica != replica) {
-                    leader.leaving.push(Leaving { replica, at, until: None });
+                if leader.protocol.leaving.iter().all(|leaving| leaving.replica != replica) {
+                    leader.protocol.leaving.push(Leaving { replica, at, until: None });
                 }
             }
         }
@@ -232,7 +235,7 @@ impl Raft {
         let (now, committed) = (self.now, self.committed);
         let Role::Leader(leader) = &mut self.role else { return };
         let peers = &mut leader.peers;
-        leader.leaving.retain_mut(|leaving| {
+        leader.protocol.leaving.retain_mut(|leaving| {
             if committed < leaving.at {
                 return true;
             }
@@ -260,7 +263,7 @@ impl Raft {
         if !self.may_start_change() {
             return;
         }
-        let (live, membership) = (self.live_followers(leader), self.members.current());
+        let (live, membership) = (leader.live(self.now, &self.settings), self.members.current());
         let changes = due_promotions(live, membership, self.log.last(), &self.settings);
         // If no learner is ready, `changes` is empty, and `next_config` returns an error.
         if let Ok(next) = self.next_config(&changes) {

@@ -412,7 +412,7 @@ impl Raft {
             }
         });
         if let Some(slot) = held
-            && slot >= leader.began_at
+            && slot >= leader.protocol.began_at
         {
             self.commit_to(slot);
             self.leave_joint_if_committed();

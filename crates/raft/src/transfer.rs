@@ -68,7 +68,7 @@ impl Raft {
         if !self.may_start_change() || !leader.transfers.may_prefer(self.now) {
             return;
         }
-        let (live, membership) = (self.live_followers(leader), self.members.current());
+        let (live, membership) = (leader.live(self.now, &self.settings), self.members.current());
         if let Some(to) = preferred_voter(live, membership, self.committed, &self.settings) {
             // This transfer is never refused: no other transfer is under way, and `to` is a voter.
             let _ = self.transfer(ProposalId::NONE, to);

@@ -33,6 +33,7 @@ mod ends;
 mod fetch;
 mod followers;
 mod inflight;
+mod leadership;
 mod lease;
 mod memory;
 mod outbox;
@@ -52,6 +53,8 @@ pub use ends::{pop_back_if, pop_front_if};
 pub use fetch::Fetch;
 pub use followers::{LiveFollower, check_promotions, due_promotions, preferred_voter};
 pub use inflight::Inflight;
+#[doc(hidden)]
+pub use leadership::{Follower, Leadership};
 pub use lease::Lease;
 pub use memory::MemoryLimits;
 pub use outbox::Outbox;
