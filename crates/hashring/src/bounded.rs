@@ -108,7 +108,7 @@ impl BoundedRing {
         self.ring.add(node)?;
         let at = self.ring.members().partition_point(|other| other.id < node.id);
         self.loads.insert(at, 0);
-        self.weight = total(&self.ring);
+        self.weight += u64::from(node.weight.thousandths());
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The hash functions of this crate. These functions must never change: two programs agree on the
+//! The hash functions of this crate. These functions never change: two programs agree on the
 //! node of a key only if their hashes are equal.
 //!
 //! - [`KeyHash::of`] hashes a key or a node's name. It uses XXH3 with 64 bits, seed 0 and the

@@ -44,6 +44,7 @@ pub mod ring;
 mod serial;
 pub mod skeleton;
 pub mod table;
+mod to_key;
 
 #[doc(inline)]
 pub use anchor::Anchor;
@@ -80,3 +81,4 @@ pub use ring::{POINTS_DEFAULT, RING_POINTS_MAX, Ring};
 pub use skeleton::{Cluster as SkeletonCluster, Skeleton};
 #[doc(inline)]
 pub use table::{REPLICAS_MAX, Table, TableError};
+pub use to_key::ToKey;

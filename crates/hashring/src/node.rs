@@ -86,7 +86,7 @@ impl std::error::Error for WeightError {}
 
 /// A node and its weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(from = "crate::serial::NodeForm"))]
 pub struct Node {
     /// The node's id.
     pub id: NodeId,

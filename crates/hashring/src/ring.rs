@@ -10,11 +10,16 @@
 //! A lookup needs no binary search. The circle is divided into about as many equal arcs as there
 //! are points. A small table holds the first point of each arc, and the lookup checks a few points
 //! from there. The average cost is constant, because the points are spread randomly.
+//!
+//! Adding or removing a node only changes the list of nodes. The next lookup updates the circle,
+//! once for all changes.
+
+use std::sync::{Mutex, OnceLock};
 
 use crate::{
     hash::{KeyHash, draw, mix},
     lookup::{Lookup, TooFewNodes},
-    node::{NODES_MAX, Node, NodeId, NodesError, Weight, check, with, without},
+    node::{NODES_MAX, Node, NodeId, NodesError, Weight, check},
 };
 
 /// Default number of points of a node of weight one. Loads are then within about 8 % of the mean.
@@ -22,12 +27,22 @@ pub const POINTS_DEFAULT: u32 = 160;
 /// Maximum number of points on a ring, for all nodes together.
 pub const RING_POINTS_MAX: usize = 1 << 26;
 
-/// A ring of nodes. Memory: 14 to 18 bytes per point, and 24 per node.
-#[derive(Clone, Debug)]
+/// A ring of nodes. Memory: 14 to 18 bytes per point, and 32 per node.
+#[derive(Debug)]
 pub struct Ring {
     nodes: Vec<Node>,
-    ids: Vec<NodeId>,
     points_each: u32,
+    /// The number of points of all nodes.
+    points: usize,
+    /// Empty from a change of the nodes until the next lookup.
+    circle: OnceLock<Circle>,
+    /// The circle from before the change. Its points are already sorted.
+    outdated: Mutex<Circle>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Circle {
+    nodes: Vec<Node>,
     /// The points in ascending order.
     points: Vec<u64>,
     /// For each point, the index of its node.
@@ -36,6 +51,13 @@ pub struct Ring {
     arcs: Vec<u32>,
     /// Shift a hash right by this number of bits to get the index of its arc.
     shift: u32,
+}
+
+impl Clone for Ring {
+    fn clone(&self) -> Self {
+        let (nodes, circle) = (self.nodes.clone(), self.circle().clone().into());
+        Self { nodes, circle, outdated: Mutex::default(), ..*self }
+    }
 }
 
 impl Ring {
@@ -54,21 +76,107 @@ impl Ring {
     /// If there are no nodes or too many, if two have the same id, or if there are more than
     /// [`RING_POINTS_MAX`] points.
     pub fn with_points(nodes: &[Node], points_each: u32) -> Result<Self, NodesError> {
-        let points = check_points(nodes, points_each)?;
+        check(nodes, NODES_MAX)?;
+        let points = at_most(count_points(nodes, points_each), RING_POINTS_MAX)?;
         let mut nodes = nodes.to_vec();
         nodes.sort_unstable_by_key(|node| node.id);
-        let mut all: Vec<(u64, u16)> = Vec::with_capacity(points);
-        for (index, node) in nodes.iter().enumerate() {
-            all.extend(points_on_circle(node, points_each).map(|point| (point, index as u16)));
-        }
-        // If two nodes have the same point, the node with the lower id gets the point. So the
-        // result does not depend on the order in which nodes were added.
-        all.sort_unstable();
-        all.dedup_by_key(|(point, _)| *point);
-        Ok(Self::of_points(nodes, points_each, &all))
+        let circle = Circle::default().updated(&nodes, points_each).into();
+        Ok(Self { nodes, points_each, points, circle, outdated: Mutex::default() })
     }
 
-    fn of_points(nodes: Vec<Node>, points_each: u32, all: &[(u64, u16)]) -> Self {
+    /// Adds a node.
+    ///
+    /// # Errors
+    /// Like [`Self::with_points`]. After an error the ring is unchanged.
+    pub fn add(&mut self, node: Node) -> Result<(), NodesError> {
+        at_most(self.nodes.len() + 1, NODES_MAX)?;
+        let at = position(&self.nodes, node.id).err().ok_or(NodesError::Twice(node.id))?;
+        let points = self.points.saturating_add(count_points(&[node], self.points_each));
+        self.points = at_most(points, RING_POINTS_MAX)?;
+        self.nodes.insert(at, node);
+        self.outdate();
+        Ok(())
+    }
+
+    /// Removes a node.
+    ///
+    /// # Errors
+    /// If the node does not exist, or if it is the only node.
+    pub fn remove(&mut self, id: NodeId) -> Result<(), NodesError> {
+        let at = position(&self.nodes, id).map_err(|_| NodesError::Unknown(id))?;
+        if self.nodes.len() == 1 {
+            return Err(NodesError::Empty);
+        }
+        self.points -= count_points(&[self.nodes.remove(at)], self.points_each);
+        self.outdate();
+        Ok(())
+    }
+
+    /// The nodes, in the order of their ids.
+    #[must_use]
+    pub fn members(&self) -> &[Node] {
+        &self.nodes
+    }
+
+    fn outdate(&mut self) {
+        if let Some(circle) = self.circle.take() {
+            self.outdated = Mutex::new(circle);
+        }
+    }
+
+    #[inline]
+    fn circle(&self) -> &Circle {
+        self.circle.get_or_init(|| {
+            let outdated = self.outdated.lock().map(|mut circle| std::mem::take(&mut *circle));
+            outdated.unwrap_or_default().updated(&self.nodes, self.points_each)
+        })
+    }
+
+    /// The node of a key, as an index into [`Self::members`].
+    #[inline]
+    pub(crate) fn owner(&self, key: KeyHash) -> usize {
+        let circle = self.circle();
+        usize::from(circle.owners[circle.point(key.0)])
+    }
+
+    /// The nodes clockwise from a key, as indices into [`Self::members`]. A node with several
+    /// points occurs several times.
+    pub(crate) fn clockwise(&self, key: KeyHash) -> impl Iterator<Item = usize> + '_ {
+        let circle = self.circle();
+        let (before, after) = circle.owners.split_at(circle.point(key.0));
+        after.iter().chain(before).map(|owner| usize::from(*owner))
+    }
+}
+
+impl Circle {
+    /// The circle of `nodes`, which are sorted by id. Keeps the points of unchanged nodes.
+    fn updated(mut self, nodes: &[Node], points_each: u32) -> Self {
+        if self.points.len() < count_points(&self.nodes, points_each) {
+            // Some nodes have points at the same position, and the circle stores only one of these
+            // points. Compute all points again, because a removed node may have hidden one.
+            self = Self::default();
+        }
+        let find = |nodes: &[Node], node: &Node| {
+            position(nodes, node.id).ok().filter(|at| nodes[*at] == *node)
+        };
+        let mut all: Vec<(u64, u16)> = Vec::with_capacity(count_points(nodes, points_each));
+        for (index, node) in nodes.iter().enumerate() {
+            if find(&self.nodes, node).is_none() {
+                all.extend(points_on_circle(node, points_each).map(|point| (point, index as u16)));
+            }
+        }
+        all.sort_unstable();
+        let moved: Vec<_> = self.nodes.iter().map(|node| find(nodes, node)).collect();
+        let kept = self.points.into_iter().zip(self.owners);
+        all.extend(kept.filter_map(|(point, at)| Some((point, moved[usize::from(at)]? as u16))));
+        // The list consists of two sorted parts. The stable sort merges such parts in linear time.
+        all.sort();
+        // If two nodes have the same point, the node with the lower id gets the point. So the
+        // result does not depend on the order in which nodes were added.
+        all.dedup_by_key(|(point, _)| *point);
+        #[cfg(test)]
+        tests::POINTS_PLACED.set(tests::POINTS_PLACED.get() + all.len());
+
         let bits = all.len().next_power_of_two().trailing_zeros().max(1);
         let shift = 64 - bits;
         let mut arcs = vec![0_u32; 1 << bits];
@@ -79,66 +187,11 @@ impl Ring {
             }
             *first = next as u32;
         }
-        Self {
-            ids: nodes.iter().map(|node| node.id).collect(),
-            nodes,
-            points_each,
-            points: all.iter().map(|(point, _)| *point).collect(),
-            owners: all.iter().map(|(_, owner)| *owner).collect(),
-            arcs,
-            shift,
-        }
+        let (points, owners) = all.into_iter().unzip();
+        Self { nodes: nodes.to_vec(), points, owners, arcs, shift }
     }
 
-    /// Adds a node.
-    ///
-    /// # Errors
-    /// Like [`Self::with_points`]. After an error the ring is unchanged.
-    pub fn add(&mut self, node: Node) -> Result<(), NodesError> {
-        let mut nodes = with(&self.nodes, node);
-        check_points(&nodes, self.points_each)?;
-        nodes.sort_unstable_by_key(|node| node.id);
-        let at = self.nodes.partition_point(|other| other.id < node.id) as u16;
-        let mut own: Vec<u64> = points_on_circle(&node, self.points_each).collect();
-        own.sort_unstable();
-        let others = self.points.iter().zip(&self.owners);
-        let mut all: Vec<(u64, u16)> =
-            others.map(|(point, owner)| (*point, owner + u16::from(*owner >= at))).collect();
-        all.extend(own.into_iter().map(|point| (point, at)));
-        // The list consists of two sorted parts. The stable sort merges such parts in linear time.
-        all.sort();
-        all.dedup_by_key(|(point, _)| *point);
-        *self = Self::of_points(nodes, self.points_each, &all);
-        Ok(())
-    }
-
-    /// Removes a node.
-    ///
-    /// # Errors
-    /// If the node does not exist, or if it is the only node.
-    pub fn remove(&mut self, id: NodeId) -> Result<(), NodesError> {
-        let nodes = without(&self.nodes, id)?;
-        if nodes.is_empty() || self.points.len() < count_points(&self.nodes, self.points_each) {
-            // Some nodes have points at the same position, and the ring stores only one of these
-            // points. Rebuild the ring to restore any point that the removed node was hiding.
-            *self = Self::with_points(&nodes, self.points_each)?;
-            return Ok(());
-        }
-        let at = self.nodes.partition_point(|other| other.id < id) as u16;
-        let others = self.points.iter().zip(&self.owners).filter(|(_, owner)| **owner != at);
-        let all: Vec<(u64, u16)> =
-            others.map(|(point, owner)| (*point, owner - u16::from(*owner > at))).collect();
-        *self = Self::of_points(nodes, self.points_each, &all);
-        Ok(())
-    }
-
-    /// The nodes, in the order of their ids.
-    #[must_use]
-    pub fn members(&self) -> &[Node] {
-        &self.nodes
-    }
-
-    /// The index of the first point at or after `hash` on the circle.
+    /// The index of the first point at or after `hash`.
     #[inline]
     fn point(&self, hash: u64) -> usize {
         let mut at = self.arcs[(hash >> self.shift) as usize] as usize;
@@ -147,19 +200,10 @@ impl Ring {
         }
         if at == self.points.len() { 0 } else { at }
     }
+}
 
-    /// The node of a key, as an index into [`Self::members`].
-    #[inline]
-    pub(crate) fn owner(&self, key: KeyHash) -> usize {
-        usize::from(self.owners[self.point(key.0)])
-    }
-
-    /// The nodes clockwise from a key, as indices into [`Self::members`]. A node with several
-    /// points occurs several times.
-    pub(crate) fn clockwise(&self, key: KeyHash) -> impl Iterator<Item = usize> + '_ {
-        let start = self.point(key.0);
-        self.owners[start..].iter().chain(&self.owners[..start]).map(|owner| usize::from(*owner))
-    }
+fn position(nodes: &[Node], id: NodeId) -> Result<usize, usize> {
+    nodes.binary_search_by_key(&id, |node| node.id)
 }
 
 fn points_of(weight: Weight, points_each: u32) -> u32 {
@@ -178,20 +222,14 @@ fn count_points(nodes: &[Node], points_each: u32) -> usize {
     nodes.iter().map(|node| points_of(node.weight, points_each) as usize).sum()
 }
 
-/// Checks the nodes, and returns the number of their points.
-fn check_points(nodes: &[Node], points_each: u32) -> Result<usize, NodesError> {
-    check(nodes, NODES_MAX)?;
-    let points = count_points(nodes, points_each);
-    if points > RING_POINTS_MAX {
-        return Err(NodesError::TooMany { count: points, max: RING_POINTS_MAX });
-    }
-    Ok(points)
+fn at_most(count: usize, max: usize) -> Result<usize, NodesError> {
+    if count > max { Err(NodesError::TooMany { count, max }) } else { Ok(count) }
 }
 
 impl Lookup for Ring {
     #[inline]
     fn node(&self, key: KeyHash) -> NodeId {
-        self.ids[self.owner(key)]
+        self.nodes[self.owner(key)].id
     }
 
     fn replicas(&self, key: KeyHash, out: &mut [NodeId]) -> Result<(), TooFewNodes> {
@@ -201,14 +239,14 @@ impl Lookup for Ring {
             if filled == out.len() {
                 break;
             }
-            if !out[..filled].contains(&self.ids[owner]) {
-                out[filled] = self.ids[owner];
+            if !out[..filled].contains(&self.nodes[owner].id) {
+                out[filled] = self.nodes[owner].id;
                 filled += 1;
             }
         }
         // A node can be missing from the circle, if other nodes own the positions of all its
         // points. Add these nodes at the end.
-        for id in &self.ids {
+        for Node { id, .. } in &self.nodes {
             if filled < out.len() && !out[..filled].contains(id) {
                 out[filled] = *id;
                 filled += 1;
@@ -223,8 +261,47 @@ impl Lookup for Ring {
 
     fn memory_bytes(&self) -> usize {
         size_of::<Self>()
-            + self.nodes.len() * (size_of::<Node>() + size_of::<NodeId>())
-            + self.points.len() * 10
-            + self.arcs.len() * 4
+            + self.nodes.len() * 2 * size_of::<Node>()
+            + self.circle().points.len() * 10
+            + self.circle().arcs.len() * 4
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::{HashRing, Member};
+
+    thread_local!(pub(super) static POINTS_PLACED: Cell<usize> = const { Cell::new(0) });
+
+    #[test]
+    fn changes_in_a_loop_place_each_point_once() {
+        let mut ring = HashRing::new();
+        for (weight, removed) in [(2, 0), (1, 300)] {
+            POINTS_PLACED.set(0);
+            for node in 0..1_000 {
+                let member = Member::new(&node.to_string()).in_zone(["a", "b", "c"][node % 3]);
+                ring.insert(member.weighing(Weight::new(weight as f64).unwrap()), node).unwrap();
+            }
+            (0..removed).for_each(|node| assert_eq!(ring.remove(node), Some(node)));
+            assert_eq!(ring.get_n("key", 3).into_iter().map(|node| node % 3).sum::<usize>(), 3);
+            let placed = POINTS_PLACED.get() / weight / POINTS_DEFAULT as usize;
+            assert!(placed.abs_diff(ring.len()) <= 1, "the points of {placed} nodes");
+        }
+    }
+
+    #[test]
+    fn several_changes_give_the_circle_of_a_new_ring() {
+        let mut ring = Ring::with_points(&Node::numbered(9), 8).unwrap();
+        for step in 0..300 {
+            let (id, weight) = (NodeId(mix(step) % 9), Weight::new((1 + step % 3) as f64).unwrap());
+            ring.remove(id).or_else(|_| ring.add(Node::weighing(id, weight))).unwrap();
+            if step % 7 == 0 {
+                let new = Ring::with_points(ring.members(), 8).unwrap();
+                assert_eq!(format!("{:?}", ring.clone()), format!("{new:?}"));
+            }
+        }
     }
 }

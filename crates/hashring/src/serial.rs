@@ -5,9 +5,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use crate::{
     hash_ring::HashRing,
-    key::{KeyError, Keyspace, Policy, Slots},
-    node::{NodeId, Weight},
-    planner::{Member, Slack},
+    key::{KeyError, Keyspace, Policy, Slot, Slots},
+    node::{Node, NodeId, Weight},
+    planner::{Member, Move, Reason, Slack},
     table::Table,
 };
 
@@ -89,6 +89,101 @@ impl TryFrom<KeyspaceForm> for Keyspace {
     }
 }
 
+/// A copy of a large id as a text. JavaScript rounds numbers above 2⁵³, but keeps texts. Readers
+/// that do not know the copy ignore it. Binary formats have no copy.
+#[derive(Default, Serialize)]
+#[serde(transparent)]
+struct ExactId(Option<String>);
+
+impl ExactId {
+    fn of(id: Option<NodeId>, serializer: &impl Serializer) -> Self {
+        let large = id.filter(|id| id.0 > 1 << 53 && serializer.is_human_readable());
+        Self(large.map(|id| id.to_string()))
+    }
+
+    fn is_absent(&self) -> bool {
+        self.0.is_none()
+    }
+
+    fn id(&self) -> Option<NodeId> {
+        self.0.as_ref()?.parse().ok().map(NodeId)
+    }
+}
+
+impl<'de> Deserialize<'de> for ExactId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // A format without names of fields asks for each field, also for one that was not written.
+        if !deserializer.is_human_readable() {
+            return Ok(Self(None));
+        }
+        Option::deserialize(deserializer).map(Self)
+    }
+}
+
+/// Returns `exact` if `read` is its rounded form. Programs print a rounded number with all its
+/// digits, or with the fewest digits that identify it. Any other id is the choice of the author.
+fn unrounded(read: NodeId, exact: Option<NodeId>) -> NodeId {
+    let is_origin = |exact: &NodeId| {
+        let rounded = exact.0 as f64;
+        read.0 == rounded as u64 || read.to_string() == rounded.to_string()
+    };
+    exact.filter(is_origin).unwrap_or(read)
+}
+
+/// The serialized form of a [`Node`].
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Node")]
+pub(crate) struct NodeForm {
+    id: NodeId,
+    weight: Weight,
+    #[serde(default, skip_serializing_if = "ExactId::is_absent")]
+    exact_id: ExactId,
+}
+
+impl Serialize for Node {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let exact_id = ExactId::of(Some(self.id), &serializer);
+        NodeForm { id: self.id, weight: self.weight, exact_id }.serialize(serializer)
+    }
+}
+
+impl From<NodeForm> for Node {
+    fn from(form: NodeForm) -> Self {
+        Self { id: unrounded(form.id, form.exact_id.id()), weight: form.weight }
+    }
+}
+
+/// The serialized form of a [`Move`].
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Move")]
+pub(crate) struct MoveForm {
+    slot: Slot,
+    from: Option<NodeId>,
+    to: NodeId,
+    reason: Reason,
+    bytes: u64,
+    #[serde(default, skip_serializing_if = "ExactId::is_absent")]
+    exact_from: ExactId,
+    #[serde(default, skip_serializing_if = "ExactId::is_absent")]
+    exact_to: ExactId,
+}
+
+impl Serialize for Move {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { slot, from, to, reason, bytes } = *self;
+        let [exact_from, exact_to] = [from, Some(to)].map(|id| ExactId::of(id, &serializer));
+        MoveForm { slot, from, to, reason, bytes, exact_from, exact_to }.serialize(serializer)
+    }
+}
+
+impl From<MoveForm> for Move {
+    fn from(form: MoveForm) -> Self {
+        let MoveForm { slot, from, to, reason, bytes, exact_from, exact_to } = form;
+        let from = from.map(|from| unrounded(from, exact_from.id()));
+        Self { slot, from, to: unrounded(to, exact_to.id()), reason, bytes }
+    }
+}
+
 /// The serialized form of a [`Member`]. In formats with named fields, only the name is necessary.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MemberForm {
@@ -101,19 +196,25 @@ pub(crate) struct MemberForm {
     zone: Option<String>,
     #[serde(default)]
     draining: bool,
+    #[serde(default, skip_serializing_if = "ExactId::is_absent")]
+    exact_id: ExactId,
 }
 
-impl From<Member> for MemberForm {
-    fn from(member: Member) -> Self {
-        let Member { id, name, weight, zone, draining } = member;
-        Self { name, id: Some(id), weight: Some(weight), zone, draining }
+impl Serialize for Member {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { id, name, weight, zone, draining } = self.clone();
+        // The reader can compute the usual id from the name.
+        let exact_id = ExactId::of((id != NodeId::named(&name)).then_some(id), &serializer);
+        let (id, weight) = (Some(id), Some(weight));
+        MemberForm { name, id, weight, zone, draining, exact_id }.serialize(serializer)
     }
 }
 
 impl From<MemberForm> for Member {
     fn from(form: MemberForm) -> Self {
-        let MemberForm { name, id, weight, zone, draining } = form;
-        let id = id.unwrap_or_else(|| NodeId::named(&name));
+        let MemberForm { name, id, weight, zone, draining, exact_id } = form;
+        let named = NodeId::named(&name);
+        let id = id.map_or(named, |id| unrounded(id, exact_id.id().or(Some(named))));
         Self { id, name, weight: weight.unwrap_or(Weight::ONE), zone, draining }
     }
 }

@@ -74,7 +74,7 @@ impl<T: Display> HashRing<T> {
         let mut out = [&MAGIC[..], &[FORMAT]].concat();
         out.extend_from_slice(&(self.nodes.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.former.len() as u32).to_le_bytes());
-        for (member, node) in &self.nodes {
+        for (member, node) in self.iter() {
             write_member(&mut out, member);
             write_text(&mut out, &node.to_string());
         }

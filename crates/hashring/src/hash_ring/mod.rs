@@ -9,6 +9,8 @@
 //! all programs with the same nodes get the same answers, on every machine and with every version
 //! of this crate. The order in which you add nodes does not matter.
 //!
+//! The first lookup after a change of the nodes updates the ring, once for all changes.
+//!
 //! To store a ring, use [`HashRing::encode`] or the feature `serde`.
 
 mod codec;
@@ -17,6 +19,7 @@ use std::{
     collections::BTreeMap,
     error::Error,
     fmt::{self, Display},
+    sync::OnceLock,
 };
 
 pub use codec::RingDecodeError;
@@ -24,7 +27,7 @@ pub use codec::RingDecodeError;
 use crate::{
     hash::KeyHash,
     lookup::Lookup,
-    node::{NODES_MAX, Node, NodeId, Weight},
+    node::{NODES_MAX, Node, NodeId, NodesError, Weight},
     planner::{Cluster, Member, Plan, PlanError, Throttle},
     ring::Ring,
     table::Table,
@@ -51,17 +54,25 @@ const WEIGHT_MAX: u32 = 1_000_000;
 #[derive(Clone, Debug)]
 pub struct HashRing<T> {
     /// The nodes on the ring, followed by the draining nodes. Each of the two parts is sorted by
-    /// id.
-    pub(crate) nodes: Vec<(Member, T)>,
+    /// id. With boxes, an insertion moves only pointers.
+    pub(crate) nodes: Vec<Box<(Member, T)>>,
+    /// The sum of all weights, in thousandths.
+    weight: u64,
     /// `None` if no node is on the ring.
     ring: Option<Ring>,
+    /// Empty from a change of the nodes until the next call of `get_n`.
+    zones: OnceLock<Zones>,
+    /// The most recently removed nodes. They are kept so that plans can show their names.
+    pub(crate) former: Vec<Member>,
+}
+
+#[derive(Clone, Debug)]
+struct Zones {
     /// The zone of each node on the ring, as a number.
-    zones: Vec<usize>,
+    of_node: Vec<usize>,
     /// `reach[i]` is the maximum number of nodes that a key can get if each zone supplies at most
     /// `i + 1` nodes.
     reach: Vec<usize>,
-    /// The most recently removed nodes. They are kept so that plans can show their names.
-    pub(crate) former: Vec<Member>,
 }
 
 /// Why a ring refuses a node.
@@ -110,8 +121,8 @@ impl<T> HashRing<T> {
         Self {
             nodes: Vec::new(),
             ring: None,
-            zones: Vec::new(),
-            reach: Vec::new(),
+            weight: 0,
+            zones: OnceLock::new(),
             former: Vec::new(),
         }
     }
@@ -147,39 +158,40 @@ impl<T> HashRing<T> {
     /// # Errors
     /// See [`RingError`]. After an error the ring is unchanged.
     pub fn insert(&mut self, member: Member, node: T) -> Result<Option<T>, RingError> {
-        let others = || {
-            let members = self.nodes.iter().map(|(other, _)| other);
-            members.filter(|other| other.id != member.id)
-        };
-        check(others().chain([&member]))?;
-        let known = self.position(member.id).map(|at| &self.nodes[at].0);
-        match (known, &mut self.ring) {
-            (None, _) if member.draining => {}
-            (None, Some(ring)) => {
-                let added = Node::weighing(member.id, member.weight);
-                ring.add(added).map_err(|_| RingError::Full)?;
-            }
-            (Some(old), _) if (old.weight, old.draining) == (member.weight, member.draining) => {}
-            _ => self.ring = on_ring(others().chain([&member]))?,
+        let known = self.position(member.id);
+        let old = known.map(|at| &self.nodes[at].0);
+        let weight = check(self.weight - old.map_or(0, weight_of), &member)?;
+        let joins = !member.draining && old.is_none_or(|old| old.draining);
+        if joins && self.count_on_ring() == NODES_MAX {
+            return Err(RingError::Full);
         }
-        let replaced = self.place(member, node);
-        self.count_zones();
+        let stays =
+            old.is_some_and(|old| (old.weight, old.draining) == (member.weight, member.draining));
+        let replaced = known.map(|at| self.nodes.remove(at).1);
+        if !stays {
+            self.take_off_ring(member.id);
+            let added = Node::weighing(member.id, member.weight);
+            match &mut self.ring {
+                _ if member.draining => {}
+                Some(ring) => ring.add(added).expect("the limits are checked"),
+                None => self.ring = Some(Ring::new(&[added]).expect("the weight is checked")),
+            }
+        }
+        self.former.retain(|other| other.id != member.id);
+        let order = |member: &Member| (member.draining, member.id);
+        let at = self.nodes.partition_point(|other| order(&other.0) < order(&member));
+        self.nodes.insert(at, Box::new((member, node)));
+        (self.weight, self.zones) = (weight, OnceLock::new());
         Ok(replaced)
     }
 
     /// Removes the node with this name, and returns it. Only the keys of the removed node move.
     pub fn remove(&mut self, name: impl Display) -> Option<T> {
         let name = name.to_string();
-        let at = self.nodes.iter().position(|(member, _)| member.name == name)?;
-        let (member, node) = self.nodes.remove(at);
-        // `Ring::remove` fails for the last node, because a `Ring` cannot be empty. In that case,
-        // drop the whole `Ring`.
-        if !member.draining
-            && self.ring.as_mut().is_some_and(|ring| ring.remove(member.id).is_err())
-        {
-            self.ring = None;
-        }
-        self.count_zones();
+        let at = self.iter().position(|(member, _)| member.name == name)?;
+        let (member, node) = *self.nodes.remove(at);
+        self.take_off_ring(member.id);
+        (self.weight, self.zones) = (self.weight - weight_of(&member), OnceLock::new());
         if self.former.len() == FORMER_MAX {
             self.former.remove(0);
         }
@@ -187,7 +199,8 @@ impl<T> HashRing<T> {
         Some(node)
     }
 
-    /// The node of a key. `None` if the ring has no node.
+    /// The node of a key. `None` if the ring has no node. [`ToKey`](crate::ToKey) converts integers
+    /// and tuples to keys.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&T> {
         let ring = self.ring.as_ref()?;
         Some(&self.nodes[ring.owner(KeyHash::of(key.as_ref()))].1)
@@ -202,14 +215,15 @@ impl<T> HashRing<T> {
         let Some(ring) = &self.ring else { return Vec::new() };
         let key = KeyHash::of(key.as_ref());
         let mut found: Vec<usize> = Vec::with_capacity(count.min(ring.nodes()));
-        for (beside, reached) in self.reach.iter().enumerate() {
+        let Zones { of_node, reach } = self.zones.get_or_init(|| self.count_zones());
+        for (beside, reached) in reach.iter().enumerate() {
             // A node without any point on the circle comes last.
             for node in ring.clockwise(key).chain(0..ring.nodes()) {
                 if found.len() == count.min(*reached) {
                     break;
                 }
-                let zone = self.zones[node];
-                let in_zone = found.iter().filter(|other| self.zones[**other] == zone).count();
+                let zone = of_node[node];
+                let in_zone = found.iter().filter(|other| of_node[**other] == zone).count();
                 if in_zone <= beside && !found.contains(&node) {
                     found.push(node);
                 }
@@ -226,7 +240,7 @@ impl<T> HashRing<T> {
 
     /// All nodes, with their names, weights and zones.
     pub fn iter(&self) -> impl Iterator<Item = (&Member, &T)> {
-        self.nodes.iter().map(|(member, node)| (member, node))
+        self.nodes.iter().map(|node| (&node.0, &node.1))
     }
 
     /// The number of nodes.
@@ -245,7 +259,7 @@ impl<T> HashRing<T> {
     /// there are too few zones.
     #[must_use]
     pub fn cluster(&self) -> Cluster {
-        let members = self.nodes.iter().map(|(member, _)| member.clone()).collect();
+        let members = self.iter().map(|(member, _)| member.clone()).collect();
         Cluster { members, may_share_zones: true, ..Cluster::default() }
     }
 
@@ -260,26 +274,25 @@ impl<T> HashRing<T> {
     }
 
     fn position(&self, id: NodeId) -> Option<usize> {
-        let (on_ring, draining) = self.nodes.split_at(self.zones.len());
-        let find = |nodes: &[(Member, T)]| nodes.binary_search_by_key(&id, |(member, _)| member.id);
+        let (on_ring, draining) = self.nodes.split_at(self.count_on_ring());
+        let find = |nodes: &[Box<(Member, T)>]| nodes.binary_search_by_key(&id, |node| node.0.id);
         find(on_ring).or_else(|_| find(draining).map(|at| on_ring.len() + at)).ok()
     }
 
-    /// Puts a node into the list `nodes`. The caller must then call [`Self::count_zones`].
-    fn place(&mut self, member: Member, node: T) -> Option<T> {
-        let old = self.position(member.id).map(|at| self.nodes.remove(at).1);
-        self.former.retain(|other| other.id != member.id);
-        let order = |member: &Member| (member.draining, member.id);
-        let at = self.nodes.partition_point(|(other, _)| order(other) < order(&member));
-        self.nodes.insert(at, (member, node));
-        old
+    fn count_on_ring(&self) -> usize {
+        self.ring.as_ref().map_or(0, Ring::nodes)
     }
 
-    fn count_zones(&mut self) {
+    fn take_off_ring(&mut self, id: NodeId) {
+        // A `Ring` cannot be empty, so it is dropped with its last node.
+        self.ring.take_if(|ring| ring.remove(id) == Err(NodesError::Empty));
+    }
+
+    fn count_zones(&self) -> Zones {
         let mut known: BTreeMap<&str, usize> = BTreeMap::new();
         let mut sizes: Vec<usize> = Vec::new();
-        self.zones.clear();
-        for (member, _) in self.nodes.iter().filter(|(member, _)| !member.draining) {
+        let mut of_node = Vec::new();
+        for (member, _) in self.iter().filter(|(member, _)| !member.draining) {
             let next = sizes.len();
             let zone =
                 member.zone.as_deref().map_or(next, |name| *known.entry(name).or_insert(next));
@@ -287,11 +300,11 @@ impl<T> HashRing<T> {
                 sizes.push(0);
             }
             sizes[zone] += 1;
-            self.zones.push(zone);
+            of_node.push(zone);
         }
         let largest = sizes.iter().copied().max().unwrap_or(0);
         let reach = |limit: usize| sizes.iter().map(|size| limit.min(*size)).sum();
-        self.reach = (1..=largest).map(reach).collect();
+        Zones { of_node, reach: (1..=largest).map(reach).collect() }
     }
 
     /// Creates a ring from stored nodes.
@@ -303,29 +316,30 @@ impl<T> HashRing<T> {
 
     /// Adds many nodes, and computes the points of all nodes only once.
     fn place_all(&mut self, nodes: impl IntoIterator<Item = (Member, T)>) -> Result<(), RingError> {
-        let known = std::mem::take(&mut self.nodes).into_iter().chain(nodes);
+        let known = std::mem::take(&mut self.nodes).into_iter().map(|node| *node).chain(nodes);
         let all: BTreeMap<NodeId, (Member, T)> = known.map(|node| (node.0.id, node)).collect();
         self.former.retain(|member| !all.contains_key(&member.id));
-        self.nodes = all.into_values().collect();
-        self.nodes.sort_by_key(|(member, _)| member.draining);
-        check(self.nodes.iter().map(|(member, _)| member))?;
-        self.ring = on_ring(self.nodes.iter().map(|(member, _)| member))?;
-        self.count_zones();
+        self.nodes = all.into_values().map(Box::new).collect();
+        self.nodes.sort_by_key(|node| node.0.draining);
+        self.weight = self.nodes.iter().try_fold(0, |sum, node| check(sum, &node.0))?;
+        self.ring = on_ring(self.iter().map(|(member, _)| member))?;
+        self.zones = OnceLock::new();
         Ok(())
     }
 }
 
-/// Checks the weights of all nodes against the limits. The limits exist because a ring with higher
-/// weights needs more memory.
-fn check<'a>(members: impl Iterator<Item = &'a Member>) -> Result<(), RingError> {
-    let mut sum = 0;
-    for Member { name, weight, .. } in members {
-        if weight.thousandths() > WEIGHT_MAX {
-            return Err(RingError::TooHeavy { name: name.clone(), weight: *weight });
-        }
-        sum += u64::from(weight.thousandths());
+fn weight_of(member: &Member) -> u64 {
+    member.weight.thousandths().into()
+}
+
+/// Adds the weight of a node to that of the other nodes, and checks the limits. The limits exist
+/// because a ring with higher weights needs more memory.
+fn check(others: u64, member: &Member) -> Result<u64, RingError> {
+    if member.weight.thousandths() > WEIGHT_MAX {
+        return Err(RingError::TooHeavy { name: member.name.clone(), weight: member.weight });
     }
-    if sum > 1_000 * NODES_MAX as u64 { Err(RingError::Full) } else { Ok(()) }
+    let sum = others + weight_of(member);
+    if sum > 1_000 * NODES_MAX as u64 { Err(RingError::Full) } else { Ok(sum) }
 }
 
 /// A ring of the nodes that are not draining.
@@ -340,7 +354,7 @@ fn on_ring<'a>(members: impl Iterator<Item = &'a Member>) -> Result<Option<Ring>
     Ring::new(&nodes).map(Some).map_err(|_| RingError::Full)
 }
 
-/// Adds nodes as [`HashRing::add`] does, but faster.
+/// Adds nodes as [`HashRing::add`] does.
 impl<T: Display> Extend<T> for HashRing<T> {
     fn extend<I: IntoIterator<Item = T>>(&mut self, nodes: I) {
         let nodes = nodes.into_iter().map(|node| (Member::new(&node.to_string()), node));

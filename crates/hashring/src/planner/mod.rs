@@ -68,10 +68,10 @@ use problem::Problem;
 
 /// A node of the desired cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(
     feature = "serde",
-    serde(from = "crate::serial::MemberForm", into = "crate::serial::MemberForm")
+    derive(serde::Deserialize),
+    serde(from = "crate::serial::MemberForm")
 )]
 pub struct Member {
     /// The node's id.
@@ -202,7 +202,7 @@ pub enum Reason {
 
 /// Assigns one place of a slot to a new node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(from = "crate::serial::MoveForm"))]
 pub struct Move {
     /// The slot.
     pub slot: Slot,

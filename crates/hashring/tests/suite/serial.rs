@@ -1,10 +1,11 @@
 //! Tests the feature `serde`.
 
 use conclave_hashring::{
-    Cluster, HashRing, Keyspace, Member, NodeId, Plan, Policy, Slot, Slots, Step, Table, Throttle,
-    Weight,
+    Cluster, HashRing, Keyspace, Member, Node, NodeId, Plan, Policy, Slot, Slots, Step, Table,
+    Throttle, Weight,
 };
 use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
 
 fn copy<T: Serialize + DeserializeOwned>(value: &T) -> T {
     serde_json::from_str(&serde_json::to_string(value).unwrap()).unwrap()
@@ -61,4 +62,57 @@ fn invalid_values_are_refused() {
         r#"{"slots": 8, "policies": [[[1], {"Colocate": {"depth": 0}}]]}"#,
         "depth",
     );
+}
+
+/// Like `JSON.stringify(JSON.parse(text))` in JavaScript, which rounds each number to an `f64`.
+fn through_javascript<T: Serialize + DeserializeOwned>(value: &T) -> T {
+    fn round(value: &mut Value) {
+        match value {
+            Value::Number(it) => *it = it.as_f64().unwrap().to_string().parse().unwrap(),
+            Value::Array(all) => all.iter_mut().for_each(round),
+            Value::Object(all) => all.values_mut().for_each(round),
+            _ => {}
+        }
+    }
+    let mut rounded = json!(value);
+    round(&mut rounded);
+    assert_ne!(rounded, json!(value));
+    serde_json::from_value(rounded).unwrap()
+}
+
+#[test]
+fn ids_survive_javascript() {
+    let mut ring: HashRing<u64> = (0..20).collect();
+    // These ids are all rounded to the same number.
+    for node in 20..23 {
+        let id = NodeId((1 << 60) + node);
+        ring.insert(Member { id, ..Member::new(&node.to_string()) }, node).unwrap();
+        assert_eq!(through_javascript(&Node::new(id)).id, id);
+    }
+    let mut table = Table::vacant(64, 2).unwrap();
+    for removed in [0, 21] {
+        ring.remove(removed);
+        assert_eq!(through_javascript(&ring).encode(), ring.encode());
+        let steps = ring.plan(&table).unwrap().steps;
+        assert_eq!(through_javascript(&steps), steps);
+        steps.iter().for_each(|step| table.apply(step).unwrap());
+    }
+    let pinned = Cluster { pins: vec![(Slot(0), NodeId::named("1"))], ..ring.cluster() };
+    let plan = |cluster| Plan::best_effort(&table, &cluster, &[], &Throttle::NONE);
+    assert!(plan(through_javascript(&pinned)).is_err() && plan(pinned).is_ok());
+}
+
+#[test]
+fn stored_members_keep_their_form_and_their_ids() {
+    let id = NodeId::named("a").0;
+    let stored =
+        |id| json!({"name": "a", "id": id, "weight": 1.0, "zone": null, "draining": false});
+    assert_eq!(json!(Member::new("a")), stored(id));
+    for id in [7, id, id + 1] {
+        let member: Member = serde_json::from_value(stored(id)).unwrap();
+        assert_eq!(member.id, NodeId(id));
+        let binary = rmp_serde::to_vec(&("a", id, 1.0, (), false)).unwrap();
+        assert_eq!(rmp_serde::to_vec(&member).unwrap(), binary);
+        assert_eq!(rmp_serde::from_slice::<Member>(&binary).unwrap(), member);
+    }
 }
