@@ -31,11 +31,12 @@ const SEPARATE: [&str; 5] = [
     "tests/etcd-client",
 ];
 /// The examples that need no running cluster and end by themselves.
-const EXAMPLES: [&str; 11] = [
+const EXAMPLES: [&str; 12] = [
     "cache_ring",
     "counter",
     "embed",
     "foreign_backend",
+    "own_loop",
     "paxos_counter",
     "plan",
     "queue",

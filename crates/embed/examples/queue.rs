@@ -13,10 +13,10 @@ use std::{
     path::Path,
 };
 
-use conclave_embed::{Builder, Machine, Node, RequestError};
+use conclave_embed::{Builder, Machine, Node, RequestError, digest_of};
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Hash, Serialize, Deserialize)]
 struct Queue {
     /// The names of all jobs that were ever pushed. The queue uses this set to ignore a repeated
     /// push, even if the job is finished.
@@ -38,6 +38,11 @@ impl Machine for Queue {
     type Command = Command;
     /// The job that the worker now has.
     type Reply = Option<String>;
+    const STATE_VERSION: u32 = 1;
+
+    fn state_digest(&self) -> Option<u64> {
+        digest_of(self)
+    }
 
     fn apply(&mut self, command: Command) -> Option<String> {
         match command {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, error::Error, io::stdin};
 
-use conclave_embed::{Builder, Machine};
+use conclave_embed::{Builder, Machine, digest_of};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -17,12 +17,17 @@ enum Command {
 impl Machine for Store {
     type Command = Command;
     type Reply = Option<String>; // the previous value
+    const STATE_VERSION: u32 = 1; // raise it when the type `Store` changes
 
     fn apply(&mut self, command: Command) -> Option<String> {
         match command {
             Command::Put(key, value) => self.0.insert(key, value),
             Command::Delete(key) => self.0.remove(&key),
         }
+    }
+
+    fn state_digest(&self) -> Option<u64> {
+        digest_of(&self.0) // the nodes compare their states
     }
 }
 

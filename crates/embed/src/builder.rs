@@ -31,7 +31,7 @@ pub struct Builder {
     pub(crate) checkpoint: CheckpointPolicy,
     request_timeout: Duration,
     pub(crate) start_timeout: Duration,
-    connector: Arc<dyn Connector>,
+    pub(crate) connector: Arc<dyn Connector>,
     acceptor: Arc<dyn Acceptor>,
 }
 
@@ -97,8 +97,7 @@ impl Builder {
     }
 
     /// Lets your own code open the connections between the nodes. The default is plain TCP.
-    /// Conclave has no ready-made `Connector` and `Acceptor` for TLS. To encrypt the connections,
-    /// implement both traits with a library such as `tokio-rustls`.
+    /// For TLS, use the method `tls` instead, which needs the feature `tls`.
     #[must_use]
     pub fn connections(self, connector: Arc<dyn Connector>, acceptor: Arc<dyn Acceptor>) -> Self {
         Self { connector, acceptor, ..self }

@@ -1,6 +1,11 @@
 //! Tells other nodes, on request, which group this node belongs to.
 
-use std::{collections::BTreeSet, io, sync::OnceLock, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use conclave_consensus::{Membership, NodeId, ReplicaId};
@@ -10,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::{
     Engine,
+    digests::{Digests, Samples},
     identity::Assignment,
     machine::{decode, encode},
     roster::Roster,
@@ -40,6 +46,8 @@ pub(crate) struct GroupInfo {
     pub(crate) replicas: Vec<(u64, u64)>,
     /// The lowest replica id that the group has never used. All higher ids are unused too.
     pub(crate) next_replica: u64,
+    #[serde(default)]
+    pub(crate) digests: Samples,
 }
 
 impl GroupInfo {
@@ -84,6 +92,7 @@ pub(crate) struct Live {
     pub(crate) assignment: Assignment,
     pub(crate) roster: watch::Receiver<Roster>,
     pub(crate) membership: watch::Receiver<Membership>,
+    pub(crate) digests: Arc<Digests>,
 }
 
 #[derive(Debug)]
@@ -115,6 +124,7 @@ impl Doorkeeper for Door {
                 roster: live.roster.borrow().clone(),
                 replicas: replicas.collect(),
                 next_replica: membership.next_replica.0,
+                digests: live.digests.samples().clone(),
             }
         });
         let about = About { engine: self.engine, peers: self.peers.clone(), group };

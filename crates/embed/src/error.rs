@@ -145,6 +145,10 @@ pub enum StartError {
     /// The saved state cannot be opened.
     #[error(transparent)]
     State(#[from] StateError),
+    /// This version of the program cannot use the saved state, which stays unchanged. See
+    /// [Rolling upgrades](crate::upgrades).
+    #[error("this program cannot use the saved state: {0}")]
+    Incompatible(String),
     /// The log and the saved state do not match.
     #[error(transparent)]
     Boot(#[from] BootError),
@@ -266,7 +270,8 @@ pub enum Failure {
          `add` on a member"
     )]
     Removed,
-    /// The state machine has panicked, or cannot read a command.
+    /// The state machine has panicked, cannot read a command or a snapshot, or differs from the
+    /// other nodes.
     #[error("{0}")]
     Machine(String),
     /// The disk failed, or an invariant is broken.

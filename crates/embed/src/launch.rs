@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::{
     Builder, Failure, Machine, Node, StartError,
+    digests::compare,
     disk::{Disk, unusable},
     door::{Door, Live},
     identity::{Assignment, Identity},
@@ -74,7 +75,8 @@ pub(crate) async fn launch<M: Machine>(
 
     let (handle, roster) = (shell.handle(), shared.roster.subscribe());
     let membership = handle.membership(GROUP).expect("the shell has this group");
-    let live = Live { assignment: assignment.clone(), roster: roster.clone(), membership };
+    let digests = Arc::clone(&shared.digests);
+    let live = Live { assignment: assignment.clone(), roster: roster.clone(), membership, digests };
     door.live.set(live).expect("the value is set only here");
     transport.start(inbound);
     let failure = watch::Sender::new(None);
@@ -88,7 +90,9 @@ pub(crate) async fn launch<M: Machine>(
         failure: failure.clone(),
     };
     let watching = watch_for_failure(handle, Arc::clone(&shared), failure.clone());
-    let tasks = vec![tokio::spawn(upkeep.run()), tokio::spawn(watching)];
+    let connector = Arc::clone(&builder.connector);
+    let comparing = compare(Arc::clone(&shared), own, connector, failure.clone());
+    let tasks = vec![tokio::spawn(upkeep.run()), tokio::spawn(watching), tokio::spawn(comparing)];
     let running = Running { shell, transport, tasks, files, lock, network: None };
     Ok(Launched { running, shared, builder, group, failure })
 }

@@ -1,7 +1,10 @@
 #![doc = include_str!("../README.md")]
+// On docs.rs, each item shows the feature that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
 mod builder;
+mod digests;
 mod disk;
 mod door;
 mod engine;
@@ -18,7 +21,12 @@ mod replies;
 mod roster;
 mod running;
 mod saved;
+#[cfg(feature = "tls")]
+mod tls;
 mod upkeep;
+
+#[doc = include_str!("../UPGRADES.md")]
+pub mod upgrades {}
 
 /// The crates from which this crate is built, for programs that need their types.
 pub use {
@@ -29,6 +37,9 @@ pub use {
 pub use builder::Builder;
 pub use conclave_consensus::{Settings, Timing};
 pub use conclave_replica::CheckpointPolicy;
+#[cfg(feature = "tls")]
+pub use conclave_tls::TlsError;
+pub use digests::digest_of;
 pub use engine::Engine;
 pub use error::{Failure, MemberError, RequestError, StartError};
 pub use machine::{Machine, Save, SaveError};

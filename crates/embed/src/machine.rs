@@ -3,7 +3,7 @@
 use std::{error::Error, fmt};
 
 use bytes::Bytes;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
 use crate::lossless;
 
@@ -15,7 +15,7 @@ use crate::lossless;
 /// - **Be deterministic.** [`apply`](Self::apply) must have the same effect on every node. It must
 ///   not use a clock, random numbers, files, or the iteration order of a `HashMap`. If a command
 ///   needs the time or a random number, put this value into the command before you propose the
-///   command.
+///   command. With [`state_digest`](Self::state_digest), the nodes notice such a mistake.
 /// - **Do not panic.** A panic in `apply` stops the node. The other nodes apply the same command,
 ///   so they stop too. After a restart, each node applies the command again. Report an invalid
 ///   command in the reply instead.
@@ -46,14 +46,45 @@ use crate::lossless;
 /// applied them with the old version, so the states would differ. Add a new variant instead. There
 /// is one exception: you may change a command that makes the old version panic. This is safe
 /// because no node has applied such a command.
+///
+/// The page [Rolling upgrades](crate::upgrades) shows how to change the type of the state.
 pub trait Machine: Save + Clone + Send + Sync + 'static {
     /// A change of the state.
     type Command: Serialize + DeserializeOwned + Send;
     /// The result of a command, for the caller that proposed it. The reply never leaves the node.
     type Reply: Send + 'static;
 
+    /// The version of the state's type. Start with 1, and raise it whenever you add, rename or
+    /// remove a field. A node refuses a saved state of a higher version, and one with a field that
+    /// its type lacks. With the default of 0, it drops such a field, and only logs a warning.
+    const STATE_VERSION: u32 = 0;
+
     /// Applies a command. The reply goes to the caller of [`Node::propose`](crate::Node::propose).
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
+
+    /// Converts a state that was saved with a lower [`STATE_VERSION`](Self::STATE_VERSION). See
+    /// [Rolling upgrades](crate::upgrades). The default reads the state as the current type.
+    ///
+    /// # Errors
+    /// If the state cannot be converted. The default also fails if a field would be lost. The node
+    /// then does not run, and its data stays unchanged.
+    fn migrate_state(version: u32, saved: &[u8]) -> Result<Self, SaveError> {
+        let _ = version;
+        restore_whole(saved)
+    }
+
+    /// A hash of the state, usually from [`digest_of`](crate::digest_of). Equal states must have
+    /// the same digest on every machine. The default is `None`, which switches the comparison off.
+    ///
+    /// Nodes with the same [`STATE_VERSION`](Self::STATE_VERSION) compare their digests in the
+    /// background. A node [stops](crate::Node::failed) if it differs from another node, unless more
+    /// than half of the members have its state.
+    ///
+    /// The node applies no command while this method runs. The slower the method is, the more
+    /// rarely the node calls it.
+    fn state_digest(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// Saves and restores a state. Every type with serde's `Serialize` and `Deserialize` implements
@@ -73,6 +104,12 @@ pub trait Save: Sized {
     /// # Errors
     /// If the bytes are not a saved state of this type.
     fn restore(saved: &[u8]) -> Result<Self, SaveError>;
+
+    /// Like `restore`, but also returns the path of the first saved field that this type lacks.
+    #[doc(hidden)]
+    fn restore_with_loss(saved: &[u8]) -> Result<(Self, Option<String>), SaveError> {
+        Ok((Self::restore(saved)?, None))
+    }
 }
 
 impl<T: Serialize + DeserializeOwned> Save for T {
@@ -83,6 +120,38 @@ impl<T: Serialize + DeserializeOwned> Save for T {
     fn restore(saved: &[u8]) -> Result<Self, SaveError> {
         decode(saved)
     }
+
+    fn restore_with_loss(saved: &[u8]) -> Result<(Self, Option<String>), SaveError> {
+        decode(saved).map(|WithLoss(state, lost)| (state, lost))
+    }
+}
+
+/// A value, and the path of the first field that its type has ignored.
+struct WithLoss<T>(T, Option<String>);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithLoss<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut lost = None;
+        let value = serde_ignored::deserialize(deserializer, |path| {
+            lost.get_or_insert_with(|| path.to_string());
+        })?;
+        Ok(Self(value, lost))
+    }
+}
+
+/// Restores a state, and checks that the type has all saved fields.
+pub(crate) fn restore_whole<M: Machine>(saved: &[u8]) -> Result<M, SaveError> {
+    let (machine, lost) = M::restore_with_loss(saved)?;
+    if let Some(field) = lost {
+        let why = format!("the type of the state lacks the saved field `{field}`");
+        if M::STATE_VERSION > 0 {
+            return Err(SaveError::new(why));
+        }
+        tracing::warn!(
+            "{why}, so its data is dropped; set `Machine::STATE_VERSION` to refuse this"
+        );
+    }
+    Ok(machine)
 }
 
 /// The reason why data cannot be converted to bytes, or from bytes.

@@ -10,6 +10,7 @@ use std::{
     },
 };
 
+use bytes::Bytes;
 use conclave_consensus::{Entry, Kind, Membership, ProposalId, Slot, SnapshotMeta};
 use conclave_storage::{
     Job, PieceSink, PieceSource, Replies as RepliesToHost, SnapshotSink, SnapshotSource,
@@ -18,7 +19,8 @@ use conclave_storage::{
 use tokio::sync::watch;
 
 use crate::{
-    Failure, Machine,
+    Failure, Machine, StartError,
+    digests::Digests,
     machine::{Decoded, decode_entry, decode_members},
     replies::Replies,
     roster::{Roster, RosterChange},
@@ -41,11 +43,33 @@ pub(crate) struct Shared<M: Machine> {
     pub(crate) machine: RwLock<M>,
     pub(crate) replies: Replies<M::Reply>,
     pub(crate) roster: watch::Sender<Roster>,
+    pub(crate) digests: Arc<Digests>,
     /// Why this node can no longer apply commands.
     pub(crate) failure: Arc<OnceLock<String>>,
 }
 
 impl<M: Machine> Shared<M> {
+    /// Records why this node cannot continue, and stops the node. Only the thread that applies
+    /// commands can call this method.
+    fn fail(&self, why: String) -> ! {
+        tracing::error!("{why}");
+        let _ = self.failure.set(why.clone());
+        panic!("{why}");
+    }
+
+    /// Reads a received snapshot. Stops the node if this program cannot use the snapshot.
+    fn received(&self, store: &dyn StateStore, generation: u64) -> Result<(M, Record), StateError> {
+        let incomplete = || StateError::Damaged("a snapshot has no state".to_owned());
+        let saved = load(&*store.built(generation)?)?.ok_or_else(incomplete)?;
+        match saved.restore() {
+            Ok(machine) => Ok((machine, saved.record)),
+            Err(why) => self.fail(format!(
+                "this node keeps its own state, because it cannot use the state of another node: \
+                 {why}"
+            )),
+        }
+    }
+
     /// The reason why the state machine can no longer be used.
     pub(crate) fn machine_failure(&self) -> Failure {
         let why = self.failure.get().cloned();
@@ -73,13 +97,15 @@ impl<M: Machine> Replicated<M> {
         store: Arc<dyn StateStore>,
         initial: M,
         founders: &Roster,
-    ) -> Result<(Self, Arc<Shared<M>>), StateError> {
+    ) -> Result<(Self, Arc<Shared<M>>), StartError> {
         let view = store.view();
         let (machine, record) = match load(&*view)? {
-            Some((machine, record)) => (machine, record),
-            None => (initial, Record { roster: founders.clone(), bytes: 0 }),
+            Some(saved) => (saved.restore_at_start()?, saved.record),
+            None => (initial, Record { roster: founders.clone(), bytes: 0, version: 0 }),
         };
+        let applied = view.checkpoint().map_or(Slot(0), |last| last.meta.slot);
         let shared = Arc::new(Shared {
+            digests: Arc::new(Digests::new(M::STATE_VERSION, applied)),
             machine: RwLock::new(machine),
             replies: Replies::default(),
             roster: watch::Sender::new(record.roster.clone()),
@@ -87,7 +113,7 @@ impl<M: Machine> Replicated<M> {
         });
         let replicated = Self {
             shared: Arc::clone(&shared),
-            applied: view.checkpoint().map_or(Slot(0), |last| last.meta.slot),
+            applied,
             store,
             roster: record.roster,
             pending_bytes: 0,
@@ -110,13 +136,6 @@ impl<M: Machine> Replicated<M> {
         saved.chain(added).collect()
     }
 
-    /// Records why this node cannot continue, and stops the node.
-    fn fail(&self, why: String) -> ! {
-        tracing::error!("{why}");
-        let _ = self.shared.failure.set(why.clone());
-        panic!("{why}");
-    }
-
     fn apply_slice(
         &mut self,
         entries: &[Entry],
@@ -124,10 +143,15 @@ impl<M: Machine> Replicated<M> {
         replies: &mut RepliesToHost,
     ) {
         let shared = Arc::clone(&self.shared);
+        // Stop before the lock is taken, so that `read_local` can still show a state that differs.
+        if let Some(why) = shared.failure.get() {
+            shared.fail(why.clone());
+        }
         let Ok(mut machine) = shared.machine.write() else {
-            self.fail("the state machine has panicked before".to_owned())
+            shared.fail("the state machine has panicked before".to_owned())
         };
         for entry in entries {
+            shared.digests.take_if_due(self.applied, &*machine);
             self.applied = entry.slot;
             self.pending_bytes += entry.payload.len() + ENTRY_BYTES;
             if entry.kind != Kind::Command {
@@ -138,7 +162,7 @@ impl<M: Machine> Replicated<M> {
                     let applied = catch_unwind(AssertUnwindSafe(|| machine.apply(command)));
                     let reply = match applied {
                         Ok(reply) => reply,
-                        Err(panic) => self.fail(format!(
+                        Err(panic) => shared.fail(format!(
                             "the state machine panicked at the command in slot {}{}; correct the \
                              program, and start it again",
                             entry.slot,
@@ -153,13 +177,14 @@ impl<M: Machine> Replicated<M> {
                     self.roster.apply(change, entry.slot);
                     shared.roster.send_replace(self.roster.clone());
                 }
-                Err(why) => self.fail(format!(
+                Err(why) => shared.fail(format!(
                     "this node cannot read the command in slot {} ({why}): another node runs a \
                      newer version of the program; install that version here too",
                     entry.slot
                 )),
             }
         }
+        shared.digests.set_applied(self.applied);
     }
 }
 
@@ -213,6 +238,9 @@ impl<M: Machine> StateMachine for Replicated<M> {
     }
 
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
+        if self.shared.failure.get().is_some() {
+            return None;
+        }
         let view = self.store.view();
         let record = view.checkpoint()?.record;
         let pairs = view.scan(std::ops::Bound::Unbounded);
@@ -222,17 +250,17 @@ impl<M: Machine> StateMachine for Replicated<M> {
 
     fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
         let builder = self.store.build(generation)?;
-        Ok(Box::new(PieceSink::new(builder, generation, check_header)))
+        let pieces = Box::new(PieceSink::new(builder, generation, check_header));
+        let (shared, store) = (Arc::clone(&self.shared), Arc::clone(&self.store));
+        Ok(Box::new(Arriving { pieces, shared, store }))
     }
 
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
-        let built = self.store.built(meta.generation)?;
-        let incomplete = || StateError::Damaged("a snapshot has no state".to_owned());
-        let (machine, record) = load::<M>(&*built)?.ok_or_else(incomplete)?;
-        drop(built);
+        let (machine, record) = self.shared.received(&*self.store, meta.generation)?;
         self.store.switch(meta.generation)?;
         if let Ok(mut current) = self.shared.machine.write() {
             *current = machine;
+            self.shared.digests.restart_at(meta.slot);
         }
         self.shared.roster.send_replace(record.roster.clone());
         self.roster = record.roster;
@@ -249,5 +277,31 @@ impl<M: Machine> fmt::Debug for Replicated<M> {
             .field("applied", &self.applied)
             .field("pending_bytes", &self.pending_bytes)
             .finish_non_exhaustive()
+    }
+}
+
+/// Receives a snapshot, and checks that the program can use it. A check in `install` would come too
+/// late: by then, the log has made the snapshot the state with which the node starts.
+struct Arriving<M: Machine> {
+    pieces: Box<PieceSink>,
+    shared: Arc<Shared<M>>,
+    store: Arc<dyn StateStore>,
+}
+
+impl<M: Machine> SnapshotSink for Arriving<M> {
+    fn piece(&mut self, bytes: Bytes) -> Result<(), StateError> {
+        self.pieces.piece(bytes)
+    }
+
+    fn finish(self: Box<Self>) -> Result<SnapshotMeta, StateError> {
+        let meta = self.pieces.finish()?;
+        self.shared.received(&*self.store, meta.generation)?;
+        Ok(meta)
+    }
+}
+
+impl<M: Machine> fmt::Debug for Arriving<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.pieces.fmt(f)
     }
 }

@@ -16,8 +16,8 @@ use conclave_storage::{Checkpoint, Job, StateError, StateStore, StateView};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Machine,
-    machine::{SaveError, decode, encode},
+    Machine, StartError,
+    machine::{SaveError, decode, encode, restore_whole},
     roster::Roster,
 };
 
@@ -25,6 +25,9 @@ use crate::{
 pub(crate) const FORMAT: u32 = 2;
 /// The length of the pieces in which a state is stored. The last piece can be shorter.
 const PIECE_BYTES: usize = 64 << 10;
+/// Begins a record that has a version. MessagePack never uses this byte. So a node that does not
+/// know versions refuses the record, and cannot misread the state.
+const VERSIONED: u8 = 0xc1;
 
 /// Describes the state in a checkpoint. The pieces of the state are stored under the 4-byte keys 0,
 /// 1, 2 and so on.
@@ -33,9 +36,21 @@ pub(crate) struct Record {
     pub(crate) roster: Roster,
     /// The length of the saved state.
     pub(crate) bytes: u64,
+    /// The [`Machine::STATE_VERSION`] of the program that saved the state.
+    #[serde(default)]
+    pub(crate) version: u32,
 }
 
 impl Record {
+    fn read(bytes: &[u8]) -> Result<Self, StateError> {
+        decode(bytes.strip_prefix(&[VERSIONED]).unwrap_or(bytes)).map_err(unreadable)
+    }
+
+    fn write(&self) -> Result<Bytes, StateError> {
+        let mark = (self.version > 0).then_some(VERSIONED);
+        Ok(mark.into_iter().chain(encode(self).map_err(unreadable)?).collect())
+    }
+
     fn pieces(&self) -> u32 {
         self.bytes.div_ceil(PIECE_BYTES as u64) as u32
     }
@@ -53,13 +68,53 @@ pub(crate) fn check_header(format: u32, record: &[u8]) -> Result<(), StateError>
     if format != FORMAT {
         return Err(StateError::Damaged(format!("a snapshot has the unknown format {format}")));
     }
-    decode::<Record>(record).map(drop).map_err(unreadable)
+    Record::read(record).map(drop)
+}
+
+/// A saved state that is complete, but not restored yet.
+pub(crate) struct Saved {
+    pub(crate) record: Record,
+    bytes: Vec<u8>,
+}
+
+impl Saved {
+    /// Creates the state, and migrates it if it is older than the program.
+    pub(crate) fn restore<M: Machine>(&self) -> Result<M, SaveError> {
+        let (saved, own) = (self.record.version, M::STATE_VERSION);
+        if saved > own {
+            return Err(SaveError::new(format!(
+                "it has the version {saved}, but this program knows only {own}; upgrade the \
+                 program on this node"
+            )));
+        }
+        let restored = if saved < own {
+            M::migrate_state(saved, &self.bytes)
+        } else {
+            restore_whole(&self.bytes)
+        };
+        restored.map_err(|why| {
+            SaveError::new(format!(
+                "{why}; it has the version {saved}; if a newer program has saved it, upgrade the \
+                 program on this node; otherwise convert it in `Machine::migrate_state`, with a \
+                 `STATE_VERSION` above {saved}"
+            ))
+        })
+    }
+
+    /// Like [`restore`](Self::restore), for the node's own state.
+    pub(crate) fn restore_at_start<M: Machine>(&self) -> Result<M, StartError> {
+        if self.record.version == 0 && M::STATE_VERSION == 0 {
+            // Without versions, a changed type looks like damage.
+            return Ok(restore_whole(&self.bytes).map_err(unreadable)?);
+        }
+        self.restore().map_err(|why| StartError::Incompatible(why.to_string()))
+    }
 }
 
 /// Reads the saved state. `None` if there is none.
-pub(crate) fn load<M: Machine>(view: &dyn StateView) -> Result<Option<(M, Record)>, StateError> {
+pub(crate) fn load(view: &dyn StateView) -> Result<Option<Saved>, StateError> {
     let Some(last) = view.checkpoint() else { return Ok(None) };
-    let record: Record = decode(&last.record).map_err(unreadable)?;
+    let record = Record::read(&last.record)?;
     let mut saved = Vec::with_capacity(record.bytes as usize);
     for pair in view.scan(Bound::Unbounded) {
         saved.extend_from_slice(&pair?.1);
@@ -67,8 +122,7 @@ pub(crate) fn load<M: Machine>(view: &dyn StateView) -> Result<Option<(M, Record
     if saved.len() as u64 != record.bytes {
         return Err(StateError::Damaged("a part of the saved state is missing".to_owned()));
     }
-    let machine = M::restore(&saved).map_err(unreadable)?;
-    Ok(Some((machine, record)))
+    Ok(Some(Saved { record, bytes: saved }))
 }
 
 /// Saves a clone of the state on the checkpoint thread.
@@ -108,7 +162,8 @@ impl<M: Machine> SaveJob<M> {
                 drop(machine);
                 // After this save, the node deletes the log entries that the state includes. So
                 // first make sure that the state can be restored from these bytes.
-                M::restore(&saved).map(drop).map_err(failed)?;
+                let restore = if M::STATE_VERSION > 0 { restore_whole::<M> } else { M::restore };
+                restore(&saved).map(drop).map_err(failed)?;
                 Bytes::from(saved)
             }
             Some(Unsaved::Converted(saved)) => saved,
@@ -128,12 +183,16 @@ impl<M: Machine> Job for SaveJob<M> {
     fn run(self: Box<Self>) -> Result<(), StateError> {
         let saved = self.convert()?;
         let before = match self.store.checkpoint() {
-            Some(last) => decode::<Record>(&last.record).map_err(unreadable)?.pieces(),
+            Some(last) => Record::read(&last.record)?.pieces(),
             None => 0,
         };
-        let record = Record { roster: self.roster.clone(), bytes: saved.len() as u64 };
+        let record = Record {
+            roster: self.roster.clone(),
+            bytes: saved.len() as u64,
+            version: M::STATE_VERSION,
+        };
         let after = record.pieces();
-        let record = encode(&record).map_err(unreadable)?.into();
+        let record = record.write()?;
         let meta = SnapshotMeta { generation: self.store.generation(), ..self.meta.clone() };
         let mut run = (0..after.max(before)).map(|piece| {
             let from = piece as usize * PIECE_BYTES;
@@ -160,5 +219,25 @@ impl<M: Machine> Job for SaveJob<M> {
 impl<M> fmt::Debug for SaveJob<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SaveJob").field("slot", &self.meta.slot).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_knows_no_versions_reads_only_version_zero() {
+        #[derive(Default, Serialize, Deserialize)]
+        struct Released {
+            roster: Roster,
+            bytes: u64,
+        }
+        assert_eq!(Record::read(&encode(&Released::default()).unwrap()).unwrap().version, 0);
+        for version in [0, 1] {
+            let record = Record { roster: Roster::default(), bytes: 0, version }.write().unwrap();
+            assert_eq!(Record::read(&record).unwrap().version, version);
+            assert_eq!(decode::<Released>(&record).is_ok(), version == 0);
+        }
     }
 }

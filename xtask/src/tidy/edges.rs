@@ -19,7 +19,7 @@ enum Rule {
     Only(&'static str),
 }
 
-const RULES: [(&str, &str, Rule); 9] = [
+const RULES: [(&str, &str, Rule); 10] = [
     // The protocols never wait for I/O.
     ("consensus twopc hashring fair", WITH_TESTS, Rule::Never("tokio storage transport")),
     ("raft", WITH_TESTS, Rule::Never("tokio storage transport paxos")),
@@ -34,11 +34,12 @@ const RULES: [(&str, &str, Rule); 9] = [
     ),
     // Other programs use these crates without the server.
     ("client", WITH_TESTS, Rule::Only("api platform")),
+    ("commit", WITHOUT_TESTS, Rule::Never("lsm-tree")),
     ("commit", WITH_TESTS, Rule::Only("twopc storage fair consensus client api platform")),
     (
         "embed",
         WITH_TESTS,
-        Rule::Only("consensus fair paxos raft replica storage transport ports platform"),
+        Rule::Only("consensus fair paxos raft replica storage transport tls ports platform"),
     ),
 ];
 

@@ -58,14 +58,7 @@ impl Group {
     }
 
     pub(crate) async fn start_all(&self) -> Vec<Node<Words>> {
-        let starting: Vec<_> = (0..self.addresses.len())
-            .map(|nth| tokio::spawn(self.builder(nth).start(Words::default())))
-            .collect();
-        let mut nodes = Vec::new();
-        for node in starting {
-            nodes.push(within(node).await.unwrap().unwrap());
-        }
-        nodes
+        start_each((0..self.addresses.len()).map(|nth| (self.builder(nth), Words::default()))).await
     }
 
     /// The settings of a node, with short timeouts and frequent saves.
@@ -91,6 +84,25 @@ impl Group {
 
     pub(crate) async fn restart(&self, nth: usize) -> Result<Node<Words>, StartError> {
         within(self.builder(nth).start(Words::default())).await
+    }
+}
+
+/// Starts nodes at the same time.
+pub(crate) async fn start_each<M: Machine>(
+    all: impl Iterator<Item = (Builder, M)>,
+) -> Vec<Node<M>> {
+    let starting: Vec<_> = all.map(|(node, state)| tokio::spawn(node.start(state))).collect();
+    let mut nodes = Vec::new();
+    for node in starting {
+        nodes.push(within(node).await.unwrap().unwrap());
+    }
+    nodes
+}
+
+/// Proposes a command that is safe to repeat, until its outcome is known.
+pub(crate) async fn propose<M: Machine<Command = u64>>(node: &Node<M>, command: u64) {
+    while let Err(why) = within(node.propose(command)).await {
+        assert!(matches!(why, RequestError::Unknown), "{why}");
     }
 }
 
@@ -128,7 +140,7 @@ pub(crate) async fn get(node: &Node<Words>, word: &str) -> Option<String> {
     within(node.read(|words| words.0.get(word).cloned())).await.unwrap()
 }
 
-pub(crate) async fn shut_down(nodes: Vec<Node<Words>>) {
+pub(crate) async fn shut_down<M: Machine>(nodes: Vec<Node<M>>) {
     for node in nodes {
         within(node.shutdown()).await;
     }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod digests;
 mod fixture;
 mod members;
 mod peers;
@@ -10,3 +11,5 @@ mod requests;
 mod restarts;
 mod saves;
 mod starting;
+mod tls;
+mod upgrades;
