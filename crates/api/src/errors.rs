@@ -40,7 +40,7 @@ pub enum Code {
 
 macro_rules! errors {
     ($($name:ident = $number:literal, $code:ident, $text:literal;)*) => {
-        /// An error of etcd's API. The number of an error must never change, because nodes send
+        /// An error of etcd's API. The number of an error never changes, because nodes send
         /// these numbers to each other.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
         #[repr(u16)]

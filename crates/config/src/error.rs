@@ -42,8 +42,7 @@ impl fmt::Display for Source {
 /// Why a node cannot start from its configuration. If etcd has the same error, the text begins with
 /// etcd's words.
 ///
-/// A new variant would break programs that match all variants, so do not add any. Newer errors are
-/// defined in `Conflict`, and are returned as [`FileForm`](Self::FileForm).
+/// Errors without a variant of their own are returned as [`FileForm`](Self::FileForm).
 #[derive(Debug, Error)]
 pub enum ConfigError {
     /// A flag that neither etcd nor conclave knows.

@@ -17,8 +17,7 @@ use crate::identity::IdentityError;
 
 /// Why a directory cannot be a node's data directory.
 ///
-/// A new variant would break programs that match all variants, so do not add any. Newer errors are
-/// defined in `Unusable`, and are returned as [`Io`](Self::Io).
+/// Errors without a variant of their own are returned as [`Io`](Self::Io).
 #[derive(Debug, Error)]
 pub enum DataDirError {
     /// An operation of the operating system failed.

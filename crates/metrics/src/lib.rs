@@ -226,9 +226,7 @@ pub struct BackendMetrics {
     pub leases: LeaseMetrics,
 }
 
-/// Metrics that were added after the first release of Conclave. They cannot go into
-/// [`BackendMetrics`], because new fields would break programs that construct it with a struct
-/// literal.
+/// The metrics of a backend that are not in [`BackendMetrics`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct NewerMetrics {

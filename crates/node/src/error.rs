@@ -13,8 +13,7 @@ use thiserror::Error;
 
 /// Why a node did not start or had to halt.
 ///
-/// This type gets no new variants, because they would break programs that match on it exhaustively.
-/// New kinds of errors are returned as a [`ConfigError`] or a [`DataDirError`].
+/// Errors without a variant of their own are returned as a [`ConfigError`] or a [`DataDirError`].
 #[derive(Debug, Error)]
 pub enum NodeError {
     /// The configuration is invalid.

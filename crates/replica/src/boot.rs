@@ -22,8 +22,7 @@ pub struct HostRecord {
     pub epoch: u64,
 }
 
-/// The reason why a node cannot start from its disk. Do not add variants: that would break programs
-/// that match this enum without a wildcard arm.
+/// The reason why a node cannot start from its disk.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
     /// The log cannot be read or written.

@@ -20,8 +20,7 @@ use super::handshake::ListenerSecurity;
 use super::own_certificate::OwnCertificate;
 use super::sockets::{Acceptor, listen_on_path};
 
-/// The reasons why the node cannot listen on an address. Do not add variants, because programs may
-/// match on this type exhaustively.
+/// The reasons why the node cannot listen on an address.
 #[derive(Debug, Error)]
 pub enum ListenError {
     /// The address is in use or does not belong to this machine, or a file for TLS cannot be used.

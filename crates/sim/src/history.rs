@@ -44,8 +44,7 @@ pub fn value_of(bytes: &[u8]) -> Option<Value> {
     (value_bytes(value) == bytes).then_some(value)
 }
 
-/// A request of a client. Do not add variants, because other programs may match this enum
-/// exhaustively. Add new kinds of requests to [`Request`].
+/// A request of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Writes a key.
@@ -124,8 +123,7 @@ pub enum Action {
     Remaining,
 }
 
-/// A request of a client: an [`Action`], or a newer kind of request. This type exists because
-/// `Action` cannot get new variants.
+/// A request of a client: an [`Action`], or another kind of request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Request {

@@ -581,8 +581,7 @@ pub struct Command {
     #[prost(oneof = "command::Operation", tags = "2, 3, 4, 5, 6, 7, 9, 10, 11, 12")]
     pub operation: ::core::option::Option<command::Operation>,
     /// An operation that the first released version does not know. A command has either this field or
-    /// `operation`. A new variant of `operation` would break programs that match on all its variants,
-    /// so new operations go here.
+    /// `operation`.
     #[prost(
         oneof = "command::FeatureOperation",
         tags = "13, 20, 22, 23, 24, 25, 26, 27"
@@ -617,8 +616,7 @@ pub mod command {
         CheckpointLeases(super::CheckpointLeases),
     }
     /// An operation that the first released version does not know. A command has either this field or
-    /// `operation`. A new variant of `operation` would break programs that match on all its variants,
-    /// so new operations go here.
+    /// `operation`.
     #[non_exhaustive]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum FeatureOperation {
