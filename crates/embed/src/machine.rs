@@ -78,7 +78,8 @@ pub trait Machine: Save + Clone + Send + Sync + 'static {
     ///
     /// Nodes with the same [`STATE_VERSION`](Self::STATE_VERSION) compare their digests in the
     /// background. A node [stops](crate::Node::failed) if it differs from another node, unless more
-    /// than half of the members have its state.
+    /// than half of the members have its state. So raise the version whenever you change this
+    /// method or a type that it hashes. Otherwise nodes stop during a rolling upgrade.
     ///
     /// The node applies no command while this method runs. The slower the method is, the more
     /// rarely the node calls it.
