@@ -237,7 +237,7 @@ mod tests {
             assert!(secret.bytes().all(|byte| byte.is_ascii_alphabetic()), "{secret}");
             assert!(!secrets[..at].contains(secret));
         }
-        let letters: std::collections::BTreeSet<_> = secrets.concat().bytes().collect();
+        let letters: BTreeSet<_> = secrets.concat().bytes().collect();
         assert_eq!(letters.len(), 52, "every letter occurs");
     }
 

@@ -82,7 +82,7 @@ mod tests {
                 let membership = Membership::of_voters([(ReplicaId(1), NodeId(1))]);
                 let boot = Boot {
                     replica: ReplicaId(1),
-                    meta: bytes::Bytes::new(),
+                    meta: Bytes::new(),
                     state: SnapshotMeta { config: membership, ..SnapshotMeta::default() },
                     entries: Vec::new(),
                     first: Slot(1),

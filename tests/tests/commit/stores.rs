@@ -20,7 +20,7 @@ use conclave_tests::{
     trial::{Setup, Trial},
 };
 use testbed::until;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use xtask::{
     command,
     postgres::{Postgres, programs},

@@ -1,6 +1,6 @@
 //! Sends many large requests, but never completes a request.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use conclave_node::open_files;
@@ -8,7 +8,6 @@ use conclave_tests::solo::{Solo, Written};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    time::sleep,
 };
 use xtask::server::Launch;
 
