@@ -221,7 +221,12 @@ impl Node {
         let network = Network::listen(config, &bootstrap, &peering).await?;
         let mut data_dir = DataDir::open(&config.data_dir, &bootstrap, config)?;
         listeners.keep_certificate()?;
-        let running = start(config, &bootstrap, &mut data_dir, &network).await?;
+        let running = start(config, &bootstrap, &mut data_dir, &network).await;
+        if running.is_err() {
+            // This frees the ports for a repair, or for a start under a new id.
+            network.transport.shutdown().await;
+        }
+        let running = running?;
         let backend = Arc::clone(&running.backend) as Arc<dyn Backend>;
         let stores = Arc::clone(&running.stores) as _;
         let server = Server::serve_stores(listeners, config, backend, stores);

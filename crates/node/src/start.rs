@@ -106,8 +106,6 @@ pub(crate) async fn start(
         )
         .await
     {
-        // This call frees the ports, so that the member can start again under a new id.
-        network.transport.shutdown().await;
         return Err(NodeError::Dismissed(refusal));
     }
 

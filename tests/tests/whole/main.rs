@@ -40,6 +40,8 @@ use self::operator::Operator;
 
 /// The default number of rounds in a run.
 const ROUNDS: u32 = 16;
+/// The build of the gate has no optimisation, so its runs are shorter.
+const GATE_ROUNDS: u32 = 6;
 
 fn run(seed: u64, rounds: u32) -> Result<()> {
     let command = format!("cargo xtask sim --whole --seeds {seed} --rounds {rounds}");
@@ -81,13 +83,13 @@ fn trace_of(seed: u64, rounds: u32) -> Result<String> {
 
 #[test]
 fn some_seeds_pass_with_different_traces() -> Result<()> {
-    ensure!(trace_of(1, ROUNDS)? != trace_of(2, ROUNDS)?);
+    ensure!(trace_of(1, GATE_ROUNDS)? != trace_of(2, GATE_ROUNDS)?);
     Ok(())
 }
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[test]
 fn a_seed_gives_the_same_trace_twice() -> Result<()> {
-    ensure!(trace_of(3, ROUNDS / 2)? == trace_of(3, ROUNDS / 2)?);
+    ensure!(trace_of(3, GATE_ROUNDS)? == trace_of(3, GATE_ROUNDS)?);
     Ok(())
 }

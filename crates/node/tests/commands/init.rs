@@ -141,6 +141,7 @@ async fn a_node_joins_and_renewed_certificates_need_no_restart() {
     fails(&made.init(&format!("add {}", operand("n2"))), 1, "has the name n2").await;
     fs::create_dir(made.dir.join("nodes/n6")).unwrap();
     fails(&made.init(&format!("add {}", operand("n6"))), 1, "keys of an earlier node").await;
+    fs::remove_dir(made.dir.join("nodes/n6")).unwrap();
 
     // The tenant keeps its old copy of the authority. Only new certificates have this name.
     let put = made.flags("stores/shop").replace("127.0.0.1", "db.localhost") + "put k v";
