@@ -82,6 +82,12 @@ pub enum AmendError {
          `conclave store release`"
     )]
     Buried(String),
+    /// The store with this name cannot be the home of the changed store.
+    #[error(
+        "the store cannot serve the clients of {0:?}: name another active store that has \
+         credentials of its own, and no --clients-of"
+    )]
+    Home(String),
     /// The tombstone to release does not exist.
     #[error("there is no such tombstone")]
     NoTombstone,
@@ -170,6 +176,9 @@ impl Catalog {
                     return Err(Refusal::Invalid.into());
                 };
                 let origin = settings.origin.take();
+                // A successor gets the home of the old store.
+                let is_first = origin.as_ref().is_none_or(|of| of.replaces == 0);
+                let home = settings.clients_of.clone().filter(|_| is_first);
                 // `inherit` checks the name of a successor.
                 let is_successor =
                     self.timelines.is_some() && origin.as_ref().is_some_and(|of| of.replaces != 0);
@@ -182,6 +191,7 @@ impl Catalog {
                 }
                 let store = self.apply_as(create, is_successor)?.ok_or(Refusal::Invalid)?;
                 self.set_cluster(None);
+                self.mark_home(home, settings.home_mark);
                 self.set_settings(&store, settings);
                 Ok(Some(store))
             }
@@ -203,8 +213,10 @@ impl Catalog {
                         _ => return Err(Refusal::Invalid.into()),
                     }
                 }
+                let home = settings.clients_of.clone();
                 let settings = self.changed_settings(group, &store.name, settings)?;
                 self.set_cluster(None);
+                self.mark_home(home, settings.home_mark);
                 self.set_settings(&store, settings);
                 Ok(self.replace(store)?)
             }

@@ -58,6 +58,8 @@ pub(crate) struct Catalog {
     pub(crate) settings: BTreeMap<u64, Arc<StoreSettings>>,
     /// For the key of each authority, the group of its store.
     pub(crate) owners: BTreeMap<Bytes, u64>,
+    /// For each mark, the group of its store.
+    pub(crate) homes: BTreeMap<u64, u64>,
     pub(crate) tombstones: Tombstones,
     /// The version of the catalog after the last change of an authority or of its tombstone.
     pub(crate) authorities_version: u64,
@@ -93,6 +95,7 @@ impl Default for Catalog {
             cluster: None,
             settings: BTreeMap::new(),
             owners: BTreeMap::new(),
+            homes: BTreeMap::new(),
             tombstones: Tombstones::default(),
             authorities_version: 0,
             history: 0,

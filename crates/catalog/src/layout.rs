@@ -175,7 +175,8 @@ impl Catalog {
     fn load_settings(&mut self, group: u64, value: &[u8]) -> bool {
         let Ok(settings) = StoreSettings::decode(value) else { return false };
         let mut keys = settings.authorities.iter().map(|authority| authority.key.clone());
-        let are_free = keys.all(|key| self.owners.insert(key, group).is_none());
+        let are_free = keys.all(|key| self.owners.insert(key, group).is_none())
+            && (settings.mark == 0 || self.homes.insert(settings.mark, group).is_none());
         self.settings.insert(group, Arc::new(settings));
         are_free && self.stores.contains_key(&group)
     }

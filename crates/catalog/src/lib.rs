@@ -6,6 +6,7 @@ mod amendment;
 mod catalog;
 mod clients;
 mod command;
+mod homes;
 mod layout;
 mod machine;
 mod moves;
@@ -26,6 +27,8 @@ pub use amendment::{AmendError, Amendment};
 pub use catalog::{NODES_MAX, STORES_MAX};
 pub use clients::Choice;
 pub use command::{Changed, Command, Refusal};
+#[doc(hidden)]
+pub use homes::concerns_homes;
 pub use machine::Machine;
 pub use moves::{Move, Share, due, plan, reduced_by_drains, shares};
 pub use name::{NameError, check_domain, check_name};
@@ -50,6 +53,10 @@ pub use conclave_hashring::PlanError;
 pub const DEFAULT: GroupId = GroupId(1);
 /// The name of the store that clients use if they name no store.
 pub const DEFAULT_NAME: &str = "default";
+/// The role in `default` that shows the state of the cluster, but no keys. A certificate of the
+/// cluster's authority with this name can use no other store.
+#[doc(hidden)]
+pub const VIEWER: &str = "conclave-viewer";
 /// The group of the catalog itself.
 pub const CATALOG: GroupId = GroupId(2);
 /// The group id of the first store that is created. Later stores get higher ids, and no id is used

@@ -21,7 +21,7 @@ const ANCESTORS_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 256;
 
 impl Catalog {
-    fn settings_of(&self, group: u64) -> StoreSettings {
+    pub(crate) fn settings_of(&self, group: u64) -> StoreSettings {
         Arc::unwrap_or_clone(self.settings.get(&group).cloned().unwrap_or_default())
     }
 
@@ -63,6 +63,7 @@ impl Catalog {
                 return Err(Refusal::NotFound);
             }
             settings.authorities.clear();
+            settings.mark = 0;
             let earlier = settings.origin.take().unwrap_or_default().ancestors;
             origin.ancestors = [old.group].into_iter().chain(earlier).collect();
             *create = Command::Create {
@@ -106,6 +107,8 @@ impl Catalog {
         }
         store.client_names = mem::take(&mut holder.client_names);
         settings.authorities = mem::take(&mut left.authorities);
+        settings.mark = mem::take(&mut left.mark);
+        settings.home_mark = mem::take(&mut left.home_mark);
         settings.had_authority = left.had_authority;
         // Without its list of names, the replaced store would be open to all clients.
         left.had_authority |= !store.client_names.is_empty();

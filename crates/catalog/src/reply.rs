@@ -37,6 +37,7 @@ fn errors(owner: &str) -> impl Iterator<Item = AmendError> + use<> {
         AmendError::NoAuthority,
         AmendError::Taken(owner.to_owned()),
         AmendError::Buried(owner.to_owned()),
+        AmendError::Home(owner.to_owned()),
         AmendError::NoTombstone,
         AmendError::Tombstones,
     ])
@@ -59,7 +60,9 @@ pub(crate) fn encode(outcome: Result<Changed, AmendError>) -> Bytes {
         Ok(store) => Record { refusal: 0, store, owner: String::new() },
         Err(refusal) => {
             let owner = match &refusal {
-                AmendError::Taken(owner) | AmendError::Buried(owner) => owner.clone(),
+                AmendError::Taken(owner) | AmendError::Buried(owner) | AmendError::Home(owner) => {
+                    owner.clone()
+                }
                 _ => String::new(),
             };
             let at = errors(&owner).position(|known| known == refusal).unwrap_or(0);

@@ -57,6 +57,7 @@ impl Catalog {
     ) -> Result<StoreSettings, AmendError> {
         check_settings(&change)?;
         let mut new = self.settings.get(&group).map(|old| (**old).clone()).unwrap_or_default();
+        self.change_marks(group, &change, &mut new)?;
         new.weight = change.weight.unwrap_or(new.weight);
         new.connections_max = change.connections_max.unwrap_or(new.connections_max);
         new.watches_max = change.watches_max.unwrap_or(new.watches_max);
@@ -108,6 +109,7 @@ impl Catalog {
         if *old == new {
             return;
         }
+        self.move_mark(store.group, old.mark, new.mark);
         for authority in &old.authorities {
             if new.authorities.iter().all(|kept| kept.key != authority.key) {
                 self.bury_authority(authority, store, true);
@@ -134,6 +136,7 @@ impl Catalog {
     pub(crate) fn purge_settings(&mut self, store: &Store) {
         let Some(settings) = self.settings.remove(&store.group) else { return };
         self.touch(Key::Settings(store.group));
+        self.homes.remove(&settings.mark);
         for authority in &settings.authorities {
             self.bury_authority(authority, store, false);
         }

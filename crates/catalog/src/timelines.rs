@@ -19,6 +19,13 @@ pub(crate) struct Timelines {
     salt: u64,
 }
 
+impl Timelines {
+    /// A number that differs for each cluster and each version of its catalog. It is never 0.
+    pub(crate) fn mark(self, version: u64) -> u64 {
+        KeyHash::of(&[version, self.salt].map(u64::to_le_bytes).concat()).0.max(1)
+    }
+}
+
 impl Catalog {
     /// Only the first call has an effect.
     pub(crate) fn begin_timelines(&mut self, salt: u64) {

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use self::folder::Folder;
 use self::plan::{Node, Plan};
-pub(super) use self::running::{ADD, FINISH};
+pub(super) use self::running::{ADD, FINISH, VIEWER};
 
 const DIR: Flag = Flag::new("dir", "DIR", "The folder of the cluster. Default: cluster.");
 const DAYS: Flag = Flag::new(
@@ -132,7 +132,7 @@ fn report(format: Format, folder: &Folder, text: &str) -> Result<ExitCode, Failu
         format!(
             "{text}\nOnce the machines have their files, keep these folders offline:\n  \
              {authorities}\n  {nodes}\n\
-             Their keys open all data. Only `init add` and `init renew` need them.\n"
+             Their keys open all data. Only `init add`, `init renew` and `init viewer` need them.\n"
         )
     })?;
     Ok(ExitCode::SUCCESS)

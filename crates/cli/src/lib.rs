@@ -42,6 +42,7 @@ const COMMANDS: &[Command] = &[
     init::FINISH,
     init::ADD,
     init::RENEW,
+    init::VIEWER,
     keys::GET,
     keys::PUT,
     keys::DEL,

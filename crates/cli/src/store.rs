@@ -35,6 +35,7 @@ pub(super) const CREATE: Command = Command {
         Flag::new("engine", "ENGINE", "raft or paxos. Default: the engine of the store default."),
         QUOTA,
         CLIENTS,
+        settings::HOME,
         REPLICAS,
         WEIGHT,
         CONNECTIONS,
@@ -49,6 +50,8 @@ pub(super) const CREATE: Command = Command {
         credentials::DAYS_FLAG,
         credentials::NAME_FLAG,
         credentials::URLS_FLAG,
+        credentials::PLATFORM_FLAG,
+        credentials::OBJECT_FLAG,
         Flag::new(SNAPSHOT, "FILE", "Fill the store from this snapshot of etcd or Conclave."),
         BUMP_FLAG,
         conclave_import::NEW_TIMELINE,
@@ -82,6 +85,7 @@ pub(super) const SET: Command = Command {
     flags: &[
         QUOTA,
         CLIENTS,
+        settings::HOME,
         REPLICAS,
         WEIGHT,
         CONNECTIONS,
@@ -204,7 +208,8 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             // upload to an unreachable cluster would fail only after its long timeout.
             calls::list(&client, DEFAULT_NAME).await?;
             let is_standby = !upload.source.is_empty();
-            let tenant = upload.send(&client, request).await?;
+            let tenant = upload.send(&client, request.clone()).await?;
+            let tenant = calls::with_home(tenant, request.settings.as_ref())?;
             let warnings = upload::warnings(&tenant);
             warnings
                 .iter()
@@ -212,6 +217,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
                 .for_each(|text| notice(text));
             Ok(tenant)
         })?;
+        explain_home(arguments);
         shown::print(tenant, format)?;
         if format == Format::Table {
             print(&credentials.instructions())?;
@@ -239,6 +245,20 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
 }
 
+/// Says how the clients of the home reach the store. At any other address, they would write to the
+/// home without an error.
+fn explain_home(arguments: &Arguments) {
+    let Some(home) = arguments.text(settings::HOME.name).filter(|it| !it.is_empty()) else {
+        return;
+    };
+    let listed = block_on(async { calls::list(&client(arguments).await?, DEFAULT_NAME).await });
+    let host = match listed.map(|all| all.domain) {
+        Ok(domain) if !domain.is_empty() => format!("the host {}.{domain}", name(arguments)),
+        _ => "its host name, which needs `conclave store domain DOMAIN`".to_owned(),
+    };
+    notice(&format!("the clients of {home} choose this store by {host}"));
+}
+
 fn show(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, name) = (Format::of(arguments)?, name(arguments));
     if name.is_empty() {
@@ -252,17 +272,18 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
     if SET.flags.iter().all(|flag| arguments.text(flag.name).is_none()) {
         let why = "there is nothing to change: use --quota-bytes, --client-cert-name, --replicas, \
                    --weight, --max-connections, --max-watches, --compaction, --archive, \
-                   --archive-interval or --archive-keep";
+                   --clients-of, --archive-interval or --archive-keep";
         return Err(UsageError::Contradiction(why).into());
     }
     let tenant = block_on(async {
         let client = client(arguments).await?;
         let tenant = calls::set(&client, request).await?;
-        if arguments.text("client-cert-name").is_some() {
+        if [CLIENTS, settings::HOME].iter().any(|flag| arguments.text(flag.name).is_some()) {
             conclave_admin::uploads::archive_access(&client).await;
         }
         Ok(tenant)
     })?;
+    explain_home(arguments);
     shown::print(tenant, format)
 }
 

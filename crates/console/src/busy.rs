@@ -96,7 +96,7 @@ impl ConsoleService {
                 if prefix.ends_with(b"/") { end_of_prefix(prefix) } else { Bytes::new() };
             reader.authorize(caller, Access::Read { key: prefix, range_end: &range_end }).is_ok()
         };
-        let sees_all = self.context.may_read_all(caller);
+        let sees_all = self.context.may_oversee(caller);
         let is_default = id == DEFAULT.0;
         let rates = |reads, writes| Rates { reads, writes };
         let prefixes = answers.iter().flat_map(|answer| &answer.prefixes);

@@ -19,6 +19,7 @@
 
 mod busy;
 mod certificates;
+mod credentials;
 mod fleet;
 mod health;
 mod keys;
@@ -41,6 +42,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::certificates::Certificates;
+#[doc(hidden)]
+pub use self::credentials::InUse;
 use self::fleet::{Collected, Meters};
 use self::health::Cached;
 pub use self::peer_requests::{PeerRequest, Peers, Reply};
@@ -63,6 +66,7 @@ pub struct Console {
     pub load: Arc<Load>,
     series: Series,
     certificates: Certificates,
+    uses: credentials::Uses,
     backup_interval: Option<Duration>,
     /// When this member started, in milliseconds since 1970.
     started_ms: u64,
@@ -89,6 +93,7 @@ impl Console {
             transactions,
             peers,
             load: Arc::default(),
+            uses: Arc::default(),
             series: Series::default(),
             certificates: Certificates::of(config),
             backup_interval: config.backup.as_ref().map(|backup| backup.interval),

@@ -38,6 +38,8 @@ pub(crate) enum Topic {
     LeaseClients = 5,
     /// The facts and the usage of a store, or of all stores.
     Fleet = 6,
+    /// The authorities whose clients have connected to the member.
+    Credentials = 7,
 }
 
 /// A request from another member for data that the console shows.
@@ -130,6 +132,7 @@ impl Console {
         let answer = match topic {
             Topic::State => self.own_state().await.encode_to_vec(),
             Topic::Fleet => self.own_report(store).await.encode_to_vec(),
+            Topic::Credentials => self.own_uses().encode_to_vec(),
             _ if !self.is_on => return Err(Status::unimplemented(TURNED_OFF)),
             Topic::Series => {
                 self.own_series(Message::decode(request).map_err(invalid)?).encode_to_vec()

@@ -75,7 +75,7 @@ impl console_server::Console for ConsoleService {
         request: Request<pb::NowRequest>,
     ) -> Result<Response<pb::NowResponse>, Status> {
         self.check_default()?;
-        let sees_all = self.context.may_read_all(self.admit(&request)?.as_ref());
+        let sees_all = self.context.may_oversee(self.admit(&request)?.as_ref());
         Ok(Response::new(self.node.fleet(sees_all).await.0))
     }
 
@@ -84,8 +84,17 @@ impl console_server::Console for ConsoleService {
         request: Request<pb::FleetRequest>,
     ) -> Result<Response<pb::FleetResponse>, Status> {
         let (caller, id) = (self.identify(&request)?, self.context.backend.store_id());
+        if request.get_ref().only_credentials {
+            self.check_default()?;
+            if !self.context.is_viewer(caller.as_ref()) {
+                self.context.require_root(&Credentials::of(&request)).await?;
+            }
+            let mut fleet = pb::FleetResponse::default();
+            fleet.credentials = Some(self.node.all_uses().await);
+            return Ok(Response::new(fleet));
+        }
         let mut fleet = match id == DEFAULT.0 {
-            true => self.node.fleet(self.context.may_read_all(caller.as_ref())).await.1,
+            true => self.node.fleet(self.context.may_oversee(caller.as_ref())).await.1,
             false => self.node.one_store(id).await,
         };
         if request.get_ref().only_problems {

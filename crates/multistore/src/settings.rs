@@ -8,7 +8,7 @@ use std::sync::Arc;
 use conclave_backend::{StoreChange, StoreError};
 use conclave_catalog::{
     AmendError, Amendment, Changed, ClusterChange, Command, Listing, Refusal, SettingsChange,
-    Store, check_replicas, check_settings,
+    Store, check_replicas, check_settings, concerns_homes,
 };
 use conclave_consensus::GroupId;
 use conclave_fair::Weight;
@@ -61,6 +61,21 @@ impl NodeStores {
         Ok(())
     }
 
+    /// Raises the feature level for a change of homes, which older members would ignore.
+    async fn prepare_homes(&self, change: &SettingsChange) -> Result<(), StoreError> {
+        if !concerns_homes(change) {
+            return Ok(());
+        }
+        // A mistyped name must not raise the level.
+        let name = change.clients_of();
+        if !name.is_empty()
+            && self.current_catalog().await?.is_none_or(|it| it.reader.named(name).is_none())
+        {
+            return Err(AmendError::Home(name.to_owned()).into());
+        }
+        self.begin_timelines().await
+    }
+
     /// Adds a store to the catalog. One log entry has the store and its settings, so no member ever
     /// sees the store without its authorities.
     pub(super) async fn add_entry(
@@ -72,6 +87,7 @@ impl NodeStores {
             return self.change(create).await;
         }
         check_settings(&settings)?;
+        self.prepare_homes(&settings).await?;
         self.amend(Amendment::Create { create, settings }).await
     }
 
@@ -97,6 +113,7 @@ impl NodeStores {
         let commands = commands.into_iter().flatten();
         if settings != SettingsChange::default() {
             check_settings(&settings)?;
+            self.prepare_homes(&settings).await?;
             let amendment = Amendment::Store { group, commands: commands.collect(), settings };
             return Ok(self.amend(amendment).await?.ok_or(Refusal::NotFound)?);
         }

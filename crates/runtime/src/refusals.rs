@@ -27,13 +27,19 @@ struct Lines {
 }
 
 impl Refusals {
+    /// Decides about a line that the caller writes. Returns `None` if the line must be left out,
+    /// and otherwise the number of lines that were left out before it.
+    #[doc(hidden)]
+    pub fn admit(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
+        // Only the IP address identifies the other side, because the port changes with each
+        // attempt.
+        self.0.lock().admit(from.map(|from| from.ip()), reason, Instant::now())
+    }
+
     /// Logs a refused connection, with the same text as etcd. `whose` is "client" or "peer". A
     /// connection to a Unix socket has no address.
     pub fn log(&self, whose: &str, from: Option<SocketAddr>, error: &str) {
-        // Only the IP address identifies the other side, because the port changes with each
-        // attempt.
-        let ip = from.map(|from| from.ip());
-        if let Some(left_out) = self.0.lock().admit(ip, error, Instant::now()) {
+        if let Some(left_out) = self.admit(from, error) {
             let from = from.map_or("a unix socket".to_owned(), |from| from.to_string());
             tracing::warn!(
                 "remote-addr" = from,

@@ -179,7 +179,7 @@ impl Connections {
         mut stopping: watch::Receiver<bool>,
     ) {
         let opened = tokio::select! {
-            opened = self.security.open(accepted, dispatch.authorities()) => opened,
+            opened = self.security.open(accepted, &dispatch) => opened,
             () = client.wait_for_close(stopped(&mut stopping)) => None,
         };
         let Some(Opened { stream, from, secured, presented }) = opened else { return };

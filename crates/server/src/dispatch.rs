@@ -38,6 +38,7 @@ use tonic::body::Body;
 use self::answer::Answer;
 use super::Offer;
 use super::access::{self, Access};
+use super::audit::{Audit, Audited};
 use super::call::{Call, Records};
 use super::clients::Client;
 use super::clients::tenants::{self, Tenants};
@@ -46,6 +47,7 @@ use super::console;
 use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
 use super::handshake::Presented;
+use super::identity::Identity;
 use super::retries;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::slow::SlowCalls;
@@ -68,6 +70,8 @@ pub(super) struct Dispatch {
     secured: Option<Secured>,
     /// The connection as the console shows it. `None` if the console is turned off.
     connected: Option<Arc<Connected>>,
+    /// `None` for forwarded calls. The member that has the connection logs their refusals.
+    audited: Option<Arc<Audited>>,
     /// Whether the requests come from another member, which forwards them.
     from_member: bool,
 }
@@ -80,6 +84,7 @@ struct Shared {
     records: Arc<Records>,
     endpoints: Endpoints,
     access: Access,
+    audit: Arc<Audit>,
     /// The JSON gateway. `None` if it is turned off.
     gateway: Option<Gateway>,
     /// Reports the health of stores, even if the console is turned off.
@@ -139,6 +144,7 @@ impl Dispatch {
         let others = OtherStores::new(stores, config, context, node, stopping);
         router.set_stores(&others);
         let shared = Shared {
+            audit: Audit::new(default.context.clone()),
             default,
             others,
             transactions,
@@ -160,6 +166,7 @@ impl Dispatch {
             from: None,
             secured: None,
             connected: None,
+            audited: None,
             from_member: false,
         }
     }
@@ -186,7 +193,19 @@ impl Dispatch {
         if let Some(own) = self.store_of(&Request::new(())).filter(|id| *id != DEFAULT.0) {
             self.seat(Some(own));
         }
-        Self { from, secured, connected, ..self }
+        let audited = self.client.as_deref().and_then(Client::access).map(|access| {
+            let (audit, identity) = (Arc::clone(&self.shared.audit), access.identity.clone());
+            let _in_use = match identity {
+                Identity::Authority(key) => Some(self.shared.console.begin_use(key)),
+                Identity::Names(_) => None,
+            };
+            Arc::new(Audited { audit, from, identity, _in_use })
+        });
+        Self { from, secured, connected, audited, ..self }
+    }
+
+    pub(super) fn audit(&self) -> &Audit {
+        &self.shared.audit
     }
 
     pub(super) fn tenants(&self) -> &Arc<Tenants> {
@@ -274,8 +293,9 @@ impl Dispatch {
                 request.extensions_mut().insert(address);
             }
         }
+        let attempt = self.audited.as_ref().map(|client| client.attempt(called, &request, payer));
         let future = others.enter(default, method, request, by_host, self.client.as_ref());
-        Answer { future, of, admitted: Some((memory, kind)), go_method: None }
+        Answer { future, of, admitted: Some((memory, kind)), go_method: None, attempt }
     }
 
     /// Attaches data for the console to a request. Watch, lease, lock and election calls get the

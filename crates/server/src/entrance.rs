@@ -25,7 +25,7 @@ use super::store_access::StoreAccess;
 use super::stores::{self, NamedByHost, OtherStores, STORE, check_access, refused};
 
 /// The metadata with which a client asks to enter a store as an administrator of the cluster.
-const AS_ADMINISTRATOR: HeaderName = HeaderName::from_static("conclave-administrator");
+pub(super) const AS_ADMINISTRATOR: HeaderName = HeaderName::from_static("conclave-administrator");
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
@@ -234,7 +234,8 @@ impl OtherStores {
                     && context.backend.reader().requires_authentication())
             {
                 let credentials = Credentials::read(request.headers(), request.extensions());
-                context.admit_to_closed(&credentials, is_named).await?;
+                let check = context.admit_to_closed(&credentials, is_named);
+                context.admit_viewer_or(&credentials, called.path, check).await?;
             }
             let Ok(answer) = default.answer(method, request).await;
             match answer.extensions().get::<Status>() {

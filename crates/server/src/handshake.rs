@@ -15,8 +15,8 @@ use conclave_tls::{Admitted, Certificate, Server, client_certificate};
 use conclave_transport::Stream;
 use tokio::io::AsyncWriteExt;
 
+use super::dispatch::Dispatch;
 use super::sockets::{self, Accepted};
-use super::store_authorities::StoreAuthorities;
 
 /// The first byte of a TLS connection: the type of a handshake message.
 const HANDSHAKE: u8 = 0x16;
@@ -55,15 +55,11 @@ pub(super) struct Presented {
 impl ListenerSecurity {
     /// Waits for the client's first byte and opens the connection. Returns `None` if the client has
     /// disconnected or is refused.
-    pub(super) async fn open(
-        &self,
-        accepted: Accepted,
-        authorities: &StoreAuthorities,
-    ) -> Option<Opened> {
+    pub(super) async fn open(&self, accepted: Accepted, dispatch: &Dispatch) -> Option<Opened> {
         let opened = match accepted {
-            Accepted::Tcp(stream) => self.open_tcp(stream, authorities).await,
+            Accepted::Tcp(stream) => self.open_tcp(stream, dispatch).await,
             #[cfg(unix)]
-            Accepted::Unix(stream) => self.open_unix(stream, authorities).await,
+            Accepted::Unix(stream) => self.open_unix(stream, dispatch).await,
         };
         opened.unwrap_or_else(|error| {
             tracing::debug!(%error, "a connection was lost at once");
@@ -71,27 +67,23 @@ impl ListenerSecurity {
         })
     }
 
-    async fn open_tcp(
-        &self,
-        stream: Detached,
-        authorities: &StoreAuthorities,
-    ) -> io::Result<Option<Opened>> {
+    async fn open_tcp(&self, stream: Detached, dispatch: &Dispatch) -> io::Result<Option<Opened>> {
         let (mut stream, from) = sockets::register_tcp(stream)?;
         let Some(first) = stream.first_byte().await? else { return Ok(None) };
-        Ok(self.admit(stream, first, Some(from), authorities).await)
+        Ok(self.admit(stream, first, Some(from), dispatch).await)
     }
 
     #[cfg(unix)]
     async fn open_unix(
         &self,
         stream: std::os::unix::net::UnixStream,
-        authorities: &StoreAuthorities,
+        dispatch: &Dispatch,
     ) -> io::Result<Option<Opened>> {
         let stream = tokio::net::UnixStream::from_std(stream)?;
         let Some(first) = conclave_runtime::unix_socket::first_byte(&stream).await? else {
             return Ok(None);
         };
-        Ok(self.admit(stream, first, None, authorities).await)
+        Ok(self.admit(stream, first, None, dispatch).await)
     }
 
     async fn admit<S: Stream + 'static>(
@@ -99,26 +91,34 @@ impl ListenerSecurity {
         mut stream: S,
         first: u8,
         from: Option<SocketAddr>,
-        authorities: &StoreAuthorities,
+        dispatch: &Dispatch,
     ) -> Option<Opened> {
         let refuse = |error: &str| self.refusals.log("client", from, error);
         match (&self.tls, first == HANDSHAKE) {
-            (Some(tls), true) => match tls.accept_also(stream, authorities.current()).await {
-                Ok((stream, admitted)) => {
-                    let certificate = client_certificate(&stream);
-                    let common_name = certificate.as_ref().and_then(Certificate::common_name);
-                    let hosts = certificate.and_then(|found| found.hosts().ok());
-                    let mut names = hosts.map(|(names, _)| names).unwrap_or_default();
-                    names.extend(common_name.clone());
-                    let secured = Some(Secured { common_name: common_name.map(Arc::from) });
-                    let presented = Presented { admitted, names };
-                    return Some(Opened { stream: Box::new(stream), from, secured, presented });
+            (Some(tls), true) => {
+                match tls.accept_also(stream, dispatch.authorities().current()).await {
+                    Ok((stream, admitted)) => {
+                        let certificate = client_certificate(&stream);
+                        let common_name = certificate.as_ref().and_then(Certificate::common_name);
+                        let hosts = certificate.and_then(|found| found.hosts().ok());
+                        let mut names = hosts.map(|(names, _)| names).unwrap_or_default();
+                        names.extend(common_name.clone());
+                        let secured = Some(Secured { common_name: common_name.map(Arc::from) });
+                        let presented = Presented { admitted, names };
+                        return Some(Opened { stream: Box::new(stream), from, secured, presented });
+                    }
+                    Err(failure) if failure.is_gone() => {
+                        tracing::debug!(?from, %failure, "a client left during the handshake");
+                    }
+                    Err(failure) => {
+                        let why = failure.to_string();
+                        if let Some(certificate) = failure.certificate() {
+                            dispatch.audit().refuse_handshake(from, certificate, &why);
+                        }
+                        refuse(&why);
+                    }
                 }
-                Err(failure) if failure.is_gone() => {
-                    tracing::debug!(?from, %failure, "a client left during the handshake");
-                }
-                Err(failure) => refuse(&failure.to_string()),
-            },
+            }
             (_, false) if self.plain => {
                 let presented = Presented::default();
                 return Some(Opened { stream: Box::new(stream), from, secured: None, presented });

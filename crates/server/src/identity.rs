@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use conclave_backend::Stores;
-use conclave_catalog::{Choice, Store};
+use conclave_catalog::{Choice, DEFAULT_NAME, Store, VIEWER};
 use conclave_tls::KeyId;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use tonic::Status;
@@ -29,9 +29,19 @@ impl Identity {
     /// know the store.
     pub(super) fn is_admitted(&self, stores: &dyn Stores, store: &str) -> bool {
         match self {
-            Self::Names(names) => stores.admits(store, names),
-            Self::Authority(_) => self.store(stores).is_some_and(|own| own.name == store),
+            // An unprotected store would let a viewer read and write its keys.
+            Self::Names(names) if store != DEFAULT_NAME && names.iter().any(|it| it == VIEWER) => {
+                false
+            }
+            Self::Names(names) if stores.admits(store, names) => true,
+            _ => self.is_tenant_of(stores, store),
         }
+    }
+
+    /// Whether the certificate leads to this store, or to the home of this store.
+    pub(super) fn is_tenant_of(&self, stores: &dyn Stores, store: &str) -> bool {
+        let found = self.store(stores).zip(stores.catalog_reader());
+        found.is_some_and(|(own, all)| own.name == store || all.serves_clients_of(store, &own))
     }
 
     /// The store to which the certificate leads.
@@ -45,7 +55,7 @@ impl Identity {
         }
     }
 
-    /// The only store of the certificate.
+    /// The store that the certificate chooses.
     pub(super) fn store(&self, stores: &dyn Stores) -> Option<Arc<Store>> {
         if let Choice::Store(store) = self.choice(stores) { Some(store) } else { None }
     }
@@ -84,6 +94,13 @@ impl Identity {
     }
 }
 
+/// The source of each error from [`denied`]. The audit recognises these errors by it.
+#[derive(Debug, thiserror::Error)]
+#[error("the certificate is refused")]
+pub(super) struct RefusedCertificate;
+
 pub(super) fn denied(why: &str) -> Status {
-    Status::permission_denied(format!("etcdserver: permission denied: {why}"))
+    let mut status = Status::permission_denied(format!("etcdserver: permission denied: {why}"));
+    status.set_source(Arc::new(RefusedCertificate));
+    status
 }

@@ -114,7 +114,7 @@ impl StoreAccess {
         match self.identity.choice(&*self.stores) {
             Choice::Free => Ok(()),
             // A restored store is about to get the name.
-            Choice::Store(own) if own.name == store => Ok(()),
+            _ if self.identity.is_tenant_of(&*self.stores, store) => Ok(()),
             _ => Err(self.identity.refusal(store)),
         }
     }

@@ -51,6 +51,10 @@ impl ServiceContext {
             false => Err(EtcdError::PermissionDenied),
         };
         checked.map_err(|error| match error {
+            EtcdError::PermissionDenied if self.identifies_viewer(credentials) => {
+                let why = "a viewer can only read the state of the cluster: ask an administrator";
+                Status::permission_denied(format!("{}: {why}", error.text()))
+            }
             EtcdError::PermissionDenied | EtcdError::UserEmpty | EtcdError::UserNotFound => {
                 let (denied, closed) = (EtcdError::PermissionDenied.text(), Self::CLOSED);
                 Status::permission_denied(format!("{denied}: {closed}"))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
 use conclave_kv::auth::{Access, Caller};
-use http::Request;
+use http::{Request, Uri};
 use tonic::Status;
 
 use super::ServiceContext;
@@ -42,6 +42,7 @@ impl ServiceContext {
         }
         let (context, credentials) =
             (self.clone(), Credentials::read(call.headers(), call.extensions()));
+        let uri = matches!(need, Need::Admin | Need::Overview).then(|| call.uri().clone());
         Some(async move {
             context.wait_for_token(&credentials).await?;
             let access = match need {
@@ -58,8 +59,11 @@ impl ServiceContext {
                 }
                 Need::Overview => all_keys(),
             };
-            let _ = context.permit_after_barrier(&credentials, access).await?;
-            Ok(())
+            let check =
+                async { context.permit_after_barrier(&credentials, access).await.map(drop) };
+            let path = uri.as_ref().map_or("", Uri::path);
+            // Most calls end above, so their futures should not contain this one.
+            Ok(Box::pin(context.admit_viewer_or(&credentials, path, check)).await?)
         })
     }
 

@@ -33,6 +33,7 @@ mod stores;
 mod transaction_metrics;
 mod transactions;
 mod uncancellable;
+mod viewers;
 mod watch;
 
 pub(crate) use alarms::text as alarm_text;

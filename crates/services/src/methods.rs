@@ -6,7 +6,8 @@ pub use calls::Calls;
 
 use conclave_load::Kind;
 
-/// The permission that a call needs while authentication is enabled.
+/// The permission that a call needs while authentication is enabled. In `default`, the role
+/// `conclave-viewer` also allows the calls that show the state of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     /// The call needs no permission. Even a caller without a token or certificate can make it.

@@ -98,6 +98,10 @@ impl Certificate {
         self.0.tbs_certificate.subject.to_string()
     }
 
+    pub(crate) fn subject_and_issuer(&self) -> String {
+        format!("{} from {}", self.subject(), self.0.tbs_certificate.issuer)
+    }
+
     /// Identifies the public key of the certificate.
     #[must_use]
     pub fn key_id(&self) -> KeyId {

@@ -15,6 +15,7 @@ pub struct Failure {
     text: String,
     /// Whether the other side closed the connection without giving a reason.
     gone: bool,
+    pub(crate) certificate: Option<String>,
 }
 
 impl Failure {
@@ -25,8 +26,15 @@ impl Failure {
         self.gone
     }
 
+    /// The names in the client's certificate, if it has presented one. Nothing has verified them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn certificate(&self) -> Option<&str> {
+        self.certificate.as_deref()
+    }
+
     pub(crate) fn because(text: impl Into<String>) -> Self {
-        Self { text: text.into(), gone: false }
+        Self { text: text.into(), gone: false, certificate: None }
     }
 }
 
@@ -50,7 +58,9 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
             Some(inner) => Self::because(explain(inner)),
-            None => Self { text: format!("connection lost: {error}"), gone: true },
+            None => {
+                Self { text: format!("connection lost: {error}"), gone: true, certificate: None }
+            }
         }
     }
 }

@@ -121,15 +121,23 @@ impl Server {
             let stream = loaded.acceptor(Arc::new(NoClientAuth)).accept(stream).await?;
             return Ok((stream, Admitted::default()));
         };
-        let verifier = Arc::new(OfIssuers { checks, issuers, admits, verdict: OnceLock::new() });
-        let stream = loaded.acceptor(Arc::clone(&verifier) as _).accept(stream).await?;
+        let (verdict, presented) = (OnceLock::new(), OnceLock::new());
+        let verifier = Arc::new(OfIssuers { checks, issuers, admits, verdict, presented });
+        let named = |mut failure: Failure| {
+            let own = verifier.presented.get().and_then(|own| Certificate::parse(own).ok());
+            failure.certificate = own.map(|own| own.subject_and_issuer());
+            failure
+        };
+        let stream = loaded.acceptor(Arc::clone(&verifier) as _).accept(stream).await;
+        let stream = stream.map_err(|error| named(error.into()))?;
         let issuer = match (verifier.verdict.get(), stream.get_ref().1.peer_certificates()) {
             (Some(Verdict::Trusted(path)), _) => {
                 return Ok((stream, Admitted { issuer: None, path: path.clone() }));
             }
             (Some(Verdict::Issued(key)), _) => Some(*key),
             (Some(Verdict::Open), Some(chain @ [_, ..])) => {
-                Some(self.search(chain.to_vec(), Arc::clone(&verifier.issuers)).await?)
+                let found = self.search(chain.to_vec(), Arc::clone(&verifier.issuers)).await;
+                Some(found.map_err(named)?)
             }
             _ => return Err(Failure::because("the other side presented no certificate")),
         };

@@ -56,6 +56,15 @@ fn the_page_has_the_permissions_of_the_shell_and_other_pages_have_none() -> Resu
     let mistakes = page.mistakes();
     ensure!(mistakes.is_empty(), "{mistakes:#?}");
 
+    run("conclave init viewer ann")?;
+    let (_of_viewer, link) = console("viewers/ann")?;
+    page.open(&link)?;
+    page.until("pick('td a', 'shop') && text('#user') === 'ann'")?;
+    page.click("#views a", "Cluster")?;
+    page.until("pick('.picture a', 'shop') && !pick('button', 'Add a node') && !pick('.notice')")?;
+    page.run("location.hash = '#/keys?store=shop&key=k'")?;
+    page.until("pick('.notice', 'Your user may not do this') && !pick('pre.value')")?;
+
     let (_of_tenant, link) = console("stores/shop")?;
     let (other, _) = link.split_once("/console/").context("no link")?;
     page.open(&link)?;

@@ -9,12 +9,17 @@ use crate::procedures;
 
 /// The blocks that these tests do not run. Docker needs a daemon and a registry, and the settings
 /// for S3 need an account.
-/// `cargo xtask prove real` runs the blocks for Kubernetes and Patroni.
+/// `cargo xtask prove real` runs the blocks for Kubernetes, its platforms and Patroni.
 const NOT_RUN: &[&str] = &[
     "docker build",
     "AWS_REGION",
     "store create kubernetes",
     "--etcd-cafile=kubernetes/ca.crt",
+    "--clients-of=large",
+    "--etcd-servers-overrides",
+    "--platform=cluster-api",
+    "--platform=hypershift",
+    "--platform=kamaji",
     "store create patroni",
     "etcd3:",
 ];

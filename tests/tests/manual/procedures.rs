@@ -17,6 +17,7 @@ const FINISH: &str = "init finish";
 const USE_ADMINISTRATOR: &str = "admin/etcdctl.env";
 const ADD_NODE: &str = "init add";
 const RENEW: &str = "init renew";
+const ADD_VIEWER: &str = "init viewer";
 const KEYS: &str = "conclave del";
 const INSTALL: &str = "useradd";
 const START: &str = "\nsudo systemctl enable --now --no-block";
@@ -65,7 +66,8 @@ const WAIT_UNTIL_READY: &str = "/readyz";
 /// The blocks that each test must run.
 pub(crate) const LISTS: [&[&str]; 8] =
     [FIRST, BY_HAND, SET_UP, TENANTS, UPKEEP, LOSS, ARCHIVE, ETCD];
-const FIRST: &[&str] = &[INIT, INSTALL_FOLDER, FINISH, USE_ADMINISTRATOR, KEYS, ADD_NODE, RENEW];
+const FIRST: &[&str] =
+    &[INIT, INSTALL_FOLDER, FINISH, USE_ADMINISTRATOR, KEYS, ADD_VIEWER, ADD_NODE, RENEW];
 const BY_HAND: &[&str] = &[BUILD, START_BY_HAND, START_BY_HAND_WITH_TLS, USE_CERTIFICATE];
 const SET_UP: &[&str] = &[
     INSTALL,
@@ -172,6 +174,7 @@ fn five_commands_give_a_secured_cluster_that_grows_and_is_renewed() -> Result<()
         site.follow(1, USE_ADMINISTRATOR)?;
         site.expect(1, "etcdctl auth status", "Status: true")?;
         site.follow(1, KEYS)?;
+        site.follow(1, ADD_VIEWER)?;
         site.run(
             1,
             r"(. cluster/stores/shop/etcdctl.env

@@ -11,6 +11,7 @@ mod kube_apiserver;
 mod moving_in;
 mod pages;
 mod patroni;
+mod platforms;
 mod pods;
 mod programs;
 mod rewinding;

@@ -21,9 +21,9 @@ pub(crate) fn is_open(store: &Store) -> bool {
 impl Operator {
     /// Does one random thing to a cluster. An action that does not fit the stores does nothing.
     pub(crate) async fn act(&mut self, at: usize) -> Result<()> {
-        let Some(store) = self.pick(at, |_| true) else { return self.create(at).await };
-        match self.choose(25) {
-            0..=2 => self.create(at).await,
+        let Some(store) = self.pick(at, |_| true) else { return self.create(at, false).await };
+        match self.choose(27) {
+            0..=2 => self.create(at, false).await,
             3 | 4 => self.delete(store).await,
             5 => self.undelete_or_purge(at).await,
             6 | 7 => self.rotate_or_revoke(store).await,
@@ -40,16 +40,17 @@ impl Operator {
             23 if self.clusters[at].was_calm_at(elapsed()) && !self.done.contains_key(GREEDY) => {
                 self.admit_greedy_tenant(at).await
             }
+            25 | 26 => self.change_home(at).await,
             22 => self.lose_and_restore(at).await,
             _ => self.check_status(at).await.map(drop),
         }
     }
 
-    async fn create(&mut self, at: usize) -> Result<()> {
+    async fn create(&mut self, at: usize, is_protected: bool) -> Result<()> {
         let Some(name) = self.free_name(at) else { return Ok(()) };
         let mut words =
             format!("store create {name} --engine={}", self.random.pick(&["raft", "paxos"]));
-        let credentials = Vec::from_iter(self.one_in(3).then(|| self.new_path()));
+        let credentials = Vec::from_iter((is_protected || self.one_in(3)).then(|| self.new_path()));
         words.extend(credentials.iter().map(|path| format!(" --credentials={}", path.display())));
         self.insist(at, &words).await?;
         self.add(Store { name, cluster: at, credentials, ..Store::default() }).await
@@ -99,6 +100,23 @@ impl Operator {
             self.stores[index].credentials.push(new);
             self.start_tenant(index);
         }
+        Ok(())
+    }
+
+    /// Lets a store serve the clients of another one, or ends this.
+    pub(crate) async fn change_home(&mut self, at: usize) -> Result<()> {
+        self.create(at, true).await?;
+        let Some(index) = self.pick(at, |it| !it.credentials.is_empty()) else { return Ok(()) };
+        let id = self.stores[index].id;
+        let fits = |it: &Store| !it.credentials.is_empty() && it.home.is_none() && it.id != id;
+        if self.pick(at, fits).is_none() {
+            self.create(at, true).await?;
+        }
+        let home = self.pick(at, fits).filter(|home| Some(*home) != self.stores[index].home);
+        let name = home.map_or("", |home| &self.stores[home].name);
+        let words = format!("store set {} --clients-of={name}", self.stores[index].name);
+        self.insist(at, &words).await?;
+        self.stores[index].home = home;
         Ok(())
     }
 
@@ -160,6 +178,8 @@ impl Operator {
             format!("store create {name}"),
             format!("store create {free} --snapshot={file}"),
             format!("store purge {}", self.stores[index].id),
+            format!("store set {name} --clients-of={name}"),
+            format!("store create {free} --clients-of=absent"),
             format!("store replace {name} {file}"),
             format!("store apply -f {file} --prune"),
             format!("archive rewind {other} --store={name} --at=latest"),

@@ -65,7 +65,20 @@ impl Operator {
             BTreeSet::from_iter(users.clone()) == self.clusters[at].users,
             "check 3: the users are {users:?}"
         );
+        self.check_viewer(at).await?;
         self.check_credentials(at).await
+    }
+
+    /// The viewer sees a store, but can neither read nor change it.
+    async fn check_viewer(&mut self, at: usize) -> Result<()> {
+        let Some(index) = self.pick(at, |_| true) else { return Ok(()) };
+        let (cluster, Store { name, id, .. }) = (&self.clusters[at], &self.stores[index]);
+        let shown = cluster.run_as_viewer(&format!("store show {name}")).await;
+        ensure!(shown.json["id"] == *id, "check 3: the viewer sees {}", shown.text);
+        let words = self.random.pick(&["store delete ", "get key --store=", "put key v --store="]);
+        let said = cluster.run_as_viewer(&format!("{words}{name}")).await;
+        ensure!(said.text.contains("permission denied"), "check 3: the viewer gets {said:?}");
+        Ok(())
     }
 
     /// Does what `conclave status` says until all is well, and returns its last answer.
@@ -188,9 +201,12 @@ impl Operator {
             let client = self.clusters[at].client(path.as_deref())?;
             let mut cases =
                 vec![(client.clone(), "its own store".to_owned(), path.is_none() || own.is_some())];
-            if let Some(index) = self.pick(at, |_| true) {
-                let Store { name, credentials, .. } = &self.stores[index];
-                let opens = own == Some(index) || path.is_none() && credentials.is_empty();
+            let stores = [self.pick(at, |_| true), self.pick(at, |store| store.home.is_some())];
+            for index in stores.into_iter().flatten() {
+                let Store { name, credentials, home, .. } = &self.stores[index];
+                let opens = own == Some(index)
+                    || own.is_some() && own == *home
+                    || path.is_none() && credentials.is_empty();
                 cases.push((client.in_store(name)?, name.clone(), opens));
             }
             for (client, name, opens) in cases {

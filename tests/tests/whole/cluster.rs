@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::etcdserverpb::{self as pb, auth_client::AuthClient};
+use conclave_catalog::VIEWER;
 use conclave_client::{Client, Config, Tls};
 use conclave_tests::{
     access::{Certificates, PASSWORD, ROOT},
@@ -100,6 +101,13 @@ impl Cluster {
         let root = cluster.client(None)?;
         let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
         root.ask(grant, |to, grant| async { AuthClient::new(to).user_grant_role(grant).await })
+            .await?;
+        cluster.certificates.issue(VIEWER, VIEWER)?;
+        cluster.toggle_user(VIEWER).await?;
+        let add = |to, role| async { AuthClient::new(to).role_add(role).await };
+        root.ask(pb::AuthRoleAddRequest { name: VIEWER.into() }, add).await?;
+        let grant = |to, grant| async { AuthClient::new(to).user_grant_role(grant).await };
+        root.ask(pb::AuthUserGrantRoleRequest { user: VIEWER.into(), role: VIEWER.into() }, grant)
             .await?;
         let enable = |to, request| async { AuthClient::new(to).auth_enable(request).await };
         root.ask(pb::AuthEnableRequest {}, enable).await?;
@@ -207,6 +215,12 @@ impl Cluster {
 
     pub(crate) async fn run(&self, words: &str) -> Said {
         Said::by(&self.begin(words)).await
+    }
+
+    pub(crate) async fn run_as_viewer(&self, words: &str) -> Said {
+        let access = self.access("--").replace("/root.", &format!("/{VIEWER}."));
+        let words = format!("{words} --json {access} --endpoints={}", self.endpoints().join(","));
+        Said::by(&start(OPERATOR, &words)).await
     }
 
     /// The result of `store list`, without `default`.

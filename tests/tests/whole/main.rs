@@ -81,6 +81,21 @@ fn trace_of(seed: u64, rounds: u32) -> Result<String> {
     Ok(said.lines().find(|line| line.starts_with("trace: ")).context("no trace")?.to_owned())
 }
 
+#[testbed::test]
+async fn homes_and_viewers_survive_a_rewind_and_the_loss_of_the_cluster() -> Result<()> {
+    let mut operator = Operator::start(testbed::seed()).await?;
+    operator.change_home(1).await?;
+    let home = operator.stores[0].home.context("the store has no home")?;
+    let (id, archive) = (operator.stores[home].id, operator.clusters[1].archive());
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    operator.rewind(home).await?;
+    ensure!(operator.stores[home].id != id, "the home is not rewound");
+    operator.check_cluster(1).await?;
+    operator.lose_and_restore(1).await?;
+    ensure!(operator.clusters[1].archive() != archive, "the cluster is not lost");
+    operator.check_cluster(1).await
+}
+
 #[test]
 fn some_seeds_pass_with_different_traces() -> Result<()> {
     ensure!(trace_of(1, GATE_ROUNDS)? != trace_of(2, GATE_ROUNDS)?);

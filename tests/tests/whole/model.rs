@@ -32,6 +32,8 @@ pub(crate) struct Store {
     /// The directories with valid credentials. Without any, the administrator's certificate works.
     pub(crate) credentials: Vec<PathBuf>,
     pub(crate) revoked: Vec<PathBuf>,
+    /// The index of the store whose credentials open this store too.
+    pub(crate) home: Option<usize>,
     /// For a standby, the index of its source.
     pub(crate) source: Option<usize>,
     /// The tenant's process. For a standby, the command that follows the source.

@@ -37,6 +37,22 @@ pub fn plain(store: pb::Store) -> pb::Tenant {
     tenant
 }
 
+/// Fails if the member has ignored the home in a change, as older versions do.
+#[doc(hidden)]
+pub fn with_home(
+    tenant: pb::Tenant,
+    change: Option<&pb::SettingsChange>,
+) -> Result<pb::Tenant, Failure> {
+    match change.and_then(|change| change.clients_of.as_ref()) {
+        Some(home) if *home != tenant.clients_of => Err(format!(
+            "the store lacks the clients of {home}, because {TOO_OLD}; then run `conclave store \
+             set` with --clients-of"
+        )
+        .into()),
+        _ => Ok(tenant),
+    }
+}
+
 pub async fn create(
     client: &Client,
     request: pb::CreateTenantRequest,
@@ -47,7 +63,7 @@ pub async fn create(
         Err(error) if is_older(&error) && is_empty(request.settings.as_ref()) => {
             Ok(plain(client.ask_once(request.store.unwrap_or_default(), old).await?))
         }
-        answer => answer.map_err(explained),
+        answer => with_home(answer.map_err(explained)?, request.settings.as_ref()),
     }
 }
 
@@ -58,7 +74,7 @@ pub async fn set(client: &Client, request: pb::SetTenantRequest) -> Result<pb::T
         Err(error) if is_older(&error) && is_empty(request.settings.as_ref()) => {
             Ok(plain(client.ask_once(request.store.unwrap_or_default(), old).await?))
         }
-        answer => answer.map_err(explained),
+        answer => with_home(answer.map_err(explained)?, request.settings.as_ref()),
     }
 }
 

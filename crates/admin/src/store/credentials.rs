@@ -3,6 +3,7 @@
 
 mod commands;
 mod folder;
+mod platform;
 
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -15,6 +16,9 @@ use conclave_tls::{Certificate, Subject, read_authorities};
 pub use self::commands::{LIST, RELEASE, REVOKE, ROTATE};
 use self::folder::Folder;
 pub use self::folder::variables;
+use self::platform::Form;
+#[doc(hidden)]
+pub use self::platform::{OBJECT_FLAG, PLATFORM_FLAG};
 use super::{calls, client};
 use crate::Failure;
 use crate::arguments::{Arguments, Flag, UsageError};
@@ -87,6 +91,10 @@ impl Credentials {
                 let why = "--days, --common-name and --tenant-endpoints need --credentials";
                 return Err(UsageError::Contradiction(why).into());
             }
+            if arguments.text(PLATFORM_FLAG.name).or(arguments.text(OBJECT_FLAG.name)).is_some() {
+                let why = "--platform and --platform-name need --credentials";
+                return Err(UsageError::Contradiction(why).into());
+            }
             return Ok(Self { authorities, instructions: String::new() });
         };
         conclave_catalog::check_name(store)?;
@@ -135,6 +143,7 @@ pub struct Issuer {
     servers: Vec<Vec<u8>>,
     endpoints: String,
     subject: Subject,
+    form: Form,
     /// Whether the clients of a deleted store may get into another store.
     may_reuse: bool,
 }
@@ -167,6 +176,7 @@ impl Issuer {
             servers: read_authorities(servers.as_ref())?,
             endpoints: urls.join(","),
             subject,
+            form: Form::of(arguments)?,
             may_reuse: arguments.is_on(REUSE_FLAG.name),
         })
     }
@@ -179,7 +189,8 @@ impl Issuer {
         all: &pb::ListTenantsResponse,
     ) -> Result<Order, Failure> {
         let path = std::path::absolute(dir).map_err(|_| "the credentials need a directory")?;
-        let folder = Folder { path, store: store.to_owned(), endpoints: self.endpoints.clone() };
+        let (endpoints, form) = (self.endpoints.clone(), self.form.clone());
+        let folder = Folder { path, store: store.to_owned(), endpoints, form };
         let found = folder.existing()?.map(authority).transpose()?;
         // A former tenant may still have these files.
         if found

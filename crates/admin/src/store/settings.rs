@@ -1,7 +1,7 @@
 //! Reads the settings of a store as people write them.
 
 use conclave_api::conclave::v1 as pb;
-use conclave_catalog::STORE_WEIGHT_MAX;
+use conclave_catalog::{STORE_WEIGHT_MAX, check_name};
 use conclave_config::flags::parse_duration;
 use conclave_config::sizes::{SIZE_EXPECTED, parse_size};
 use conclave_config::{PERIOD_EXPECTED, format_period, parse_period};
@@ -18,6 +18,13 @@ pub const CLIENTS: Flag = Flag::new(
     "NAME,...",
     "Serve only clients whose certificate has one of these common names or DNS names. These \
      clients cannot use other stores.",
+);
+#[doc(hidden)]
+pub const HOME: Flag = Flag::new(
+    "clients-of",
+    "STORE",
+    "Serve the clients of this other store, and no strangers. They choose this store by its host \
+     name. An empty value takes their access away.",
 );
 pub const REPLICAS: Flag = Flag::new(
     "replicas",
@@ -97,6 +104,12 @@ pub fn read(
     // An empty value gives one empty name, which removes all names.
     let names = value(CLIENTS.name).map(|names| names.split(',').map(str::to_owned).collect());
     let mut settings = pb::SettingsChange::default();
+    settings.clients_of = value(HOME.name);
+    // An older member ignores the home. It must not create a store that is open to all clients.
+    settings.protect = !settings.clients_of().is_empty();
+    if settings.protect {
+        check_name(settings.clients_of()).map_err(|error| (HOME.name, error.to_string()))?;
+    }
     settings.weight = number(WEIGHT, 1, STORE_WEIGHT_MAX)?;
     settings.connections_max = number(CONNECTIONS, 0, u32::MAX)?;
     settings.watches_max = number(WATCHES, 0, u32::MAX)?;
@@ -162,11 +175,19 @@ pub fn as_change(settings: pb::StoreSettings) -> pb::SettingsChange {
     change.watches_max = chosen(settings.watches_max);
     change.retention = settings.retention;
     change.add_authorities = settings.authorities;
+    (change.mark, change.home_mark) = (settings.mark, settings.home_mark);
     change.protect = settings.had_authority;
     change.archive_off = settings.archive_off.then_some(true);
     change.archive_interval_seconds = chosen(settings.archive_interval_seconds);
     change.archive_keep_seconds = chosen(settings.archive_keep_seconds);
     change
+}
+
+/// The home of a store, as operators see it.
+#[doc(hidden)]
+pub fn home_text(tenant: &pb::Tenant) -> Option<String> {
+    let name = if tenant.clients_of.is_empty() { "a deleted store" } else { &tenant.clients_of };
+    tenant.settings.as_ref().filter(|of| of.home_mark != 0).map(|_| name.to_owned())
 }
 
 /// The value of `--archive-interval` or `--archive-keep` that sets this time.

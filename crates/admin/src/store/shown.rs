@@ -8,7 +8,7 @@ use conclave_fair::Weight;
 use conclave_runtime::utc;
 use serde::Serialize;
 
-use super::settings::{compaction_text, period_text};
+use super::settings::{compaction_text, home_text, period_text};
 use crate::Failure;
 use crate::output::{Format, bytes, table};
 
@@ -30,6 +30,9 @@ struct Store {
     /// The names of the client certificates that can use the store.
     client_cert_names: Vec<String>,
     authorities: Vec<Authority>,
+    /// The store whose clients can use this store too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clients_of: Option<String>,
     /// Whether the store refuses all clients that it does not know.
     closed: bool,
     weight: u32,
@@ -77,6 +80,7 @@ pub struct List {
 
 impl From<pb::Tenant> for Store {
     fn from(tenant: pb::Tenant) -> Self {
+        let clients_of = home_text(&tenant);
         let (store, settings) =
             (tenant.store.unwrap_or_default(), tenant.settings.unwrap_or_default());
         let authority = |authority: pb::Authority| Authority {
@@ -99,6 +103,7 @@ impl From<pb::Tenant> for Store {
             replica_count: store.replica_count,
             replicas: store.replicas.into_iter().map(replica).collect(),
             authorities: settings.authorities.into_iter().map(authority).collect(),
+            clients_of,
             closed: settings.had_authority || !store.client_cert_names.is_empty(),
             weight: Weight::new(settings.weight).unwrap_or_default().get(),
             max_connections: Some(settings.connections_max).filter(|max| *max > 0),
@@ -144,6 +149,7 @@ impl Store {
             1 => clients.push("1 authority".to_owned()),
             count => clients.push(format!("{count} authorities")),
         }
+        clients.extend(self.clients_of.iter().map(|home| format!("those of {home}")));
         match &*clients {
             [] if !self.closed => "any".to_owned(),
             [] if self.name == DEFAULT_NAME => "administrators".to_owned(),

@@ -334,6 +334,9 @@ pub struct FleetRequest {
     /// Leave out the list of stores.
     #[prost(bool, tag = "1")]
     pub only_problems: bool,
+    /// Return only `credentials`. The caller needs the role `root` or `conclave-viewer` in `default`.
+    #[prost(bool, tag = "20")]
+    pub only_credentials: bool,
 }
 /// The health and the usage of stores.
 #[non_exhaustive]
@@ -356,6 +359,35 @@ pub struct FleetResponse {
     pub archived_count: u32,
     #[prost(uint64, tag = "6")]
     pub archive_lag_seconds: u64,
+    #[prost(message, optional, tag = "20")]
+    pub credentials: ::core::option::Option<CredentialUses>,
+}
+/// The authorities of stores whose clients have connected. A member forgets them when it stops.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CredentialUses {
+    #[prost(message, repeated, tag = "1")]
+    pub uses: ::prost::alloc::vec::Vec<CredentialUse>,
+    /// The latest start of a member, in seconds since 1970. Earlier uses can be missing.
+    #[prost(uint64, tag = "2")]
+    pub known_since: u64,
+    /// The names of the members that have not answered. Their clients are missing.
+    #[prost(string, repeated, tag = "3")]
+    pub silent_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The use of one authority on one member.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CredentialUse {
+    /// The SHA-256 of the authority's public key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The number of open connections.
+    #[prost(uint32, tag = "2")]
+    pub connections: u32,
+    /// When a connection was last open, in seconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub last_used_at: u64,
 }
 /// Something that is wrong. Stores with the same cause and the same remedy share one problem.
 #[non_exhaustive]
@@ -4180,6 +4212,9 @@ pub struct Tenant {
     /// The number of voting replicas that the store lacks, although the cluster has nodes for them.
     #[prost(uint32, tag = "7")]
     pub missing_replicas: u32,
+    /// The name of the store's home. Empty if it has none, or if the home is deleted.
+    #[prost(string, tag = "20")]
+    pub clients_of: ::prost::alloc::string::String,
 }
 /// The settings of a store, except those in `Store`. For each number, 0 selects the default. The
 /// catalog stores this message.
@@ -4205,6 +4240,13 @@ pub struct StoreSettings {
     /// authorities, and the names that it lists.
     #[prost(bool, tag = "6")]
     pub had_authority: bool,
+    /// A random number by which other stores refer to this store as their *home*, or 0. Unlike the id,
+    /// it stays the same after a rewind or a restore.
+    #[prost(fixed64, tag = "20")]
+    pub mark: u64,
+    /// The `mark` of the store's home, or 0. The store also serves the clients of its home.
+    #[prost(fixed64, tag = "21")]
+    pub home_mark: u64,
     /// Where the first data of the store came from, if it was restored from an archive.
     #[prost(message, optional, tag = "14")]
     pub origin: ::core::option::Option<Origin>,
@@ -4306,6 +4348,14 @@ pub struct SettingsChange {
     /// Sets `had_authority`, even if the store gets no authority. This cannot be undone.
     #[prost(bool, tag = "8")]
     pub protect: bool,
+    /// The name of the store's new home. This also protects the store. An empty name removes the home.
+    #[prost(string, optional, tag = "20")]
+    pub clients_of: ::core::option::Option<::prost::alloc::string::String>,
+    /// The marks of a store from a back-up. 0 changes nothing.
+    #[prost(fixed64, tag = "21")]
+    pub mark: u64,
+    #[prost(fixed64, tag = "22")]
+    pub home_mark: u64,
     /// Only a new store can get an origin.
     #[prost(message, optional, tag = "15")]
     pub origin: ::core::option::Option<Origin>,

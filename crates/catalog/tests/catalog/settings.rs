@@ -22,6 +22,12 @@ fn revoking(key: u8) -> SettingsChange {
     change
 }
 
+fn sharing(home: &str) -> SettingsChange {
+    let mut change = SettingsChange::default();
+    change.clients_of = Some(home.to_owned());
+    change
+}
+
 fn listing(group: u64, names: &str) -> Command {
     Command::SetClients { group, client_names: names.chars().map(String::from).collect() }
 }
@@ -72,7 +78,8 @@ impl Catalog {
         let settings: Vec<_> = stores.iter().map(|of| reader.settings(GroupId(of.group))).collect();
         let cluster = (reader.keeps_tombstones(), reader.is_default_closed(), reader.tombstones());
         let owners = ([0, 1, 2].map(|key| self.owner(key)), reader.authorities_version());
-        format!("{:?}", (everything(reader), settings, cluster, owners, self.arrival()))
+        let homes: Vec<_> = stores.iter().map(|of| reader.home(GroupId(of.group))).collect();
+        format!("{:?}", (everything(reader), settings, homes, cluster, owners, self.arrival()))
     }
 }
 
@@ -140,6 +147,54 @@ fn a_name_leads_to_no_other_store_until_it_is_released() {
 }
 
 #[test]
+fn a_store_serves_the_clients_of_its_home_and_of_no_later_store_with_that_name() {
+    let mut catalog = Catalog::with_nodes(1);
+    let home = catalog.tenant("a", adding(1)).unwrap();
+    assert_eq!(catalog.tenant("b", sharing("a")), Err(Refusal::Invalid.into()), "level 6");
+    catalog.amend(Amendment::Timelines { salt: 7 }).unwrap();
+    let second = catalog.tenant("b", sharing("a")).unwrap();
+    catalog.change(second, adding(2)).unwrap();
+    catalog.create("open", 1);
+    for unfit in ["a", "b", "open", "absent"] {
+        assert_eq!(catalog.change(home, sharing(unfit)), Err(AmendError::Home(unfit.into())));
+    }
+    let reader = catalog.reader.clone();
+    let opens = |key, name: &str| {
+        reader.owner(&[key]).is_some_and(|own| reader.serves_clients_of(name, &own))
+    };
+    assert!(opens(1, "b") && !opens(2, "a") && !opens(1, "open") && !opens(2, "open"));
+
+    // Both stores are rewound, and the old ones return under other names.
+    for (old, name) in [(home, "a"), (second, "b")] {
+        let (mut create, mut settings) = (create(name, on([1])), SettingsChange::default());
+        if let Command::Create { snapshot_until, .. } = &mut create {
+            *snapshot_until = 1;
+        }
+        settings.origin.get_or_insert_default().replaces = old;
+        let group = catalog.amend(Amendment::Create { create, settings }).unwrap().unwrap().group;
+        assert!(opens(1, "b") && catalog.delete(old) && opens(1, "b"), "the clients wait");
+        catalog.store(Command::Undelete { group, name: name.to_owned() });
+        catalog.store(Command::Undelete { group: old, name: format!("old-{name}") });
+    }
+    catalog.change(home, adding(3)).unwrap();
+    assert!(opens(1, "b") && !opens(1, "old-b") && !opens(3, "b"));
+
+    let group = catalog.owner(1).unwrap();
+    let restored = |key| {
+        let mut change = adding(key);
+        change.mark = reader.settings(GroupId(group)).unwrap().mark;
+        change
+    };
+    catalog.tenant("too-early", restored(4)).unwrap();
+    assert!(opens(1, "b") && catalog.delete(group));
+    catalog.tenant("a", adding(5)).unwrap();
+    assert!(!opens(1, "b") && !opens(4, "b") && !opens(5, "b"));
+    catalog.tenant("restored", restored(6)).unwrap();
+    catalog.store(Command::Undelete { group, name: "aside".to_owned() });
+    assert!(opens(6, "b") && !opens(1, "b"));
+}
+
+#[test]
 fn an_older_version_does_not_create_a_store_without_its_settings() {
     let amendment = Amendment::Create { create: create("a", on([1])), settings: adding(1) };
     assert_eq!(Command::decode(&amendment.encode()), Err(Refusal::Invalid));
@@ -155,7 +210,10 @@ fn refusals_change_nothing_and_restarts_and_snapshots_lose_nothing() {
             let mut below = |count: usize| random.below(count as u64) as usize;
             let group = stores.get(below(stores.len().max(1))).map_or(0, |store| store.group);
             let (name, key) = (["a", "b"][below(2)], below(3) as u8);
-            let is_accepted = match below(9) {
+            let is_accepted = match below(12) {
+                9 => catalog.amend(Amendment::Timelines { salt: seed }).is_ok(),
+                10 => catalog.tenant(["a", "b", "c"][below(3)], sharing(name)).is_ok(),
+                11 => catalog.change(group, sharing(["", name][below(2)])).is_ok(),
                 0 | 1 => catalog.tenant(name, adding(key)).is_ok(),
                 2 => catalog.delete(group),
                 3 => catalog.purge(group),

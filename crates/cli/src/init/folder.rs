@@ -213,6 +213,23 @@ impl Folder {
         self.write("admin/ca.crt", &signer.clients.certificate())
     }
 
+    /// Writes or renews the credentials of a viewer in `dir`.
+    pub(super) fn certify_viewer(
+        &self,
+        signer: &Signer,
+        dir: &str,
+        user: &str,
+    ) -> Result<(), Failure> {
+        let name = format!("{dir}/tls");
+        if self.place.join(format!("{name}.crt")).exists() {
+            self.check(&signer.clients, &name)?;
+        }
+        self.certify(signer, &name, Subject::new(user, [conclave_catalog::VIEWER]), Usage::Client)?;
+        self.write(&format!("{dir}/ca.crt"), &signer.clients.certificate())?;
+        let variables = credentials::variables(&self.path.join(dir), &self.plan.endpoints());
+        self.write(&format!("{dir}/etcdctl.env"), &variables)
+    }
+
     fn certify(
         &self,
         signer: &Signer,

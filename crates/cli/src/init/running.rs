@@ -1,6 +1,6 @@
-//! `conclave init finish` and `init add`: the steps that change the running cluster.
+//! `conclave init finish`, `init add` and `init viewer`: the steps that change the running cluster.
 //!
-//! Both connect with the credentials of the folder, and ignore the variables of the shell. Another
+//! They connect with the credentials of the folder, and ignore the variables of the shell. Another
 //! cluster has another authority, so they cannot reach it by mistake.
 
 use std::ffi::OsString;
@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use conclave_admin::{
     Command, Failure, Run,
-    arguments::{Arguments, Flag},
+    arguments::{Arguments, Flag, UsageError},
     connection::{REQUEST_TIMEOUT, block_on},
     output::{Format, first_cause, notice},
     store::{calls, client, credentials, settings},
 };
 use conclave_api::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, Member, MemberAddRequest, MemberListRequest, auth_client::AuthClient,
-    cluster_client::ClusterClient,
+    AuthUserGetRequest, AuthUserGrantRoleRequest, Member, MemberAddRequest, MemberListRequest,
+    auth_client::AuthClient, cluster_client::ClusterClient,
 };
 use conclave_api::{authpb::UserAddOptions, conclave::v1::ClusterChange};
 use conclave_client::{Client, Error, EtcdError};
@@ -45,6 +45,22 @@ pub(crate) const ADD: Command = Command {
     flags: &[DIR, DAYS],
     run: Run::Plain(add),
 };
+
+pub(crate) const VIEWER: Command = Command {
+    name: "init viewer",
+    operands: &["USER"],
+    summary: "Write or renew the credentials of an operator who sees the state of the cluster, but \
+              no keys, and can change nothing.",
+    connects: false,
+    flags: &[DIR, DAYS],
+    run: Run::Plain(viewer),
+};
+
+macro_rules! auth {
+    ($client:ident, $method:ident, $request:expr) => {
+        $client.ask($request, |way, it| async move { AuthClient::new(way).$method(it).await })
+    };
+}
 
 /// `init finish` fails if the nodes need longer to start.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -112,26 +128,60 @@ fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 /// Enables users, and closes `default`. Each step can be repeated.
 async fn secure(client: &Client) -> Result<(), Failure> {
-    macro_rules! auth {
-        ($method:ident, $request:expr) => {
-            client.ask($request, |way, it| async move { AuthClient::new(way).$method(it).await })
-        };
-    }
     if let Some(absent) = members(client).await?.iter().find(|member| !has_started(member)) {
         return Err(format!("{} has not started", absent.peer_ur_ls.join(",")).into());
     }
-    if !auth!(auth_status, AuthStatusRequest {}).await?.enabled {
-        let root = || "root".to_owned();
-        let options = Some(UserAddOptions { no_password: true });
-        let user = AuthUserAddRequest { name: root(), options, ..Default::default() };
-        unless_exists(auth!(user_add, user).await)?;
-        unless_exists(auth!(role_add, AuthRoleAddRequest { name: root() }).await)?;
-        auth!(user_grant_role, AuthUserGrantRoleRequest { user: root(), role: root() }).await?;
-        auth!(auth_enable, AuthEnableRequest {}).await?;
+    if !auth!(client, auth_status, AuthStatusRequest {}).await?.enabled {
+        add_user(client, "root", "root").await?;
+        auth!(client, auth_enable, AuthEnableRequest {}).await?;
     }
     let mut change = ClusterChange::default();
     change.default_closed = Some(true);
     calls::set_cluster(client, change).await.map(drop)
+}
+
+/// Adds a user without a password, and gives it a role. Each step can be repeated.
+async fn add_user(client: &Client, user: &str, role: &str) -> Result<(), Error> {
+    let options = Some(UserAddOptions { no_password: true });
+    let new = AuthUserAddRequest { name: user.into(), options, ..Default::default() };
+    unless_exists(auth!(client, user_add, new).await)?;
+    unless_exists(auth!(client, role_add, AuthRoleAddRequest { name: role.into() }).await)?;
+    let grant = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
+    auth!(client, user_grant_role, grant).await.map(drop)
+}
+
+fn viewer(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let (format, days, user) = (Format::of(arguments)?, days(arguments)?, &arguments.operands()[0]);
+    if !is_name(user) {
+        let why = "USER can have only letters, digits, dots, dashes and underscores";
+        return Err(UsageError::Contradiction(why).into());
+    }
+    let folder = Folder::open(dir(arguments))?;
+    let signer = folder.signer(days.unwrap_or(folder.plan.days))?;
+    block_on(async {
+        let client = client(&as_administrator(&folder, "")?).await?;
+        if !auth!(client, auth_status, AuthStatusRequest {}).await?.enabled {
+            let remedy = "first run `conclave init finish`";
+            return Err(format!("without users, a viewer could change everything: {remedy}").into());
+        }
+        let roles = match auth!(client, user_get, AuthUserGetRequest { name: user.clone() }).await {
+            Err(Error::Refused(EtcdError::UserNotFound)) => Vec::new(),
+            found => found?.roles,
+        };
+        if let Some(role) = roles.iter().find(|role| *role != conclave_catalog::VIEWER) {
+            return Err(
+                format!("the user {user} has the role {role:?}: choose another name").into()
+            );
+        }
+        Ok(add_user(&client, user, conclave_catalog::VIEWER).await?)
+    })?;
+    folder.certify_viewer(&signer, &format!("viewers/{user}"), user)?;
+    let variables = format!("viewers/{user}/etcdctl.env");
+    let result = serde_json::json!({ "viewer": folder.path.join(&variables).to_string_lossy() });
+    format.print(&result, || {
+        format!("To see the cluster as {user}:\n  . {}\n", folder.shown(&variables))
+    })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn unless_exists<T>(answer: Result<T, Error>) -> Result<(), Error> {

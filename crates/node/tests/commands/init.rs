@@ -45,7 +45,7 @@ fn files(dir: &Path, end: &str) -> BTreeMap<PathBuf, Vec<u8>> {
 /// The folder of a cluster. One node has the name of the user `root`.
 pub(crate) struct Made {
     home: TempDir,
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     nodes: String,
 }
 
@@ -71,7 +71,7 @@ impl Made {
         (made, nodes)
     }
 
-    fn init(&self, words: &str) -> String {
+    pub(crate) fn init(&self, words: &str) -> String {
         format!("init {words} --dir={}", self.dir.display())
     }
 
@@ -101,6 +101,7 @@ async fn a_new_cluster_is_never_open_and_an_interrupted_set_up_continues() {
     let _two = ["n1", "n2"].map(|name| made.start(name));
     fails(&finish, 1, "has not started; start all nodes").await;
     works(&format!("{admin} put k v")).await;
+    fails(&made.init("viewer ann"), 1, "init finish").await;
     fails(&format!("{admin} get k --cert= --key="), 1, "").await;
     for file in ["nodes/root/server", "nodes/root/peer"] {
         fails(&format!("{} get k", admin.replace("admin/tls", file)), 1, "").await;

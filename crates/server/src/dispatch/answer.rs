@@ -10,7 +10,7 @@ use conclave_services::methods::METHODS;
 use http::Response;
 use tonic::{Code, Status, body::Body};
 
-use crate::{call::Call, leaderless::ResponseFuture, retries};
+use crate::{audit::Attempt, call::Call, leaderless::ResponseFuture, retries};
 
 /// A response in progress. If a message of the client is too large, this future replaces tonic's
 /// error with the error of Go's server.
@@ -21,6 +21,7 @@ pub(crate) struct Answer {
     pub(super) admitted: Option<(CallMemory, Kind)>,
     /// The index of the method in [`METHODS`], if the call comes from etcd's Go client.
     pub(super) go_method: Option<usize>,
+    pub(super) attempt: Option<Attempt>,
 }
 
 impl Answer {
@@ -32,7 +33,7 @@ impl Answer {
     pub(super) fn other(
         future: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     ) -> Self {
-        Self { future: Box::pin(future), of: None, admitted: None, go_method: None }
+        Self { future: Box::pin(future), of: None, admitted: None, go_method: None, attempt: None }
     }
 }
 
@@ -41,6 +42,9 @@ impl Future for Answer {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Ok(mut response) = ready!(self.future.as_mut().poll(cx));
+        if let Some((attempt, status)) = self.attempt.take().zip(response.extensions().get()) {
+            attempt.fail(status);
+        }
         if let Some((memory, kind)) = self.admitted.take() {
             response = answers::send(response, memory, kind);
         }

@@ -102,6 +102,7 @@ impl Details {
         Self::default()
             .with("quota-bytes", change.quota_bytes)
             .with("client-cert-name", change.client_names.as_ref().map(|names| names.join(",")))
+            .with("clients-of", &settings.clients_of)
             .with("replicas", change.replica_count)
             .with("weight", settings.weight)
             .with("max-connections", settings.connections_max)

@@ -33,6 +33,8 @@ impl StoresService {
         tenant.arriving_nodes = arriving.map(|replica| replica.node).collect();
         if let Some(catalog) = self.stores.catalog_reader() {
             tenant.has_own_cluster_id = catalog.timeline(GroupId(store.group)) != 0;
+            let home = catalog.home(GroupId(store.group));
+            tenant.clients_of = home.map(|home| home.name.clone()).unwrap_or_default();
             let possible = store.wanted_replicas().min(catalog.usable_nodes());
             tenant.missing_replicas = possible.saturating_sub(store.voting().count()) as u32;
         }

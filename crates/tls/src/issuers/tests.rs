@@ -89,7 +89,9 @@ async fn a_handshake_tries_one_of_many_authorities_with_the_same_name() {
     let hints = |issuers| {
         let (checks, verdict) =
             (crate::verify::of_clients(&contents, &trust).unwrap(), std::sync::OnceLock::new());
-        OfIssuers { checks, issuers, admits: true, verdict }.root_hint_subjects().len()
+        OfIssuers { checks, issuers, admits: true, verdict, presented: Default::default() }
+            .root_hint_subjects()
+            .len()
     };
     assert_eq!([hints(Arc::default()), hints(issuers)], [1, 0]);
 }

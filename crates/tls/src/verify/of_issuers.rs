@@ -38,6 +38,8 @@ pub(crate) struct OfIssuers {
     /// Whether the clients of `issuers` are admitted or refused.
     pub(crate) admits: bool,
     pub(crate) verdict: OnceLock<Verdict>,
+    /// The client's own certificate, for the log of refusals.
+    pub(crate) presented: OnceLock<Vec<u8>>,
 }
 
 impl OfIssuers {
@@ -81,6 +83,7 @@ impl ClientCertVerifier for OfIssuers {
         issuers: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        self.presented.get_or_init(|| own.to_vec());
         let verdict = self.judge(&Chain { leaf: Leaf::new(own), issuers, now })?;
         self.verdict.set(verdict).map_err(|_| CertificateError::ApplicationVerificationFailure)?;
         Ok(ClientCertVerified::assertion())

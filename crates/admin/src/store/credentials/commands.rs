@@ -1,27 +1,29 @@
 //! Lists, rotates, revokes and releases the credentials of stores.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::console_client::ConsoleClient;
 use conclave_client::Client;
 use conclave_runtime::utc;
 use serde::Serialize;
 
 use super::{
-    CA_FLAG, Credentials, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG, authorities_of,
-    has_key, id, in_file,
+    CA_FLAG, Credentials, DAYS_FLAG, DIR_FLAG, NAME_FLAG, OBJECT_FLAG, PLATFORM_FLAG, REUSE_FLAG,
+    URLS_FLAG, authorities_of, has_key, id, in_file,
 };
 use crate::advice::with_connection;
 use crate::arguments::{Arguments, Flag, UsageError};
 use crate::connection::block_on;
-use crate::output::{Format, table};
+use crate::output::{Format, notice, table};
 use crate::store::{calls, client};
 use crate::{Command, Failure, Run};
 
 pub const LIST: Command = Command {
     name: "store credentials",
     operands: &[],
-    summary: "List the credentials of all stores, including revoked ones.",
+    summary: "List the credentials of all stores, including revoked ones, and their last use.",
     connects: true,
     flags: &[],
     run: Run::Plain(list),
@@ -32,7 +34,16 @@ pub const ROTATE: Command = Command {
     operands: &["NAME"],
     summary: "Give a store new credentials. Its old credentials work until you revoke them.",
     connects: true,
-    flags: &[DIR_FLAG, REUSE_FLAG, CA_FLAG, DAYS_FLAG, NAME_FLAG, URLS_FLAG],
+    flags: &[
+        DIR_FLAG,
+        REUSE_FLAG,
+        CA_FLAG,
+        DAYS_FLAG,
+        NAME_FLAG,
+        URLS_FLAG,
+        PLATFORM_FLAG,
+        OBJECT_FLAG,
+    ],
     run: Run::Plain(rotate),
 };
 
@@ -66,6 +77,32 @@ struct Row {
     state: &'static str,
     expires: Option<String>,
     subject: String,
+    /// Only `store credentials` asks for this, and only for authorities.
+    #[serde(flatten)]
+    used: Option<Use>,
+}
+
+#[derive(Serialize)]
+struct Use {
+    connections: u32,
+    last_used: Option<String>,
+    /// The members have forgotten earlier uses. `None` if a member has not answered.
+    uses_known_since: Option<String>,
+}
+
+impl Use {
+    fn text(&self) -> String {
+        match (self.connections, &self.last_used, &self.uses_known_since) {
+            (count @ 1.., ..) => format!("now ({count} connected)"),
+            (_, _, None) => "unknown".to_owned(),
+            (_, Some(last), Some(since)) if last >= since => last.clone(),
+            (_, _, Some(since)) => format!("not since {since}"),
+        }
+    }
+}
+
+fn time(seconds: u64) -> String {
+    utc::timestamp(seconds, 0).replace(".000000", "")
 }
 
 fn rows_of(tenant: &pb::Tenant) -> Vec<Row> {
@@ -78,8 +115,9 @@ fn rows_of(tenant: &pb::Tenant) -> Vec<Row> {
             _ if authority.expires_at <= utc::now().as_secs() => "expired",
             _ => "valid",
         },
-        expires: Some(utc::timestamp(authority.expires_at, 0).replace(".000000", "")),
+        expires: Some(time(authority.expires_at)),
         subject: authority.subject.clone(),
+        used: None,
     };
     authorities_of(tenant).iter().map(row).collect()
 }
@@ -91,15 +129,19 @@ fn former(gone: &pb::Tombstone) -> Row {
         state: if gone.is_revoked { "revoked" } else { "purged" },
         expires: None,
         subject: String::new(),
+        used: None,
     }
 }
 
 fn show(format: Format, rows: &[Row], after: &str) -> Result<ExitCode, Failure> {
     format.print(&serde_json::json!({ "credentials": rows }), || {
-        let cells = rows.iter().map(|row| {
-            [&row.store, &row.id, row.state, row.expires.as_deref().unwrap_or("-"), &row.subject]
+        let uses = Vec::from_iter(rows.iter().map(|row| row.used.as_ref().map(Use::text)));
+        let last = if uses.iter().any(Option::is_some) { "LAST USE" } else { "" };
+        let cells = rows.iter().zip(&uses).map(|(row, used)| {
+            let (expires, used) = (row.expires.as_deref().unwrap_or("-"), used.as_deref());
+            [&row.store, &row.id, row.state, expires, &row.subject, used.unwrap_or_default()]
         });
-        let all = [["STORE", "ID", "STATE", "EXPIRES", "SUBJECT"]].into_iter().chain(cells);
+        let all = [["STORE", "ID", "STATE", "EXPIRES", "SUBJECT", last]].into_iter().chain(cells);
         // A tenant chooses the subject, so it can contain control characters.
         let all: Vec<_> = all.map(|row| row.map(|cell| cell.escape_debug().to_string())).collect();
         table(&all) + after
@@ -109,9 +151,41 @@ fn show(format: Format, rows: &[Row], after: &str) -> Result<ExitCode, Failure> 
 
 fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    let all = block_on(async { calls::list(&client(arguments).await?, "").await })?;
+    let (all, uses) = block_on(async {
+        let client = client(arguments).await?;
+        Ok((calls::list(&client, "").await?, ask_uses(&client).await))
+    })?;
+    let mut sums = BTreeMap::<String, (u32, Option<u64>)>::new();
+    for used in &uses.uses {
+        let sum = sums.entry(id(&used.key)).or_default();
+        *sum = (sum.0 + used.connections, sum.1.max(Some(used.last_used_at)));
+    }
     let rows = all.tenants.iter().flat_map(rows_of).chain(all.tombstones.iter().map(former));
+    let names = BTreeSet::from_iter(all.tombstones.iter().map(|gone| &gone.client_name));
+    let rows = rows.map(|row| {
+        let (connections, last) = sums.get(&row.id).copied().unwrap_or_default();
+        let uses_known_since = uses.silent_members.is_empty().then(|| time(uses.known_since));
+        let used = Use { connections, last_used: last.map(time), uses_known_since };
+        Row { used: (!names.contains(&row.id)).then_some(used), ..row }
+    });
     show(format, &rows.collect::<Vec<_>>(), "")
+}
+
+/// Asks all members which credentials are in use, and warns if an answer is missing.
+async fn ask_uses(client: &Client) -> pb::CredentialUses {
+    let mut request = pb::FleetRequest::default();
+    (request.only_problems, request.only_credentials) = (true, true);
+    let ask = |channel, request| async move {
+        ConsoleClient::new(channel).max_decoding_message_size(usize::MAX).fleet(request).await
+    };
+    let mut none = pb::CredentialUses::default();
+    none.silent_members.push("any member".to_owned());
+    let uses = client.ask(request, ask).await.ok().and_then(|it| it.credentials).unwrap_or(none);
+    if !uses.silent_members.is_empty() {
+        let silent = uses.silent_members.join(", ");
+        notice(&format!("no report of uses from {silent}: start or upgrade all members"));
+    }
+    uses
 }
 
 async fn change(

@@ -9,6 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use conclave_config::layout::quoted;
 use conclave_tls::{Authority, Certificate, Subject, read_authorities};
 
+use super::platform::Form;
 use crate::Failure;
 
 /// The certificate of the store's authority. This file is written last, so it marks a complete
@@ -23,6 +24,7 @@ pub(super) struct Folder {
     pub(super) store: String,
     /// The client URLs of the cluster, separated by commas.
     pub(super) endpoints: String,
+    pub(super) form: Form,
 }
 
 impl Folder {
@@ -35,7 +37,9 @@ impl Folder {
         let Some(found) = FILES.into_iter().find(exists) else { return Ok(None) };
         if FILES.iter().all(exists) {
             let authority = read_authorities(&self.path.join(AUTHORITY))?.swap_remove(0);
-            if Certificate::parse(&authority)?.common_name().as_ref() == Some(&self.store) {
+            if Certificate::parse(&authority)?.common_name().as_ref() == Some(&self.store)
+                && self.form.fits(&fs::read_to_string(self.path.join("secret.yaml"))?)
+            {
                 return Ok(Some(authority));
             }
         }
@@ -43,14 +47,14 @@ impl Folder {
         Err(format!("{file:?} exists already: choose another directory for the credentials").into())
     }
 
-    /// Writes all files, and returns the new authority in DER form. Its private key is discarded.
+    /// Writes all files, and returns the new authority in DER form. Only Kamaji gets its key.
     /// `servers` are the authorities of the members' certificates, in DER form.
     pub(super) fn write(&self, servers: &[Vec<u8>], client: &Subject) -> Result<Vec<u8>, Failure> {
         let authority = Authority::for_days(&self.store, client.days.end)?;
         let made = authority.issue_client(client)?;
         // The file of `--cacert` is not copied, because it could also hold a private key.
-        let servers: String = servers.iter().map(|der| pem(der)).collect();
-        let secret = self.secret([&servers, &made.certificate, &made.key]);
+        let servers: String = servers.iter().map(|der| pem("CERTIFICATE", der)).collect();
+        let secret = self.form.text(&self.store, &self.endpoints, &servers, &authority, &made)?;
         let texts = [
             servers,
             made.certificate,
@@ -69,26 +73,19 @@ impl Folder {
         quoted(self.path.join(name))
     }
 
-    fn secret(&self, texts: [&str; 3]) -> String {
-        let entry = |(name, text)| format!("  {name}: {}\n", BASE64_STANDARD.encode(text));
-        let data: String = FILES.into_iter().zip(texts).map(entry).collect();
-        format!(
-            "apiVersion: v1\nkind: Secret\nmetadata:\n  name: {}-etcd-client\n\
-             type: kubernetes.io/tls\ndata:\n{data}",
-            self.store
-        )
-    }
-
     /// Tells the operator how to use the files.
     pub(super) fn instructions(&self) -> String {
         let [servers, certificate, key, variables, secret, _] =
             FILES.map(|name| self.quoted_path(name));
-        format!(
-            "\nFor etcdctl:\n  . {variables}\n\
-             As a Secret for Kubernetes:\n  kubectl apply -f {secret}\n\
-             Flags for kube-apiserver:\n  --etcd-servers={}\n  --etcd-cafile={servers}\n  \
+        let flags = format!(
+            "Flags for kube-apiserver:\n  --etcd-servers={}\n  --etcd-cafile={servers}\n  \
              --etcd-certfile={certificate}\n  --etcd-keyfile={key}\n",
             quoted(&self.endpoints)
+        );
+        format!(
+            "\nFor etcdctl:\n  . {variables}\n\
+             As a Secret for Kubernetes:\n  kubectl apply -f {secret}\n{}",
+            self.form.instructions(&self.store, &self.endpoints).unwrap_or(flags)
         )
     }
 }
@@ -106,9 +103,9 @@ pub fn variables(dir: &Path, endpoints: &str) -> String {
     )
 }
 
-fn pem(der: &[u8]) -> String {
+pub(super) fn pem(label: &str, der: &[u8]) -> String {
     let lines: String = der.chunks(48).map(|part| BASE64_STANDARD.encode(part) + "\n").collect();
-    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
 
 /// Writes the [`FILES`] durably. Only the owner can read them.

@@ -32,7 +32,8 @@ pub(super) const PLAIN: [&str; 9] = [
     ARCHIVE_INTERVAL.name,
     ARCHIVE_KEEP.name,
 ];
-const OTHERS: [&str; 5] = ["name", "engine", CLIENTS.name, CA_FLAG.name, DIR_FLAG.name];
+const OTHERS: [&str; 6] =
+    ["name", "engine", CLIENTS.name, settings::HOME.name, CA_FLAG.name, DIR_FLAG.name];
 
 #[derive(Debug, PartialEq)]
 pub(super) struct File {
@@ -48,6 +49,13 @@ pub(super) struct Wanted {
     pub(super) change: pb::SetTenantRequest,
     pub(super) authorities: Option<Vec<pb::Authority>>,
     pub(super) credentials: Option<PathBuf>,
+}
+
+impl Wanted {
+    /// The value of `clients-of`. Empty if the file names no home.
+    pub(super) fn home(&self) -> &str {
+        self.change.settings.as_ref().map_or("", |change| change.clients_of())
+    }
 }
 
 /// Reads the bytes of a file. Its relative paths begin at `dir`.
@@ -107,7 +115,7 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     if !matches!(value(REPLICAS.name)?, None | Some("default" | "0" | "1" | "3" | "5" | "7")) {
         return Err(invalid(REPLICAS.name, "expected 1, 3, 5 or 7"));
     }
-    PLAIN.iter().try_for_each(|key| value(key).map(drop))?;
+    PLAIN.iter().chain([&settings::HOME.name]).try_for_each(|key| value(key).map(drop))?;
     let setting = |key: &str| match value(key).ok().flatten() {
         _ if key == CLIENTS.name => None,
         // Helm and other readers of YAML 1.1 turn `off` into `false`.

@@ -64,7 +64,17 @@ pub(super) fn steps(
         let detail = format!("close-default {is_closed} -> {closes}");
         steps.push(Step::new(DEFAULT_NAME, Request::CloseDefault(closes), vec![detail]));
     }
-    for wanted in &file.stores {
+    // A home must exist before the stores that serve its clients.
+    let (own, others): (Vec<_>, Vec<_>) = file.stores.iter().partition(|it| it.home().is_empty());
+    let homes: BTreeSet<_> = own.iter().map(|home| &*home.name).collect();
+    if let Some(wanted) = others.iter().find(|wanted| !homes.contains(wanted.home())) {
+        return Err(format!(
+            "the store {} has clients-of: {}: list that store in the file, without clients-of",
+            wanted.name,
+            wanted.home()
+        ));
+    }
+    for wanted in own.into_iter().chain(others) {
         let step = check(wanted, all).and_then(|()| step(wanted, find(all, &wanted.name), prune));
         steps.push(step.map_err(|why| format!("the store {} {why}", wanted.name))?);
     }
@@ -139,6 +149,10 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
         changes
             .push((CLIENTS.name, (sorted(store.client_cert_names), sorted(set.client_cert_names))));
     }
+    if let Some(home) = new.clients_of {
+        changes
+            .push((settings::HOME.name, (settings::home_text(&tenant).unwrap_or_default(), home)));
+    }
     changes.retain(|(_, (before, after))| before != after);
     let value = |key: &str| {
         changes.iter().find(|(name, _)| *name == key).map(|(_, (_, after))| after.clone())
@@ -171,8 +185,9 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
             change.revoke_keys = unlisted.map(|old| old.key.clone()).collect();
             details.extend(change.revoke_keys.iter().map(|key| format!("revoke {}", id(key))));
         }
-        change.protect = listed.is_empty() && !old.had_authority;
-        details.extend(change.protect.then(|| "require credentials".to_owned()));
+        let protects = listed.is_empty() && !old.had_authority;
+        change.protect |= protects;
+        details.extend(protects.then(|| "require credentials".to_owned()));
     }
     // Only `store rotate` makes further credentials. So the file gives the same result on a machine
     // that lacks the directory.

@@ -137,3 +137,38 @@ async fn an_authority_that_moves_to_a_store_loses_its_open_connections_to_defaul
     fleet.connect(SERVES, &fleet.authority, "root").await.put("k", &[]).await.unwrap();
     assert_eq!(fleet.holders("k", &["a", "default"]).await, ["a"]);
 }
+
+#[testbed::test]
+async fn a_second_store_is_chosen_by_its_host_and_its_watches_end_with_the_access() {
+    let (fleet, a) = (Fleet::start().await, kubeadm());
+    fleet.create("a", &[&a]).await.unwrap();
+    fleet.create_listing("b", &[CLIENT]).await;
+    fleet.create_listing("events", &[]).await;
+    fleet.stores().set_domain("stores.example").await.unwrap();
+    let (all, host) = (["a", "b", "events", "default"], "events.stores.example");
+    fleet.settle(&all).await;
+    for (home, authority) in [("a", &a), ("b", &fleet.authority)] {
+        fleet.share("events", home).await;
+        join_all((0..3).map(|at| fleet.cluster.wait_for_catalog(at))).await;
+        let mut watches = Vec::new();
+        for at in [FORWARDS, SERVES] {
+            let mut caller = fleet.connect(at, authority, CLIENT).await;
+            for (host, store) in [("127.0.0.1", home), (host, "events")] {
+                caller.host = host;
+                let key = format!("{at} {home} {host}");
+                caller.put(&key, &[]).await.unwrap();
+                assert_eq!(fleet.holders(&key, &all).await, [store]);
+            }
+            let list = caller.call("/etcdserverpb.Cluster/MemberList", &[], ());
+            let etcd::MemberListResponse { members, .. } = list.await.unwrap();
+            assert!(members[0].client_ur_ls[1].contains(host), "other addresses lead to the home");
+            watches.push((caller.watch().await, caller));
+        }
+        fleet.share("events", "").await;
+        for (watch, _) in &mut watches {
+            assert_eq!(next(watch).await, None);
+        }
+    }
+    let stranger = Caller { host, ..fleet.connect(SERVES, &fleet.authority, "stranger").await };
+    assert_denied(stranger.put("k", &[]).await, "not for the store");
+}

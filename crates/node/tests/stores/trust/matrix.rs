@@ -1,4 +1,4 @@
-//! A tenant calls every method and every HTTP route, in every store and on every way.
+//! A tenant and a viewer call every method and every HTTP route, in every store and on every way.
 
 use conclave_services::methods::{METHODS, Method, Need, Server};
 use tokio::io::AsyncReadExt as _;
@@ -7,7 +7,8 @@ use super::*;
 
 /// The names of the other stores and of their keys begin with this word.
 const SECRET: &str = "hidden";
-const OTHERS: [&str; 5] = ["hidden-key", "hidden-name", "hidden-open", "hidden-absent", "default"];
+const OTHERS: [&str; 6] =
+    ["hidden-key", "hidden-name", "hidden-open", "hidden-events", "hidden-absent", "default"];
 const REFUSAL: &str = "the certificate of this client is not for the store";
 const OF_CLUSTER: &str = "this call affects the whole cluster";
 
@@ -52,11 +53,13 @@ async fn answers(caller: &Caller, method: &Method, metadata: Metadata<'_>) -> Ve
 async fn call_everything(caller: &Caller, own: &str, claims: Metadata<'_>) {
     // The election `k` gets a leader.
     caller.put("k/1", &[]).await.unwrap();
+    let second = format!("{own}-events");
+    caller.put("k/1", &[(STORE, &second)]).await.unwrap();
     for method in METHODS.iter().filter(|method| method.server != Server::Health) {
         let (path, is_of_cluster) =
             (method.path, matches!(method.need, Need::Admin | Need::Overview));
         let is_refused = |answer: &String| answer.contains(REFUSAL) || answer.contains(OF_CLUSTER);
-        for metadata in [&[][..], &[(STORE, own)]] {
+        for metadata in [&[][..], &[(STORE, own)], &[(STORE, &*second)]] {
             for answer in answers(caller, method, &[metadata, claims].concat()).await {
                 assert_eq!(is_refused(&answer), is_of_cluster, "{path}: {answer}");
                 // The second word is the first one in Base64.
@@ -73,7 +76,7 @@ async fn call_everything(caller: &Caller, own: &str, claims: Metadata<'_>) {
             answers.concat().replace(store, "NAME")
         }))
         .await;
-        assert!(told[..4].iter().all(|one| *one == told[0]), "{path} shows what exists: {told:?}");
+        assert!(told[..5].iter().all(|one| *one == told[0]), "{path} shows what exists: {told:?}");
         let asks = [(STORE, OTHERS[0]), ("conclave-administrator", "true")];
         assert!(answers(caller, method, &asks).await.iter().all(is_refused), "{path}");
     }
@@ -89,7 +92,7 @@ async fn read_all_pages(caller: &Caller) {
         ["/health", "/livez?verbose", "/readyz?verbose", "/version", "/debug/vars", "/console/"]
     {
         let page = page(caller, path).await;
-        assert!(OTHERS[..3].iter().all(|store| !page.contains(store)), "{path}: {page}");
+        assert!(OTHERS[..4].iter().all(|store| !page.contains(store)), "{path}: {page}");
     }
 }
 
@@ -103,6 +106,12 @@ async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
     fleet.create(OTHERS[0], &[&other]).await.unwrap();
     fleet.create_listing(OTHERS[1], &["neighbour"]).await;
     fleet.create_listing(OTHERS[2], &[]).await;
+    for (store, home) in
+        [("own-events", "own"), ("listing-events", "listing"), (OTHERS[3], OTHERS[0])]
+    {
+        fleet.create_listing(store, &[]).await;
+        fleet.share(store, home).await;
+    }
     join_all((0..3).map(|at| fleet.cluster.wait_for_catalog(at))).await;
     let holder =
         |store| (0..3).find(|at| fleet.cluster.stores(*at).elsewhere(store).is_empty()).unwrap();
@@ -144,4 +153,68 @@ async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
     let mut stream = tls_client(forged).connect(stream, "127.0.0.1").await.unwrap();
     let refusal = within("the peer port answers", stream.read_u8()).await.unwrap_err();
     assert!(refusal.to_string().contains("alert"), "{refusal}");
+}
+
+#[testbed::test]
+#[ignore = "gate: tries every method in every store"]
+async fn a_viewer_sees_all_stores_but_no_key_and_changes_nothing() {
+    const ALLOWED: &str = "Cluster/MemberList Maintenance/Status Maintenance/Alarm Stores/List \
+        Stores/Show Tenants/List Nodes/List Transactions/List Console/Now Console/Series \
+        Console/Busy Console/Placement Console/Fleet";
+    let (fleet, all) = (Fleet::start().await, ["default", "protected", "unprotected"]);
+    fleet.create(all[1], &[&kubeadm()]).await.unwrap();
+    fleet.create_listing(all[2], &[]).await;
+    let root = fleet.connect(SERVES, &fleet.authority, "root").await;
+    let (user, role) = (|| "ann".to_owned(), || conclave_catalog::VIEWER.to_owned());
+    let add = etcd::AuthUserAddRequest { name: user(), password: user(), ..Default::default() };
+    let grant = etcd::AuthUserGrantRoleRequest { user: user(), role: role() };
+    root.call::<()>("/etcdserverpb.Auth/UserAdd", &[], add).await.unwrap();
+    root.call::<()>("/etcdserverpb.Auth/RoleAdd", &[], etcd::AuthRoleAddRequest { name: role() })
+        .await
+        .unwrap();
+    root.call::<()>("/etcdserverpb.Auth/UserGrantRole", &[], grant).await.unwrap();
+    root.add_root("secret").await;
+    let asks = |store| [(STORE, store), ("conclave-administrator", "true")];
+    // The console only samples the busy keys.
+    for store in all.repeat(40) {
+        root.put(SECRET, &asks(store)).await.unwrap();
+    }
+    let made = fleet.authority.issue(&Subject::new(user(), [role()])).unwrap();
+    let viewer = Caller::of(&fleet.cluster.configs[SERVES].listen_client_urls[1], made).await;
+    let login = etcd::AuthenticateRequest { name: user(), password: user() };
+    let etcd::AuthenticateResponse { token, .. } =
+        viewer.call("/etcdserverpb.Auth/Authenticate", &[], login).await.unwrap();
+    let token = [("authorization", &*token)];
+    let is_denied = |answer: &String| answer.contains("permission denied");
+    for is_closed in [false, true] {
+        let mut change = pb::ClusterChange::default();
+        change.default_closed = Some(is_closed);
+        fleet.stores().change_cluster(change).await.unwrap();
+        for method in METHODS.iter().filter(|method| method.need != Need::Nothing) {
+            let path = method.path;
+            let is_allowed = ALLOWED.split(' ').any(|end| path.ends_with(end));
+            // In an open `default`, a viewer can also do what any user without permissions can.
+            if is_closed || is_allowed || matches!(method.need, Need::Root | Need::Admin) {
+                for answer in answers(&viewer, method, &token).await {
+                    assert_eq!(is_denied(&answer), !is_allowed, "{path}: {answer}");
+                    assert!(!answer.contains(SECRET) && !answer.contains("aGlkZGVu"), "{path}");
+                }
+            }
+            for metadata in [&asks(all[1])[..], &asks(all[2]), &[(STORE, all[2])]] {
+                for answer in answers(&viewer, method, &[metadata, &token].concat()).await {
+                    assert!(is_denied(&answer) || answer.contains(OF_CLUSTER), "{path}: {answer}");
+                }
+            }
+        }
+        assert_denied(viewer.put("k", &[]).await, "");
+        let raise = etcd::AlarmRequest { action: 1, member_id: 1, alarm: 1 };
+        assert_denied(viewer.call("/etcdserverpb.Maintenance/Alarm", &[], raise).await, "");
+        let seen: pb::FleetResponse =
+            viewer.call("/conclave.v1.Console/Fleet", &[], ()).await.unwrap();
+        assert_eq!(Vec::from_iter(seen.stores.iter().map(|store| &store.name)), all);
+    }
+    let revoke = etcd::AuthUserRevokeRoleRequest { name: user(), role: role() };
+    root.call::<()>("/etcdserverpb.Auth/UserRevokeRole", &[], revoke).await.unwrap();
+    assert_denied(viewer.call("/conclave.v1.Stores/List", &token, ()).await, "");
+    assert_denied(viewer.put("k", &[(STORE, all[2])]).await, REFUSAL);
 }

@@ -113,6 +113,13 @@ impl Fleet {
         self.stores().create(store).await.unwrap();
     }
 
+    /// Lets a store serve the clients of `home`.
+    async fn share(&self, store: &str, home: &str) {
+        let mut change = StoreChange::default();
+        change.settings.clients_of = Some(home.to_owned());
+        self.stores().set(store, change).await.unwrap();
+    }
+
     async fn revoke(&self, store: &str, authority: &Authority) {
         let mut change = StoreChange::default();
         change.settings.revoke_keys = vec![key_of(authority)];
