@@ -13,7 +13,7 @@ import (
 
 const prefix = "/watched/"
 
-// tenant is one client. It writes, keeps one watch open, and opens short watches.
+// tenant is one client. It writes, lists, keeps one watch open, and opens short watches.
 type tenant struct {
 	*clientv3.Client
 	store, name string
@@ -60,6 +60,7 @@ func (t *tenant) run(endpoints []string) {
 	go repeat(*pause, t.write, "failed writes")
 	go repeat(time.Second, t.watch, "ended watches")
 	go repeat(*reopen, t.watchBriefly, "refused watches")
+	go repeat(*reopen, t.list, "failed lists")
 }
 
 func (t *tenant) write() error {
@@ -72,6 +73,30 @@ func (t *tenant) write() error {
 	count("writes", 1)
 	if t.written.Swap(put.Header.Revision) >= put.Header.Revision {
 		t.fail("lost writes", errors.New("the revision does not rise"))
+	}
+	return nil
+}
+
+// list reads all keys with RangeStream, like Kubernetes. The library never repeats this call.
+func (t *tenant) list() error {
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+	written := t.written.Load()
+	parts, err := t.GetStream(ctx, prefix, clientv3.WithPrefix())
+	if err != nil {
+		return err
+	}
+	list, err := clientv3.GetStreamToGetResponse(parts)
+	if err != nil {
+		return err
+	}
+	count("lists", 1)
+	var newest int64
+	for _, pair := range list.Kvs {
+		newest = max(newest, pair.ModRevision)
+	}
+	if newest < written || newest != list.Header.Revision || list.Count != int64(len(list.Kvs)) {
+		t.fail("wrong lists", errors.New("the list is old or incomplete"))
 	}
 	return nil
 }

@@ -448,7 +448,10 @@ impl Dispatch {
                 if self.shared.others.must_wait(&request, self.client.as_deref()) =>
             {
                 let dispatch = self.clone();
-                let tries_others = self.from_member || retries::is_go_client(request.headers());
+                let is_list =
+                    methods::find(request.uri().path()).is_some_and(|it| METHODS[it].is_list());
+                let tries_others =
+                    self.from_member || (retries::is_go_client(request.headers()) && !is_list);
                 Answer::other(async move {
                     match dispatch.shared.others.know_domain(tries_others).await {
                         Ok(()) => dispatch.answer(request).await,

@@ -34,6 +34,7 @@ mod handshake;
 mod identity;
 mod leaderless;
 mod listeners;
+mod lists;
 mod member_calls;
 mod own_certificate;
 mod retries;

@@ -6,6 +6,7 @@
 //! - It repeats a write or a login only after the error [`NO_CONNECTION`].
 //! - It opens a watch again only after the codes `Unavailable` and `Internal`, but never after the
 //!   error "no leader".
+//! - It never repeats a `RangeStream`.
 //! - It logs in before it opens a watch. Any of etcd's errors in this login ends the watch.
 
 use std::time::Duration;

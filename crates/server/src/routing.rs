@@ -73,6 +73,9 @@ impl OtherStores {
         let all = Arc::clone(self);
         Box::pin(async move {
             let answer = match client {
+                Some(client) if METHODS[method].is_list() => {
+                    all.answer_list(store, method, request, client).await
+                }
                 Some(client) => all.answer_client(&store, method, request, &client).await,
                 None => all.answer_member(&store, method, request).await,
             };
@@ -80,7 +83,7 @@ impl OtherStores {
         })
     }
 
-    async fn answer_client(
+    pub(super) async fn answer_client(
         self: &Arc<Self>,
         store: &str,
         method: usize,
@@ -109,6 +112,7 @@ impl OtherStores {
         let (mut head, body) = request.into_parts();
         let message = read_message(body, self.config.message_bytes_max()).await?;
         let (mut pause, mut waited) = (PAUSE_MIN, Duration::ZERO);
+        let is_list = METHODS[method].is_list();
         let can_wait = ["/Lock", "/Campaign"].iter().any(|end| METHODS[method].path.ends_with(end));
         if can_wait && !head.headers.contains_key(REQUEST_ID) {
             // If the server grants the lease for this call, all attempts must share that lease.
@@ -121,17 +125,19 @@ impl OtherStores {
             let request = Request::from_parts(head.clone(), body);
             let answer = match self.attempt(target, store, method, request, identity).await {
                 // Give up early if no replica is reachable, because this member may be cut off.
-                Err(unreachable) if waited >= WAIT_MAX => return Err(unreachable),
+                Err(unreachable) if waited >= WAIT_MAX && !is_list => return Err(unreachable),
                 answer => answer.unwrap_or_else(Status::into_http),
             };
             // A wait for a lock can be long, and can outlast several moves. An attempt that no
             // replica has served is shorter.
             waited = match began.elapsed() {
                 attempt if attempt > 2 * WAIT_MAX && can_wait => Duration::ZERO,
+                attempt if is_list => waited + attempt + pause,
                 attempt => waited + attempt.min(WAIT_MAX) + pause,
             };
             let gives_up = || waited > self.config.request_timeout() || self.is_stopping();
-            if !is_unserved(&answer, store) || gives_up() {
+            let is_repeated = is_unserved(&answer, store) || (is_list && is_temporary(&answer));
+            if !is_repeated || gives_up() {
                 return Ok(answer);
             }
             sleep(pause).await;
@@ -319,6 +325,13 @@ fn not_served(store: &str) -> Status {
 fn is_unserved(answer: &Response<Body>, store: &str) -> bool {
     Status::from_header_map(answer.headers()).is_some_and(|status| {
         retries::is_starting(&status) || status.message() == not_served(store).message()
+    })
+}
+
+/// Whether a read can succeed at another replica. "No leader" is an error that the client asks for.
+fn is_temporary(answer: &Response<Body>) -> bool {
+    Status::from_header_map(answer.headers()).is_some_and(|status| {
+        status.code() == tonic::Code::Unavailable && status.message() != EtcdError::NoLeader.text()
     })
 }
 

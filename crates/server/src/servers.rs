@@ -22,6 +22,7 @@ use conclave_api::etcdserverpb::maintenance_server::MaintenanceServer;
 use conclave_api::grpc::health::v1::health_server::HealthServer;
 use conclave_api::v3electionpb::election_server::ElectionServer;
 use conclave_api::v3lockpb::lock_server::LockServer;
+use conclave_catalog::DEFAULT;
 use conclave_config::Config;
 use conclave_console::{Console, ConsoleService};
 use conclave_runtime::body_limits::{CallMemory, LimitedBody, PREFIX_BYTES};
@@ -134,6 +135,7 @@ pub(super) struct Servers {
     console: ConsoleServer<ConsoleService>,
     leaderless: Arc<LeaderMonitor>,
     message_bytes_max: usize,
+    request_timeout: Duration,
 }
 
 impl Servers {
@@ -159,6 +161,7 @@ impl Servers {
             auth: AuthServer::new(AuthService(context.clone())),
             leaderless: LeaderMonitor::new(context.backend.clone(), config.election_timeout),
             message_bytes_max,
+            request_timeout: config.request_timeout(),
             context,
         }
     }
@@ -172,7 +175,10 @@ impl Servers {
         if !self.is_too_early(method, request.headers()) {
             return self.answer_now(method, request);
         }
-        let (servers, deadline) = (Arc::clone(self), Instant::now() + WAIT_MAX);
+        // No client repeats a list, and `routing` repeats it only in a named store.
+        let is_last = METHODS[method].is_list() && self.context.backend.store_id() == DEFAULT.0;
+        let patience = if is_last { self.request_timeout } else { WAIT_MAX };
+        let (servers, deadline) = (Arc::clone(self), Instant::now() + patience);
         Box::pin(async move {
             while servers.is_too_early(method, request.headers()) {
                 if Instant::now() >= deadline {
@@ -273,7 +279,8 @@ impl Servers {
             }),
             None => future,
         };
-        if requires_leader && METHODS[method].is_stream() {
+        // A list needs a leader only at its start. A replica that has left knows no leader.
+        if requires_leader && METHODS[method].is_stream() && !METHODS[method].is_list() {
             self.leaderless.supervise(future)
         } else {
             future

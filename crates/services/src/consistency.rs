@@ -9,7 +9,7 @@ use conclave_tasks::Consistency;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Response, Status};
 
-const CONSISTENCY: &str = "conclave-consistency";
+pub(super) const CONSISTENCY: &str = "conclave-consistency";
 
 /// Key of the response metadata that says how fresh the answer is. If the value is `500ms`, the
 /// answer contains every write that was acknowledged at least 500 ms before the client sent the

@@ -5,27 +5,21 @@ use std::sync::Arc;
 use conclave_api::etcdserverpb::kv_server::Kv;
 use conclave_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
-    TxnRequest, TxnResponse, request_op::Request as Op,
+    PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+    request_op::Request as Op,
 };
 use conclave_kv::command::{self, Revision};
 use conclave_kv::validate::{
-    validate_compaction, validate_delete_range, validate_put, validate_range,
-    validate_range_stream, validate_txn,
+    validate_compaction, validate_delete_range, validate_put, validate_range, validate_txn,
 };
 use conclave_kv::{Reply, only_reads};
 use conclave_load::{Kind, Sample};
-use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
-use super::consistency::with_freshness;
 use super::context::{Origin, mismatched, refusal};
-use super::encoding::SHORT_BYTES;
-use super::reading::access;
-
-type Parts = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+use super::lists::Parts;
 
 /// Serves `etcdserverpb.KV` for one store.
 pub struct KvService(pub Arc<ServiceContext>);
@@ -94,33 +88,10 @@ impl Kv for KvService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Parts>, Status> {
-        let read = self.0.admit_read(&request, request.get_ref().serializable)?;
-        let request = request.into_inner();
-        validate_range_stream(&request).map_err(refusal)?;
-        let (view, fresh_within) = self.0.choose_view(&read, &request).await?;
-        let permit = self.0.permit(&read.credentials, access(&request))?;
-        let reader = self.0.backend.reader();
-        let parts = reader.range_stream_at(&request, view).map_err(refusal)?;
+        self.examine(&request, Kind::Read, |range| &range.key);
+        let response = self.0.list(request).await?;
         self.0.metrics.ranges.increment();
-        let context = self.0.clone();
-        // Each part of the answer is read only when HTTP/2 has room for it. So the server holds at
-        // most one part in memory for a slow client.
-        let parts = stream::try_unfold((parts, context.clone()), |(mut parts, context)| async {
-            let room = context.room_for(SHORT_BYTES).await?;
-            let read = context.blocking(move |_| Ok((parts.next().transpose()?, parts)));
-            let (part, parts) = read.await?;
-            drop(room);
-            Ok::<_, Status>(part.map(|part| (part, (parts, context))))
-        });
-        let parts = parts.map(move |part| {
-            let mut part = part?;
-            context.confirm(permit)?;
-            if let Some(header) = &mut part.header {
-                context.fill(header);
-            }
-            Ok(RangeStreamResponse { range_response: Some(part) })
-        });
-        Ok(with_freshness(Response::new(parts.boxed()), fresh_within))
+        Ok(response)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -18,6 +18,7 @@ mod following;
 mod health;
 mod kv;
 mod lease;
+mod lists;
 mod lock;
 mod long_calls;
 mod maintenance;
@@ -45,6 +46,8 @@ pub use following::FollowingService;
 pub use health::HealthService;
 pub use kv::KvService;
 pub use lease::LeaseService;
+#[doc(hidden)]
+pub use lists::LIST_CURSOR;
 pub use lock::LockService;
 pub use maintenance::MaintenanceService;
 pub use nodes::NodesService;

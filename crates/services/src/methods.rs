@@ -79,16 +79,22 @@ pub struct Method {
 
 impl Method {
     /// Whether the console counts a call of this method as a read or as a write. The console counts
-    /// only `Range`, `Put`, `Txn` and `DeleteRange`.
+    /// only `Range`, `RangeStream`, `Put`, `Txn` and `DeleteRange`.
     pub fn kind(&self) -> Option<Kind> {
         match (self.server, self.path) {
-            (Kv, "/etcdserverpb.KV/Range") => Some(Kind::Read),
+            (Kv, "/etcdserverpb.KV/Range" | "/etcdserverpb.KV/RangeStream") => Some(Kind::Read),
             (
                 Kv,
                 "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/Txn" | "/etcdserverpb.KV/DeleteRange",
             ) => Some(Kind::Write),
             _ => None,
         }
+    }
+
+    /// Whether this is `RangeStream`. It has no effect, but etcd's Go client never repeats it.
+    #[doc(hidden)]
+    pub fn is_list(&self) -> bool {
+        self.server == Kv && self.is_stream()
     }
 
     /// Whether a call has exactly one request message.

@@ -33,10 +33,10 @@ use super::encoding::{ANSWER_TOO_LARGE, Answer, SHORT_BYTES, encode, encode_list
 
 /// Maximum number of attempts to read the newest revision. A read starts again if a compaction has
 /// removed the chosen revision in the meantime.
-const ATTEMPTS_MAX: usize = 8;
+pub(super) const ATTEMPTS_MAX: usize = 8;
 /// Maximum `limit` of a short range request. The thread that serves the connection reads short
 /// ranges directly (see [`ReadRequest::is_short`]).
-const SHORT_RANGE_KEYS: i64 = 1_000;
+pub(super) const SHORT_RANGE_KEYS: i64 = 1_000;
 /// Maximum number of comparisons and operations that a short transaction runs.
 const SHORT_TXN_OPS: usize = 16;
 /// A range request with a `limit` counts as short only if the store has at most this many keys. In

@@ -18,7 +18,7 @@ use crate::{PATIENCE, eventually};
 pub(crate) type Counts = BTreeMap<String, usize>;
 
 /// The kinds of problems that clients of etcd also have when a member stops.
-const WHEN_A_MEMBER_STOPS: &[&str] = &["failed writes", "failed requests"];
+const WHEN_A_MEMBER_STOPS: &[&str] = &["failed writes", "failed requests", "failed lists"];
 
 /// A running program that uses a store.
 pub(crate) trait Program {

@@ -1,4 +1,4 @@
-//! etcd's Go client: 48 clients with passwords write to eight stores, and watch them.
+//! etcd's Go client: 48 clients with passwords write to eight stores, list and watch them.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};

@@ -16,6 +16,7 @@ mod forwarding;
 mod harness;
 mod idle;
 mod importing;
+mod lists;
 mod maintenance;
 mod moves;
 mod plain_client;

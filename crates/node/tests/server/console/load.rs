@@ -49,8 +49,9 @@ async fn requests_appear_in_the_series_and_as_busy_prefixes_and_clients() {
         kv.put(PutRequest { key, ..PutRequest::default() }).await.unwrap();
     }
     let range = RangeRequest { key: "/other/x".into(), ..RangeRequest::default() };
-    for _ in 0..10 {
+    for _ in 0..5 {
         kv.range(range.clone()).await.unwrap();
+        kv.range_stream(range.clone()).await.unwrap().into_inner().trailers().await.unwrap();
     }
     let busy = ask(&running, "busy", json!({})).await;
     let prefixes = busy["prefixes"].as_array().unwrap();
