@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use conclave_catalog::ZONE_BYTES_MAX;
 use conclave_consensus::{MEMBERS_MAX, Quorums};
 use http::uri::Authority;
 
@@ -101,6 +102,10 @@ impl Config {
         };
         let engine = Engine::named(text("engine"))
             .ok_or_else(|| invalid(settings, "engine", "expected raft or paxos"))?;
+        if text("zone").len() > ZONE_BYTES_MAX || text("zone").contains(char::is_control) {
+            let expected = format!("expected at most {ZONE_BYTES_MAX} bytes of printable text");
+            return Err(invalid(settings, "zone", &expected));
+        }
         if text("logger") != "zap" {
             return Err(invalid(settings, "logger", "expected zap"));
         }
@@ -127,6 +132,7 @@ impl Config {
             // effect.
             max_learners: number("max-learners")?.min(MEMBERS_MAX as u64) as u32,
             repair_after: Some(span("repair-after")).filter(|time| !time.is_zero()),
+            zone: some_text("zone"),
             heartbeat_interval: millis("heartbeat-interval")?,
             election_timeout: millis("election-timeout")?,
             snapshot_count: number_or_default("snapshot-count")?,

@@ -201,6 +201,8 @@ pub struct Config {
     /// member. With `None`, the cluster never replaces replicas. Only the leader of the catalog
     /// uses this setting. Default: 15 min.
     pub repair_after: Option<Duration>,
+    /// The zone that this member sets for itself at each start. Default: it keeps its zone.
+    pub zone: Option<String>,
     /// Time between two heartbeats of a leader. Default: 100 ms.
     pub heartbeat_interval: Duration,
     /// Time without a leader before a member starts an election. At least five heartbeats, at most

@@ -330,6 +330,14 @@ pub static FLAGS: &[Flag] = &[
         "Time without an answer after which other members replace the replicas of stores on a \
          member. 0 turns this off.",
     ),
+    served(
+        "zone",
+        Clustering,
+        Text,
+        "",
+        "Zone of this member, which it sets at each start. The replicas of a store get different \
+         zones if there are enough. Empty keeps the current zone.",
+    ),
     not_yet("discovery-endpoints", Clustering, Text, "", DISCOVERY),
     not_yet("discovery-token", Clustering, Text, "", DISCOVERY),
     ignored("discovery-dial-timeout", Clustering, Span, "2s"),

@@ -224,6 +224,7 @@ impl NodeStores {
             spawn(Arc::clone(&stores).open_catalog()),
             spawn(duties::run(Arc::clone(&stores), local)),
             spawn(Arc::clone(&stores).lead_catalog()),
+            spawn(Arc::clone(&stores).set_own_zone()),
             spawn(Arc::clone(&stores).repair_stores()),
             spawn(Arc::clone(&stores).update_accounts()),
             spawn(Arc::clone(&stores).run_archive()),

@@ -1,13 +1,13 @@
 //! Lists the nodes with their replicas, and changes the settings of nodes in the catalog. The
 //! catalog's leader then moves the replicas.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_api::errors::EtcdError;
 use conclave_backend::{NodeChange, NodeList, NodeState, StoreError};
 use conclave_catalog::{Command, Node, Reader, Refusal, Share, reduced_by_drains, shares};
 use conclave_kv::feature::Feature;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{NodeStores, reports::ReportRequest, tasks::plan_moves};
 
@@ -25,6 +25,25 @@ async fn planned_shares(catalog: &Reader, nodes: &[Node]) -> Shares {
 }
 
 impl NodeStores {
+    /// Enters `--zone` into the catalog. Waits until the cluster has a catalog, so that the flag
+    /// never raises the feature level.
+    pub(super) async fn set_own_zone(self: Arc<Self>) {
+        let Some(zone) = &self.node.config.zone else { return };
+        let (catalog, id) = (self.catalog().await, self.place.node);
+        let own = || catalog.reader.nodes().into_iter().find(|node| node.id == id);
+        let mut change = NodeChange::default();
+        change.zone = Some(zone.clone());
+        loop {
+            if self.catalog_barrier().await.is_ok()
+                && (self.changes.wait_for(own).await.zone == *zone
+                    || self.change_node(id, change.clone()).await.is_ok())
+            {
+                return;
+            }
+            sleep(self.node.config.election_timeout).await;
+        }
+    }
+
     /// Returns each node's share of the replicas. The result is cached per catalog version, because
     /// an open console requests it every few seconds. The caller must read `version` before
     /// `nodes`.

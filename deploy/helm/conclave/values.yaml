@@ -121,7 +121,7 @@ archive:
   # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Empty means no archive.
   url: ""
   # A secret with the cloud's variables, such as AWS_ACCESS_KEY_ID. With a workload identity, set
-  # serviceAccount.name instead.
+  # serviceAccount.name instead. README.md has the settings for Azure.
   existingSecret: ""
   interval: 1m
   keep: 7d
@@ -187,11 +187,16 @@ metrics:
     labels:
       grafana_dashboard: "1"
 
+# By default, a drain evicts one member at a time, because a store with three replicas survives only
+# one loss. With fewer than three members, it evicts none.
 pdb:
   create: true
-  minAvailable: 51%
+  minAvailable: ""
   maxUnavailable: ""
 
+# Whether `helm upgrade` fails if it could restart a ready member while another one is down. The
+# check needs the permission to get pods.
+checkBeforeUpgrade: true
 updateStrategy:
   type: RollingUpdate
 terminationGracePeriodSeconds: 30
@@ -236,6 +241,9 @@ affinity: {}
 nodeSelector: {}
 tolerations: []
 topologySpreadConstraints: []
+# The label of a pod that has the member's zone. From version 1.35, Kubernetes copies this label
+# from the node. Empty keeps the zones of `conclave node set`.
+zoneLabel: topology.kubernetes.io/zone
 priorityClassName: ""
 podAnnotations: {}
 podLabels: {}

@@ -10,7 +10,7 @@ use xtask::workspace;
 
 use super::configuration;
 use super::helm::{Helm, file, folder};
-use super::yaml::{list, word};
+use super::yaml::{list, parse, word};
 
 /// Settings that change the chart's objects or their contents.
 fn cases() -> Vec<Json> {
@@ -152,10 +152,13 @@ fn check_settings(members: &Json) -> Result<()> {
         let own = own.map(|variable| {
             let value = word(variable, "/value").replace("$(POD_NAME)", &pod);
             let value = value.replace("/etc/conclave/token", &keys.to_string_lossy());
-            (word(variable, "/name").to_owned(), value)
+            let field = word(variable, "/valueFrom/fieldRef/fieldPath");
+            let zone = field.replace("metadata.labels['topology.kubernetes.io/zone']", "east");
+            (word(variable, "/name").to_owned(), value + &zone)
         });
         let config = configuration(own)?;
         ensure!(config.name == pod && config.initial_cluster.len() as u64 == count, "{config:?}");
+        ensure!(config.zone.as_deref() == Some("east"), "the zone is {:?}", config.zone);
         let secret = word(members, "/spec/template/spec/containers/0/envFrom/0/secretRef/name");
         let days = config.archive.map(|archive| archive.keep.as_secs() / 86_400);
         ensure!(days == (secret == "keys").then_some(30), "the archive keeps {days:?} days");
@@ -361,4 +364,77 @@ fn the_chart_works_as_a_subchart() -> Result<()> {
     let objects = helm.render(parent.path(), &values(true))?;
     assert!(objects.iter().all(|object| word(object, "/metadata/name").starts_with("db-my-db")));
     check(&objects)
+}
+
+fn spec(objects: &[Json], kind: &str) -> Result<Json> {
+    Ok(objects.iter().find(|it| it["kind"] == kind).context("no such object")?["spec"].clone())
+}
+
+#[test]
+fn a_drain_leaves_each_store_its_quorum() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    for (values, limits) in [
+        (json!({ "replicaCount": 2 }), json!([0, null])),
+        (json!({ "replicaCount": 5 }), json!([1, null])),
+        (json!({ "pdb": { "minAvailable": "80%" } }), json!([null, "80%"])),
+    ] {
+        let budget = spec(&helm.render(&folder(), &values)?, "PodDisruptionBudget")?;
+        assert_eq!(json!([budget["maxUnavailable"], budget["minAvailable"]]), limits);
+    }
+    Ok(())
+}
+
+#[test]
+fn the_recipe_for_azure_labels_the_pods() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let page = std::fs::read_to_string(folder().join("README.md"))?;
+    let recipe = page.split("```").find(|block| block.contains("az://")).context("no recipe")?;
+    let values = parse(recipe.trim_start_matches("yaml"))?;
+    let pod = &spec(&helm.render(&folder(), &values[0])?, "StatefulSet")?["template"];
+    assert_eq!(pod["metadata"]["labels"]["azure.workload.identity/use"], "true");
+    assert_eq!(pod["spec"]["serviceAccountName"], "conclave");
+    Ok(())
+}
+
+/// `helm template` has no cluster, so a copy of the chart takes the pods from its settings.
+#[test]
+fn an_upgrade_restarts_no_ready_member_while_another_is_down() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let dir = tempfile::tempdir()?;
+    let chart = dir.path().join("conclave");
+    workspace::copy_dir(&folder(), &chart)?;
+    let path = chart.join("templates/_upgrade.tpl");
+    let text = std::fs::read_to_string(&path)?.replace(".Release.IsUpgrade", "true");
+    let lookup = r#"lookup "v1" "Pod" $.Release.Namespace"#;
+    std::fs::write(path, text.replace(lookup, "get $.Values.global"))?;
+    // A pod is ready, down, terminating or missing.
+    for (pods, mut values, is_refused) in [
+        ("rrr", json!({}), false),
+        ("rdr", json!({}), true),
+        ("rtr", json!({}), true),
+        ("rmr", json!({}), true),
+        ("rrd", json!({}), false),
+        ("ddd", json!({}), false),
+        ("rrrm", json!({ "replicaCount": 4 }), false),
+        ("rdr", json!({ "updateStrategy": { "type": "OnDelete" } }), false),
+        ("rdr", json!({ "checkBeforeUpgrade": false }), false),
+    ] {
+        for (number, state) in pods.chars().enumerate() {
+            let ready = if state == 'd' { "False" } else { "True" };
+            let pod = json!({
+                "metadata": { "deletionTimestamp": if state == 't' { "now" } else { "" } },
+                "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+            });
+            let name = format!("db-conclave-{number}");
+            values["global"][name] = if state == 'm' { json!({}) } else { pod };
+        }
+        match helm.render(&chart, &values) {
+            Ok(_) => assert!(!is_refused, "{pods}"),
+            Err(error) => {
+                let names_pod = error.to_string().contains("db-conclave-1 is not ready");
+                assert!(is_refused && names_pod, "{pods}: {error}");
+            }
+        }
+    }
+    Ok(())
 }

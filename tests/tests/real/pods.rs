@@ -10,7 +10,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use serde_json::Value as Json;
 use tempfile::TempDir;
 
@@ -200,8 +200,11 @@ impl Pods {
             let value = if let Some(secret) = variable.pointer("/valueFrom/secretKeyRef") {
                 fs::read_to_string(self.volume(word(secret, "/name"))?.join(word(secret, "/key")))?
             } else if let Some(field) = variable.pointer("/valueFrom/fieldRef/fieldPath") {
-                ensure!(field == "metadata.name", "unknown field {field}");
-                pod.to_owned()
+                match word(field, "") {
+                    "metadata.name" => pod.to_owned(),
+                    "metadata.labels['topology.kubernetes.io/zone']" => format!("zone-of-{pod}"),
+                    _ => bail!("unknown field {field}"),
+                }
             } else {
                 expand(&variable["value"], &variables)?
             };

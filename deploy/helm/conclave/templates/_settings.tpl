@@ -98,6 +98,12 @@ the prefix CONCLAVE_ in extraEnvVars overrides them. */ -}}
   value: "true"
 {{- end }}
 {{- end }}
+{{- with .Values.zoneLabel }}
+- name: CONCLAVE_ZONE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.labels['{{ . }}']
+{{- end }}
 {{- if .Values.rejoin }}
 - name: CONCLAVE_REJOIN
   value: "true"

@@ -7,7 +7,11 @@ spec:
   {{- with include "conclave.text" .Values.pdb.maxUnavailable }}
   maxUnavailable: {{ . }}
   {{- else }}
-  minAvailable: {{ include "conclave.text" .Values.pdb.minAvailable }}
+  {{- with include "conclave.text" .Values.pdb.minAvailable }}
+  minAvailable: {{ . }}
+  {{- else }}
+  maxUnavailable: {{ ternary 1 0 (ge (int .Values.replicaCount) 3) }}
+  {{- end }}
   {{- end }}
   selector:
     matchLabels:

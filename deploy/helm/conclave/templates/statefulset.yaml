@@ -1,4 +1,5 @@
 {{- include "conclave.checks" . -}}
+{{- include "conclave.upgrade" . -}}
 {{- /* `helm upgrade --reuse-values` leaves out settings that the installed chart did not have. */ -}}
 {{- $restore := default (dict "enabled" false) .Values.startFromSnapshot -}}
 apiVersion: apps/v1
