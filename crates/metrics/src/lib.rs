@@ -234,6 +234,9 @@ pub struct NewerMetrics {
     pub backups: Option<BackupMetrics>,
     /// Connections with the other members.
     pub connections: Vec<ConnectionMetrics>,
+    /// Number of batches of entries that were slow to apply, in all stores.
+    #[doc(hidden)]
+    pub slow_applies: u64,
 }
 
 /// Connections with one other member, since this member started.

@@ -86,7 +86,15 @@ pub struct MessageEnds {
 impl MessageEnds {
     /// Follows the next bytes of the stream.
     pub fn pass(&mut self, data: &[u8]) {
-        self.received_bytes = after(data, &mut self.prefix, self.received_bytes);
+        self.count(data);
+    }
+
+    /// Like [`pass`](Self::pass). Returns the number of messages that end in `data`.
+    #[doc(hidden)]
+    pub fn count(&mut self, data: &[u8]) -> u64 {
+        let mut ends = 0;
+        self.received_bytes = after(data, &mut self.prefix, self.received_bytes, &mut ends);
+        ends
     }
 
     /// Whether all messages so far are complete.
@@ -179,7 +187,7 @@ impl<B> LimitedBody<B> {
         match &mut self.messages {
             Messages::One | Messages::Json => self.received_bytes += data.len(),
             Messages::Grpc(prefix) => {
-                let received_bytes = after(data, prefix, self.received_bytes);
+                let received_bytes = after(data, prefix, self.received_bytes, &mut 0);
                 if received_bytes < self.received_bytes {
                     self.keep(received_bytes);
                 }
@@ -199,7 +207,12 @@ impl<B> LimitedBody<B> {
 /// Scans `data` for the boundaries of gRPC messages. Returns how many bytes of the last message
 /// have arrived, or 0 if that message is complete. `received_bytes` is the result of the previous
 /// call.
-fn after(mut data: &[u8], prefix: &mut [u8; PREFIX_BYTES], mut received_bytes: usize) -> usize {
+fn after(
+    mut data: &[u8],
+    prefix: &mut [u8; PREFIX_BYTES],
+    mut received_bytes: usize,
+    ends: &mut u64,
+) -> usize {
     while !data.is_empty() {
         if let Some(missing) = prefix.get_mut(received_bytes..).filter(|rest| !rest.is_empty()) {
             let (head, rest) = data.split_at(missing.len().min(data.len()));
@@ -216,6 +229,7 @@ fn after(mut data: &[u8], prefix: &mut [u8; PREFIX_BYTES], mut received_bytes: u
             return received_bytes + data.len();
         }
         data = &data[missing..];
+        *ends += 1;
         received_bytes = 0;
     }
     received_bytes
@@ -392,7 +406,7 @@ mod tests {
         for part_bytes in 1..=sent.len() {
             let (mut prefix, mut received_bytes) = ([0; PREFIX_BYTES], 0);
             for part in sent.chunks(part_bytes) {
-                received_bytes = after(part, &mut prefix, received_bytes);
+                received_bytes = after(part, &mut prefix, received_bytes, &mut 0);
             }
             assert_eq!(received_bytes, 7, "parts of {part_bytes} bytes");
         }

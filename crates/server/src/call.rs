@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use conclave_fair::Account;
 use conclave_load::Load;
+use conclave_runtime::body_limits::MessageEnds;
 use conclave_services::methods::{Calls, METHODS};
 use http::Response;
 use hyper::body::{Frame, SizeHint};
@@ -49,6 +50,16 @@ impl Call {
         Self { method, records, code: Code::Cancelled, began: Instant::now(), from, account }
     }
 
+    /// Counts the call's only request, or returns the counter for its stream of requests.
+    pub(super) fn count_requests(&self) -> Option<Box<Requests>> {
+        let (calls, method) = (&self.records.calls, self.method);
+        if METHODS[method].takes_one_message() {
+            calls.received(method, 1);
+            return None;
+        }
+        Some(Box::new(Requests { calls: Arc::clone(calls), method, ends: MessageEnds::default() }))
+    }
+
     pub(super) fn end(mut self, code: Code) {
         self.code = code;
     }
@@ -57,8 +68,10 @@ impl Call {
     /// last frame of the stream.
     pub(super) fn succeed(self, response: Response<Body>) -> Response<Body> {
         if METHODS[self.method].is_stream() {
-            return response.map(|body| Body::new(Stream { body, call: Some(self) }));
+            let ends = MessageEnds::default();
+            return response.map(|body| Body::new(Stream { body, ends, call: Some(self) }));
         }
+        self.records.calls.sent(self.method, 1);
         self.end(Code::Ok);
         response
     }
@@ -79,9 +92,23 @@ impl Drop for Call {
     }
 }
 
+/// Counts the messages in a stream of requests.
+pub(super) struct Requests {
+    calls: Arc<Calls>,
+    method: usize,
+    ends: MessageEnds,
+}
+
+impl Requests {
+    pub(super) fn count(&mut self, frame: &Frame<Bytes>) {
+        self.calls.received(self.method, frame.data_ref().map_or(0, |data| self.ends.count(data)));
+    }
+}
+
 /// The body of a response that is a stream.
 struct Stream {
     body: Body,
+    ends: MessageEnds,
     /// The call that the stream answers. `None` after the stream has ended.
     call: Option<Call>,
 }
@@ -95,6 +122,12 @@ impl hyper::body::Body for Stream {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &polled
+            && let (Some(data), Self { ends, call: Some(call), .. }) =
+                (frame.data_ref(), &mut *self)
+        {
+            call.records.calls.sent(call.method, ends.count(data));
+        }
         let code = match &polled {
             Poll::Ready(Some(Ok(frame))) => frame.trailers_ref().map(|trailers| {
                 Status::from_header_map(trailers).map_or(Code::Ok, |end| end.code())

@@ -138,11 +138,11 @@ impl Dispatch {
             Arc::clone(&stores),
             calls.clone(),
             Arc::clone(&transactions),
-        )
-        .with_fleet(Arc::clone(&console));
+        );
         let default = Arc::new(Servers::new(config, context.clone(), node.clone()));
         let others = OtherStores::new(stores, config, context, node, stopping);
         router.set_stores(&others);
+        let endpoints = endpoints.with_fleet(Arc::clone(&console), Arc::clone(&others));
         let shared = Shared {
             audit: Audit::new(default.context.clone()),
             default,
@@ -272,13 +272,14 @@ impl Dispatch {
         let called = &METHODS[method];
         let account = self.tenants().enter(payer, Some(called), self.client.as_deref());
         let call = Call::start(method, records.clone(), self.from, account.as_ref().ok().cloned());
+        let stream = call.count_requests();
         let of = Some((call, *message_bytes_max));
         let (memory, kind) =
             match account.and_then(|it| tenants::admit(&it, called, request.headers())) {
                 Ok(admitted) => admitted,
                 Err(status) => return Answer { of, ..Answer::ready(status) },
             };
-        let mut request = request.map(|body| body.limited(called.takes_one_message(), &memory));
+        let mut request = request.map(|body| body.limited(stream, &memory));
         self.mark(method, &mut request);
         // The servers of `default` answer these calls, but the client's own store pays.
         if called.need == Need::Parts {

@@ -17,6 +17,7 @@ use tonic::body::Body;
 
 use super::checks::{CHECKS, Check, CheckCounts, LIVEZ, READYZ, alarms_of_node, read_of_node};
 use super::exposition;
+use super::stores::OtherStores;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -50,6 +51,7 @@ pub(super) struct Endpoints {
     transactions: Arc<TransactionsService>,
     checks: [CheckCounts; CHECKS.len()],
     console: Option<Arc<Console>>,
+    others: Option<Arc<OtherStores>>,
 }
 
 impl Endpoints {
@@ -60,12 +62,12 @@ impl Endpoints {
         transactions: Arc<TransactionsService>,
     ) -> Self {
         let checks = std::array::from_fn(|_| CheckCounts::default());
-        Self { context, stores, calls, transactions, checks, console: None }
+        Self { context, stores, calls, transactions, checks, console: None, others: None }
     }
 
     /// Adds the health and the usage of all stores to the metrics.
-    pub(super) fn with_fleet(self, console: Arc<Console>) -> Self {
-        Self { console: Some(console), ..self }
+    pub(super) fn with_fleet(self, console: Arc<Console>, others: Arc<OtherStores>) -> Self {
+        Self { console: Some(console), others: Some(others), ..self }
     }
 
     /// The response to HTTP requests on an address that serves only gRPC.
@@ -125,6 +127,7 @@ impl Endpoints {
                     &self.calls,
                     &self.checks,
                     &others,
+                    &self.others.as_deref().map(OtherStores::in_use).unwrap_or_default(),
                     self.console.as_deref(),
                     &self.transactions,
                 );

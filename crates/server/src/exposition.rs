@@ -3,7 +3,7 @@
 mod stores;
 mod transactions;
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use conclave_backend::Room;
 use conclave_config::{API_VERSION, CONCLAVE_VERSION};
@@ -19,6 +19,7 @@ pub(super) fn text(
     calls: &Calls,
     checks: &[CheckCounts; CHECKS.len()],
     others: &StoresMetrics,
+    in_use: &[Arc<ServiceContext>],
     console: Option<&Console>,
     across: &TransactionsService,
 ) -> String {
@@ -26,8 +27,8 @@ pub(super) fn text(
     let (backend, newer) = (context.backend.metrics(), context.backend.newer_metrics());
     server(&mut out, context, &backend);
     health(&mut out, context, checks);
-    disk(&mut out, context, &backend);
-    store(&mut out, context, &backend);
+    disk(&mut out, context, &backend, &newer);
+    store(&mut out, context, backend.keys + others.keys);
     leases(&mut out, &backend);
     backups(&mut out, &newer);
     stores::expose(&mut out, others);
@@ -35,7 +36,7 @@ pub(super) fn text(
         console.expose(&mut out, others);
     }
     transactions::expose(&mut out, across.metrics(), &across.led_parts());
-    watches(&mut out, context);
+    watches(&mut out, context, in_use);
     network(&mut out, context, &backend, &newer);
     calls.expose(&mut out);
     process(&mut out);
@@ -127,7 +128,7 @@ fn server(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetri
         "etcd_server_slow_read_indexes_total",
         "The total number of pending read indexes not in sync with leader's or timed out read \
          index requests.",
-        context.metrics.slow_read_barriers.value(),
+        context.totals.slow_read_barriers.value(),
     );
     out.counter(
         "etcd_server_read_indexes_failed_total",
@@ -180,7 +181,22 @@ fn health(out: &mut Exposition, context: &ServiceContext, checks: &[CheckCounts;
     }
 }
 
-fn disk(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetrics) {
+fn disk(
+    out: &mut Exposition,
+    context: &ServiceContext,
+    backend: &BackendMetrics,
+    newer: &NewerMetrics,
+) {
+    out.counter(
+        "etcd_server_slow_apply_total",
+        "The number of batches of entries that took more than 100 ms to apply.",
+        newer.slow_applies,
+    );
+    out.histogram(
+        "etcd_debugging_snap_save_total_duration_seconds",
+        "The durations of checkpoints, which are the snapshots of a member.",
+        &backend.backend_commit,
+    );
     out.histogram(
         "etcd_disk_wal_fsync_duration_seconds",
         "The latency distributions of fsync called by WAL.",
@@ -235,8 +251,8 @@ fn backups(out: &mut Exposition, newer: &NewerMetrics) {
     );
 }
 
-fn store(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetrics) {
-    let metrics = &context.metrics;
+fn store(out: &mut Exposition, context: &ServiceContext, keys: u64) {
+    let metrics = &context.totals;
     out.counter(
         "etcd_mvcc_put_total",
         "Total number of puts seen by this member.",
@@ -258,7 +274,7 @@ fn store(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetric
         metrics.txns.value(),
     );
     let reader = context.backend.reader();
-    out.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", backend.keys);
+    out.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", keys);
     out.gauge(
         "etcd_debugging_mvcc_current_revision",
         "The current revision of store.",
@@ -300,8 +316,15 @@ fn leases(out: &mut Exposition, backend: &BackendMetrics) {
     );
 }
 
-fn watches(out: &mut Exposition, context: &ServiceContext) {
-    let stats = context.watches.stats();
+fn watches(out: &mut Exposition, context: &ServiceContext, in_use: &[Arc<ServiceContext>]) {
+    let mut stats = context.watches.stats();
+    // A sum of the events would fall whenever a store becomes idle.
+    for other in in_use.iter().map(|store| store.watches.stats()) {
+        stats.streams += other.streams;
+        stats.watches += other.watches;
+        stats.behind += other.behind;
+        stats.pending_events += other.pending_events;
+    }
     out.gauge(
         "etcd_debugging_mvcc_watch_stream_total",
         "Total number of watch streams.",

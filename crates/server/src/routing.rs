@@ -220,7 +220,7 @@ impl OtherStores {
                     Server::Watch | Server::Election => called.is_stream(),
                     // A call of the gateway usually has one renewal, which should get its answer.
                     Server::Lease => {
-                        called.is_stream() && matches!(request.body(), CallBody::LimitedClient(_))
+                        called.is_stream() && matches!(request.body(), CallBody::LimitedClient(..))
                     }
                     _ => false,
                 };

@@ -40,6 +40,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
+use super::call::Requests;
 use super::entrance::boxed;
 use super::leaderless::{self, LeaderMonitor, ResponseFuture};
 use super::retries::{STARTING, WAIT_MAX};
@@ -54,19 +55,20 @@ const START_PAUSE: Duration = Duration::from_millis(10);
 pub(super) enum CallBody {
     Client(Incoming),
     Gateway(Body),
-    LimitedClient(LimitedBody<Incoming>),
-    LimitedGateway(LimitedBody<Body>),
+    LimitedClient(LimitedBody<Incoming>, Option<Box<Requests>>),
+    LimitedGateway(LimitedBody<Body>, Option<Box<Requests>>),
 }
 
 impl CallBody {
-    /// Counts the body in the memory of its call. `single` says whether the body is one message.
-    pub(super) fn limited(self, single: bool, memory: &CallMemory) -> Self {
+    /// Counts the body in the memory of its call. Without `stream`, the body is one message.
+    pub(super) fn limited(self, stream: Option<Box<Requests>>, memory: &CallMemory) -> Self {
+        let single = stream.is_none();
         match self {
             Self::Client(body) => {
-                Self::LimitedClient(LimitedBody::new(body, single).counted_in(memory))
+                Self::LimitedClient(LimitedBody::new(body, single).counted_in(memory), stream)
             }
             Self::Gateway(body) => {
-                Self::LimitedGateway(LimitedBody::new(body, single).counted_in(memory))
+                Self::LimitedGateway(LimitedBody::new(body, single).counted_in(memory), stream)
             }
             limited => limited,
         }
@@ -81,10 +83,17 @@ impl hyper::body::Body for CallBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let count = |polled: Poll<Option<Result<Frame<Bytes>, Self::Error>>>,
+                     stream: &mut Option<Box<Requests>>| {
+            if let (Poll::Ready(Some(Ok(frame))), Some(stream)) = (&polled, stream) {
+                stream.count(frame);
+            }
+            polled
+        };
         match self.get_mut() {
             Self::Client(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Self::LimitedClient(body) => Pin::new(body).poll_frame(cx),
-            Self::LimitedGateway(body) => Pin::new(body).poll_frame(cx),
+            Self::LimitedClient(body, stream) => count(Pin::new(body).poll_frame(cx), stream),
+            Self::LimitedGateway(body, stream) => count(Pin::new(body).poll_frame(cx), stream),
             Self::Gateway(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
         }
     }
@@ -92,8 +101,8 @@ impl hyper::body::Body for CallBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Client(body) => body.is_end_stream(),
-            Self::LimitedClient(body) => body.is_end_stream(),
-            Self::LimitedGateway(body) => body.is_end_stream(),
+            Self::LimitedClient(body, _) => body.is_end_stream(),
+            Self::LimitedGateway(body, _) => body.is_end_stream(),
             Self::Gateway(body) => body.is_end_stream(),
         }
     }
@@ -101,8 +110,8 @@ impl hyper::body::Body for CallBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Client(body) => body.size_hint(),
-            Self::LimitedClient(body) => body.size_hint(),
-            Self::LimitedGateway(body) => body.size_hint(),
+            Self::LimitedClient(body, _) => body.size_hint(),
+            Self::LimitedGateway(body, _) => body.size_hint(),
             Self::Gateway(body) => body.size_hint(),
         }
     }

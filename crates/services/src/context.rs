@@ -98,6 +98,9 @@ pub struct ServiceContext {
     pub account: Account,
     /// Counts the requests to the store.
     pub metrics: Metrics,
+    /// Counts the operations of all stores of this member, including those inside transactions.
+    #[doc(hidden)]
+    pub totals: Arc<Metrics>,
     pub(crate) limits: Limits,
     pub(crate) quota: Quota,
     pub(crate) request_timeout: Duration,
@@ -146,6 +149,7 @@ impl ServiceContext {
             auth: Authenticator::new(config, backend.reader(), &account, backend.tokens()),
             backend,
             metrics: Metrics::default(),
+            totals: Arc::default(),
             quota: config.quota,
             limits: Limits {
                 txn_ops_max: config.max_txn_ops as usize,
@@ -188,6 +192,7 @@ impl ServiceContext {
             auth: self.auth.of_store(config, backend.reader(), &account, backend.tokens()),
             backend,
             metrics: Metrics::default(),
+            totals: Arc::clone(&self.totals),
             quota: self.quota,
             limits: self.limits,
             request_timeout: self.request_timeout,
@@ -405,6 +410,7 @@ impl ServiceContext {
                 Ok(Err(error)) => error,
                 Err(_) => {
                     self.metrics.slow_read_barriers.increment();
+                    self.totals.slow_read_barriers.increment();
                     return Err(self.timed_out());
                 }
             };

@@ -6,7 +6,7 @@ use conclave_api::etcdserverpb::kv_server::Kv;
 use conclave_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
-    request_op::Request as Op,
+    request_op::Request as Op, response_op::Response as Done,
 };
 use conclave_kv::command::{self, Revision};
 use conclave_kv::validate::{
@@ -14,6 +14,7 @@ use conclave_kv::validate::{
 };
 use conclave_kv::{Reply, only_reads};
 use conclave_load::{Kind, Sample};
+use conclave_metrics::{Counter, Metrics};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, async_trait};
 
@@ -33,6 +34,11 @@ impl KvService {
         }
     }
 
+    fn count(&self, counter: fn(&Metrics) -> &Counter) {
+        counter(&self.0.metrics).increment();
+        counter(&self.0.totals).increment();
+    }
+
     fn fill(&self, header: &mut Option<ResponseHeader>) {
         self.0.fill(header.get_or_insert_default());
     }
@@ -50,8 +56,20 @@ impl KvService {
         let request = request.into_inner();
         validate_txn(&request, &self.0.limits).map_err(refusal)?;
         let response = self.0.read(&read, request).await?;
-        self.0.metrics.txns.increment();
+        self.count(|of| &of.txns);
         Ok(response)
+    }
+}
+
+/// Counts the operations that a transaction has run. Kubernetes sends each put in a transaction.
+fn count_operations(txn: &TxnResponse, totals: &Metrics) {
+    for done in txn.responses.iter().filter_map(|op| op.response.as_ref()) {
+        match done {
+            Done::ResponseRange(_) => totals.ranges.increment(),
+            Done::ResponsePut(_) => totals.puts.increment(),
+            Done::ResponseDeleteRange(_) => totals.deletes.increment(),
+            Done::ResponseTxn(nested) => count_operations(nested, totals),
+        }
     }
 }
 
@@ -80,7 +98,7 @@ impl Kv for KvService {
         let request = request.into_inner();
         validate_range(&request).map_err(refusal)?;
         let response = self.0.read(&read, request).await?;
-        self.0.metrics.ranges.increment();
+        self.count(|of| &of.ranges);
         Ok(response)
     }
 
@@ -90,7 +108,7 @@ impl Kv for KvService {
     ) -> Result<Response<Parts>, Status> {
         self.examine(&request, Kind::Read, |range| &range.key);
         let response = self.0.list(request).await?;
-        self.0.metrics.ranges.increment();
+        self.count(|of| &of.ranges);
         Ok(response)
     }
 
@@ -102,7 +120,7 @@ impl Kv for KvService {
         validate_put(&request, &self.0.limits).map_err(refusal)?;
         match self.0.apply(&origin, command::put(Revision::Next, &request)).await? {
             Reply::Put(mut response) => {
-                self.0.metrics.puts.increment();
+                self.count(|of| &of.puts);
                 self.fill(&mut response.header);
                 self.0.respond(response).await
             }
@@ -121,7 +139,7 @@ impl Kv for KvService {
         validate_delete_range(&request, &self.0.limits).map_err(refusal)?;
         match self.0.apply(&origin, command::delete_range(Revision::Next, &request)).await? {
             Reply::DeleteRange(mut response) => {
-                self.0.metrics.deletes.increment();
+                self.count(|of| &of.deletes);
                 self.fill(&mut response.header);
                 self.0.respond(response).await
             }
@@ -144,7 +162,8 @@ impl Kv for KvService {
         else {
             return Err(mismatched(origin.id));
         };
-        self.0.metrics.txns.increment();
+        self.count(|of| &of.txns);
+        count_operations(&response, &self.0.totals);
         self.fill(&mut response.header);
         self.0.respond(response).await
     }

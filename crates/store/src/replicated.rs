@@ -43,12 +43,15 @@ use crate::{
 /// Minimum size that the node reports for its state. The real size can be zero before the first
 /// checkpoint, but `etcdctl endpoint status` divides by the reported size.
 const EMPTY_STATE_BYTES: u64 = 16 << 10;
+/// The duration above which applying counts as slow, as in etcd.
+const SLOW_APPLY: Duration = Duration::from_millis(100);
 
 /// Receives the events of the log and of all groups.
 #[derive(Debug, Default)]
 pub struct Observer {
     log_sync: Histogram,
     checkpoint: Histogram,
+    slow_applies: Counter,
 }
 
 impl WalObserver for Observer {
@@ -60,6 +63,12 @@ impl WalObserver for Observer {
 impl ShellObserver for Observer {
     fn checkpointed(&self, _: GroupId, took: Duration) {
         self.checkpoint.observe(took);
+    }
+
+    fn entries_applied(&self, took: Duration) {
+        if took > SLOW_APPLY {
+            self.slow_applies.increment();
+        }
     }
 }
 
@@ -492,6 +501,7 @@ impl Backend for ReplicatedBackend {
         let backups = self.store.backups.as_ref().map(|backups| backups.metrics());
         let mut metrics = NewerMetrics::default();
         metrics.backups = backups;
+        metrics.slow_applies = self.node.observer.slow_applies.value();
         metrics.connections = connections.collect();
         metrics
     }

@@ -18,6 +18,7 @@ mod idle;
 mod importing;
 mod lists;
 mod maintenance;
+mod metrics;
 mod moves;
 mod plain_client;
 mod planned_work;

@@ -57,6 +57,10 @@ pub trait ShellObserver: Send + Sync + fmt::Debug {
     /// Called when this node learns that entries of a group are chosen, before it applies them. The
     /// default does nothing.
     fn chosen(&self, _group: GroupId, _entries: &[Entry]) {}
+
+    /// Called with the time that a batch of entries took to apply.
+    #[doc(hidden)]
+    fn entries_applied(&self, _took: Duration) {}
 }
 
 impl ShellConfig {

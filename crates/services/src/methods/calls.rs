@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conclave_metrics::{Exposition, Histogram};
 
-use super::{METHODS, Method};
+use super::{METHODS, Method, Server};
 
 /// The names of gRPC's status codes, by number.
 const CODES: [&str; 17] = [
@@ -38,6 +38,8 @@ pub struct Calls {
 #[derive(Debug)]
 struct MethodCalls {
     started: AtomicU64,
+    received: AtomicU64,
+    sent: AtomicU64,
     /// The number of ended calls for each status code.
     handled: [AtomicU64; CODES.len()],
     durations: Histogram,
@@ -47,6 +49,8 @@ impl Default for Calls {
     fn default() -> Self {
         let none = |_| MethodCalls {
             started: AtomicU64::default(),
+            received: AtomicU64::default(),
+            sent: AtomicU64::default(),
             handled: Default::default(),
             durations: Histogram::of_calls(),
         };
@@ -58,6 +62,18 @@ impl Calls {
     /// Counts the start of a call. `method` is an index into the table of methods.
     pub fn started(&self, method: usize) {
         self.methods[method].started.fetch_add(1, Relaxed);
+    }
+
+    /// Counts messages of a client.
+    #[doc(hidden)]
+    pub fn received(&self, method: usize, messages: u64) {
+        self.methods[method].received.fetch_add(messages, Relaxed);
+    }
+
+    /// Counts messages to a client.
+    #[doc(hidden)]
+    pub fn sent(&self, method: usize, messages: u64) {
+        self.methods[method].sent.fetch_add(messages, Relaxed);
     }
 
     /// Counts the end of a call, with its gRPC status code.
@@ -95,19 +111,36 @@ impl Calls {
                 out.sample(handled, &labels, count.load(Relaxed));
             }
         }
-        let handling = "grpc_server_handling_seconds";
-        out.family(
-            handling,
-            "histogram",
-            "Histogram of response latency (seconds) of gRPC that had been application-level \
-             handled by the server.",
-        );
+        let (received, sent) = ("grpc_server_msg_received_total", "grpc_server_msg_sent_total");
+        out.family(received, "counter", "The number of gRPC messages that have arrived.");
         for (method, calls) in &methods {
-            if calls.started.load(Relaxed) > 0 {
-                out.durations(handling, &labels(method), &calls.durations.snapshot());
+            out.sample(received, &labels(method), calls.received.load(Relaxed));
+        }
+        out.family(sent, "counter", "The number of gRPC messages that were sent.");
+        for (method, calls) in &methods {
+            out.sample(sent, &labels(method), calls.sent.load(Relaxed));
+        }
+        for (name, help, are_long) in [
+            ("grpc_server_handling_seconds", "The durations of gRPC calls.", false),
+            ("conclave_long_call_seconds", "The durations of calls that are slow by design.", true),
+        ] {
+            out.family(name, "histogram", help);
+            for ((texts, calls), method) in methods.iter().zip(&METHODS) {
+                if calls.started.load(Relaxed) > 0 && is_long(method) == are_long {
+                    out.durations(name, &labels(texts), &calls.durations.snapshot());
+                }
             }
         }
     }
+}
+
+/// Whether a call can take more than 0.15 s in a healthy cluster. etcd's rules would raise a
+/// critical alert for it.
+fn is_long(method: &Method) -> bool {
+    let [name, ..] = method.texts();
+    matches!(method.server, Server::Stores | Server::Nodes | Server::Console)
+        || matches!(name, "Lock" | "Campaign" | "Hash" | "HashKV" | "MemberRemove")
+        || matches!(name, "Authenticate" | "UserAdd" | "UserChangePassword")
 }
 
 /// Builds the metric labels of a method from its [texts](Method::texts).

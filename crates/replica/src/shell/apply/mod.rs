@@ -294,7 +294,12 @@ impl Applying {
                     shared.upkeep.push(UpkeepInput::Rest(now.after(delay), self.group.id));
                 }
                 match work {
-                    ApplyWork::Entries(entries) => self.apply(shared, entries, now, results),
+                    ApplyWork::Entries(entries) => {
+                        self.apply(shared, entries, now, results);
+                        if let Some(observer) = &shared.observer {
+                            observer.entries_applied(clock::now().since(now));
+                        }
+                    }
                     ApplyWork::Install { mark, meta } => self.install(shared, mark, &meta, results),
                 }
             }

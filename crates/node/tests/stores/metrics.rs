@@ -1,0 +1,43 @@
+//! Tests what etcd's dashboards and alert rules see of named stores.
+
+use conclave_api::etcdserverpb::{RequestOp, TxnRequest, kv_client::KvClient, request_op::Request};
+use conclave_api::v3lockpb::{LockRequest, lock_client::LockClient};
+use conclave_platform::net::TcpStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::*;
+
+#[testbed::test]
+async fn the_metrics_of_etcd_cover_all_stores_and_no_wait_for_a_lock() {
+    let cluster = Cluster::start(1).await;
+    cluster.create(0, "a").await;
+    cluster.plain_client(0, "default").put("k").await.unwrap();
+    let client = cluster.plain_client(0, "a");
+    let mut watch = client.watch("k", 0).await.unwrap();
+    let put = Request::RequestPut(PutRequest { key: "k".into(), ..PutRequest::default() });
+    let txn = TxnRequest { success: vec![RequestOp { request: Some(put) }], ..Default::default() };
+    KvClient::new(client.channel.clone()).txn(client.request(txn)).await.unwrap();
+    watch.message().await.unwrap();
+    let lock = client.request(LockRequest { name: "l".into(), lease: 0 });
+    LockClient::new(client.channel.clone()).lock(lock).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+
+    let mut page = TcpStream::connect(cluster.node(0).client_addr().to_string()).await.unwrap();
+    page.write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
+    let mut text = String::new();
+    page.read_to_string(&mut text).await.unwrap();
+    for (series, value) in [
+        ("etcd_mvcc_put_total", Some("2")),
+        ("etcd_debugging_mvcc_keys_total", Some("3")),
+        ("etcd_debugging_mvcc_watcher_total", Some("1")),
+        (r#"grpc_server_msg_received_total{grpc_method="Watch",grpc_service="etcd"#, Some("1")),
+        (r#"grpc_server_msg_sent_total{grpc_method="Watch",grpc_service="etcd"#, Some("2")),
+        (r#"grpc_server_msg_sent_total{grpc_method="Put""#, Some("1")),
+        (r#"grpc_server_handling_seconds_count{grpc_method="Put""#, Some("1")),
+        (r#"grpc_server_handling_seconds_count{grpc_method="Lock""#, None),
+        (r#"conclave_long_call_seconds_count{grpc_method="Lock""#, Some("1")),
+    ] {
+        let line = text.lines().find(|line| line.starts_with(series));
+        assert_eq!(line.and_then(|line| line.rsplit(' ').next()), value, "{series}");
+    }
+}
