@@ -69,11 +69,11 @@ async fn a_list_continues_at_the_new_replica_with_its_revision_limit_and_count()
 
 #[testbed::test]
 async fn a_list_does_not_continue_in_another_store_of_the_same_name() {
-    let cluster = Cluster::start(1).await;
-    large_store(&cluster).await;
+    let cluster = Cluster::start(2).await;
+    let old = large_store(&cluster).await;
     let list = cluster.plain_client(0, "a").list(all_keys()).await;
-    let deleted = cluster.stores(0).delete("a").await.unwrap();
-    cluster.purge(0, GroupId(deleted.group)).await;
+    cluster.drain(old).await;
+    cluster.stores(0).delete("a").await.unwrap();
     large_store(&cluster).await;
     let count = merged(list).await.map(|list| list.count);
     assert_eq!(count.unwrap_err().message(), EtcdError::Compacted.text());
