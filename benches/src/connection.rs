@@ -52,6 +52,7 @@ macro_rules! calls {
 
 calls! {
     Range = "/etcdserverpb.KV/Range",
+    RangeStream = "/etcdserverpb.KV/RangeStream",
     Put = "/etcdserverpb.KV/Put",
     Txn = "/etcdserverpb.KV/Txn",
     Status = "/etcdserverpb.Maintenance/Status",
@@ -89,6 +90,8 @@ pub enum CallError {
     Limit(String, String),
     /// The connection broke. It is unknown whether the server executed the call.
     Broken(String),
+    /// The server ended an open stream with this error.
+    Ended(Box<CallError>),
 }
 
 impl fmt::Display for CallError {
@@ -97,6 +100,7 @@ impl fmt::Display for CallError {
             CallError::Status(code, message) => write!(f, "code {code}: {message}"),
             CallError::Limit(limit, message) => write!(f, "limit {limit}: {message}"),
             CallError::Broken(why) => write!(f, "connection: {why}"),
+            CallError::Ended(error) => write!(f, "the stream ended with {error}"),
         }
     }
 }
@@ -372,6 +376,11 @@ impl Conversation {
         self.requests.send_data(request.0.clone(), false).map_err(broken)
     }
 
+    /// Sends the only request of a call that has many answers.
+    pub(crate) fn send_last(&mut self, request: &Framed) -> Result<(), CallError> {
+        self.requests.send_data(request.0.clone(), true).map_err(broken)
+    }
+
     /// Waits for the next answer.
     ///
     /// # Errors
@@ -389,10 +398,13 @@ impl Conversation {
             if let Some(answer) = self.unread.split_first() {
                 return Ok(answer);
             }
-            let data = body
-                .data()
-                .await
-                .ok_or_else(|| CallError::Broken("the stream ended".to_owned()))?;
+            let Some(data) = body.data().await else {
+                let trailers = body.trailers().await.map_err(broken)?;
+                return Err(match trailers.as_ref().and_then(status_of) {
+                    Some(Err(error)) => CallError::Ended(error.into()),
+                    _ => CallError::Broken("the stream ended".to_owned()),
+                });
+            };
             let data = data.map_err(broken)?;
             body.flow_control().release_capacity(data.len()).map_err(broken)?;
             self.unread.chunks.push(data);

@@ -1,7 +1,8 @@
 //! The load generator and the benchmarks of Conclave.
 //!
 //! - A [`subject`] is one of the kinds of servers under test. It runs with three nodes.
-//! - [`fleet`] measures many tenants with a steady load.
+//! - [`fleet`] measures many tenants with a steady load. [`fleet::giant`] measures one very large
+//!   tenant, and [`fleet::upkeep`] measures an operator's work on a large store.
 //! - [`load`] sends a [`workload`] over [`connection`]s. [`process`] measures the resources that
 //!   the servers use.
 //! - [`side_by_side`] runs the subjects in turn, and [`report`] prints a comparison.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::builder::PossibleValue;
 use clap::{Parser, ValueEnum};
+use conclave_benches::fleet::{giant, upkeep};
 use conclave_benches::growth::{self, Growth};
 use conclave_benches::neighbours::{self, Case};
 use conclave_benches::side_by_side::{self, Course};
@@ -33,8 +34,8 @@ struct Cli {
     /// Numbers of clients. Each workload runs with each of these numbers.
     #[arg(long, value_delimiter = ',', default_values_t = [64, 1, 512])]
     clients: Vec<usize>,
-    /// Duration of each measurement. Default: 4, or 660 with `--only fleet`. With
-    /// `--only failover`: the idle time before each failure, by default 10.
+    /// Duration of each measurement. Default: 4, or 660 with `--only fleet,giant`, or 60 with
+    /// `--search`. With `--only failover`: the idle time before each failure, by default 10.
     #[arg(long)]
     seconds: Option<f64>,
     /// Duration of the warm-up before each measurement.
@@ -95,12 +96,18 @@ struct Cli {
     shares: bool,
     #[command(flatten)]
     fleet: fleet::Options,
+    #[command(flatten)]
+    giant: giant::Giant,
+    #[command(flatten)]
+    upkeep: upkeep::Upkeep,
 }
 
 /// The values of `--only`.
 #[derive(Clone, Copy)]
 enum Only {
     Fleet,
+    Giant,
+    Upkeep,
     Failover,
     Workload(Workload),
     Figure(Figure),
@@ -111,7 +118,8 @@ impl ValueEnum for Only {
         static ALL: LazyLock<Vec<Only>> = LazyLock::new(|| {
             let workloads = Workload::value_variants().iter().copied().map(Only::Workload);
             let figures = Figure::value_variants().iter().copied().map(Only::Figure);
-            [Only::Fleet, Only::Failover].into_iter().chain(workloads).chain(figures).collect()
+            let runs = [Only::Fleet, Only::Giant, Only::Upkeep, Only::Failover];
+            runs.into_iter().chain(workloads).chain(figures).collect()
         });
         &ALL
     }
@@ -120,6 +128,12 @@ impl ValueEnum for Only {
         match self {
             Only::Fleet => {
                 Some(PossibleValue::new("fleet").help("Runs many tenants with a steady load"))
+            }
+            Only::Giant => {
+                Some(PossibleValue::new("giant").help("Runs the largest Kubernetes cluster"))
+            }
+            Only::Upkeep => {
+                Some(PossibleValue::new("upkeep").help("Moves, saves and rewinds a large store"))
             }
             Only::Failover => {
                 Some(PossibleValue::new("failover").help("Kills or stops the leader during writes"))
@@ -175,6 +189,8 @@ async fn run(cli: Cli) -> Result<()> {
                 let duration = Duration::try_from_secs_f64(cli.seconds.unwrap_or(fleet::SECONDS))?;
                 fleet::run(&subjects, &cli.fleet, duration, cli.plot.as_deref()).await?;
             }
+            Only::Giant => cli.giant.run(&subjects, &cli.fleet, cli.seconds).await?,
+            Only::Upkeep => cli.upkeep.run(&subjects).await?,
             Only::Failover => {
                 let idle = Duration::try_from_secs_f64(cli.seconds.unwrap_or(failover::SECONDS))?;
                 let stores = cli.stores.unwrap_or(failover::STORES);

@@ -84,6 +84,11 @@ pub fn resident_bytes(pids: &[u32]) -> Result<Vec<u64>> {
     pids.iter().map(|&pid| Ok(status_number(pid, "VmRSS:")? * 1024)).collect()
 }
 
+/// The most memory that any of the processes has had since its start.
+pub(crate) fn peak_bytes(pids: &[u32]) -> Result<u64> {
+    pids.iter().try_fold(0, |most, &pid| Ok((status_number(pid, "VmHWM:")? << 10).max(most)))
+}
+
 /// The number after a label in `/proc/PID/status`.
 pub(crate) fn status_number(pid: u32, label: &str) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;

@@ -37,6 +37,25 @@ fn tenants_with_tls_and_users_keep_their_objects_and_leases_when_all_nodes_resta
 }
 
 #[test]
+fn a_tiny_giant_writes_watches_compacts_and_lists_in_both_ways() {
+    let command = "--only giant --pods 600 --load 0.05 --seconds 1 --list-seconds 0.5 \
+                   --compact-seconds 0.6";
+    let text = run(&command.split(' ').collect::<Vec<_>>());
+    let row = &rows(&text, "| conclave | 55 |")[0];
+    assert!(row[2..7].iter().all(|time| time.parse::<f64>().unwrap() > 0.0), "{text}");
+    assert_eq!(row[12..14], ["1", "0"], "{text}");
+}
+
+#[test]
+fn a_store_is_filled_compacted_restarted_moved_saved_and_rewound_beside_a_tenant() {
+    let text = run(&["--only", "upkeep", "--store-gb", "0.001", "--small-tenants", "1"]);
+    let rows = rows(&text, "| 0.001 |");
+    let steps: Vec<_> = rows.iter().map(|row| row[1]).collect();
+    assert_eq!(steps, ["fill", "compact", "restart", "move", "save", "rewind"], "{text}");
+    assert!(rows.iter().all(|row| row[3] != "0" && row[6] == "0"), "{text}");
+}
+
+#[test]
 fn the_failover_is_measured_for_both_failures_with_one_and_with_many_stores() {
     let text = run(&["--only", "failover", "--stores", "5", "--rounds", "1", "--seconds", "0"]);
     assert_eq!(rows(&text, "| conclave | 1 |").len(), 2, "{text}");

@@ -2,11 +2,15 @@
 //!
 //! With Conclave, each tenant has a store in one cluster. With etcd, each tenant has a cluster.
 
+mod aside;
+pub mod giant;
 pub(crate) mod objects;
+mod requests;
 mod results;
 mod site;
 mod tally;
 mod tenant;
+pub mod upkeep;
 mod work;
 
 use std::path::{Path, PathBuf};
@@ -40,7 +44,7 @@ pub struct Options {
     /// Updates per second of each tenant.
     #[arg(long, default_value_t = 5.0, value_parser = positive)]
     rate: f64,
-    /// Time between two compactions of a tenant.
+    /// Time between two compactions of a tenant, also with `--only giant`.
     #[arg(long, default_value_t = 300.0, value_parser = positive)]
     compact_seconds: f64,
     /// The memory limit of each node of Conclave, in MiB.

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 
 /// Number of prefixes of a tenant. Each prefix stands for one kind of Kubernetes resource.
 pub(super) const PREFIXES: u64 = 60;
+/// The prefix of the pods that make a small tenant's store large.
+pub(super) const PODS: u64 = PREFIXES;
+pub(super) const POD_BYTES: usize = 5_000;
 /// Size of a small tenant's values.
 pub(crate) const SMALL_BYTES: usize = 3_000;
 /// The text is far longer than the window of a compressor, so values rarely repeat each other.
@@ -93,12 +96,21 @@ impl Kind {
     }
 
     pub(super) fn key(self, object: u64) -> Bytes {
-        format!("/registry/kind-{:02}/default/object-{object:06}", self.prefix_of(object)).into()
+        key(self.prefix_of(object), object)
     }
 
     pub(super) fn put(self, object: u64, random: &mut Random) -> RequestOp {
         put(self.key(object), self.value_bytes(object), random)
     }
+}
+
+pub(super) fn key(prefix: u64, object: u64) -> Bytes {
+    format!("/registry/kind-{prefix:02}/default/object-{object:06}").into()
+}
+
+/// A put of a large tenant's pod.
+pub(super) fn pod(object: u64, random: &mut Random) -> RequestOp {
+    put(key(PODS, object), POD_BYTES, random)
 }
 
 /// The first key of a prefix, and the first key after it.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use conclave_api::conclave::v1::SetTenantRequest;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::task::spawn_blocking;
@@ -13,11 +12,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Options;
 use super::objects::Kind;
+use super::requests;
 use super::results::Outcome;
 use super::tally::{Counts, Tally};
 use super::tenant::{Session, Tenant};
-use super::work::PATIENCE;
-use crate::connection::{Call, Framed};
 use crate::process::{self, Sample};
 use crate::stores;
 use crate::subject::{Running, Subject};
@@ -52,10 +50,7 @@ impl Site {
             stores::create(&clusters[0].connect(1).await?, 0..count).await?;
         }
         if shared && options.compress {
-            let mut set = SetTenantRequest::default();
-            set.store.get_or_insert_default().name = stores::name(0);
-            set.settings.get_or_insert_default().watches_max = Some(10_000);
-            clusters[0].connect_to(0).await?.call(Call::TenantSet, &Framed::new(&set)).await?;
+            requests::compress(&mut clusters[0].connect_to(0).await?).await?;
         }
         let tally = Tally::default();
         let tenants = (0..count).zip(clusters.iter().cycle()).map(|(number, cluster)| Tenant {
@@ -113,7 +108,7 @@ impl Site {
             waits: used.threads.values().map(|thread| thread.waits).sum(),
             threads: used.threads.into_iter().map(|(name, it)| (name, cores(it.cpu_us))).collect(),
             memory_bytes: process::resident_bytes(&pids)?.iter().sum(),
-            peak_bytes: self.peak_bytes()?,
+            peak_bytes: process::peak_bytes(&pids)?,
             written_bytes_per_second: rate(process::written_bytes(&dir), written),
             dirtied_bytes_per_second: rate(process::dirtied_bytes(&pids), dirtied),
             disk_bytes: self.clusters.iter().map(|it| process::disk_bytes(it.dir())).sum(),
@@ -130,7 +125,7 @@ impl Site {
         self.sessions = sessions?.into_iter().map(Arc::new).collect();
         let (took, connecting) = (began.elapsed(), self.tally.take());
         let working = self.work(SETTLING.min(duration)).await?;
-        Ok(Restart { took, connecting, working, peak_bytes: self.peak_bytes()? })
+        Ok(Restart { took, connecting, working, peak_bytes: process::peak_bytes(&self.pids())? })
     }
 
     /// Lets all tenants work, and then checks their watches and leases.
@@ -141,29 +136,13 @@ impl Site {
         join_all(tasks).await.into_iter().collect::<Result<(), _>>()?;
         sleep_until(end).await;
         self.check_alive()?;
-        let missing = || {
-            let counts = self.tally.counts();
-            counts.acknowledged.saturating_sub(counts.events.count())
-        };
-        let ended = Instant::now();
-        while missing() > 0 && ended.elapsed() < PATIENCE {
-            sleep(Duration::from_millis(10)).await;
-        }
-        for _ in 0..missing() {
-            self.tally.check::<()>("watch", Err(anyhow::anyhow!("an update has no event")));
-        }
+        self.tally.await_events(1).await;
         try_join_all(self.sessions.iter().map(|session| session.check_lease())).await?;
         Ok(self.tally.take())
     }
 
     fn check_alive(&mut self) -> Result<()> {
         self.clusters.iter_mut().try_for_each(|running| running.cluster.check_alive())
-    }
-
-    /// The most memory that any process has had since its start.
-    fn peak_bytes(&self) -> Result<u64> {
-        let mut peaks = self.pids().into_iter().map(|pid| process::status_number(pid, "VmHWM:"));
-        peaks.try_fold(0, |highest, kib| Ok((kib? << 10).max(highest)))
     }
 }
 

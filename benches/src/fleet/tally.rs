@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+
+use super::work::PATIENCE;
 
 /// A distribution of durations.
 pub(super) struct Times(Histogram<u64>);
@@ -39,11 +41,15 @@ pub(super) struct Counts {
     /// From the start of each write to its event.
     pub(super) events: Times,
     pub(super) lists: Times,
+    /// Lists with `RangeStream`.
+    pub(super) streams: Times,
     /// From each tenant's first attempt to connect to the first renewal of its lease.
     pub(super) first_renewals: Times,
     pub(super) acknowledged: u64,
     pub(super) compactions: u64,
     pub(super) errors: u64,
+    /// Those of the errors that a client got while a rewind replaced its store.
+    pub(super) switch_errors: u64,
     pub(super) first_error: Option<String>,
     /// The numbers of the tenants whose lease has expired.
     pub(super) lost_leases: BTreeSet<usize>,
@@ -61,6 +67,22 @@ impl Tally {
     /// Ends a phase.
     pub(super) fn take(&self) -> Counts {
         std::mem::take(&mut self.counts())
+    }
+
+    /// Waits until each acknowledged update has reached this number of watches. Counts a failure
+    /// for each event that does not arrive.
+    pub(super) async fn await_events(&self, watches: u64) {
+        let missing = || {
+            let counts = self.counts();
+            (counts.acknowledged * watches).saturating_sub(counts.events.count())
+        };
+        let began = Instant::now();
+        while missing() > 0 && began.elapsed() < PATIENCE {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        for _ in 0..missing() {
+            self.check::<()>("watch", Err(anyhow::anyhow!("an update has no event")));
+        }
     }
 
     /// Counts a failure, or returns the value.

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{
     AuthenticateResponse, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    PutRequest, RangeRequest, RangeResponse, TxnRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse, watch_request::RequestUnion,
+    PutRequest, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    watch_request::RequestUnion,
 };
 use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Options;
 use super::objects::{self, Kind, PREFIXES};
+use super::requests::{self, FILL_OPS};
 use super::tally::Tally;
 use crate::connection::{Answer, Call, Connection, Conversation, Framed};
 use crate::subject::{Dialer, NODES};
@@ -35,10 +36,6 @@ const RESEND_PAUSE: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// After this time, a tenant gives up a step of connecting, and the run fails.
 const CONNECT_LIMIT: Duration = Duration::from_secs(180);
-/// The page size of Kubernetes.
-const PAGE_KEYS: i64 = 500;
-/// Number of puts in each transaction that fills a store.
-const FILL_OPS: u64 = 50;
 
 pub(super) struct Tenant {
     pub(super) number: usize,
@@ -131,23 +128,11 @@ impl Tenant {
 
     /// Reads a prefix in pages. Returns the revision and the number of objects.
     pub(super) async fn list(&self, mut connection: Connection, prefix: u64) -> Result<(i64, u64)> {
-        let [key, range_end] = objects::bounds(prefix);
-        let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() };
-        let (began, mut count) = (Instant::now(), 0);
-        loop {
-            let page: RangeResponse = connection.ask(Call::Range, &request).await?;
-            if request.revision == 0 {
-                request.revision = page.header.context("no header")?.revision;
-            }
-            count += page.kvs.len() as u64;
-            match page.kvs.last() {
-                Some(last) if page.more => request.key = [&last.key[..], b"\0"].concat().into(),
-                _ => break,
-            }
-        }
-        self.revision.fetch_max(request.revision, Relaxed);
+        let began = Instant::now();
+        let (revision, count) = requests::list_pages(&mut connection, prefix).await?;
+        self.revision.fetch_max(revision, Relaxed);
         self.tally.counts().lists.add(began.elapsed());
-        Ok((request.revision, count))
+        Ok((revision, count))
     }
 
     /// Tenants begin at different members.
@@ -212,7 +197,7 @@ impl Session {
     }
 }
 
-fn renewal() -> Framed {
+pub(super) fn renewal() -> Framed {
     Framed::new(&LeaseKeepAliveRequest { id: LEASE })
 }
 
@@ -236,7 +221,7 @@ where
 }
 
 /// Grants the lease, and attaches a key to it.
-async fn grant(mut connection: Connection) -> Result<()> {
+pub(super) async fn grant(mut connection: Connection) -> Result<()> {
     let grant = LeaseGrantRequest { ttl: LEASE_SECONDS as i64, id: LEASE };
     // An earlier attempt may have granted the lease. The put shows whether the lease exists.
     let granted = connection.call(Call::LeaseGrant, &Framed::new(&grant)).await;
@@ -247,7 +232,10 @@ async fn grant(mut connection: Connection) -> Result<()> {
 }
 
 /// Opens one stream, with a watch for each pair of a prefix and a revision.
-async fn watch(mut connection: Connection, starts: &[(u64, i64)]) -> Result<Conversation> {
+pub(super) async fn watch(
+    mut connection: Connection,
+    starts: &[(u64, i64)],
+) -> Result<Conversation> {
     let mut stream = connection.converse(Call::Watch).await?;
     for &(prefix, start_revision) in starts {
         let [key, range_end] = objects::bounds(prefix);
@@ -265,7 +253,7 @@ async fn watch(mut connection: Connection, starts: &[(u64, i64)]) -> Result<Conv
     Ok(stream)
 }
 
-async fn follow(mut stream: Conversation, tally: &Tally) -> Result<()> {
+pub(super) async fn follow(mut stream: Conversation, tally: &Tally) -> Result<()> {
     loop {
         let answer: WatchResponse = stream.receive().await?.decode()?;
         ensure!(!answer.canceled, "cancelled: {}", answer.cancel_reason);

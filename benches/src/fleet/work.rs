@@ -8,15 +8,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use conclave_api::etcdserverpb::{
-    CompactionRequest, Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-    compare::CompareTarget, compare::TargetUnion, request_op,
-};
+use conclave_api::etcdserverpb::{CompactionRequest, RangeRequest, RangeResponse};
 use conclave_consensus::Random;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::objects::{Kind, PREFIXES};
+use super::requests;
 use super::tenant::{Session, Tenant};
 use crate::connection::{Call, Connection, Framed};
 use crate::workload::random_of;
@@ -103,19 +101,8 @@ async fn update(tenant: &Tenant, mut via: [Connection; 2], mut random: Random) -
     loop {
         let read: RangeResponse = via[0].ask(Call::Range, &get).await?;
         let revision = read.kvs.first().context("an object is missing")?.mod_revision;
-        let unchanged = Compare {
-            target: CompareTarget::Mod.into(),
-            key: get.key.clone(),
-            target_union: Some(TargetUnion::ModRevision(revision)),
-            ..Compare::default()
-        };
-        let read_again = Some(request_op::Request::RequestRange(get.clone()));
-        let txn = TxnRequest {
-            compare: vec![unchanged],
-            success: vec![kind.put(object, &mut random)],
-            failure: vec![RequestOp { request: read_again }],
-        };
-        let answer: TxnResponse = via[1].ask(Call::Txn, &txn).await?;
+        let put = kind.put(object, &mut random);
+        let answer = requests::put_if(&mut via[1], &get.key, revision, put).await?;
         if answer.succeeded {
             tenant.revision.fetch_max(answer.header.context("no header")?.revision, Relaxed);
             tenant.tally.counts().acknowledged += 1;
@@ -124,7 +111,7 @@ async fn update(tenant: &Tenant, mut via: [Connection; 2], mut random: Random) -
     }
 }
 
-async fn patiently<T, E: Into<anyhow::Error>>(
+pub(super) async fn patiently<T, E: Into<anyhow::Error>>(
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T> {
     timeout(PATIENCE, request).await.context("no answer")?.map_err(Into::into)
@@ -141,6 +128,6 @@ fn times(
 }
 
 /// A random number above 0, and at most 1.
-fn fraction(random: &mut Random) -> f64 {
+pub(super) fn fraction(random: &mut Random) -> f64 {
     (1 + random.below(1 << 30)) as f64 / f64::from(1 << 30)
 }

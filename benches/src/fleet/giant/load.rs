@@ -1,0 +1,248 @@
+//! Sends the requests of three API servers, in an open loop.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use conclave_api::etcdserverpb::{
+    CompactionRequest, LeaseGrantRequest, LeaseGrantResponse, RequestOp, request_op::Request,
+    response_op::Response,
+};
+use conclave_consensus::Random;
+use futures::future::try_join_all;
+use tokio::sync::OnceCell;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::connection::{Call, Connection, Framed};
+use crate::fleet::aside::Aside;
+use crate::fleet::objects::{self, POD_BYTES};
+use crate::fleet::tally::Tally;
+use crate::fleet::work::{fraction, patiently};
+use crate::fleet::{requests, tenant};
+use crate::subject::Dialer;
+use crate::workload::random_of;
+
+pub(super) const API_SERVERS: usize = 3;
+pub(super) const WRITES_PER_SECOND: f64 = PODS.rate + NODE_LEASES.rate + EVENTS.rate;
+const PODS: Resource = Resource { prefix: 0, bytes: POD_BYTES, rate: 300.0 };
+const NODE_LEASES: Resource = Resource { prefix: 1, bytes: 500, rate: 500.0 };
+const EVENTS: Resource = Resource { prefix: 2, bytes: 800, rate: 300.0 };
+const PODS_PER_NODE: u64 = 30;
+const EVENTS_PER_LEASE: u64 = 1_000;
+const EVENT_SECONDS: i64 = 3_600;
+/// An API server gives up a request after this time.
+const LIST_LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, PartialEq)]
+struct Resource {
+    prefix: u64,
+    bytes: usize,
+    /// Writes per second.
+    rate: f64,
+}
+
+impl Resource {
+    fn put(self, object: u64, random: &mut Random) -> RequestOp {
+        objects::put(objects::key(self.prefix, object), self.bytes, random)
+    }
+}
+
+pub(super) struct Load {
+    /// Only the writes of watched objects count as `acknowledged`.
+    pub(super) tally: Tally,
+    dialer: Dialer,
+    store: Option<String>,
+    /// The last known revision of each pod and node lease, by prefix.
+    cache: Vec<Vec<AtomicI64>>,
+    /// The highest known revision.
+    revision: AtomicI64,
+}
+
+impl Load {
+    pub(super) async fn fill(
+        dialer: Dialer,
+        store: Option<String>,
+        pods: u64,
+    ) -> Result<Arc<Self>> {
+        let (tally, revision) = (Tally::default(), 0.into());
+        let mut load = Self { tally, dialer, store, cache: Vec::new(), revision };
+        let via = load.dial(0).await?;
+        for (resource, count) in [(PODS, pods), (NODE_LEASES, pods.div_ceil(PODS_PER_NODE))] {
+            let revisions =
+                requests::fill(&via, count, |at, random| resource.put(at, random)).await?;
+            load.revision.fetch_max(revisions.iter().copied().max().unwrap_or(0), Relaxed);
+            load.cache.push(revisions.into_iter().map(AtomicI64::new).collect());
+        }
+        Ok(Arc::new(load))
+    }
+
+    async fn dial(&self, node: usize) -> Result<Connection> {
+        let connection = self.dialer.connect_to(node).await?;
+        self.store.as_ref().map_or(Ok(connection.clone()), |store| connection.in_store(store))
+    }
+
+    /// Dropping the result ends the watches.
+    pub(super) async fn watch(&self) -> Result<JoinSet<Option<()>>> {
+        let (mut tasks, start) = (JoinSet::new(), self.revision.load(Relaxed) + 1);
+        for server in 0..API_SERVERS {
+            for Resource { prefix, .. } in [PODS, NODE_LEASES] {
+                let stream = tenant::watch(self.dial(server).await?, &[(prefix, start)]).await?;
+                let tally = self.tally.clone();
+                tasks.spawn(
+                    async move { tally.check("watch", tenant::follow(stream, &tally).await) },
+                );
+            }
+        }
+        Ok(tasks)
+    }
+
+    /// Starts writes until `end`, and waits for their answers.
+    pub(super) async fn writes(self: &Arc<Self>, factor: f64, end: Instant) -> Result<()> {
+        try_join_all([PODS, NODE_LEASES, EVENTS].map(|it| self.write_all(it, factor, end))).await?;
+        Ok(())
+    }
+
+    async fn write_all(
+        self: &Arc<Self>,
+        resource: Resource,
+        factor: f64,
+        end: Instant,
+    ) -> Result<()> {
+        let connections = try_join_all((0..API_SERVERS).map(|server| self.dial(server))).await?;
+        let (mut due, mut running) = (Instant::now(), JoinSet::new());
+        let (mut random, mut lease) = (random_of(resource.prefix), Arc::new(OnceCell::new()));
+        for (turn, mut via) in (0_u64..).zip(connections.into_iter().cycle()) {
+            due += Duration::from_secs_f64(-fraction(&mut random).ln() / (resource.rate * factor));
+            if due >= end {
+                break;
+            }
+            sleep_until(due).await;
+            if turn.is_multiple_of(EVENTS_PER_LEASE) {
+                lease = Arc::default();
+            }
+            let turn = if resource == PODS { random.number() } else { turn };
+            let (load, lease, random) =
+                (Arc::clone(self), Arc::clone(&lease), random_of(random.number()));
+            running.spawn(async move {
+                let done = if resource == EVENTS {
+                    patiently(create_event(&mut via, turn, &lease, random)).await
+                } else {
+                    patiently(load.update(&mut via, resource, turn, random)).await
+                };
+                load.tally.check("write", done);
+                load.tally.counts().updates.add(due.elapsed());
+            });
+            while running.try_join_next().is_some() {}
+        }
+        running.join_all().await;
+        Ok(())
+    }
+
+    /// An API server takes the revision from its cache, and repeats the write after a conflict.
+    async fn update(
+        &self,
+        via: &mut Connection,
+        resource: Resource,
+        turn: u64,
+        mut random: Random,
+    ) -> Result<()> {
+        let cache = &self.cache[resource.prefix as usize];
+        let object = turn % cache.len() as u64;
+        let (key, cached) = (objects::key(resource.prefix, object), &cache[object as usize]);
+        loop {
+            let put = resource.put(object, &mut random);
+            let mut answer = requests::put_if(via, &key, cached.load(Relaxed), put).await?;
+            if answer.succeeded {
+                let revision = answer.header.context("no header")?.revision;
+                cached.fetch_max(revision, Relaxed);
+                self.revision.fetch_max(revision, Relaxed);
+                self.tally.counts().acknowledged += 1;
+                return Ok(());
+            }
+            let read = answer.responses.pop().and_then(|it| it.response);
+            let Some(Response::ResponseRange(read)) = read else { bail!("a conflict has no read") };
+            cached
+                .fetch_max(read.kvs.first().context("an object is missing")?.mod_revision, Relaxed);
+        }
+    }
+
+    /// The lists have their own thread, because decoding them would delay the writes.
+    pub(super) async fn lists(self: &Arc<Self>, period: Duration, end: Instant) -> Result<()> {
+        let (aside, mut running) = (Aside::new()?, Vec::new());
+        for (turn, due) in every(period, end).enumerate() {
+            sleep_until(due).await;
+            let load = Arc::clone(self);
+            running.push(aside.spawn(async move { load.list(turn).await }));
+        }
+        try_join_all(running).await?;
+        Ok(())
+    }
+
+    /// Lists all pods: in pages if `turn` is even, and otherwise with `RangeStream`.
+    pub(super) async fn list(&self, turn: usize) {
+        let (began, in_pages) = (Instant::now(), turn.is_multiple_of(2));
+        let list = async {
+            let mut via = self.dial(turn).await?;
+            let (_, listed) = if in_pages {
+                requests::list_pages(&mut via, PODS.prefix).await?
+            } else {
+                requests::list_stream(&mut via, PODS.prefix).await?
+            };
+            let pods = self.cache[PODS.prefix as usize].len() as u64;
+            ensure!(listed == pods, "{listed} of {pods} pods");
+            Ok(())
+        };
+        let done = timeout(LIST_LIMIT, list).await.context("no answer");
+        self.tally.check("list", done.and_then(|done| done));
+        let counts = &mut *self.tally.counts();
+        let times = if in_pages { &mut counts.lists } else { &mut counts.streams };
+        times.add(began.elapsed());
+    }
+
+    /// As in Kubernetes, each compaction keeps the history since the previous compaction.
+    pub(super) async fn compactions(&self, period: Duration, end: Instant) -> Result<()> {
+        let (mut seen, mut compacted) = (self.revision.load(Relaxed), 0);
+        let (times, mut via) = (every(period, end), self.dial(0).await?);
+        for due in times.skip(1) {
+            sleep_until(due).await;
+            let revision = std::mem::replace(&mut seen, self.revision.load(Relaxed));
+            if std::mem::replace(&mut compacted, revision) == revision {
+                continue;
+            }
+            let request = Framed::new(&CompactionRequest { revision, physical: false });
+            let done = patiently(via.call(Call::Compact, &request)).await;
+            if self.tally.check("compaction", done).is_some() {
+                self.tally.counts().compactions += 1;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The first event that needs the lease grants it.
+async fn create_event(
+    via: &mut Connection,
+    number: u64,
+    lease: &OnceCell<LeaseGrantResponse>,
+    mut random: Random,
+) -> Result<()> {
+    let grant = LeaseGrantRequest { ttl: EVENT_SECONDS, id: 0 };
+    let lease = lease.get_or_try_init(|| via.ask(Call::LeaseGrant, &grant)).await?;
+    // The keys of real events do not ascend. Ascending keys would need fewer merges.
+    let object = number.reverse_bits();
+    let mut put = EVENTS.put(object, &mut random);
+    if let Some(Request::RequestPut(put)) = &mut put.request {
+        put.lease = lease.id;
+    }
+    let answer = requests::put_if(via, &objects::key(EVENTS.prefix, object), 0, put).await?;
+    ensure!(answer.succeeded, "a new event exists already");
+    Ok(())
+}
+
+/// Regular times from now until `end`.
+fn every(period: Duration, end: Instant) -> impl Iterator<Item = Instant> {
+    let first = Instant::now();
+    (0..).map(move |turn: u32| first + period * turn).take_while(move |due| *due < end)
+}

@@ -1,0 +1,225 @@
+//! Measures the largest Kubernetes cluster as one tenant.
+
+mod load;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::load::{API_SERVERS, Load, WRITES_PER_SECOND};
+use super::results::Outcome;
+use super::{Options, SECONDS, positive, requests};
+use crate::process::{self, Sample};
+use crate::stores;
+use crate::subject::Subject;
+
+/// The duration of one attempt of a search.
+const SEARCH_SECONDS: f64 = 60.0;
+/// A system that needs longer for the writes that wait at the end has not kept up.
+const BACKLOG_MAX: Duration = Duration::from_secs(1);
+/// The merges have ended if the servers write less than [`QUIET_BYTES`] in this time.
+const QUIET: Duration = Duration::from_secs(5);
+const QUIET_BYTES: u64 = 1_000_000;
+const MERGES_LIMIT: Duration = Duration::from_secs(1800);
+
+/// The parameters of the benchmark, from the command line.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "With `--only giant`")]
+pub struct Giant {
+    /// Number of pods. There is one node lease for each 30 pods.
+    #[arg(long, default_value_t = 150_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pods: u64,
+    /// A factor for the rate of 1,100 writes a second.
+    #[arg(long, default_value_t = 1.0, value_parser = positive)]
+    load: f64,
+    /// Time between two lists of all pods. Pages and `RangeStream` alternate.
+    #[arg(long, default_value_t = 30.0, value_parser = positive)]
+    list_seconds: f64,
+    /// Search the highest rate that each system holds without errors, beginning at `--load`.
+    #[arg(long)]
+    search: bool,
+}
+
+impl Giant {
+    /// Measures each subject, and prints a row for each run.
+    ///
+    /// # Errors
+    /// A server ends, or a request fails before the measurement.
+    pub async fn run(
+        &self,
+        subjects: &[Subject],
+        fleet: &Options,
+        seconds: Option<f64>,
+    ) -> Result<()> {
+        let usual = if self.search { SEARCH_SECONDS } else { SECONDS };
+        let duration = Duration::try_from_secs_f64(seconds.unwrap_or(usual))?;
+        println!(
+            "| system | writes/s | p50 ms | p99 ms | watch p99 ms | list in pages s \
+             | RangeStream s | both without load s | cores | memory of a node · peak MB \
+             | device MB/s | processes MB/s | compactions | errors | holds |\n{}|",
+            "|---".repeat(15)
+        );
+        let mut findings = Vec::new();
+        for subject in subjects {
+            let (mut search, mut next) = (Search::default(), Some(self.load));
+            while let Some(factor) = next {
+                let holds = self.measure(subject, fleet, factor, duration).await;
+                next = search.after(factor, holds.context(subject.name)?).filter(|_| self.search);
+            }
+            let rate = |factor: f64| format!("{:.0} writes a second", factor * WRITES_PER_SECOND);
+            let held = search.held.map_or("none of these rates".to_owned(), rate);
+            findings.push(format!("{} holds {held}", subject.name));
+        }
+        if self.search {
+            println!("\n{}", findings.join("\n"));
+        }
+        Ok(())
+    }
+
+    /// Runs the load on a new cluster. Returns whether the subject holds the rate.
+    async fn measure(
+        &self,
+        subject: &Subject,
+        fleet: &Options,
+        factor: f64,
+        duration: Duration,
+    ) -> Result<bool> {
+        let (name, mut subject) = (subject.name, subject.clone());
+        let store = (!subject.is_etcd()).then(|| stores::name(0));
+        if store.is_some() {
+            subject.flags.insert(0, "--memory-limit=2GiB".to_owned());
+        }
+        let mut running = subject.start()?;
+        if store.is_some() {
+            stores::create(&running.connect(1).await?, 0..1).await?;
+            requests::compress(&mut running.connect_to(0).await?).await?;
+        }
+        eprintln!("{name}: filling");
+        let (pids, began) = (running.pids(), Instant::now());
+        let load = Load::fill(running.dialer(), store, self.pods).await?;
+        eprintln!("{name}: filled in {:.1?}; waiting for the merges", began.elapsed());
+        await_merges(&pids, QUIET.min(duration)).await?;
+        load.list(0).await;
+        load.list(1).await;
+        let idle = load.tally.take();
+        let _watches = load.watch().await?;
+
+        eprintln!("{name}: measuring for {duration:?}, processes {pids:?}");
+        let written = || [process::written_bytes(running.dir()), process::dirtied_bytes(&pids)];
+        let sample = || anyhow::Ok((Sample::of(&pids)?, process::own_cpu_us()?, written()));
+        let (before, own_before, written_before) = sample()?;
+        let end = Instant::now() + duration;
+        let results = tokio::try_join!(
+            async { load.writes(factor, end).await.map(|()| end.elapsed()) },
+            load.lists(Duration::from_secs_f64(self.list_seconds), end),
+            load.compactions(Duration::from_secs_f64(fleet.compact_seconds), end),
+            async {
+                sleep_until(end).await;
+                sample()
+            },
+        );
+        running.cluster.check_alive()?;
+        let (backlog, (), (), (after, own_after, written_after)) = results?;
+        load.tally.await_events(API_SERVERS as u64).await;
+
+        let (counts, used) = (load.tally.take(), after.since(&before));
+        let seconds = duration.as_secs_f64();
+        let cores = |cpu_us: f64| cpu_us / 1e6 / seconds;
+        let outcome = Outcome {
+            seconds,
+            updates: counts.updates.count(),
+            compactions: counts.compactions,
+            update_ms: counts.updates.summary_ms(),
+            event_ms: counts.events.summary_ms(),
+            list_ms: counts.lists.summary_ms(),
+            errors: idle.errors + counts.errors,
+            first_error: idle.first_error.or(counts.first_error),
+            cores: cores(used.total.cpu_us),
+            loader_cores: cores(own_after - own_before),
+            waits: used.threads.values().map(|thread| thread.waits).sum(),
+            threads: used.threads.into_iter().map(|(name, it)| (name, cores(it.cpu_us))).collect(),
+            ..Outcome::default()
+        };
+        eprintln!("{name}: {}", outcome.details());
+        let Outcome { update_ms: [p50, p99, _], event_ms, cores, compactions, errors, .. } =
+            outcome;
+        let [pages, stream, idle_pages, idle_stream] =
+            [counts.lists, counts.streams, idle.lists, idle.streams].map(|it| match it.count() {
+                0 => "none".to_owned(),
+                _ => format!("{:.3}", it.summary_ms()[0] / 1e3),
+            });
+        let [device, processes] =
+            [0, 1].map(|at| match written_after[at].zip(written_before[at]) {
+                Some((now, then)) => format!("{:.1}", (now - then) as f64 / 1e6 / seconds),
+                None => "unknown".to_owned(),
+            });
+        let holds = errors == 0 && backlog < BACKLOG_MAX;
+        println!(
+            "| {name} | {:.0} | {p50:.1} | {p99:.1} | {:.1} | {pages} | {stream} \
+             | {idle_pages} · {idle_stream} | {cores:.2} | {} · {} | {device} | {processes} \
+             | {compactions} | {errors} | {} |",
+            factor * WRITES_PER_SECOND,
+            event_ms[1],
+            process::resident_bytes(&pids)?.into_iter().max().unwrap_or(0) / 1_000_000,
+            process::peak_bytes(&pids)? / 1_000_000,
+            if holds { "yes" } else { "no" },
+        );
+        Ok(holds)
+    }
+}
+
+async fn await_merges(pids: &[u32], quiet: Duration) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        let before = process::dirtied_bytes(pids);
+        sleep(quiet).await;
+        let Some((now, then)) = process::dirtied_bytes(pids).zip(before) else {
+            eprintln!("warning: the kernel does not count writes, so merges may still run");
+            return Ok(());
+        };
+        if now - then < QUIET_BYTES {
+            return Ok(());
+        }
+        ensure!(began.elapsed() < MERGES_LIMIT, "the merges do not end within {MERGES_LIMIT:?}");
+    }
+}
+
+/// The highest factor of the load that a system has held, and the lowest one at which it failed.
+#[derive(Default)]
+struct Search {
+    held: Option<f64>,
+    failed: Option<f64>,
+}
+
+impl Search {
+    /// Notes the result of an attempt, and returns the factor of the next attempt.
+    fn after(&mut self, factor: f64, holds: bool) -> Option<f64> {
+        *(if holds { &mut self.held } else { &mut self.failed }) = Some(factor);
+        match self.held.zip(self.failed) {
+            Some((held, failed)) => (failed > held * 1.2).then(|| (held * failed).sqrt()),
+            None if holds => Some(factor * 2.0),
+            None => (factor > 0.1).then_some(factor / 2.0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_ends_within_a_fifth_of_the_limit_or_gives_up() {
+        let found = |limit: f64| {
+            let (mut search, mut next) = (Search::default(), Some(1.0));
+            while let Some(factor) = next {
+                next = search.after(factor, factor <= limit);
+            }
+            search.held
+        };
+        for limit in [0.1, 0.9, 1.0, 7.0] {
+            assert!((limit / 1.2..=limit).contains(&found(limit).unwrap()), "{limit}");
+        }
+        assert_eq!(found(0.0), None);
+    }
+}
