@@ -23,7 +23,7 @@ const NODES: usize = 4;
 const MEMORY_BYTES: u64 = 2 << 30;
 /// The disk space for each GB of values. During the rewind, the disk has three old and three new
 /// replicas, the archive, and the temporary files of the command.
-const DISK_FACTOR: f64 = 8.0;
+const DISK_FACTOR: f64 = 9.0;
 /// The disk space for the logs and the small tenants.
 const DISK_BASE_GB: f64 = 2.0;
 /// A step fails after this time, plus as much for each GB.

@@ -24,6 +24,8 @@ use crate::fleet::requests;
 use crate::stores;
 use crate::subject::{Running, Subject};
 
+/// For how long the clients are observed after a compaction.
+const REMOVAL_PER_GB: Duration = Duration::from_secs(10);
 /// The longest time for the restart of one node.
 const RESTART_LIMIT: Duration = Duration::from_secs(600);
 
@@ -85,6 +87,8 @@ impl Operator {
                 let revision = requests::count(&mut large, 0).await?.0 - 1;
                 let request = Framed::new(&CompactionRequest { revision, physical: true });
                 large.call(Call::Compact, &request).await?;
+                // The nodes remove the versions after the answer, and do not report the end.
+                sleep(REMOVAL_PER_GB.mul_f64(self.pods as f64 * POD_BYTES as f64 / 1e9)).await;
             }
             Step::Restart => {
                 for node in 0..NODES {
