@@ -89,7 +89,9 @@ async fn write(solo: &Solo) -> Result<()> {
 /// Reads all keys with their history, and all leases.
 async fn read(solo: &Solo) -> Result<String> {
     use std::fmt::Write as _;
-    let mut kv: Client = solo.client()?;
+    // The client of the load tests gives up after three seconds, which a busy machine can exceed.
+    let channel = solo.channel(testbed::LIMIT)?;
+    let mut kv = Client::new(channel.clone());
     let mut text = String::new();
     let newest =
         kv.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await?.into_inner();
@@ -102,7 +104,7 @@ async fn read(solo: &Solo) -> Result<String> {
             ..RangeRequest::default()
         };
         let found = kv.range(request).await?.into_inner();
-        let hash = MaintenanceClient::new(solo.channel(std::time::Duration::from_secs(10))?)
+        let hash = MaintenanceClient::new(channel.clone())
             .hash_kv(HashKvRequest { revision })
             .await?
             .into_inner();
@@ -114,10 +116,7 @@ async fn read(solo: &Solo) -> Result<String> {
             writeln!(text, "{key} {numbers:?} {value:?}")?;
         }
     }
-    let leases = LeaseClient::new(solo.channel(std::time::Duration::from_secs(10))?)
-        .lease_leases(LeaseLeasesRequest {})
-        .await?
-        .into_inner();
+    let leases = LeaseClient::new(channel).lease_leases(LeaseLeasesRequest {}).await?.into_inner();
     writeln!(text, "leases {:?}", leases.leases.iter().map(|lease| lease.id).collect::<Vec<_>>())?;
     Ok(text)
 }
@@ -201,7 +200,7 @@ async fn open(engine: Engine) -> Result<()> {
     let found = read(&solo).await?;
     ensure!(found == expected, "expected:\n{expected}\nfound:\n{found}");
     // Write new keys with this version. Both the old data and the new keys must survive a restart.
-    let mut kv = solo.client()?;
+    let mut kv = Client::new(solo.channel(testbed::LIMIT)?);
     for step in 0..100 {
         let key = format!("new-{step:02}");
         kv.put(PutRequest { key: key.into(), value: "new".into(), ..PutRequest::default() })

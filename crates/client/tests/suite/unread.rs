@@ -64,7 +64,7 @@ async fn read_all(mut watcher: Watcher) {
 async fn unread_watches_do_not_block_their_connection() {
     let sender = Sender::default();
     let (endpoint, server) = serve(WatchServer::new(sender.clone())).await;
-    let client = Client::connect([endpoint]).unwrap();
+    let client = Client::connect([endpoint]).unwrap().with_timeout(PATIENCE);
     let mut unread = Vec::new();
     for _ in 0..3 {
         let mut watcher = client.watch(Watch::new("k"));
