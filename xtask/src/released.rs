@@ -18,7 +18,7 @@ use crate::metadata::list;
 pub(crate) const COMMITS: [&str; 2] = ["c0fe8cc", "522afc4c"];
 
 /// Findings that are no new breaks, with the commit that they concern.
-const ACCEPTED: [(&str, &str); 15] = [
+const ACCEPTED: [(&str, &str); 19] = [
     // Programs must end a literal with `..Config::default()`, as the type's documentation says.
     ("c0fe8cc", "constructible_struct_adds_field: field Config.log_rotation"),
     // Structs with settings and the simulator's `Counters` can get new fields.
@@ -29,6 +29,10 @@ const ACCEPTED: [(&str, &str); 15] = [
     ("c0fe8cc", "constructible_struct_adds_field: field ShellConfig.urgent_groups"),
     ("522afc4c", "constructible_struct_adds_field: field ShellConfig.urgent_groups"),
     ("c0fe8cc", "constructible_struct_adds_field: field Config.archive"),
+    ("c0fe8cc", "constructible_struct_adds_field: field Config.zone"),
+    ("522afc4c", "constructible_struct_adds_field: field Config.zone"),
+    ("c0fe8cc", "constructible_struct_adds_field: field Config.archive_recipients"),
+    ("522afc4c", "constructible_struct_adds_field: field Config.archive_recipients"),
     ("522afc4c", "constructible_struct_adds_field: field Counters.repairs"),
     ("c0fe8cc", "constructible_struct_adds_field: field Counters.false_hints"),
     ("522afc4c", "constructible_struct_adds_field: field Counters.false_hints"),

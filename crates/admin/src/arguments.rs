@@ -25,6 +25,9 @@ pub struct Flag {
 /// The one-letter name and the full name of each flag that has both.
 const SHORT: &[(&str, &str)] = &[("f", "file"), ("h", "help"), ("w", "write-out")];
 
+/// The flags whose values add up, as for the program `age`. For other flags, the last value counts.
+const REPEATABLE: [&str; 2] = ["identity", "archive-recipient"];
+
 impl Flag {
     /// A flag with a value. `value` is the word that the help text shows for the value, such as
     /// `FILE`.
@@ -173,7 +176,11 @@ impl Arguments {
             if flag.value.is_empty() && parse_bool(value).is_none() {
                 return Err(invalid(flag.name, value, "expected true or false"));
             }
-            parsed.values.insert(flag.name, value.to_owned());
+            let value = match parsed.typed(flag.name) {
+                Some(earlier) if REPEATABLE.contains(&flag.name) => format!("{earlier},{value}"),
+                _ => value.to_owned(),
+            };
+            parsed.values.insert(flag.name, value);
             parsed.typed.push(flag.name);
         }
         if !command.takes_operands(parsed.operands.len()) {

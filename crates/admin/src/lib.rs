@@ -11,6 +11,8 @@ pub mod command;
 #[doc(hidden)]
 pub mod connection;
 #[doc(hidden)]
+pub mod identities;
+#[doc(hidden)]
 pub mod members;
 #[doc(hidden)]
 pub mod output;

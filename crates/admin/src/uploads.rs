@@ -6,6 +6,7 @@ use conclave_api::conclave::v1::{self as pb, archive_client::ArchiveClient};
 use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_client::{Client, Error};
 use conclave_runtime::utc;
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use crate::Failure;
@@ -14,6 +15,8 @@ use crate::output::notice;
 /// A member answers within ten seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A command stops waiting for new bases if none has arrived for this time.
+const BASE_PATIENCE: Duration = Duration::from_secs(300);
 const NO_ARCHIVE: &str = "the cluster has no archive";
 
 /// The result of [`upload`].
@@ -28,7 +31,42 @@ pub struct Uploaded {
 
 /// Lets the cluster upload these stores, the catalog and `default`. An empty list means all stores.
 pub async fn upload(client: &Client, ids: &[u64]) -> Result<Uploaded, Failure> {
+    demand(client, ids, false).await
+}
+
+/// Waits until these stores have a base for their present recipients. An empty list means all.
+pub async fn await_recipients(client: &Client, mut ids: Vec<u64>) -> Result<(), Failure> {
+    let (mut fewest, mut advanced) = (usize::MAX, Instant::now());
+    let unfinished = |why: String| {
+        format!(
+            "the new keys are set, but a restore can still need the former ones ({why}): keep \
+             them, and repeat this command"
+        )
+    };
+    loop {
+        let open = demand(client, &ids, true)
+            .await
+            .map_err(|error| unfinished(error.to_string()))?
+            .unconfirmed;
+        if open.iter().any(|(_, reason)| reason == NO_ARCHIVE) {
+            notice("the member that answers has no archive, so no upload was checked");
+            return Ok(());
+        }
+        let Some((id, reason)) = open.first() else { return Ok(()) };
+        if open.len() < fewest {
+            (fewest, advanced) = (open.len(), Instant::now());
+        } else if advanced.elapsed() > BASE_PATIENCE {
+            return Err(unfinished(format!("store {id}: {reason}")).into());
+        }
+        notice(&format!("stores that wait for a new copy: {}; store {id}: {reason}", open.len()));
+        ids = open.into_iter().map(|(id, _)| id).collect();
+        sleep(Duration::from_secs(2)).await;
+    }
+}
+
+async fn demand(client: &Client, ids: &[u64], awaits_keys: bool) -> Result<Uploaded, Failure> {
     let mut request = pb::UploadRequest::default();
+    request.await_recipients = awaits_keys;
     request.ids = ids.to_vec();
     let call = |channel, request| async move { ArchiveClient::new(channel).upload(request).await };
     let asked_ms = utc::now_ms();

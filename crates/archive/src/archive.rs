@@ -7,12 +7,13 @@ use std::{
 };
 
 use conclave_consensus::GroupId;
+use conclave_encryption::Identities;
 use conclave_storage::StateEngine;
 use futures::{StreamExt as _, stream::BoxStream};
 use parking_lot::Mutex;
 
 use crate::{
-    Bucket, Claim, Error, HistoryId, Object, Segment, Stream, Time, Timeline,
+    About, Bucket, Claim, Error, HistoryId, Object, Segment, Stream, Time, Timeline,
     base::Head,
     manifest,
     names::{BaseName, Name, SegmentName},
@@ -31,6 +32,7 @@ pub struct Archive {
     history: HistoryId,
     pub(crate) scratch: Arc<dyn StateEngine>,
     pub(crate) progress: Box<dyn Fn(GroupId, u64, u64) + Send + Sync>,
+    identities: Arc<Identities>,
     time: Option<Time>,
     groups: BTreeSet<GroupId>,
     claims: Vec<Claim>,
@@ -83,12 +85,30 @@ impl Archive {
         let listed = folders.iter().filter_map(id).map(GroupId);
         let groups = listed.chain(claims.iter().map(|claim| claim.group)).collect();
         let (progress, timelines) = (Box::new(|_, _, _| {}), Mutex::default());
-        Ok(Self { bucket, history, scratch, progress, time, groups, claims, problems, timelines })
+        let identities = Arc::default();
+        Ok(Self {
+            bucket,
+            history,
+            identities,
+            scratch,
+            progress,
+            time,
+            groups,
+            claims,
+            problems,
+            timelines,
+        })
     }
 
     /// Makes each replay report its store, the bytes that it has read, and its total bytes.
     pub fn on_progress(&mut self, report: impl Fn(GroupId, u64, u64) + Send + Sync + 'static) {
         self.progress = Box::new(report);
+    }
+
+    /// Sets the private keys for encrypted objects.
+    #[doc(hidden)]
+    pub fn decrypt_with(&mut self, identities: Arc<Identities>) {
+        self.identities = identities;
     }
 
     /// The id of the history.
@@ -131,9 +151,17 @@ impl Archive {
         }
         let timeline = self.timeline(group).await?;
         match timeline.segments.last() {
-            Some(name) => Ok(self.segment(stream, *name).await?.about.name),
+            Some(name) => Ok(self.about(stream, *name).await?.name),
             None => Err(self.absence(&timeline).await),
         }
+    }
+
+    /// Whether the newest base shows that a store has had recipients.
+    #[doc(hidden)]
+    pub async fn is_encrypted(&self, group: GroupId) -> bool {
+        let Ok(timeline) = self.timeline(group).await else { return false };
+        let Some(base) = timeline.bases.last() else { return false };
+        self.head(timeline.stream, *base).await.is_ok_and(|head| head.keys_version > 0)
     }
 
     /// Deletes all objects of a store, and returns their number. An empty object records the
@@ -181,7 +209,7 @@ impl Archive {
                 let part = Name::Part(base.slot, base.time, sum);
                 if !timeline.objects.contains_key(&part) {
                     // A listing can miss an object that was created while it ran.
-                    self.read(timeline.stream, part).await?;
+                    self.fetch(timeline.stream, part).await?;
                 }
             }
         }
@@ -212,6 +240,19 @@ impl Archive {
     }
 
     async fn read(&self, stream: Stream, name: Name) -> Result<Object, Error> {
+        self.fetch(stream, name).await?.decrypt(stream.group, &self.identities)
+    }
+
+    /// Describes the store at the end of a segment. This needs no private key.
+    pub(crate) async fn about(&self, stream: Stream, name: SegmentName) -> Result<About, Error> {
+        let object = self.fetch(stream, Name::Segment(name)).await?;
+        match object.header()? {
+            Some((header, _)) => header.about.check(&object.name).map(|()| header.about),
+            None => Ok(Segment::decode(&object, name)?.about),
+        }
+    }
+
+    async fn fetch(&self, stream: Stream, name: Name) -> Result<Object, Error> {
         let name = stream.name(name);
         let bytes = self.bucket.read(&name).await?.ok_or_else(|| Error::damaged(&name, MISSING))?;
         Ok(Object { name, bytes })

@@ -3,13 +3,14 @@
 
 use bytes::Bytes;
 use conclave_api::conclave::kv::v1::{CheckpointRecord, SnapshotPiece};
-use conclave_catalog::CATALOG;
+use conclave_catalog::{CATALOG, Encryption};
 use conclave_consensus::Slot;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     About, Object, Stream, Time,
+    encrypted::digest,
     names::{BaseName, Name},
 };
 
@@ -26,6 +27,9 @@ pub(crate) struct Head {
     pub(crate) first_level: u32,
     #[prost(uint64, tag = "5")]
     pub(crate) archived: u64,
+    /// The [version](Encryption::version) of the recipients of the parts.
+    #[prost(uint64, tag = "6")]
+    pub(crate) keys_version: u64,
 }
 
 /// Encodes a base, one piece at a time. The base of a new store has slot 0 and no parts.
@@ -36,13 +40,14 @@ pub struct BaseWriter {
     time: Time,
     parts: Vec<u64>,
     revision: i64,
+    pub(crate) keys: Encryption,
 }
 
 impl BaseWriter {
     /// Begins a base. `time` is the earliest time at which `slot` is known to have been applied.
     #[must_use]
     pub fn new(stream: Stream, slot: Slot, time: Time) -> Self {
-        Self { stream, slot, time, parts: Vec::new(), revision: 1 }
+        Self { stream, slot, time, parts: Vec::new(), revision: 1, keys: Encryption::default() }
     }
 
     /// Encodes the next piece of a [`SnapshotSource`](conclave_storage::SnapshotSource).
@@ -55,7 +60,13 @@ impl BaseWriter {
         {
             self.revision = record.readable_revision;
         }
-        let sum = xxh3_64(piece);
+        let sum = match self.keys.recipients.is_empty() {
+            true => xxh3_64(piece),
+            false => digest(
+                &self.keys,
+                [self.stream.group.0, self.slot.0, self.keys.version, xxh3_64(piece)],
+            ),
+        };
         self.parts.push(sum);
         Object::seal(self.stream.name(Name::Part(self.slot, self.time, sum)), piece)
     }
@@ -67,9 +78,16 @@ impl BaseWriter {
     /// object from entries that were never uploaded.
     #[must_use]
     pub fn finish(self, about: About, first_level: u32, archived: Slot) -> Object {
-        let Self { stream, slot, time, parts, revision } = self;
+        let Self { stream, slot, time, parts, revision, keys } = self;
         let name = stream.name(Name::Base(BaseName { slot, time, parts: parts.len() as u64 }));
-        let head = Head { about, parts, revision, first_level, archived: archived.0 };
+        let head = Head {
+            about,
+            parts,
+            revision,
+            first_level,
+            archived: archived.0,
+            keys_version: keys.version,
+        };
         Object::seal(name, &head.encode_to_vec())
     }
 }

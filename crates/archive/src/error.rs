@@ -83,6 +83,20 @@ pub enum Error {
         /// The moment that the other store must reach.
         from: Time,
     },
+    /// No private key fits an encrypted object.
+    #[error(
+        "the archive of {name:?} (id {}) is encrypted to {}: add a private key with --identity",
+        .store.0,
+        .recipients.escape_debug()
+    )]
+    NoKey {
+        /// The store of the object. It can be the anchor of a transaction.
+        store: GroupId,
+        /// The name of that store.
+        name: String,
+        /// The public keys.
+        recipients: String,
+    },
     /// The archive has nothing of the store.
     #[error("the archive has no complete copy of it")]
     NotArchived,

@@ -5,6 +5,7 @@
 mod archive;
 mod base;
 mod bucket;
+mod encrypted;
 mod error;
 mod join;
 mod locate;

@@ -29,15 +29,25 @@ impl Object {
     pub(crate) fn seal(name: String, body: &[u8]) -> Self {
         assert!(u32::try_from(body.len()).is_ok(), "an object must be smaller than 4 GiB");
         let packed = lz4_flex::block::compress_prepend_size(body);
-        let mut bytes = [&MAGIC[..], &FORMAT.to_le_bytes(), &packed, &[0; 8]].concat();
+        Self::frame(name, FORMAT, &packed)
+    }
+
+    /// Puts the format before the content, and the checksum after it.
+    pub(crate) fn frame(name: String, format: u32, content: &[u8]) -> Self {
+        let mut bytes = [&MAGIC[..], &format.to_le_bytes(), content, &[0; 8]].concat();
         let end = bytes.len() - 8;
         let sum = checksum(&name, &bytes[..end]);
         bytes[end..].copy_from_slice(&sum);
         Self { name, bytes: bytes.into() }
     }
 
-    /// Checks the envelope, and returns the body.
-    pub(crate) fn open(&self) -> Result<Bytes, Error> {
+    /// Whether the object claims to have this format.
+    pub(crate) fn has_format(&self, format: u32) -> bool {
+        self.bytes.strip_prefix(MAGIC).is_some_and(|rest| rest.starts_with(&format.to_le_bytes()))
+    }
+
+    /// Checks the checksum and the format, and returns what is between them.
+    pub(crate) fn content(&self, expected: u32) -> Result<&[u8], Error> {
         let Self { name, bytes } = self;
         let intact = bytes.split_last_chunk().filter(|(rest, sum)| checksum(name, rest) == **sum);
         let (rest, _) = intact.ok_or_else(|| Error::damaged(name, "is cut or changed"))?;
@@ -45,10 +55,16 @@ impl Object {
         let rest = rest.strip_prefix(MAGIC).ok_or_else(malformed)?;
         let (format, rest) = rest.split_first_chunk().ok_or_else(malformed)?;
         let number = u32::from_le_bytes(*format);
-        if number != FORMAT {
+        if number != expected {
             return Err(Error::Newer { object: name.clone(), what: "the format", number });
         }
-        let (size, packed) = rest.split_first_chunk().ok_or_else(malformed)?;
+        Ok(rest)
+    }
+
+    /// Checks the envelope, and returns the body.
+    pub(crate) fn open(&self) -> Result<Bytes, Error> {
+        let malformed = || Error::damaged(&self.name, MALFORMED);
+        let (size, packed) = self.content(FORMAT)?.split_first_chunk().ok_or_else(malformed)?;
         let size = u32::from_le_bytes(*size) as usize;
         if size / RATIO_MAX > packed.len() {
             return Err(malformed());

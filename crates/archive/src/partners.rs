@@ -30,6 +30,17 @@ impl Archive {
         Ok(partners)
     }
 
+    /// Whether the last segment of a store shows that the store has never had a partner. This needs
+    /// no private key.
+    #[doc(hidden)]
+    pub async fn has_no_partners(&self, group: GroupId) -> bool {
+        let Ok(timeline) = self.timeline(group).await else { return false };
+        let Some(last) = timeline.segments.iter().max_by_key(|segment| segment.last) else {
+            return false;
+        };
+        self.about(timeline.stream, *last).await.is_ok_and(|about| !about.has_transactions)
+    }
+
     async fn find_partners(
         &self,
         timeline: &Timeline,
@@ -43,7 +54,7 @@ impl Archive {
             let base = timeline.base_for(from).filter(|base| chain.contains(base.slot));
             let base = base.unwrap_or(chain.base);
             let Some(last) = timeline.path(base.slot, end).pop() else { continue };
-            if !self.segment(timeline.stream, last).await?.about.has_transactions {
+            if !self.about(timeline.stream, last).await?.has_transactions {
                 continue;
             }
             let mut replay = self.load(timeline, base, end).await?;

@@ -95,8 +95,8 @@ impl Archive {
         for (anchor, askers) in anchors {
             match read(anchor, false).await {
                 Ok(party) => _ = parties.insert(anchor, party),
-                // A passing failure must not change the result.
-                Err(error @ (Error::Bucket(_) | Error::Scratch(_))) => {
+                // A passing failure or a missing key must not change the result.
+                Err(error @ (Error::Bucket(_) | Error::Scratch(_) | Error::NoKey { .. })) => {
                     for asker in askers {
                         parties.entry(asker).and_modify(|party| party.is_restored = false);
                         cuts.insert(asker, Err(error.clone()));
@@ -142,7 +142,7 @@ impl Archive {
         let path = timeline.path(base.slot, chain.end);
         let last = path.iter().find(|it| it.last >= cut.slot && it.time > cut.reached + margin);
         let (until, about) = match last.or(path.last()) {
-            Some(last) => (last.last, self.segment(timeline.stream, *last).await?.about),
+            Some(last) => (last.last, self.about(timeline.stream, *last).await?),
             None => (base.slot, self.head(timeline.stream, base).await?.about),
         };
         let mut record = Record::default();

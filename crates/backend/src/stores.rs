@@ -151,7 +151,11 @@ pub trait Stores: Send + Sync + fmt::Debug {
     /// not confirmed in time, with the reasons. Returns `None` if this node has no archive, which
     /// is the default.
     #[doc(hidden)]
-    fn upload(&self, _ids: Vec<u64>) -> BoxFuture<'_, Option<Vec<(u64, String)>>> {
+    fn upload(
+        &self,
+        _ids: Vec<u64>,
+        _awaits_keys: bool,
+    ) -> BoxFuture<'_, Option<Vec<(u64, String)>>> {
         Box::pin(std::future::ready(None))
     }
 

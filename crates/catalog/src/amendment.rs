@@ -49,6 +49,12 @@ pub enum Amendment {
         /// A random number.
         salt: u64,
     },
+    /// Lets the cluster and its stores have recipients. It must follow [`Self::Timelines`].
+    #[doc(hidden)]
+    Encryption {
+        /// Random numbers.
+        secret: [u64; 4],
+    },
 }
 
 /// Why the catalog refused an amendment. A refused amendment has no effect.
@@ -132,6 +138,10 @@ impl Amendment {
                 histories = vec![salt];
                 (19, 0, Vec::new(), None, None)
             }
+            Self::Encryption { secret } => {
+                histories = secret.into();
+                (20, 0, Vec::new(), None, None)
+            }
         };
         let commands = commands.into_iter().map(Command::encode).collect();
         Record { kind, group, commands, settings, cluster, histories }.encode_to_vec().into()
@@ -152,6 +162,7 @@ impl Amendment {
             (kind, ..) if kind >= 18 => match (kind, &record.histories[..]) {
                 (18, &[old, new]) => Ok(Self::History { old, new }),
                 (19, &[salt]) => Ok(Self::Timelines { salt }),
+                (20, &[a, b, c, d]) => Ok(Self::Encryption { secret: [a, b, c, d] }),
                 _ => Err(Refusal::Invalid),
             },
             _ => Err(Refusal::Invalid),
@@ -233,7 +244,12 @@ impl Catalog {
                 self.begin_timelines(salt);
                 Ok(None)
             }
+            Amendment::Encryption { secret } => {
+                self.begin_encryption(secret)?;
+                Ok(None)
+            }
             Amendment::Cluster(change) => {
+                self.check_recipients(&change.archive_recipients)?;
                 if change.next_id_min > u32::MAX.into() {
                     return Err(Refusal::Invalid.into());
                 }
@@ -243,6 +259,7 @@ impl Catalog {
                     self.version += 1;
                 }
                 self.set_cluster(change.default_closed);
+                self.set_recipients(change.archive_recipients, change.replace_recipients);
                 Ok(None)
             }
         }

@@ -16,8 +16,8 @@ use conclave_consensus::{GroupId, ReplicaId};
 use rustc_hash::FxHashSet;
 
 use crate::{
-    Changed, ClusterSettings, Command, FIRST, Node, Place, REPLICAS_MAX, Refusal, Replica, State,
-    Store, StoreSettings, check_domain, check_name, check_replicas,
+    Changed, ClusterSettings, Command, Encryption, FIRST, Node, Place, REPLICAS_MAX, Refusal,
+    Replica, State, Store, StoreSettings, check_domain, check_name, check_replicas,
     clients::{Listed, sort_names},
     layout::Key,
     node::{WEIGHT_MAX, ZONE_BYTES_MAX},
@@ -67,6 +67,8 @@ pub(crate) struct Catalog {
     pub(crate) history: u64,
     /// `None` until [`Amendment::Timelines`](crate::Amendment::Timelines).
     pub(crate) timelines: Option<Timelines>,
+    /// `None` until [`Amendment::Encryption`](crate::Amendment::Encryption).
+    pub(crate) encryption: Option<Encryption>,
     /// Whether the catalog needs a checkpoint so that nodes can remove their traces.
     ///
     /// A *trace* is a mark in a node's log that stops a destroyed replica from starting again. A
@@ -100,6 +102,7 @@ impl Default for Catalog {
             authorities_version: 0,
             history: 0,
             timelines: None,
+            encryption: None,
             has_traces: false,
             changed: BTreeSet::new(),
             untold: Vec::new(),

@@ -8,7 +8,8 @@ use conclave_storage::{StateError, StateView};
 use prost::Message;
 
 use crate::{
-    ClusterSettings, Engine, Node, REPLICAS_MAX, State, Store, StoreSettings, Tombstone,
+    ClusterSettings, Encryption, Engine, Node, REPLICAS_MAX, State, Store, StoreSettings,
+    Tombstone,
     catalog::{Catalog, Named},
     check_domain, check_name, check_replicas,
     timelines::Timelines,
@@ -61,6 +62,8 @@ struct Record {
     history: u64,
     #[prost(message, optional, tag = "10")]
     timelines: Option<Timelines>,
+    #[prost(message, optional, tag = "11")]
+    encryption: Option<Encryption>,
 }
 
 impl Record {
@@ -114,6 +117,7 @@ impl Catalog {
             authorities_version: self.authorities_version,
             history: self.history,
             timelines: self.timelines,
+            encryption: self.encryption.clone(),
         };
         Record { format: record.needed_format(), ..record }.encode_to_vec().into()
     }
@@ -144,6 +148,7 @@ impl Catalog {
             authorities_version: record.authorities_version,
             history: record.history,
             timelines: record.timelines,
+            encryption: record.encryption,
             domain: Some(Arc::from(record.domain)).filter(|domain: &Arc<str>| !domain.is_empty()),
             ..Self::default()
         };

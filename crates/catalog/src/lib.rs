@@ -14,6 +14,7 @@ mod name;
 mod node;
 mod place;
 mod reader;
+mod recipients;
 mod replacing;
 mod reply;
 mod settings;
@@ -35,6 +36,8 @@ pub use name::{NameError, check_domain, check_name};
 pub use node::{Node, WEIGHT_MAX, ZONE_BYTES_MAX};
 pub use place::{PlaceError, check_replicas};
 pub use reader::{CatalogObserver, Listing, Reader};
+#[doc(hidden)]
+pub use recipients::Encryption;
 pub use reply::{read_amendment_reply, read_reply};
 pub use settings::{AUTHORITIES_MAX, STORE_WEIGHT_MAX, check_settings};
 #[doc(inline)]

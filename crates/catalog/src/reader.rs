@@ -68,6 +68,13 @@ pub enum Listing {
 }
 
 impl Reader {
+    /// The version of the catalog after the last purge, or 0.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn purge_version(&self) -> u64 {
+        self.shared.read().catalog.purged
+    }
+
     /// The random id that separates the cluster's history from others in an archive. It is 0 before
     /// the first [`Amendment::History`](crate::Amendment::History).
     #[must_use]

@@ -7,7 +7,7 @@
 //!    a failed import takes nothing from it. Under another name, it can then return without
 //!    attracting them.
 //! 3. If the replaced store returns under its own name, it gets the present clients of the name.
-//!    Revoked authorities stay revoked.
+//!    Revoked authorities stay revoked. The store also gets the present recipients.
 
 use std::{iter::successors, mem, sync::Arc};
 
@@ -104,6 +104,10 @@ impl Catalog {
             let origin = settings.origin.take();
             settings = left.clone();
             (settings.origin, settings.replaced_by) = (origin, 0);
+        }
+        if settings.archive_recipients != left.archive_recipients {
+            settings.archive_recipients.clone_from(&left.archive_recipients);
+            settings.recipients_version = self.version + 1;
         }
         store.client_names = mem::take(&mut holder.client_names);
         settings.authorities = mem::take(&mut left.authorities);

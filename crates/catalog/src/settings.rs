@@ -66,6 +66,11 @@ impl Catalog {
         new.archive_interval_seconds =
             change.archive_interval_seconds.unwrap_or(new.archive_interval_seconds);
         new.archive_keep_seconds = change.archive_keep_seconds.unwrap_or(new.archive_keep_seconds);
+        if let Some(keys) = change.archive_recipients.filter(|keys| *keys != new.archive_recipients)
+        {
+            self.check_recipients(&keys)?;
+            (new.archive_recipients, new.recipients_version) = (keys, self.version + 1);
+        }
         new.had_authority |= change.protect || !change.add_authorities.is_empty();
         if !change.revoke_keys.iter().all(|key| self.owners.get(key) == Some(&group)) {
             return Err(AmendError::NoAuthority);

@@ -14,6 +14,7 @@
 mod check;
 mod completion;
 mod console;
+mod encryption;
 mod help;
 mod init;
 mod keys;
@@ -82,6 +83,8 @@ const COMMANDS: &[Command] = &[
     conclave_restore::REWIND,
     conclave_restore::RESTORE,
     conclave_restore::ERASE,
+    encryption::KEYGEN,
+    encryption::ENCRYPT,
     node::LIST,
     node::DRAIN,
     node::UNDRAIN,

@@ -8,6 +8,7 @@ use conclave_admin::{
     Command, Failure, Run,
     arguments::{Arguments, Flag, UsageError},
     connection::block_on,
+    identities,
     output::{Format, notice, print},
     store::{
         BUMP, BUMP_FLAG, calls, client, credentials,
@@ -44,6 +45,7 @@ pub(super) const CREATE: Command = Command {
         ARCHIVE,
         ARCHIVE_INTERVAL,
         ARCHIVE_KEEP,
+        settings::RECIPIENT,
         credentials::DIR_FLAG,
         credentials::REUSE_FLAG,
         credentials::CA_FLAG,
@@ -53,6 +55,7 @@ pub(super) const CREATE: Command = Command {
         credentials::PLATFORM_FLAG,
         credentials::OBJECT_FLAG,
         Flag::new(SNAPSHOT, "FILE", "Fill the store from this snapshot of etcd or Conclave."),
+        identities::IDENTITY,
         BUMP_FLAG,
         conclave_import::NEW_TIMELINE,
     ],
@@ -94,6 +97,7 @@ pub(super) const SET: Command = Command {
         ARCHIVE,
         ARCHIVE_INTERVAL,
         ARCHIVE_KEEP,
+        settings::RECIPIENT,
     ],
     run: Run::Plain(set),
 };
@@ -206,7 +210,13 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             let Some(upload) = upload else { return calls::create(&client, request).await };
             // First send a short request, to check that a member answers. Without this check, an
             // upload to an unreachable cluster would fail only after its long timeout.
-            calls::list(&client, DEFAULT_NAME).await?;
+            let cluster = calls::list(&client, DEFAULT_NAME).await?;
+            let has_keys = !cluster.archive_recipients().is_empty()
+                || arguments.text(settings::RECIPIENT.name).is_some();
+            let file = arguments.text(SNAPSHOT).and_then(|path| std::fs::File::open(path).ok());
+            if !has_keys && file.as_ref().is_some_and(conclave_encryption::is_encrypted) {
+                notice(conclave_admin::store::restore::NOT_ENCRYPTED);
+            }
             let is_standby = !upload.source.is_empty();
             let tenant = upload.send(&client, request.clone()).await?;
             let tenant = calls::with_home(tenant, request.settings.as_ref())?;
@@ -237,7 +247,9 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         return Err(UsageError::Contradiction("--accept-new-timeline needs --from").into());
     }
     match arguments.text(SNAPSHOT) {
-        Some(file) => send(Some(Upload::open(file.as_ref(), bump_revision)?)),
+        Some(file) => {
+            send(Some(Upload::open(file.as_ref(), &identities::read(arguments)?, bump_revision)?))
+        }
         None if bump_revision > 0 => {
             Err(UsageError::Contradiction("--bump-revision needs --snapshot").into())
         }
@@ -272,7 +284,7 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
     if SET.flags.iter().all(|flag| arguments.text(flag.name).is_none()) {
         let why = "there is nothing to change: use --quota-bytes, --client-cert-name, --replicas, \
                    --weight, --max-connections, --max-watches, --compaction, --archive, \
-                   --clients-of, --archive-interval or --archive-keep";
+                   --clients-of, --archive-recipient, --archive-interval or --archive-keep";
         return Err(UsageError::Contradiction(why).into());
     }
     let tenant = block_on(async {
@@ -280,6 +292,11 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let tenant = calls::set(&client, request).await?;
         if [CLIENTS, settings::HOME].iter().any(|flag| arguments.text(flag.name).is_some()) {
             conclave_admin::uploads::archive_access(&client).await;
+        }
+        let is_archived = tenant.settings.as_ref().is_some_and(|own| !own.archive_off);
+        if is_archived && arguments.text(settings::RECIPIENT.name).is_some() {
+            let ids = tenant.store.iter().map(|store| store.id).collect();
+            conclave_admin::uploads::await_recipients(&client, ids).await?;
         }
         Ok(tenant)
     })?;

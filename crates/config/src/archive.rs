@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conclave_encryption::Recipients;
+
 use super::error::ConfigError;
 use super::settings::Settings;
 use super::values::parse_duration;
@@ -72,8 +74,24 @@ pub(super) fn read(settings: &Settings) -> Result<Option<Archive>, ConfigError> 
     Ok(Some(Archive { url: url.to_owned(), interval: interval?, keep: keep? }))
 }
 
+/// The error does not repeat the text, which can be a private key.
+pub(super) fn recipients(text: &str) -> Result<String, ConfigError> {
+    if text.is_empty() {
+        return Ok(String::new());
+    }
+    let invalid = |why| Conflict::Archive(format!("invalid value for --archive-recipient: {why}"));
+    Ok(Recipients::normalize(text).map_err(invalid)?)
+}
+
 /// The errors never repeat the URL of a bucket, because a wrong URL can contain a secret.
 pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
+    if !recipients(&config.archive_recipients)?.is_empty()
+        && config.archive.is_none()
+        && config.backup.is_none()
+    {
+        let why = "--archive-recipient needs --archive-url or --backup-dir";
+        return Err(Conflict::Archive(why.to_owned()).into());
+    }
     let Some(archive) = &config.archive else { return Ok(()) };
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path));
     let reason = match archive.url.split_once("://") {

@@ -192,6 +192,7 @@ impl Config {
             auto_compaction: maintenance::auto_compaction(settings)?,
             corrupt_check_time: maintenance::corrupt_check_time(settings),
             backup: maintenance::backup(settings)?,
+            archive_recipients: crate::archive::recipients(settings.value("archive-recipient").0)?,
             archive: super::archive::read(settings)?,
             unload_after: UNLOAD_AFTER,
             // As in etcd, zero selects the default.

@@ -201,7 +201,7 @@ pub struct Config {
     /// member. With `None`, the cluster never replaces replicas. Only the leader of the catalog
     /// uses this setting. Default: 15 min.
     pub repair_after: Option<Duration>,
-    /// The zone that this member sets for itself at each start. Default: it keeps its zone.
+    /// The zone that this member takes if it has none yet. Default: none.
     pub zone: Option<String>,
     /// Time between two heartbeats of a leader. Default: 100 ms.
     pub heartbeat_interval: Duration,
@@ -281,6 +281,9 @@ pub struct Config {
     pub backup: Option<Backup>,
     /// The archive of all stores. Default: none.
     pub archive: Option<Archive>,
+    /// The public keys for the archive and the back-ups, sorted and separated by commas. They apply
+    /// until the cluster has recipients of its own. Default: none.
+    pub archive_recipients: String,
     /// Time after which the node can unload an unused store from memory. Only tests change this
     /// time. Default: 1 min.
     #[doc(hidden)]

@@ -110,6 +110,14 @@ impl Settings {
         }
         self.store_former_value(flag, given);
         self.lists.remove(flag.name);
+        // Users of age repeat the flag for each key. A dropped key would be noticed only at a
+        // restore.
+        let value = match self.values.get(flag.name) {
+            Some((earlier, _)) if flag.name == "archive-recipient" && !earlier.is_empty() => {
+                format!("{earlier},{value}")
+            }
+            _ => value,
+        };
         self.values.insert(flag.name, (value, source));
         Ok(())
     }

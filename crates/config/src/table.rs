@@ -335,8 +335,8 @@ pub static FLAGS: &[Flag] = &[
         Clustering,
         Text,
         "",
-        "Zone of this member, which it sets at each start. The replicas of a store get different \
-         zones if there are enough. Empty keeps the current zone.",
+        "Zone of this member, if it has none yet. The replicas of a store get different \
+         zones if there are enough. `conclave node set` changes a zone.",
     ),
     not_yet("discovery-endpoints", Clustering, Text, "", DISCOVERY),
     not_yet("discovery-token", Clustering, Text, "", DISCOVERY),
@@ -692,6 +692,14 @@ pub static FLAGS: &[Flag] = &[
     ),
     served("archive-interval", Maintenance, Text, "1m", "Time between two uploads. At least 1s."),
     served("archive-keep", Maintenance, Text, "7d", "How far back a store can be restored."),
+    served(
+        "archive-recipient",
+        Maintenance,
+        Text,
+        "",
+        "Public age keys to which the archive and the back-ups are encrypted, separated by commas. \
+         The cluster keeps its first keys until `conclave archive encrypt` changes them.",
+    ),
     ignored("downgrade-check-time", Maintenance, Span, "5s"),
     ignored("bootstrap-defrag-threshold-megabytes", Maintenance, Number, "0"),
     served(

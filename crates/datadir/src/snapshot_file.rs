@@ -156,7 +156,11 @@ fn save_as<E: From<SnapshotFileError>>(
     let out = out.into_inner().map_err(|error| failed(error.into_error()))?;
     out.sync_all().map_err(failed)?;
     let size_bytes = out.metadata().map_err(failed)?.len();
-    SnapshotFile::open(unfinished, HashCheck::Required)?.check_entries(unfinished)?;
+    match SnapshotFile::open(unfinished, HashCheck::Required) {
+        // Only the owner of a private key can check such a file.
+        Err(SnapshotFileError::Encrypted { .. }) => {}
+        opened => opened?.check_entries(unfinished)?,
+    }
     fs::rename(unfinished, file).map_err(failed)?;
     let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(directory.unwrap_or(Path::new(".")))
@@ -223,6 +227,12 @@ pub enum SnapshotFileError {
         /// The checksum of the contents.
         found: String,
     },
+    /// The file is encrypted, and no private key fits.
+    #[error("{} is encrypted: add its private key with --identity", .path.display())]
+    Encrypted {
+        /// The path of the snapshot's file.
+        path: PathBuf,
+    },
     /// The file has no checksum.
     #[error(
         "{} has no SHA-256 at its end, so it may be incomplete: save the snapshot again, or \
@@ -275,6 +285,9 @@ impl SnapshotFile {
     /// See [`SnapshotFileError`].
     pub fn of(mut file: File, path: &Path, check: HashCheck) -> Result<Self, SnapshotFileError> {
         let read = |source| SnapshotFileError::Read { path: path.to_owned(), source };
+        if conclave_encryption::is_encrypted(&file) {
+            return Err(SnapshotFileError::Encrypted { path: path.to_owned() });
+        }
         // Open the database before verifying the checksum. If the file is truncated or is not a
         // snapshot, this order gives the clearer error.
         let database = Database::open(file.try_clone().map_err(read)?)

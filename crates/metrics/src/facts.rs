@@ -107,6 +107,10 @@ pub struct ArchiveFacts {
     #[doc(hidden)]
     #[prost(bool, tag = "7")]
     pub is_lag_guessed: bool,
+    /// Whether the member's flag names other recipients than the cluster has. Only for `default`.
+    #[doc(hidden)]
+    #[prost(bool, tag = "8")]
+    pub has_other_recipients: bool,
 }
 
 /// The work of a member for the archive, since the member started.

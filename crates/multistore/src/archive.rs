@@ -14,7 +14,9 @@ use conclave_archive::{
 };
 use conclave_backend::{BoxFuture, StoreError};
 use conclave_bucket::Probe;
-use conclave_catalog::{Amendment, CATALOG, DEFAULT, DEFAULT_NAME, Listing};
+use conclave_catalog::{
+    Amendment, CATALOG, ClusterChange, DEFAULT, DEFAULT_NAME, Encryption, FIRST, Listing,
+};
 use conclave_consensus::{Boot, Entry, GroupId, LogSlice, Membership, NodeId, SlotRange};
 use conclave_datadir::identity::new_incarnation;
 use conclave_fair::{Budget, Resource};
@@ -142,10 +144,18 @@ impl NodeStores {
         futures::join!(begin, probe, clocks, archive.archiver.run(&*self, bucket));
     }
 
-    /// Brings this node's catalog up to date, and makes sure that it has a history.
+    /// Brings this node's catalog up to date, and makes sure that it has a history. If the cluster
+    /// has no recipients, it first gets those of this node.
     async fn begin_history(&self) -> Result<(), StoreError> {
         self.node.features.require(Feature::Tenants).await?;
-        if self.catalog_barrier().await?.reader.history() == 0 {
+        let catalog = &self.catalog_barrier().await?.reader;
+        let recipients = &self.node.config.archive_recipients;
+        if !recipients.is_empty() && catalog.encryption(CATALOG).recipients.is_empty() {
+            let mut change = ClusterChange::default();
+            change.archive_recipients.clone_from(recipients);
+            self.set_cluster(change).await?;
+        }
+        if catalog.history() == 0 {
             self.change_history(0).await?;
         }
         Ok(())
@@ -164,7 +174,11 @@ impl NodeStores {
     }
 
     /// See [`Stores::upload`](conclave_backend::Stores::upload).
-    pub(super) async fn upload_now(&self, ids: Vec<u64>) -> Option<Vec<(u64, String)>> {
+    pub(super) async fn upload_now(
+        &self,
+        ids: Vec<u64>,
+        awaits_keys: bool,
+    ) -> Option<Vec<(u64, String)>> {
         let archive = self.archive()?;
         let _ = timeout(CATALOG_LIMIT, self.current_catalog()).await;
         let catalog = self.catalog.get().map(|catalog| &catalog.reader);
@@ -178,7 +192,7 @@ impl NodeStores {
         groups.retain(|group| ![DEFAULT, CATALOG].contains(group));
         let (mut groups, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_archived);
         groups.extend([DEFAULT, CATALOG]);
-        let mut failed = archive.archiver.upload_now(self, groups, DEMAND_LIMIT).await;
+        let mut failed = archive.archiver.upload_now(self, groups, DEMAND_LIMIT, awaits_keys).await;
         if let Some(error) = &*archive.start_error.lock() {
             failed.values_mut().for_each(|why| *why = format!("the archive cannot begin: {error}"));
         }
@@ -192,6 +206,38 @@ impl NodeStores {
             failed.insert(group, why.to_owned());
         }
         Some(failed.into_iter().map(|(group, why)| (group.0, why)).collect())
+    }
+
+    fn archive_periods(&self, group: GroupId) -> Option<Policy> {
+        let flags = self.node.config.archive.as_ref()?;
+        if group == DEFAULT {
+            return Some(Policy::new(DEFAULT_NAME, flags.interval, flags.keep));
+        }
+        let catalog = &self.catalog.get()?.reader;
+        let or = |seconds: u32, flag| {
+            if seconds == 0 { flag } else { Duration::from_secs(seconds.into()) }
+        };
+        if group == CATALOG {
+            // The restore of a store needs the catalog of the same moment.
+            let settings = catalog
+                .stores()
+                .into_iter()
+                .filter_map(|store| catalog.settings(GroupId(store.group)));
+            let (interval, keep) =
+                settings.fold((flags.interval, flags.keep), |(interval, keep), of| {
+                    (
+                        interval.min(or(of.archive_interval_seconds, interval)),
+                        keep.max(or(of.archive_keep_seconds, keep)),
+                    )
+                });
+            return Some(Policy::new("(catalog)", interval, keep));
+        }
+        let (store, own) = (catalog.store(group)?, catalog.settings(group).unwrap_or_default());
+        let (interval, keep) = (
+            or(own.archive_interval_seconds, flags.interval),
+            or(own.archive_keep_seconds, flags.keep),
+        );
+        (!own.archive_off).then(|| Policy::new(&store.name, interval, keep))
     }
 
     async fn archive_work<T: Send + 'static>(
@@ -225,35 +271,23 @@ impl upload::Node for NodeStores {
     }
 
     fn policy(&self, group: GroupId) -> Option<Policy> {
-        let flags = self.node.config.archive.as_ref()?;
-        if group == DEFAULT {
-            return Some(Policy::new(DEFAULT_NAME, flags.interval, flags.keep));
-        }
+        let mut policy = self.archive_periods(group)?;
+        policy.keys_version = self.encryption(group).map_or(0, |keys| keys.version);
+        Some(policy)
+    }
+
+    fn encryption(&self, group: GroupId) -> Option<Encryption> {
+        // A purge removes the store's own recipients, so the store must still exist after the read.
         let catalog = &self.catalog.get()?.reader;
-        let or = |seconds: u32, flag| {
-            if seconds == 0 { flag } else { Duration::from_secs(seconds.into()) }
+        Some(catalog.encryption(group)).filter(|_| group < FIRST || catalog.store(group).is_some())
+    }
+
+    fn advance(&self, group: GroupId) -> BoxFuture<'_, ()> {
+        let command = match group {
+            CATALOG => Amendment::Cluster(ClusterChange::default()).encode(),
+            _ => conclave_kv::command::raise_feature_level(1),
         };
-        if group == CATALOG {
-            // The restore of a store needs the catalog of the same moment.
-            let settings = catalog
-                .stores()
-                .into_iter()
-                .filter_map(|store| catalog.settings(GroupId(store.group)));
-            let (interval, keep) =
-                settings.fold((flags.interval, flags.keep), |(interval, keep), of| {
-                    (
-                        interval.min(or(of.archive_interval_seconds, interval)),
-                        keep.max(or(of.archive_keep_seconds, keep)),
-                    )
-                });
-            return Some(Policy::new("(catalog)", interval, keep));
-        }
-        let (store, own) = (catalog.store(group)?, catalog.settings(group).unwrap_or_default());
-        let (interval, keep) = (
-            or(own.archive_interval_seconds, flags.interval),
-            or(own.archive_keep_seconds, flags.keep),
-        );
-        (!own.archive_off).then(|| Policy::new(&store.name, interval, keep))
+        Box::pin(async move { drop(self.handle.propose(group, command).await) })
     }
 
     fn leader(&self, group: GroupId) -> Option<NodeId> {

@@ -25,8 +25,8 @@ async fn planned_shares(catalog: &Reader, nodes: &[Node]) -> Shares {
 }
 
 impl NodeStores {
-    /// Enters `--zone` into the catalog. Waits until the cluster has a catalog, so that the flag
-    /// never raises the feature level.
+    /// Enters `--zone` into the catalog, unless the node has a zone. Waits until the cluster has a
+    /// catalog, so that the flag never raises the feature level.
     pub(super) async fn set_own_zone(self: Arc<Self>) {
         let Some(zone) = &self.node.config.zone else { return };
         let (catalog, id) = (self.catalog().await, self.place.node);
@@ -35,7 +35,7 @@ impl NodeStores {
         change.zone = Some(zone.clone());
         loop {
             if self.catalog_barrier().await.is_ok()
-                && (self.changes.wait_for(own).await.zone == *zone
+                && (!self.changes.wait_for(own).await.zone.is_empty()
                     || self.change_node(id, change.clone()).await.is_ok())
             {
                 return;

@@ -395,8 +395,12 @@ impl Stores for NodeStores {
         Box::pin(self.set_cluster(change))
     }
 
-    fn upload(&self, ids: Vec<u64>) -> BoxFuture<'_, Option<Vec<(u64, String)>>> {
-        Box::pin(self.upload_now(ids))
+    fn upload(
+        &self,
+        ids: Vec<u64>,
+        awaits_keys: bool,
+    ) -> BoxFuture<'_, Option<Vec<(u64, String)>>> {
+        Box::pin(self.upload_now(ids, awaits_keys))
     }
 
     fn archive_time_ms(&self) -> Option<u64> {

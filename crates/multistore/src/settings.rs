@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use conclave_backend::{StoreChange, StoreError};
 use conclave_catalog::{
-    AmendError, Amendment, Changed, ClusterChange, Command, Listing, Refusal, SettingsChange,
-    Store, check_replicas, check_settings, concerns_homes,
+    AmendError, Amendment, CATALOG, Changed, ClusterChange, Command, Listing, Refusal,
+    SettingsChange, Store, check_replicas, check_settings, concerns_homes,
 };
 use conclave_consensus::GroupId;
+use conclave_encryption::Secret;
 use conclave_fair::Weight;
 use conclave_kv::feature::Feature;
 use tokio::time::{Instant, sleep};
@@ -25,6 +26,20 @@ const REST: u32 = 20;
 impl NodeStores {
     async fn amend(&self, amendment: Amendment) -> Result<Changed, StoreError> {
         self.node.features.require(Feature::Tenants).await?;
+        let recipients = match &amendment {
+            Amendment::Create { settings, .. } | Amendment::Store { settings, .. } => {
+                settings.archive_recipients()
+            }
+            Amendment::Cluster(change) => &change.archive_recipients,
+            _ => "",
+        };
+        if !recipients.is_empty()
+            && self.catalog_barrier().await?.reader.encryption(CATALOG).secret.is_empty()
+        {
+            self.begin_timelines().await?;
+            self.propose_change(Amendment::Encryption { secret: Secret::random().0 }.encode())
+                .await?;
+        }
         let changed = self.propose_change(amendment.encode()).await?;
         if let Some(backups) = &self.backups {
             backups.save_list_before_answer().await;
@@ -36,10 +51,8 @@ impl NodeStores {
     pub(super) async fn begin_timelines(&self) -> Result<(), StoreError> {
         if !self.catalog().await.reader.has_timelines() {
             self.node.features.require(Feature::Timelines).await?;
-            self.amend(Amendment::Timelines {
-                salt: conclave_datadir::identity::new_incarnation(),
-            })
-            .await?;
+            let salt = conclave_datadir::identity::new_incarnation();
+            self.propose_change(Amendment::Timelines { salt }.encode()).await?;
         }
         Ok(())
     }
@@ -123,13 +136,21 @@ impl NodeStores {
         Ok(store)
     }
 
-    pub(super) async fn set_cluster(&self, change: ClusterChange) -> Result<(), StoreError> {
+    pub(super) async fn set_cluster(&self, mut change: ClusterChange) -> Result<(), StoreError> {
+        // The keys of a lost cluster must not override the flag of the cluster that replaces it.
+        let own = &self.node.config.archive_recipients;
+        if !change.replace_recipients && !change.archive_recipients.is_empty() && !own.is_empty() {
+            change.archive_recipients.clone_from(own);
+        }
         // A request that cannot have an effect must not raise the feature level.
         if !self.current_catalog().await?.is_some_and(|catalog| catalog.reader.keeps_tombstones()) {
             if !change.release.is_empty() {
                 return Err(AmendError::NoTombstone.into());
             }
-            if change.default_closed == Some(false) && change.restore.is_empty() {
+            if change.default_closed == Some(false)
+                && change.restore.is_empty()
+                && change.archive_recipients.is_empty()
+            {
                 return Ok(());
             }
         }

@@ -37,8 +37,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let origins = target.listed.tenants.iter().filter_map(|tenant| restored(tenant, history.id));
     moment.resume(origins, Duration::MAX);
     let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
-    let catalog = history.newest().map_err(|error| {
-        format!("{error}; without it, restore each store with `conclave archive copy`")
+    let catalog = history.newest().map_err(|error| match history.lacks_catalog_key() {
+        true => error.to_string(),
+        false => format!("{error}; without it, restore each store with `conclave archive copy`"),
     })?;
     let (stores, mut others) = choose_stores(&history, catalog, &names)?;
     if names.is_empty() {
@@ -269,6 +270,7 @@ fn rules(history: &History<'_>, catalog: &Reader) -> pb::ClusterChange {
     let after_archived = history.archive.groups().into_iter().map(|group| group.0 + 1);
     change.next_id_min = after_archived.fold(catalog.next_group().0, u64::max);
     change.restore = catalog.tombstones();
+    change.archive_recipients = catalog.encryption(DEFAULT).recipients;
     for store in catalog.stores() {
         let settings = catalog.settings(GroupId(store.group)).unwrap_or_default();
         change.restore.extend(tombstones(&store.name, &store.client_names, &settings));

@@ -8,10 +8,10 @@ use conclave_admin::{
     Failure,
     arguments::{Arguments, UsageError},
     output::{Format, notice, print},
-    store::{credentials::Credentials, settings},
+    store::{credentials::Credentials, restore::NOT_ENCRYPTED, settings},
 };
 use conclave_api::conclave::v1 as pb;
-use conclave_catalog::{DEFAULT, check_name};
+use conclave_catalog::{DEFAULT, Reader, check_name};
 use conclave_config::engine::Engine;
 use conclave_consensus::GroupId;
 
@@ -62,6 +62,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         if job.earlier.is_none() && target.active(name).is_some() {
             return Err(format!("the store {name} exists already: choose another name").into());
         }
+        keep_recipients(&transfer, &mut job)?;
         if !is_open(&transfer, from) {
             job.request.settings.get_or_insert_default().protect = true;
             if !has_authority
@@ -104,6 +105,46 @@ fn request(
     chosen.store.get_or_insert_default().quota_bytes.get_or_insert(original.quota_bytes);
     let engine = if original.group == 0 { "" } else { Engine::from(original.engine()).name() };
     Ok(settings::for_new(chosen, engine))
+}
+
+/// Gives a copy the newest own keys of the original. Otherwise the tenant's data would outlive
+/// them.
+fn keep_recipients(transfer: &Transfer<'_>, job: &mut Job) -> Result<(), Failure> {
+    let Transfer { history, target, moment, .. } = *transfer;
+    let (from, settings) = (job.from, job.request.settings.get_or_insert_default());
+    if settings.archive_recipients.is_some() {
+        return Ok(());
+    }
+    if history.lacks_catalog_key() {
+        history.newest()?;
+    }
+    let newest_settings = |catalog: &Reader| {
+        let all = catalog
+            .stores()
+            .into_iter()
+            .map(|store| (store.group, catalog.settings(GroupId(store.group)).unwrap_or_default()));
+        all.filter(|(id, own)| lineage(*id, Some(own)).contains(&from))
+            .max_by_key(|(id, own)| (own.replaced_by == 0, *id))
+    };
+    let known =
+        history.newest().ok().into_iter().chain(history.then(moment)?).find_map(newest_settings);
+    let is_encrypted = || history.source.wait(history.archive.is_encrypted(from));
+    match known {
+        Some((_, own)) if !own.archive_recipients.is_empty() => {
+            settings.archive_recipients = Some(own.archive_recipients.clone())
+        }
+        _ if !is_encrypted() => {}
+        None if from != DEFAULT => {
+            let why = "the catalog no longer has the keys of the original: add \
+                       --archive-recipient=KEY, or --archive-recipient=default";
+            return Err(why.into());
+        }
+        _ if target.listed.archive_recipients().is_empty() => {
+            job.outcome.notes.push(NOT_ENCRYPTED.to_owned())
+        }
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Whether the original is known to serve all clients. Otherwise, the copy must not serve them.

@@ -51,6 +51,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             };
             let needs_force = !history.is_purged(group) && !has_ended();
             if needs_force && !is_forced {
+                if history.lacks_catalog_key() {
+                    history.newest()?;
+                }
                 return Err(format!(
                     "nothing is erased, because the archive does not show that the store {name} \
                      (id {}) is purged: purge it and wait for the next upload, or name only the \

@@ -101,6 +101,7 @@ pub(super) fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
             Some(store) if store.purge_at > 0 => "deleted",
             Some(_) if settings.archive_off => "off",
             None if summary.is_final || history.is_purged(group) => "purged",
+            None if history.lacks_catalog_key() => "encrypted",
             _ => "active",
         };
         let span = |from, to| Span { from: cell(Some(from)), to: cell(Some(to)) };

@@ -21,9 +21,10 @@ mod transfer;
 use conclave_admin::{
     Command, Run,
     arguments::{Arguments, Flag, UsageError},
+    identities::IDENTITY,
     store::{
         credentials::{CA_FLAG, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
-        settings::{ARCHIVE, CLIENTS, QUOTA, REPLICAS},
+        settings::{ARCHIVE, CLIENTS, QUOTA, RECIPIENT, REPLICAS},
     },
 };
 
@@ -63,7 +64,7 @@ pub const LIST: Command = Command {
     operands: &["URL"],
     summary: "Show for each archived store which times can be restored, and the gaps.",
     connects: false,
-    flags: &[ONLY, HISTORY],
+    flags: &[ONLY, HISTORY, IDENTITY],
     run: Run::Plain(inspect::list),
 };
 
@@ -73,7 +74,7 @@ pub const VERIFY: Command = Command {
     operands: &["URL"],
     summary: "Replay an archive, and check its checksums, revisions and hashes.",
     connects: false,
-    flags: &[ONLY, HISTORY],
+    flags: &[ONLY, HISTORY, IDENTITY],
     run: Run::Plain(inspect::verify),
 };
 
@@ -88,6 +89,7 @@ pub const EXPORT: Command = Command {
         AT,
         REVISION,
         HISTORY,
+        IDENTITY,
         TOLERANCE,
     ],
     run: Run::Plain(inspect::export),
@@ -104,6 +106,7 @@ pub const COPY: Command = Command {
         AT,
         REVISION,
         HISTORY,
+        IDENTITY,
         TOLERANCE,
         DRY_RUN,
         Flag::new(BUMP, "NUMBER", "Increase the revision, and make earlier ones unreadable."),
@@ -111,6 +114,7 @@ pub const COPY: Command = Command {
         CLIENTS,
         REPLICAS,
         ARCHIVE,
+        RECIPIENT,
         DIR_FLAG,
         REUSE_FLAG,
         CA_FLAG,
@@ -133,6 +137,7 @@ pub const REWIND: Command = Command {
         AT,
         REVISION,
         HISTORY,
+        IDENTITY,
         TOLERANCE,
         DRY_RUN,
         Flag::switch(AGAIN, "Rewind a store although the same command has rewound it before."),
@@ -158,6 +163,7 @@ pub const RESTORE: Command = Command {
         AT,
         ONLY,
         HISTORY,
+        IDENTITY,
         TOLERANCE,
         DRY_RUN,
         Flag::new(BUMP, "NUMBER", "Begin so far above the last revisions. Default: 1000000000."),
@@ -180,6 +186,7 @@ pub const ERASE: Command = Command {
     flags: &[
         STORES,
         HISTORY,
+        IDENTITY,
         DRY_RUN,
         Flag::switch("all", "Instead of --store: all stores of --history. Needs --force."),
         Flag::switch(FORCE, "Also erase stores that were not purged, as those of a lost cluster."),

@@ -20,6 +20,7 @@ use conclave_bucket::Patience;
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Listing, Reader};
 use conclave_consensus::{GroupId, Slot};
 use conclave_datadir::snapshot_file::{self, Bounded};
+use conclave_encryption::Identities;
 use conclave_kv::snapshot_file::Scratch;
 use conclave_platform::{
     process::{Signals, exit},
@@ -45,6 +46,7 @@ pub(super) struct Source {
     /// The histories that `--history` allows.
     pub(super) ids: Vec<HistoryId>,
     bucket: Arc<dyn Bucket>,
+    identities: Arc<Identities>,
     engine: Arc<LsmEngine>,
     directory: TempDir,
     replays: Semaphore,
@@ -60,6 +62,7 @@ impl Source {
     /// Opens the archive in the first operand.
     pub(super) fn open(arguments: &Arguments) -> Result<Self, Failure> {
         let chosen: Option<HistoryId> = arguments.value(HISTORY.name)?;
+        let identities = Arc::new(conclave_admin::identities::read(arguments)?);
         let runtime = Runtime::with_threads(2)?;
         let bucket = conclave_bucket::open_patiently(&arguments.operands()[0], PATIENCE)?;
         let mut ids = runtime.block_on(Archive::histories(&*bucket))?;
@@ -89,6 +92,7 @@ impl Source {
         Ok(Self {
             ids,
             bucket,
+            identities,
             engine: Arc::new(engine),
             directory,
             replays: Semaphore::new(REPLAYS_MAX),
@@ -108,6 +112,7 @@ impl Source {
     pub(super) fn history(&self, id: HistoryId) -> Result<History<'_>, Failure> {
         let (bucket, engine) = (Arc::clone(&self.bucket), Arc::clone(&self.engine));
         let mut archive = self.wait(Archive::open(bucket, id, engine))?;
+        archive.decrypt_with(Arc::clone(&self.identities));
         let (began, shown) = (Instant::now(), AtomicU64::new(0));
         archive.on_progress(move |GroupId(id), done, all| {
             let period = began.elapsed().as_secs() / PROGRESS_SECONDS;
@@ -181,7 +186,7 @@ pub(super) fn missing(name: &str) -> Failure {
 
 /// Whether the next attempt can succeed. Such a failure must not change which store a name means.
 pub(super) fn is_passing(error: &Error) -> bool {
-    matches!(error, Error::Bucket(_) | Error::Scratch(_))
+    matches!(error, Error::Bucket(_) | Error::Scratch(_) | Error::NoKey { .. })
 }
 
 /// What one cluster has archived.
@@ -209,6 +214,11 @@ impl History<'_> {
     pub(super) fn newest(&self) -> Result<&Reader, Failure> {
         let newest = self.newest.get_or_init(|| self.catalog(At::Latest)).as_ref();
         newest.map_err(|error| format!("cannot read the archived catalog: {error}").into())
+    }
+
+    /// Whether the catalog is encrypted, and `--identity` lacks its key.
+    pub(super) fn lacks_catalog_key(&self) -> bool {
+        self.newest().is_err() && matches!(self.newest.get(), Some(Err(Error::NoKey { .. })))
     }
 
     /// The catalog at the moment of the command, if the archive still has it.
@@ -267,6 +277,14 @@ impl History<'_> {
 
     /// The store that had a name at a moment, or the store with this id.
     pub(super) fn find(&self, name: &str, moment: &Moment) -> Result<Option<GroupId>, Failure> {
+        // A store's own key is enough, unless several stores have had the name.
+        if self.lacks_catalog_key() {
+            match self.select(&[name])?[..] {
+                [] => return Ok(None),
+                [(group, _)] => return Ok(Some(group)),
+                _ => {}
+            }
+        }
         let listed = self.then(moment)?.and_then(|catalog| {
             let id = catalog.named(name)?.group;
             Some(lineage(id, catalog.settings(GroupId(id)).as_deref()))
@@ -358,6 +376,7 @@ mod tests {
         let url = format!("file://{}", directory.path().display());
         let engine = LsmEngine::open(directory.path().join("state"), &LsmOptions::default());
         let source = Source {
+            identities: Arc::default(),
             ids: vec![id],
             bucket: conclave_bucket::open(&url).unwrap(),
             engine: Arc::new(engine.unwrap()),

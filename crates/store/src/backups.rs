@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use conclave_consensus::GroupId;
+use conclave_encryption::Recipients;
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
 use conclave_platform::{clock, task::spawn_blocking};
@@ -71,12 +72,15 @@ pub struct BackupCounts {
 impl crate::Store {
     /// Saves the store `default` if its back-up is due. Returns the time of the next one.
     #[doc(hidden)]
-    pub async fn save_if_due(&self) -> Option<Instant> {
+    pub async fn save_if_due(
+        &self,
+        keys: impl Future<Output = Result<Keys, BackupError>>,
+    ) -> Option<Instant> {
         let backups = self.backups.as_ref()?;
         let due = *backups.due.lock();
         let pause_min = match due {
             Some(due) if Instant::now() < due => return Some(due),
-            Some(_) if !backups.save_now(&self.group).await => {
+            Some(_) if !backups.save_now(&self.group, keys).await => {
                 backups.interval.min(RETRY_PAUSE_MAX)
             }
             // The file can seem old at once, if its time comes from the clock of a file server.
@@ -159,14 +163,20 @@ impl Backups {
     }
 
     /// Returns false after an error.
-    async fn save_now(&self, group: &Group) -> bool {
+    async fn save_now(
+        &self,
+        group: &Group,
+        keys: impl Future<Output = Result<Keys, BackupError>>,
+    ) -> bool {
         let (began, began_at) = (Instant::now(), utc::now().as_secs());
         // Apply all acknowledged writes first. After a restart, this member's state can lack
         // writes that its last back-up contains. Catching up can take too long, for example if
         // there is no leader. In that case, save the current state anyway.
         let caught_up = timeout(CATCH_UP_MAX, group.read_barrier()).await;
         let mark = if matches!(caught_up, Ok(Ok(()))) { "" } else { UNCONFIRMED };
-        match save(Files { mark, ..self.files.clone() }, group).await {
+        let saving =
+            async { save(Files { mark, keys: keys.await?, ..self.files.clone() }, group).await };
+        match saving.await {
             Ok((file, size_bytes)) => {
                 self.counts.saved_at.store(began_at, Relaxed);
                 self.counts.errors.lock().clear();
@@ -215,6 +225,24 @@ pub async fn save(files: Files, group: &Group) -> Result<(PathBuf, u64), BackupE
     saving.await.unwrap_or(Err(BackupError::Stopped))
 }
 
+/// How new files are encrypted.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct Keys {
+    /// The public keys. Without keys, nothing is encrypted.
+    pub recipients: String,
+    /// The place for temporary data, which is not encrypted.
+    pub data_dir: PathBuf,
+}
+
+impl Keys {
+    /// The keys of a member's flags.
+    #[must_use]
+    pub fn of(config: &conclave_config::Config) -> Self {
+        Self { recipients: config.archive_recipients.clone(), data_dir: config.data_dir.clone() }
+    }
+}
+
 /// The back-up files that one member has written for one store.
 #[derive(Clone, Debug)]
 pub struct Files {
@@ -226,13 +254,23 @@ pub struct Files {
     mark: &'static str,
     keep: u32,
     room: Room,
+    #[doc(hidden)]
+    pub keys: Keys,
 }
 
 impl Files {
     fn new(settings: &Backup, member_id: u64, directory: PathBuf, kind: Kind) -> Self {
         let room = Room::new(&settings.dir, member_id);
         let prefix = format!("{}{}-", kind.prefix, room.member);
-        Self { directory, prefix, ending: kind.ending, mark: "", keep: settings.keep, room }
+        Self {
+            directory,
+            prefix,
+            ending: kind.ending,
+            mark: "",
+            keep: settings.keep,
+            room,
+            keys: Keys::default(),
+        }
     }
 
     /// This member's back-ups of a store other than `default`.
@@ -303,8 +341,18 @@ impl Files {
         // The state also contains replaced data, so the file can be smaller than the state.
         self.save(reader.usage().size_bytes / 2, |file| {
             snapshot_file::save(file, |out| {
-                let mut export = snapshot_file::export(reader, log, &self.directory)?;
-                Ok::<_, BackupError>(snapshot_file::write(&mut export, out)?)
+                if self.keys.recipients.is_empty() {
+                    let mut export = snapshot_file::export(reader, log, &self.directory)?;
+                    return Ok::<_, BackupError>(snapshot_file::write(&mut export, out)?);
+                }
+                let failed = |source| SnapshotFileError::Write { path: file.to_owned(), source };
+                let keys = self.keys.recipients.parse::<Recipients>().map_err(io::Error::other);
+                let mut out = keys.and_then(|keys| keys.encrypt(out)).map_err(failed)?;
+                // If the data directory is full, the deletion of older back-ups would not help.
+                let mut export = snapshot_file::export(reader, log, &self.keys.data_dir)
+                    .map_err(|error| failed(io::Error::other(error)))?;
+                snapshot_file::write(&mut export, &mut out)?;
+                Ok(out.finish().map(drop).map_err(failed)?)
             })
         })
     }
@@ -344,7 +392,14 @@ impl Files {
         size_bytes_min: u64,
         write: impl Fn(&Path) -> Result<T, BackupError>,
     ) -> Result<(PathBuf, T), BackupError> {
-        let name = format!("{}{}{}{}", self.prefix, backup_names::now(), self.mark, self.ending);
+        let encrypted = if self.keys.recipients.is_empty() { "" } else { "-encrypted" };
+        let name = format!(
+            "{}{}{encrypted}{}{}",
+            self.prefix,
+            backup_names::now(),
+            self.mark,
+            self.ending
+        );
         let file = self.directory.join(name);
         let written = self.room.write(size_bytes_min, || {
             // Remove the unfinished files of interrupted back-ups.

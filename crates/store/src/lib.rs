@@ -119,9 +119,9 @@ impl OpenStore {
                 node.config.request_timeout(),
             )));
         }
-        let saved = Arc::clone(&backend);
+        let (saved, keys) = (Arc::clone(&backend), backups::Keys::of(&node.config));
         tasks.push(spawn(async move {
-            while let Some(due) = saved.store.save_if_due().await {
+            while let Some(due) = saved.store.save_if_due(async { Ok(keys.clone()) }).await {
                 tokio::time::sleep_until(due).await;
             }
         }));

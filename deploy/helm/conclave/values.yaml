@@ -120,6 +120,9 @@ backup:
 archive:
   # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Empty means no archive.
   url: ""
+  # The first public keys for the archive and the back-ups, separated by commas. Empty means clear
+  # text. See docs/operations/encryption.md.
+  recipient: ""
   # A secret with the cloud's variables, such as AWS_ACCESS_KEY_ID. With a workload identity, set
   # serviceAccount.name instead. README.md has the settings for Azure.
   existingSecret: ""
@@ -242,7 +245,7 @@ nodeSelector: {}
 tolerations: []
 topologySpreadConstraints: []
 # The label of a pod that has the member's zone. From version 1.35, Kubernetes copies this label
-# from the node. Empty keeps the zones of `conclave node set`.
+# from the node. A member that has a zone keeps it.
 zoneLabel: topology.kubernetes.io/zone
 priorityClassName: ""
 podAnnotations: {}

@@ -51,6 +51,8 @@ const COPY: &str = "archive copy";
 const REWIND: &str = "archive rewind";
 const ERASE: &str = "archive erase";
 const RESTORE_ARCHIVE: &str = "archive restore";
+const ENCRYPT: &str = "archive encrypt";
+const OWN_KEY: &str = "keygen tenant-7.age";
 const IMPORT: &str = "conclave import";
 const FOLLOW: &str = "store create moved";
 const PROMOTE: &str = "store promote moved";
@@ -85,7 +87,7 @@ const UPKEEP: &[&str] =
     &[COMPACT, ADD_MEMBER, SAVE_STORE, MOVE_LOG, UPGRADE, REJOIN, REMOVE_MEMBER, TOP];
 const LOSS: &[&str] =
     &[SAVE_REGULARLY, SET_DATA_ASIDE, COLLECT_BACKUPS, CHOOSE_BACKUP, RESTORE, RESTORE_STORES];
-const ARCHIVE: &[&str] = &[READ_ARCHIVE, COPY, REWIND, ERASE, RESTORE_ARCHIVE];
+const ARCHIVE: &[&str] = &[READ_ARCHIVE, COPY, REWIND, ERASE, RESTORE_ARCHIVE, ENCRYPT, OWN_KEY];
 const ETCD: &[&str] = &[
     SAVE_ETCD,
     ADD_STORE_FROM_SNAPSHOT,
@@ -341,7 +343,9 @@ fn a_store_and_then_the_whole_cluster_come_back_from_the_archive() -> Result<()>
         for block in [SET_DATA_ASIDE, START, WAIT_UNTIL_READY] {
             on_founders(site, block)?;
         }
-        follow(site, RESTORE_ARCHIVE)?;
+        for block in [RESTORE_ARCHIVE, ENCRYPT, OWN_KEY] {
+            follow(site, block)?;
+        }
         check_data(site, 3)?;
         check_refusals(site, 2)
     })

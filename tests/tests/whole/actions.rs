@@ -28,6 +28,7 @@ impl Operator {
             5 => self.undelete_or_purge(at).await,
             6 | 7 => self.rotate_or_revoke(store).await,
             8 => self.change_setting(store).await,
+            24 if self.one_in(2) => self.change_keys(store).await,
             9 | 10 if self.clusters[at].was_calm_at(elapsed()) => {
                 self.clusters[at].toggle_user("guest").await
             }
@@ -117,6 +118,23 @@ impl Operator {
         let words = format!("store set {} --clients-of={name}", self.stores[index].name);
         self.insist(at, &words).await?;
         self.stores[index].home = home;
+        Ok(())
+    }
+
+    /// Gives a store or its cluster a new public key. The later restores must cross the change.
+    async fn change_keys(&mut self, index: usize) -> Result<()> {
+        let is_own = self.one_in(2);
+        let Store { cluster, ref name, .. } = self.stores[index];
+        let key = self.clusters[cluster].new_key()?;
+        let words = if is_own {
+            format!("store set {name} --archive-recipient={key}")
+        } else {
+            format!("archive encrypt {key}")
+        };
+        let said = self.insist(cluster, &words).await?;
+        ensure!(said.is_ok(), "check 2: the keys do not change: {}", said.text);
+        let listed = self.clusters[cluster].run("store list").await;
+        ensure!(!listed.is_ok() || listed.text.contains(&key), "check 2: the key is not set");
         Ok(())
     }
 

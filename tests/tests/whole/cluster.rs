@@ -95,6 +95,7 @@ impl Cluster {
             engine,
             generation: 0,
         };
+        cluster.new_key()?;
         cluster.replace().await?;
         cluster.toggle_user(ROOT).await?;
         cluster.toggle_user(&format!("of-{name}")).await?;
@@ -174,6 +175,14 @@ impl Cluster {
         format!("file://{}", self.bucket().display())
     }
 
+    /// Adds a private key to the file that all commands get, and returns its public key.
+    pub(crate) fn new_key(&self) -> Result<String> {
+        let ((public, private), path) =
+            (conclave_encryption::new_key_pair(false), self.directory.join("keys"));
+        fs::write(&path, private + &fs::read_to_string(&path).unwrap_or_default())?;
+        Ok(public)
+    }
+
     pub(crate) fn endpoints(&self) -> Vec<String> {
         self.ports.iter().map(|ports| format!("https://127.0.0.1:{}", ports.client)).collect()
     }
@@ -204,6 +213,9 @@ impl Cluster {
     pub(crate) fn begin(&self, words: &str) -> Process {
         tracing::info!("{}$ conclave {words}", self.name);
         let mut words = format!("{words} --json");
+        if words.starts_with("archive") && !words.starts_with("archive encrypt") {
+            words += &format!(" --identity={}/keys", self.directory.display());
+        }
         if !words.starts_with("archive export") && !words.starts_with("snapshot status") {
             words += &format!(" {}", self.access("--"));
             if !words.contains("--endpoints") {

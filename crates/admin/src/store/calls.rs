@@ -30,6 +30,18 @@ pub fn is_empty(settings: Option<&pb::SettingsChange>) -> bool {
     settings.is_none_or(|settings| *settings == pb::SettingsChange::default())
 }
 
+pub(crate) fn recipients(settings: Option<&pb::SettingsChange>) -> &str {
+    settings.map_or("", |settings| settings.archive_recipients())
+}
+
+/// An older member would ignore the recipients of a request, and report a success.
+pub(crate) async fn require_encryption(client: &Client, recipients: &str) -> Result<(), Failure> {
+    if !recipients.is_empty() {
+        list(client, conclave_catalog::DEFAULT_NAME).await?.archive_recipients.ok_or(TOO_OLD)?;
+    }
+    Ok(())
+}
+
 /// Converts an answer of the service `Stores`.
 pub fn plain(store: pb::Store) -> pb::Tenant {
     let mut tenant = pb::Tenant::default();
@@ -57,6 +69,7 @@ pub async fn create(
     client: &Client,
     request: pb::CreateTenantRequest,
 ) -> Result<pb::Tenant, Failure> {
+    require_encryption(client, recipients(request.settings.as_ref())).await?;
     let new = |channel, request| async move { TenantsClient::new(channel).create(request).await };
     let old = |channel, request| async move { StoresClient::new(channel).create(request).await };
     match client.ask_once(request.clone(), new).await {
@@ -67,7 +80,15 @@ pub async fn create(
     }
 }
 
-pub async fn set(client: &Client, request: pb::SetTenantRequest) -> Result<pb::Tenant, Failure> {
+pub async fn set(
+    client: &Client,
+    mut request: pb::SetTenantRequest,
+) -> Result<pb::Tenant, Failure> {
+    // An older member would ignore the home, and lock all clients out. A newer one needs no hint.
+    if let Some(change) = request.settings.as_mut().filter(|new| !new.clients_of().is_empty()) {
+        change.protect = false;
+    }
+    require_encryption(client, recipients(request.settings.as_ref())).await?;
     let new = |channel, request| async move { TenantsClient::new(channel).set(request).await };
     let old = |channel, request| async move { StoresClient::new(channel).set(request).await };
     match client.ask_once(request.clone(), new).await {
@@ -105,6 +126,7 @@ pub async fn set_cluster(
     client: &Client,
     change: pb::ClusterChange,
 ) -> Result<pb::ClusterSettings, Failure> {
+    require_encryption(client, &change.archive_recipients).await?;
     let set =
         |channel, request| async move { TenantsClient::new(channel).set_cluster(request).await };
     client.ask_once(change, set).await.map_err(explained)

@@ -13,6 +13,7 @@ use super::upload::{Upload, still_standby, warnings};
 use super::{calls, client, credentials, shown};
 use crate::arguments::{Arguments, Flag};
 use crate::connection::block_on;
+use crate::identities;
 use crate::output::{Format, notice};
 use crate::{Command, Failure, Run};
 
@@ -25,7 +26,7 @@ pub const COMMAND: Command = Command {
     summary: "Give a store the data of a snapshot. Its name, settings and credentials stay, and \
               the replaced data can be undeleted.",
     connects: true,
-    flags: &[FORCE],
+    flags: &[identities::IDENTITY, FORCE],
     run: Run::Plain(run),
 };
 
@@ -95,7 +96,7 @@ pub fn undo_note(old: u64) -> String {
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, name) = (Format::of(arguments)?, arguments.operands()[0].as_str());
     let (file, force) = (Path::new(&arguments.operands()[1]), arguments.is_on(FORCE.name));
-    let mut upload = Upload::open(file, 0)?;
+    let mut upload = Upload::open(file, &identities::read(arguments)?, 0)?;
     let tenant = block_on(async {
         let client = client(arguments).await?;
         // The member asks a running store whether it is a standby. A lost one cannot tell.

@@ -11,6 +11,7 @@ use conclave_api::conclave::v1::stores_client::StoresClient;
 use conclave_catalog::DEFAULT_NAME;
 use conclave_client::Client;
 use conclave_datadir::backup_list::Listed;
+use conclave_encryption::Identities;
 use futures::stream::{self, StreamExt as _};
 use serde::Serialize;
 
@@ -21,6 +22,7 @@ use super::{BUMP, BUMP_FLAG, CHANGE_TIMEOUT, calls};
 use crate::advice::with_connection;
 use crate::arguments::{Arguments, Flag};
 use crate::connection::{Connection, block_on};
+use crate::identities;
 use crate::output::{Format, notice, print};
 use crate::{Command, Failure, Run};
 
@@ -29,6 +31,10 @@ const UPLOADS_MAX: usize = 12;
 /// Maximum number of tombstones in one request.
 const TOMBSTONES_MAX: usize = 32;
 
+/// The warning for encrypted data that goes to a cluster without recipients.
+pub const NOT_ENCRYPTED: &str = "warning: the data was encrypted, but this cluster does not encrypt \
+    its archive and its back-ups: see `conclave archive encrypt --help`";
+
 pub const COMMAND: Command = Command {
     name: "store restore",
     operands: &["DIRECTORY"],
@@ -36,6 +42,7 @@ pub const COMMAND: Command = Command {
               member has its own --backup-dir, put them all into DIRECTORY, as subdirectories.",
     connects: true,
     flags: &[
+        identities::IDENTITY,
         BUMP_FLAG,
         Flag::switch(
             "allow-stale",
@@ -61,6 +68,7 @@ struct Outcome {
 async fn create(
     client: &Client,
     (store, file): (Listed, PathBuf),
+    keys: &Identities,
     bump_revision: u64,
 ) -> Result<String, String> {
     let Listed { name, engine, quota_bytes, client_names, replica_count, settings, .. } = store;
@@ -71,7 +79,7 @@ async fn create(
     request.settings = Some(super::settings::as_change(settings));
     let path = file.display().to_string();
     let created = async {
-        let mut upload = Upload::open(&file, bump_revision)?;
+        let mut upload = Upload::open(&file, keys, bump_revision)?;
         let is_standby = upload.keep_standby(&file)?;
         let tenant = upload.send(client, request).await?;
         let name = tenant.store.as_ref().map_or("", |store| &store.name);
@@ -101,6 +109,7 @@ pub async fn restore_cluster(
     let mut change = pb::ClusterChange::default();
     change.default_closed = closed.then_some(true);
     change.next_id_min = saved.next_id_min;
+    change.archive_recipients = saved.archive_recipients;
     calls::set_cluster(client, change).await?;
     for tombstones in saved.restore.chunks(TOMBSTONES_MAX) {
         let mut change = pb::ClusterChange::default();
@@ -125,6 +134,11 @@ pub fn keep_rules(
              as it is",
         );
     }
+    if !std::mem::take(&mut saved.archive_recipients).is_empty()
+        && present.archive_recipients().is_empty()
+    {
+        notice(NOT_ENCRYPTED);
+    }
     saved.default_closed = saved.default_closed.map(|_| false);
     saved.restore.retain(|tombstone| is_restored(&tombstone.store));
 }
@@ -132,6 +146,7 @@ pub fn keep_rules(
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let bump_revision = arguments.value(BUMP)?.unwrap_or_default();
+    let keys = &identities::read(arguments)?;
     let directory = Path::new(&arguments.operands()[0]);
     let list = arguments.text("list").map(Path::new);
     let choices = Choices { list, allows_stale: arguments.is_on("allow-stale") };
@@ -189,7 +204,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         for stores in [closed, open] {
             let stores = stream::iter(stores.into_iter().zip(clients.iter().cycle()));
             let creating = stores.map(|((name, found), client)| async move {
-                (name, async move { create(client, found?, bump_revision).await }.await)
+                (name, async move { create(client, found?, keys, bump_revision).await }.await)
             });
             let mut creating = creating.buffer_unordered(UPLOADS_MAX);
             while let Some((name, created)) = creating.next().await {

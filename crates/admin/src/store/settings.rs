@@ -5,6 +5,7 @@ use conclave_catalog::{STORE_WEIGHT_MAX, check_name};
 use conclave_config::flags::parse_duration;
 use conclave_config::sizes::{SIZE_EXPECTED, parse_size};
 use conclave_config::{PERIOD_EXPECTED, format_period, parse_period};
+use conclave_encryption::Recipients;
 
 use crate::arguments::{Arguments, Flag, UsageError};
 
@@ -69,6 +70,13 @@ pub const ARCHIVE_KEEP: Flag = Flag::new(
      applies.",
 );
 
+pub const RECIPIENT: Flag = Flag::new(
+    "archive-recipient",
+    "KEY,...",
+    "Encrypt the store's archive and back-ups to these public keys. With default, the keys of the \
+     cluster apply.",
+);
+
 /// Builds the change of the store `name`. `value` returns the text of a flag, if it is given.
 ///
 /// # Errors
@@ -115,6 +123,13 @@ pub fn read(
     settings.watches_max = number(WATCHES, 0, u32::MAX)?;
     settings.archive_interval_seconds = period(ARCHIVE_INTERVAL)?;
     settings.archive_keep_seconds = period(ARCHIVE_KEEP)?;
+    settings.archive_recipients = match value(RECIPIENT.name).as_deref() {
+        None => None,
+        Some("default") => Some(String::new()),
+        Some(text) => {
+            Some(Recipients::normalize(text).map_err(|why| (RECIPIENT.name, why.to_string()))?)
+        }
+    };
     settings.archive_off = match value(ARCHIVE.name).as_deref() {
         None => None,
         Some("on" | "true" | "default") => Some(false),
@@ -146,7 +161,12 @@ pub fn of(arguments: &Arguments) -> Result<pb::SetTenantRequest, UsageError> {
     let value = |flag: &str| arguments.text(flag).map(str::to_owned);
     read(&arguments.operands()[0], &value).map_err(|(flag, expected)| UsageError::InvalidValue {
         flag,
-        value: value(flag).unwrap_or_default(),
+        // A wrong recipient can be a private key.
+        value: if flag == RECIPIENT.name {
+            "...".to_owned()
+        } else {
+            value(flag).unwrap_or_default()
+        },
         expected,
     })
 }
@@ -176,6 +196,7 @@ pub fn as_change(settings: pb::StoreSettings) -> pb::SettingsChange {
     change.retention = settings.retention;
     change.add_authorities = settings.authorities;
     (change.mark, change.home_mark) = (settings.mark, settings.home_mark);
+    change.archive_recipients = Some(settings.archive_recipients).filter(|keys| !keys.is_empty());
     change.protect = settings.had_authority;
     change.archive_off = settings.archive_off.then_some(true);
     change.archive_interval_seconds = chosen(settings.archive_interval_seconds);

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::DEFAULT_NAME;
+use conclave_encryption::shortened;
 use conclave_fair::Weight;
 use conclave_runtime::utc;
 use serde::Serialize;
@@ -46,6 +47,9 @@ struct Store {
     archive: bool,
     archive_interval: String,
     archive_keep: String,
+    /// The store's own public keys.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    archive_recipient: String,
     /// The time at which the data of a deleted store will be removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     removal: Option<String>,
@@ -76,6 +80,9 @@ pub struct List {
     /// The DNS domain under which each store has a host name. Empty if no domain is set.
     domain: String,
     default_closed: bool,
+    /// The public keys of the cluster.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    archive_recipient: String,
 }
 
 impl From<pb::Tenant> for Store {
@@ -112,6 +119,7 @@ impl From<pb::Tenant> for Store {
             archive: !settings.archive_off,
             archive_interval: period_text(settings.archive_interval_seconds),
             archive_keep: period_text(settings.archive_keep_seconds),
+            archive_recipient: settings.archive_recipients,
             client_cert_names: store.client_cert_names,
             removal: (store.purge_at > 0).then(|| utc::timestamp(store.purge_at, 0)),
         }
@@ -169,6 +177,8 @@ impl Store {
             (!self.archive).then(|| "archive=off".to_owned()),
             own("archive-interval", &self.archive_interval),
             own("archive-keep", &self.archive_keep),
+            (!self.archive_recipient.is_empty())
+                .then(|| format!("archive-recipient={}", shortened(&self.archive_recipient))),
         ];
         settings.into_iter().flatten().collect::<Vec<_>>().join(",")
     }
@@ -198,7 +208,8 @@ impl List {
             let known = report.filter(|report| report.is_following || !report.leader.is_empty());
             store.standby = known.map(|report| report.is_following);
         }
-        Self { stores, domain: found.domain, default_closed }
+        let archive_recipient = found.archive_recipients.unwrap_or_default();
+        Self { stores, domain: found.domain, default_closed, archive_recipient }
     }
 }
 
@@ -221,7 +232,11 @@ pub fn print_all(list: &List, format: Format) -> Result<ExitCode, Failure> {
             "" => String::new(),
             domain => format!("\nClients can also choose a store by the host NAME.{domain}\n"),
         };
-        text(&list.stores) + &domain
+        let keys = match &*list.archive_recipient {
+            "" => String::new(),
+            keys => format!("\nThe archive and back-ups are encrypted to {}\n", shortened(keys)),
+        };
+        text(&list.stores) + &domain + &keys
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -13,6 +13,7 @@ use conclave_api::conclave::v1::{stores_client::StoresClient, tenants_client::Te
 use conclave_client::Client;
 use conclave_datadir::backup_names::STANDBY;
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
+use conclave_encryption::Identities;
 use futures::stream::{self, Stream, StreamExt as _};
 use tonic::Request;
 
@@ -60,9 +61,10 @@ pub struct Upload {
 impl Upload {
     /// # Errors
     /// Fails if the file is not an intact snapshot.
-    pub fn open(path: &Path, bump_revision: u64) -> Result<Self, Failure> {
-        SnapshotFile::open(path, HashCheck::Required)?;
-        Ok(Self { file: Arc::new(File::open(path)?), bump_revision, source: Bytes::new() })
+    pub fn open(path: &Path, keys: &Identities, bump_revision: u64) -> Result<Self, Failure> {
+        let file = crate::identities::open(path, keys)?;
+        SnapshotFile::of(file.try_clone()?, path, HashCheck::Required)?;
+        Ok(Self { file: Arc::new(file), bump_revision, source: Bytes::new() })
     }
 
     /// Keeps the store closed if `file` is the back-up of a standby. Returns whether it is.
@@ -113,6 +115,7 @@ impl Upload {
         store: pb::CreateTenantRequest,
         hold: bool,
     ) -> Result<pb::Tenant, Failure> {
+        calls::require_encryption(client, calls::recipients(store.settings.as_ref())).await?;
         let client = client.with_timeout(UPLOAD_TIMEOUT);
         if self.source.is_empty() && calls::is_empty(store.settings.as_ref()) {
             // Older members have only this service.
@@ -132,7 +135,17 @@ impl Upload {
             let request = request.map(|()| self.pieces(&store, hold));
             async move { TenantsClient::new(channel).create_from_snapshot(request).await }
         };
-        client.ask_once((), create).await.map_err(calls::explained)
+        let tenant: pb::Tenant = client.ask_once((), create).await.map_err(calls::explained)?;
+        // An older member ignores the home.
+        if !hold
+            && store.settings.as_ref().is_some_and(|asked| asked.home_mark != 0)
+            && tenant.settings.as_ref().is_none_or(|got| got.home_mark == 0)
+        {
+            let why = "the store has its data, but not the clients of its home: upgrade all \
+                       members, and run `conclave store set` with --clients-of";
+            return Err(why.into());
+        }
+        Ok(tenant)
     }
 
     fn pieces(

@@ -6,6 +6,9 @@ pub struct UploadRequest {
     /// The ids of the stores. An empty list means all stores that have an archive.
     #[prost(uint64, repeated, tag = "1")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
+    /// Confirms a store only if its newest base is encrypted to its present recipients.
+    #[prost(bool, tag = "2")]
+    pub await_recipients: bool,
 }
 /// The result of the uploads.
 #[non_exhaustive]
@@ -4262,6 +4265,13 @@ pub struct StoreSettings {
     /// How far back the archive can restore the store.
     #[prost(uint32, tag = "9")]
     pub archive_keep_seconds: u32,
+    /// The public keys to which the archive and the back-ups of the store are encrypted, separated by
+    /// commas. If there are none, those of the cluster apply.
+    #[prost(string, tag = "40")]
+    pub archive_recipients: ::prost::alloc::string::String,
+    /// The version of the catalog after the last change of `archive_recipients`.
+    #[prost(uint64, tag = "41")]
+    pub recipients_version: u64,
 }
 /// The place in an archive from which a store was restored. With it, a repeated command recognises
 /// its own work.
@@ -4365,6 +4375,8 @@ pub struct SettingsChange {
     pub archive_interval_seconds: ::core::option::Option<u32>,
     #[prost(uint32, optional, tag = "11")]
     pub archive_keep_seconds: ::core::option::Option<u32>,
+    #[prost(string, optional, tag = "40")]
+    pub archive_recipients: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// A certificate name or an authority that no longer has a store. Its clients are refused, so that
 /// they do not reach the store `default` by mistake.
@@ -4410,6 +4422,12 @@ pub struct ClusterChange {
     /// New stores get at least this id. A restored cluster does not repeat the ids of the lost one.
     #[prost(uint64, tag = "15")]
     pub next_id_min: u64,
+    /// The public keys for the archive and the back-ups, separated by commas. They cannot be removed.
+    #[prost(string, tag = "40")]
+    pub archive_recipients: ::prost::alloc::string::String,
+    /// Without this field, `archive_recipients` has an effect only if the cluster has none yet.
+    #[prost(bool, tag = "41")]
+    pub replace_recipients: bool,
 }
 /// Creates a store.
 #[non_exhaustive]
@@ -4489,6 +4507,9 @@ pub struct ListTenantsResponse {
     /// The id of the cluster's history in its archive. 0 if the cluster has never had an archive.
     #[prost(fixed64, tag = "15")]
     pub archive_history: u64,
+    /// The public keys of the cluster. The field is missing if the member cannot encrypt.
+    #[prost(string, optional, tag = "40")]
+    pub archive_recipients: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Generated client implementations.
 #[cfg(feature = "clients")]

@@ -1,5 +1,6 @@
 //! Writes archives of real state machines step by step, and reads them.
 
+pub(crate) mod encrypted;
 mod one_store;
 mod sample;
 mod transactions;

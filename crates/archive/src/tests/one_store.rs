@@ -181,9 +181,9 @@ fn unknown_feature_levels_and_formats_are_refused() {
     segment.about.feature_level = 99;
     let name = create(&store.bucket, segment.encode(store.stream));
     assert!(matches!(store.at(10), Err(Error::Newer { number: 99, .. })));
-    let start = b"CONCLAVE\x02\0\0\0";
+    let start = b"CONCLAVE\x03\0\0\0";
     store.bucket.set(&name, Some([&start[..], &object::checksum(&name, start)].concat().into()));
-    assert!(matches!(store.at(10), Err(Error::Newer { number: 2, .. })));
+    assert!(matches!(store.at(10), Err(Error::Newer { number: 3, .. })));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Reads `tests/archive`, a stored archive of format 1. Its objects must never change.
+//! Reads `tests/archive`, a stored archive of the formats 1 and 2. Its objects must never change.
 
 use std::{fs, path::Path};
 
@@ -60,6 +60,20 @@ fn the_stored_archive_of_a_real_cluster_is_restored() {
     assert_eq!(all, ["", "abc-9-0 hot0", "abc-9-0 hot0", "abc-9-0 hot0", "k leased"]);
     assert!(stores[0].reader().requires_authentication());
     assert_eq!(stores[4].reader().roles_of(None, "alice").unwrap(), ["r"]);
+}
+
+#[test]
+fn the_stored_encrypted_archive_is_restored() {
+    let (bucket, history) = (Arc::<MemoryBucket>::default(), HistoryId(0xfbb1_d382_1d36_092c));
+    read(Path::new(FOLDER), &bucket);
+    let mut identities = conclave_encryption::Identities::default();
+    identities.add(&*bucket.object("keys.txt").unwrap()).unwrap();
+    let mut archive = now(Archive::open(bucket, history, Arc::new(MemoryEngine::new()))).unwrap();
+    archive.decrypt_with(Arc::new(identities));
+    let (catalog, _) = now(archive.catalog(At::Latest)).unwrap();
+    assert!(catalog.encryption(GroupId(16)).recipients.starts_with("age1pq1"));
+    let cut = now(archive.plan(&[GroupId(16)], At::Latest, &Default::default())).remove(0).1;
+    assert_eq!(keys(now(archive.restore(&cut.unwrap())).unwrap().reader()), "first second");
 }
 
 #[test]

@@ -32,6 +32,12 @@ impl Uploads<'_> {
                 Some(Instant::now() + time)
         };
         rest(PAUSE);
+        let keys = self.keys(replica).await?;
+        let version = keys.version;
+        // With an older policy, the base may no longer be due.
+        if version != policy.keys_version || !self.has_checkpoint_for(replica, version).await {
+            return Ok(0);
+        }
         let (state, snapshot_of) = (replica.state.clone(), replica.snapshot_of);
         let open = move || state.upgrade().map(|state| snapshot_of(state.view()));
         let Some(mut source) = compute(self.node, replica.group, open).await? else { return Ok(0) };
@@ -40,24 +46,32 @@ impl Uploads<'_> {
             // A checkpoint is just ending. The next attempt knows its time.
             return Ok(0);
         }
-        let is_over = || replica.duty.lock().listing.is_none();
+        let is_over = || {
+            let keys = self.node.encryption(replica.group);
+            keys.is_none_or(|keys| keys.version != version) || replica.duty.lock().listing.is_none()
+        };
         let part_bytes = self.archiver.limits.object_bytes;
         let (mut writer, mut bytes) = (BaseWriter::new(self.stream(replica), slot, time), 0);
+        writer.keys = keys;
         let mut parts = BTreeSet::new();
         while let Some(mut pieces) = source.take() {
             if is_over() {
                 return Ok(bytes);
             }
             let _memory = replica.account.count(Memory::Archive, 3 * part_bytes);
+            let about = about(replica, policy);
             let next = move || {
-                let part = pieces
-                    .next(part_bytes)
-                    .map(|piece| piece.map(|piece| (writer.part(&piece), pieces)));
+                let part = pieces.next(part_bytes).map(|piece| {
+                    piece.map(|piece| {
+                        (writer.part(&piece).encrypt(&writer.keys, about, &[]), pieces)
+                    })
+                });
                 (writer, part)
             };
             let part;
             (writer, part) = compute(self.node, replica.group, next).await?;
             if let Some((object, pieces)) = part.map_err(BucketError::new)? {
+                let object = object?;
                 // The snapshot keeps the state open, so it must not outlive the replica for long.
                 let abandoned = async {
                     while !is_over() {
@@ -107,6 +121,7 @@ impl Uploads<'_> {
         duty.archived = duty.archived.max(Some(slot));
         let is_last = duty.archived == Some(slot);
         if let Some(listing) = &mut duty.listing {
+            listing.keys = Some(version);
             if is_last {
                 listing.last = Some(LastObject::new(head.name));
             }

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_catalog::CATALOG;
 use conclave_consensus::{GroupId, NodeId};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -14,7 +15,9 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::{Archiver, Node, Notice, notices::PATIENCE, schedule::Lane, tail::Replica};
+use super::{
+    Archiver, Node, Notice, keys::OLD_CATALOG, notices::PATIENCE, schedule::Lane, tail::Replica,
+};
 
 /// The pause before a member is asked again. It may have become a leader in the meantime.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -33,6 +36,9 @@ pub(super) struct Demand {
     /// Maximum time until the answer.
     #[prost(uint64, tag = "2")]
     limit_ms: u64,
+    /// Whether the newest base must have the present recipients.
+    #[prost(bool, tag = "3")]
+    awaits_keys: bool,
 }
 
 /// What the leader of a group says about a [`Demand`].
@@ -48,12 +54,14 @@ pub(super) struct Outcome {
 impl Archiver {
     /// Lets the leaders of groups upload all changes from before this call, and their manifests.
     /// Returns the groups for which no leader has confirmed this within `limit`, with the reasons.
+    /// With `awaits_keys`, the newest bases must also have the present recipients.
     #[doc(hidden)]
     pub async fn upload_now(
         &self,
         node: &dyn Node,
         groups: Vec<GroupId>,
         limit: Duration,
+        awaits_keys: bool,
     ) -> BTreeMap<GroupId, String> {
         let open: Mutex<BTreeMap<_, _>> =
             Mutex::new(groups.into_iter().map(|group| (group, NO_LEADER.to_owned())).collect());
@@ -64,7 +72,7 @@ impl Archiver {
             async move {
                 while let Some(left) = (until - Instant::now()).checked_sub(WAY_BACK) {
                     let groups = open.lock().keys().map(|group| group.0).collect();
-                    let demand = Demand { groups, limit_ms: left.as_millis() as u64 };
+                    let demand = Demand { groups, limit_ms: left.as_millis() as u64, awaits_keys };
                     for Outcome { group, failure } in self.demand(node, member, demand).await {
                         let mut open = open.lock();
                         match failure {
@@ -102,6 +110,14 @@ impl Archiver {
         let until = Instant::now() + limit;
         let leads = |replica: &Arc<Replica>| node.leader(replica.group) == Some(node.id());
         let led = demand.groups.iter().filter_map(|id| self.replica(GroupId(*id))).filter(leads);
+        if demand.awaits_keys
+            && timeout(PATIENCE.min(limit), node.barrier(CATALOG)).await != Ok(true)
+        {
+            let failure = || Some(OLD_CATALOG.to_owned());
+            return led
+                .map(|replica| Outcome { group: replica.group.0, failure: failure() })
+                .collect();
+        }
         // Another member can acknowledge a change before the leader has applied it.
         let catch_up = |replica: Arc<Replica>| async move {
             let barrier = timeout(PATIENCE.min(limit), node.barrier(replica.group)).await;
@@ -123,7 +139,12 @@ impl Archiver {
         // A busy group may never be complete. The time of a later entry then shows enough.
         let is_done = |replica: &Replica, end| {
             let is_published = self.reports.lock().has_published(replica.group, ticket);
-            is_published || replica.duty.lock().archived > Some(end)
+            let has_keys = || {
+                let version = node.encryption(replica.group).map(|keys| keys.version);
+                replica.duty.lock().listing.as_ref().is_some_and(|listing| listing.keys == version)
+            };
+            let is_archived = is_published || replica.duty.lock().archived > Some(end);
+            is_archived && (!demand.awaits_keys || has_keys())
         };
         let is_over =
             || led.iter().all(|(of, end)| end.is_none_or(|end| is_done(of, end) || !leads(of)));

@@ -17,6 +17,7 @@
 //!    history. This happens if all disks return to an earlier state.
 //! 6. A change of the catalog, or of the users of `default`, does not wait for its time. Otherwise
 //!    a restore would bring revoked credentials back.
+//! 7. New recipients get a new base, after which a restore needs no earlier private key.
 //!
 //! The code uses tokio's timers, but starts no task and has no randomness.
 
@@ -24,6 +25,7 @@ mod bases;
 mod clocks;
 mod counted;
 mod demands;
+mod keys;
 mod losses;
 mod node;
 mod notices;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use conclave_catalog::Encryption;
 use conclave_consensus::{Entry, GroupId, Membership, NodeId, SlotRange};
 use futures::{channel::oneshot, future::BoxFuture};
 
@@ -50,6 +51,18 @@ pub trait Node: Send + Sync {
 
     /// Runs work that reads the disk or compresses data, at the group's cost.
     fn work(&self, group: GroupId, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()>;
+
+    /// How a group is encrypted. `None` if the group is purged. The default has no recipients.
+    #[doc(hidden)]
+    fn encryption(&self, _group: GroupId) -> Option<Encryption> {
+        Some(Encryption::default())
+    }
+
+    /// Tries to commit a command without an effect.
+    #[doc(hidden)]
+    fn advance(&self, _group: GroupId) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// How a group is archived.
@@ -62,13 +75,16 @@ pub struct Policy {
     pub interval: Duration,
     /// How far back the group can be restored.
     pub keep: Duration,
+    /// The version of [`Node::encryption`].
+    #[doc(hidden)]
+    pub keys_version: u64,
 }
 
 impl Policy {
     /// Creates a policy.
     #[must_use]
     pub fn new(name: impl Into<String>, interval: Duration, keep: Duration) -> Self {
-        Self { name: name.into(), interval, keep }
+        Self { name: name.into(), interval, keep, keys_version: 0 }
     }
 }
 

@@ -64,6 +64,9 @@ struct Position {
     slot: u64,
     #[prost(uint64, tag = "3")]
     complete_at: u64,
+    /// The version of the recipients.
+    #[prost(uint64, tag = "4")]
+    keys: u64,
 }
 
 /// The answer to a [`Notice`]. A member that does not know notices answers with lower tags.
@@ -106,8 +109,15 @@ pub(super) struct Reports {
 impl Reports {
     pub(super) fn add(&mut self, group: GroupId, duty: &Duty, claim: Option<(Claim, u64)>) {
         let Some(Slot(slot)) = duty.archived.filter(|_| duty.leads) else { return };
-        self.reached
-            .insert(group, Position { group: group.0, slot, complete_at: duty.complete_at.0 });
+        self.reached.insert(
+            group,
+            Position {
+                group: group.0,
+                slot,
+                complete_at: duty.complete_at.0,
+                keys: duty.keys_seen,
+            },
+        );
         self.unconfirmed.extend(claim.map(|claim| (group, claim)));
     }
 
@@ -166,9 +176,10 @@ impl Archiver {
         if let Some(demand) = notice.demand {
             return Answer { outcomes: self.meet(node, demand).await, ..Answer::default() };
         }
-        for Position { group, slot, complete_at } in notice.reached {
+        for Position { group, slot, complete_at, keys } in notice.reached {
             let Some(replica) = self.replica(GroupId(group)) else { continue };
             let mut duty = replica.duty.lock();
+            duty.keys_seen = duty.keys_seen.max(keys);
             if duty.archived < Some(Slot(slot)) {
                 // If this node leads, another leader has added objects in the meantime.
                 (duty.archived, duty.listing) = (Some(Slot(slot)), None);
@@ -179,17 +190,16 @@ impl Archiver {
             replica.tail.lock().trim(Slot(slot));
         }
         let has_uploaded = match (notice.missing, notice.ending) {
-            (Some(after), _) => {
-                self.help(GroupId(after.group), Slot(after.slot), notice.is_last_resort).await
-            }
+            (Some(after), _) => self.help(after, notice.is_last_resort).await,
             (_, Some(group)) => self.finish_here(node, GroupId(group)).await,
             _ => false,
         };
         Answer { followed, has_uploaded, ..Answer::default() }
     }
 
-    /// Uploads the entries after `end`, if this node has them with their times.
-    async fn help(&self, group: GroupId, end: Slot, is_last_resort: bool) -> bool {
+    /// Uploads the entries after a position, if this node has them with their times.
+    async fn help(&self, after: Position, is_last_resort: bool) -> bool {
+        let (group, end) = (GroupId(after.group), Slot(after.slot));
         let Some(replica) = self.replica(group) else { return false };
         let wanted = {
             let (mut duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
@@ -198,6 +208,7 @@ impl Archiver {
             if !has_times || tail.end().0 == end {
                 return false;
             }
+            duty.keys_seen = duty.keys_seen.max(after.keys);
             (duty.archived, duty.wanted) = (Some(end), Some(tail.end().0));
             duty.wanted
         };
@@ -246,7 +257,8 @@ impl Archiver {
 impl Uploads<'_> {
     /// Asks the other members to upload the entries after `end`.
     pub(super) async fn ask_for_help(&self, members: Vec<NodeId>, replica: &Replica, end: Slot) {
-        let missing = Some(Position { group: replica.group.0, slot: end.0, complete_at: 0 });
+        let keys = replica.duty.lock().keys_seen;
+        let missing = Some(Position { group: replica.group.0, slot: end.0, complete_at: 0, keys });
         let notice = Notice { history: self.history.0, missing, ..Notice::default() };
         let has_times = replica.tail.lock().has_times_after(end);
         if !ask_for_upload(self.node, members.clone(), &notice).await && !has_times {

@@ -96,6 +96,14 @@ pub(super) struct Listing {
     pub(super) last: Option<LastObject>,
     /// Whether no segment can follow until there is a new base.
     pub(super) needs_base: bool,
+    /// The version of the recipients of the newest base.
+    pub(super) keys: Option<u64>,
+}
+
+impl Listing {
+    pub(super) fn has_other_keys(&self, version: u64) -> bool {
+        self.keys.is_some_and(|own| own != version)
+    }
 }
 
 /// A replica's part in the uploads.
@@ -120,6 +128,8 @@ pub(super) struct Duty {
     pub(super) ticket: u64,
     /// The request of a purge that waits for the last upload.
     pub(super) ending: Weak<()>,
+    /// The highest version of the recipients of which the replica has heard.
+    pub(super) keys_seen: u64,
     pub(super) audit: Audit,
     pub(super) gaps: u64,
     pub(super) gap_at: Time,
@@ -272,6 +282,8 @@ impl Uploads<'_> {
         self.archiver.enforce_limits(&mut tail);
         duty.leads = leader == Some(self.node.id()) && !tail.is_off && !tail.has_ended;
         let period = policy.as_ref().map_or(Duration::ZERO, list_period);
+        duty.keys_seen =
+            duty.keys_seen.max(policy.as_ref().map_or(0, |policy| policy.keys_version));
         duty.policy = policy;
         let (leads, is_busy) = (duty.leads, duty.lanes.iter().any(|lane| lane.is_busy));
         duty.listing.take_if(|listing| !leads || (!is_busy && listing.at.elapsed() >= period));
@@ -286,6 +298,7 @@ impl Uploads<'_> {
         let (Some(policy), tail) = (&duty.policy, replica.tail.lock()) else { return false };
         match (lane, &duty.listing) {
             (_, Some(Listing { needs_base: true, .. })) => lane == Lane::Bases,
+            (Lane::Bases, Some(listing)) if listing.has_other_keys(policy.keys_version) => true,
             (Lane::Segments, _) if !duty.leads => duty.can_help(&tail),
             (Lane::Segments, _) => {
                 duty.is_round_due(policy, now)

@@ -1,6 +1,7 @@
 //! Finds the end of a group's archive, and uploads the entries that follow it.
 
-use conclave_consensus::{Entry, Kind, Slot, SlotRange};
+use conclave_catalog::Encryption;
+use conclave_consensus::{Entry, Slot, SlotRange};
 use conclave_fair::Memory;
 use tokio::time::{Instant, timeout};
 
@@ -12,7 +13,11 @@ use super::{
     schedule::{Lane, Listing},
     tail::{Replica, has_commands, size_bytes},
 };
-use crate::{About, BucketError, Claim, Mark, Object, Segment, Time, Timeline, names::Name};
+use crate::{
+    About, BucketError, Claim, Mark, Object, Segment, Time, Timeline,
+    encrypted::Fingerprint,
+    names::{Name, SegmentName},
+};
 
 /// What follows the end of the archive.
 enum Next {
@@ -67,7 +72,11 @@ impl Uploads<'_> {
                 Segment { about: about(replica, policy), entries, marks, is_final },
                 self.stream(replica),
             );
-            let object = compute(self.node, replica.group, move || segment.encode(stream)).await?;
+            // The keys are read after the entries, so no entry is newer than they are.
+            let keys = self.keys(replica).await?;
+            let encode =
+                move || segment.encode(stream).encrypt(&keys, segment.about, &segment.entries);
+            let object = compute(self.node, replica.group, encode).await??;
             bytes = object.bytes.len() as u64;
             self.bucket.create(&object.name, object.bytes).await?;
             created = Some(LastObject::new(object.name));
@@ -138,6 +147,11 @@ impl Uploads<'_> {
     async fn find_end(&self, replica: &Replica, policy: &Policy) -> Result<(), BucketError> {
         let (stream, known) = (self.stream(replica), replica.duty.lock().archived);
         let mut timeline = self.list_end(stream, known).await?;
+        let keys = self.keys_of_base(&timeline).await?;
+        {
+            let mut duty = replica.duty.lock();
+            duty.keys_seen = duty.keys_seen.max(keys.unwrap_or(0));
+        }
         let has_forked = self.has_forked(replica, &timeline).await;
         if has_forked != Ok(false) && replica.tail.lock().has_ended {
             // The group has gone on without this replica, so the comparison says nothing.
@@ -180,6 +194,7 @@ impl Uploads<'_> {
             bytes_after_base: timeline.bytes_after_base(),
             last: LastObject::of(&timeline),
             needs_base: timeline.end().is_none(),
+            keys,
         });
         Ok(())
     }
@@ -210,18 +225,36 @@ impl Uploads<'_> {
         };
         let name = timeline.stream.name(Name::Segment(last));
         let Some(bytes) = self.bucket.read(&name).await? else { return Ok(false) };
-        let decode = move || Segment::decode(&Object { name, bytes }, last);
-        let Ok(segment) = compute(self.node, replica.group, decode).await? else {
+        let (object, applied) = (Object { name, bytes }, replica.tail.lock().end().0);
+        let mut keys = self.keys(replica).await?;
+        if keys.secret.is_empty() && object.header().is_ok_and(|header| header.is_some()) {
+            // Another member has already read the first recipients from the catalog.
+            replica.duty.lock().keys_seen = 1;
+            keys = self.keys(replica).await?;
+        }
+        let find = move || (last_command(&object, last, applied, &keys), keys);
+        let (Some(theirs), keys) = compute(self.node, replica.group, find).await? else {
             return Ok(false);
         };
-        let applied = replica.tail.lock().end().0;
-        let command =
-            segment.entries.iter().rfind(|of| of.kind == Kind::Command && of.slot <= applied);
-        let Some(theirs) = command else { return Ok(false) };
-        let range = SlotRange { from: theirs.slot, to: theirs.slot.next() };
+        let range = SlotRange { from: Slot(theirs.slot), to: Slot(theirs.slot).next() };
         let own = self.node.logged(replica.group, range, 1).await;
-        Ok(own.iter().any(|own| (own.id, &own.payload) != (theirs.id, &theirs.payload)))
+        Ok(own.iter().any(|own| Fingerprint::of(own, &keys) != theirs))
     }
+}
+
+/// The last command of a segment up to a slot. `None` if there is none, or if the segment is
+/// damaged.
+fn last_command(
+    object: &Object,
+    name: SegmentName,
+    until: Slot,
+    keys: &Encryption,
+) -> Option<Fingerprint> {
+    if let Some((header, _)) = object.header().ok()? {
+        return header.last_command.filter(|last| last.slot <= until.0);
+    }
+    let entries = Segment::decode(object, name).ok()?.entries;
+    Fingerprint::of_last(&entries[..entries.partition_point(|entry| entry.slot <= until)], keys)
 }
 
 pub(super) fn about(replica: &Replica, policy: &Policy) -> About {

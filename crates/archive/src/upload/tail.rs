@@ -68,6 +68,8 @@ pub(super) struct Tail {
     pub(super) checkpoint: (Slot, Time),
     /// The same for the running checkpoint.
     pub(super) frozen: Option<(Slot, Time)>,
+    /// The version of new recipients, and the last slot that the former ones can have got.
+    pub(super) new_keys: Option<(u64, Slot)>,
     /// The slot of the last change of access.
     pub(super) urgent: Option<Slot>,
     pub(super) about: About,
@@ -102,6 +104,7 @@ impl Tail {
             last: None,
             checkpoint: start,
             frozen: None,
+            new_keys: None,
             urgent: None,
             about,
             is_off: false,
@@ -136,6 +139,12 @@ impl Tail {
     /// Whether the tail begins after this slot, and has no entries from an earlier run.
     pub(super) fn has_times_after(&self, slot: Slot) -> bool {
         self.start.0 == slot && self.spans.iter().all(|span| !span.mark.is_late)
+    }
+
+    /// Whether the base for new recipients waits for a checkpoint that can begin now.
+    pub(super) fn needs_checkpoint(&self) -> bool {
+        let saved = self.frozen.unwrap_or(self.checkpoint).0;
+        self.new_keys.is_some_and(|(_, after)| (saved..self.end().0).contains(&after))
     }
 
     /// Makes the last mark final, and returns its position.

@@ -271,6 +271,7 @@ impl<M: Archived> StateMachine for Tap<M> {
 
     fn needs_checkpoint(&self) -> bool {
         self.machine.needs_checkpoint()
+            || self.to.as_ref().is_some_and(|(_, replica)| replica.tail.lock().needs_checkpoint())
     }
 
     fn unload(&mut self) {

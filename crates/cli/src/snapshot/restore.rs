@@ -2,12 +2,14 @@
 //! etcd's data.
 
 use std::ffi::OsString;
+use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::process::ExitCode;
 
 use conclave_admin::{
     Command, Failure, Run,
     arguments::{Arguments, Flag, UsageError},
+    identities,
     output::{Format, notice},
 };
 use conclave_config::{Config, Invocation};
@@ -18,7 +20,7 @@ use conclave_datadir::{
 use serde::Serialize;
 
 /// Number of flags that only this command has. They are the first flags in [`FLAGS`].
-const OWN_FLAGS: usize = 4;
+const OWN_FLAGS: usize = 5;
 /// The flags of this command. The first `OWN_FLAGS` flags belong only to this command. All others
 /// are also flags of a node, with the same names and meanings.
 const FLAGS: &[Flag] = &[
@@ -36,6 +38,7 @@ const FLAGS: &[Flag] = &[
         "Make all earlier revisions unreadable, so that watches start again.",
     ),
     Flag::new("from-wal-dir", "DIR", "The --wal-dir of the stopped etcd, if it had one."),
+    identities::IDENTITY,
     Flag::new("name", "NAME", "The name of this member. Default: default."),
     Flag::new("data-dir", "DIR", "The new data directory. Default: NAME.conclave."),
     Flag::new("wal-dir", "DIR", "The directory for the log. Default: inside the data directory."),
@@ -93,8 +96,14 @@ fn run(arguments: &Arguments, restorer: &dyn Restorer) -> Result<ExitCode, Failu
     let options = Options { hash_check, revision_bump };
     let config = configuration(arguments)?;
     let (from, from_wal_dir) = (&arguments.operands()[0], arguments.text("from-wal-dir"));
+    let clear = identities::decrypted(from.as_ref(), &identities::read(arguments)?)?;
+    let unnamed = clear.as_ref().map(|file| format!("/dev/fd/{}", file.as_raw_fd()));
+    let from = unnamed.as_ref().unwrap_or(from);
     let (Restored { revision, from_log }, Provenance { cluster_id, log_end, etcd_voters }) =
         restorer.restore(&config, Path::new(from), from_wal_dir.map(Path::new), options)?;
+    if clear.is_some() {
+        notice("the snapshot was encrypted: start the members with --archive-recipient");
+    }
     if etcd_voters > 1 && arguments.text("initial-cluster").is_none() {
         notice(&format!(
             "warning: etcd had {etcd_voters} members, but this member is now a cluster of its \

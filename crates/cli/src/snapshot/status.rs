@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use conclave_admin::{
     Command, Failure, Run,
     arguments::Arguments,
+    identities,
     output::{Format, bytes, table},
 };
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
@@ -17,7 +18,7 @@ pub(crate) const COMMAND: Command = Command {
     operands: &["FILE"],
     summary: "Check a snapshot completely, and show what it contains.",
     connects: false,
-    flags: &[],
+    flags: &[identities::IDENTITY],
     run: Run::Plain(run),
 };
 
@@ -35,7 +36,8 @@ struct Report {
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let path = Path::new(&arguments.operands()[0]);
-    let mut file = SnapshotFile::open(path, HashCheck::IfPresent)?;
+    let file = identities::open(path, &identities::read(arguments)?)?;
+    let mut file = SnapshotFile::of(file, path, HashCheck::IfPresent)?;
     let summary = summarize(&mut file.database);
     let Summary { hash, revision, keys, size_bytes, version } =
         summary.map_err(|error| format!("{}: {error}", path.display()))?;

@@ -18,13 +18,13 @@ use conclave_backend::BoxFuture;
 use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_config::Backup;
 use conclave_consensus::{GroupId, Slot};
+use conclave_kv::feature::Feature;
 use conclave_membership::group::Group;
 use conclave_metrics::BackupMetrics;
 use conclave_platform::task::spawn_blocking;
 use conclave_runtime::utc;
-use conclave_store::{
-    backups::{BackupCounts, BackupError, Files, RETRY_PAUSE_MAX, Room, save},
-    replicated::ReplicatedBackend,
+use conclave_store::backups::{
+    BackupCounts, BackupError, Files, Keys, RETRY_PAUSE_MAX, Room, save,
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -59,6 +59,8 @@ struct Saved {
     end: Option<Slot>,
     /// Whether this member has looked for the files of its earlier runs.
     is_read: bool,
+    /// The version of the recipients.
+    keys: u64,
 }
 
 /// Returns the most recent time at which a back-up of the store became due. Each store is due once
@@ -85,8 +87,37 @@ async fn renew(files: Files) -> bool {
     spawn_blocking(move || files.renew().unwrap_or(false)).await.unwrap_or(false)
 }
 
-/// The back-ups of `default` never wait for the catalog or for named stores.
-pub(super) struct DefaultBackups(pub(super) Arc<ReplicatedBackend>);
+impl Local {
+    /// The keys for a back-up. A store needs back-ups while the catalog has no quorum too, so the
+    /// last known keys apply then.
+    async fn backup_keys(&self, group: GroupId) -> Result<Keys, BackupError> {
+        let (mut keys, default) = (Keys::of(&self.node.config), &self.default.store.group.reader);
+        let level = default.feature_level().max(self.node.features.promised_level());
+        if level < Feature::Timelines.level() {
+            return Ok(keys);
+        }
+        let Ok(catalog) = timeout(CATCH_UP_MAX, self.catalog()).await else {
+            return if default.catalog_founders().is_empty() {
+                Ok(keys)
+            } else {
+                Err(BackupError::Behind)
+            };
+        };
+        let is_known = apply_all(catalog).await.is_ok() || catalog.reader.version() > 0;
+        let recipients = catalog.reader.encryption(group).recipients;
+        // A purge removes the store's own recipients.
+        if !is_known || group != DEFAULT && catalog.reader.store(group).is_none() {
+            return Err(BackupError::Behind);
+        }
+        if !recipients.is_empty() {
+            keys.recipients = recipients;
+        }
+        Ok(keys)
+    }
+}
+
+/// The back-ups of `default` never wait for named stores.
+pub(super) struct DefaultBackups(pub(super) Local);
 
 impl Duty for DefaultBackups {
     fn visits_max(&self) -> usize {
@@ -98,7 +129,7 @@ impl Duty for DefaultBackups {
     }
 
     fn visit(&self, _: GroupId) -> BoxFuture<'_, Option<Instant>> {
-        Box::pin(self.0.store.save_if_due())
+        Box::pin(self.0.default.store.save_if_due(self.0.backup_keys(DEFAULT)))
     }
 }
 
@@ -214,7 +245,8 @@ impl Backups {
         let (Some(files), Some((name, end))) = (self.files(group), self.end(group)) else {
             return true;
         };
-        if last.end != Some(end) || !renew(files.clone()).await {
+        let keys = self.local.catalog().await.reader.encryption(group).version;
+        if (last.end, last.keys) != (Some(end), keys) || !renew(files.clone()).await {
             if let Err(error) = self.save_current(files, group).await {
                 self.report_failed_backup(&name, &error);
                 self.counts.errors.lock().insert(group, error.to_string());
@@ -223,7 +255,7 @@ impl Backups {
             tracing::debug!(store = name, "saved a back-up");
         }
         self.counts.errors.lock().remove(&group);
-        (last.until, last.end) = (now, Some(end));
+        (last.until, last.end, last.keys) = (now, Some(end), keys);
         true
     }
 
@@ -244,7 +276,7 @@ impl Backups {
     }
 
     /// Saves the current state of a store or of the list of all stores.
-    async fn save_current(&self, files: Files, id: GroupId) -> Result<(), BackupError> {
+    async fn save_current(&self, mut files: Files, id: GroupId) -> Result<(), BackupError> {
         if id == CATALOG {
             self.list.lock().await.list = None;
             return self.save_list().await;
@@ -258,6 +290,7 @@ impl Backups {
         let group = self.local.hosted.read().get(&id).map(|hosted| hosted.group.clone());
         let group = group.ok_or(BackupError::Stopped)?;
         apply_all(&group).await?;
+        files.keys = self.local.backup_keys(id).await?;
         save(files, &group).await.map(drop)
     }
 }

@@ -116,6 +116,7 @@ impl Backups {
         let mut cluster = ClusterChange::default();
         cluster.default_closed = catalog.keeps_tombstones().then(|| catalog.is_default_closed());
         cluster.restore = catalog.tombstones();
+        cluster.archive_recipients = catalog.encryption(conclave_catalog::CATALOG).recipients;
         List {
             cluster,
             origin: Origin {

@@ -10,6 +10,7 @@ mod leader_balance;
 mod list_backups;
 mod queue;
 mod reconcile;
+mod scrubbing;
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -86,11 +87,12 @@ pub(crate) async fn run(stores: Arc<NodeStores>, local: Local) {
     for is_for_default in [true, false] {
         queue.add(Arc::new(Compaction::new(local.clone(), is_for_default)));
     }
+    queue.add(Arc::new(scrubbing::Scrubbing::new(local.clone())));
     queue.add(stores.hash_checks.clone());
     queue.add(Arc::new(DefaultHashChecks(Arc::clone(&stores.hash_checks))));
     if let Some(backups) = &stores.backups {
         queue.add(backups.clone());
-        queue.add(Arc::new(DefaultBackups(Arc::clone(&local.default))));
+        queue.add(Arc::new(DefaultBackups(local.clone())));
     }
     let mut role = local.default.store.group.role.clone();
     queue.changed(DEFAULT);

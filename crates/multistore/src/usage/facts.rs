@@ -79,6 +79,10 @@ impl<'a> Survey<'a> {
             let of = facts.archive.get_or_insert_default();
             (of.unseen_members, of.probe_error) = (archive.probe.unseen(), archive.probe.error());
             of.error = archive.start_error.lock().clone().or(of.error.take());
+            let keys = self.stores.catalog.get().map(|catalog| catalog.reader.encryption(CATALOG));
+            let (used, own) =
+                (keys.unwrap_or_default().recipients, &self.stores.node.config.archive_recipients);
+            of.has_other_recipients = !used.is_empty() && !own.is_empty() && used != *own;
         }
         facts
     }

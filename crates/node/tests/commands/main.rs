@@ -16,6 +16,7 @@ mod keys;
 mod metrics;
 mod node;
 mod restore;
+mod secrets;
 mod secured;
 mod status;
 mod store;

@@ -108,12 +108,12 @@ async fn a_drained_node_loses_its_replicas_and_no_write() {
 }
 
 #[testbed::test]
-async fn a_member_sets_its_zone_at_each_start_once_the_cluster_has_stores() {
+async fn a_member_takes_its_first_zone_once_the_cluster_has_stores() {
     let mut cluster = Cluster::start_with(2, |config| config.zone = Some("east".to_owned())).await;
     sleep(Duration::from_secs(5)).await;
     assert!(cluster.stores(0).node.features.promised_level() < Feature::Stores.level());
     cluster.create(0, "a").await;
-    for (flag, wanted) in [(None, ["east", "east"]), (Some("west"), ["east", "west"])] {
+    for flag in [None, Some("west")] {
         sleep(Duration::from_secs(5)).await;
         cluster.stop(1).await;
         cluster.configs[1].zone = flag.map(str::to_owned);
@@ -121,6 +121,6 @@ async fn a_member_sets_its_zone_at_each_start_once_the_cluster_has_stores() {
         sleep(Duration::from_secs(10)).await;
         let mut nodes = cluster.stores(0).catalog().await.reader.nodes();
         nodes.sort_by_key(|node| cluster.index_of(node.id));
-        assert_eq!(nodes.iter().map(|node| &node.zone).collect::<Vec<_>>(), wanted);
+        assert_eq!(nodes.iter().map(|node| &node.zone).collect::<Vec<_>>(), ["east", "east"]);
     }
 }

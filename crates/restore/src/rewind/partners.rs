@@ -35,9 +35,11 @@ pub(super) fn check(transfer: &Transfer<'_>, jobs: &mut [Job], unconfirmed: &[(u
             }
             Ok([holders(transfer, &partners, cut), rewound_partners(transfer, job, cut)?].concat())
         });
+        let may_lack =
+            |error: &Error| matches!(error, Error::NoKey { .. }) && transfer.arguments.is_on(TEAR);
         let mut others = match found {
             Ok(others) => others,
-            Err(error) if is_passing(&error) => {
+            Err(error) if is_passing(&error) && !may_lack(&error) => {
                 job.fail(error);
                 continue;
             }
@@ -106,6 +108,9 @@ fn witnesses(transfer: &Transfer<'_>, job: &Job, cut: &Cut) -> Result<Vec<GroupI
     let (archive, source) = (&transfer.history.archive, transfer.history.source);
     let mut found = Vec::new();
     for group in neighbours(transfer, job).into_iter().map(|tenant| GroupId(id(tenant))) {
+        if source.wait(archive.has_no_partners(group)) {
+            continue;
+        }
         let partners = cut_at(transfer, group, cut.reached)
             .and_then(|since| source.wait(archive.partners(group, since.as_ref(), None)));
         match partners {

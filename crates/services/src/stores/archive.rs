@@ -12,7 +12,8 @@ impl Archive for StoresService {
         &self,
         request: Request<pb::UploadRequest>,
     ) -> Result<Response<pb::UploadResponse>, Status> {
-        let failed = self.stores.upload(request.into_inner().ids).await;
+        let pb::UploadRequest { ids, await_recipients, .. } = request.into_inner();
+        let failed = self.stores.upload(ids, await_recipients).await;
         let mut response = pb::UploadResponse::default();
         response.has_archive = failed.is_some();
         response.time_ms = self.stores.archive_time_ms().unwrap_or_default();

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use conclave_auth::{Credentials, Secured};
 use conclave_backend::{NewStore, StoreChange};
 use conclave_catalog::{ClusterChange, Tombstone};
+use conclave_encryption::shortened;
 use http::{HeaderMap, HeaderValue};
 use tonic::Request;
 
@@ -112,6 +113,7 @@ impl Details {
             .with("archive", settings.archive_off.map(|off| if off { "off" } else { "on" }))
             .with("archive-interval-seconds", settings.archive_interval_seconds)
             .with("archive-keep-seconds", settings.archive_keep_seconds)
+            .with("archive-recipient", settings.archive_recipients.as_deref().map(shortened))
             .with("add-authority", settings.add_authorities.iter().map(|new| hex(&new.key)))
             .with("revoke-authority", settings.revoke_keys.iter().map(|key| hex(key)))
             .with("archived-store", settings.origin.iter().map(|origin| origin.store))
@@ -133,6 +135,7 @@ impl Details {
         let shown = |tombstone: &Tombstone| hex(&tombstone.key) + &tombstone.client_name;
         Self::default()
             .with("default-closed", change.default_closed)
+            .with("archive-recipient", shortened(&change.archive_recipients).split_terminator(','))
             .with("release", change.release.iter().map(shown))
             .with("restore-tombstone", change.restore.iter().map(shown))
     }

@@ -8,8 +8,11 @@ use conclave_api::conclave::v1::tenants_server::Tenants;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::Member;
 use conclave_backend::StoreError;
-use conclave_catalog::{AUTHORITIES_MAX, AmendError, DEFAULT_NAME, Reader, STORES_MAX, Store};
+use conclave_catalog::{
+    AUTHORITIES_MAX, AmendError, CATALOG, DEFAULT_NAME, Reader, STORES_MAX, Store,
+};
 use conclave_consensus::GroupId;
+use conclave_encryption::Recipients;
 use conclave_platform::task::spawn_blocking;
 use futures::TryStreamExt as _;
 use tokio::time::timeout;
@@ -58,6 +61,7 @@ impl StoresService {
         change: Option<pb::SettingsChange>,
     ) -> Result<pb::SettingsChange, Status> {
         let mut change = change.unwrap_or_default();
+        change.archive_recipients.iter_mut().try_for_each(normalize)?;
         if change.add_authorities.is_empty() {
             return Ok(change);
         }
@@ -77,6 +81,15 @@ impl StoresService {
         });
         checking.await.map_err(|_| EtcdError::Stopped)?
     }
+}
+
+/// Checks and sorts a list of public keys, which can be empty.
+fn normalize(recipients: &mut String) -> Result<(), Status> {
+    if !recipients.is_empty() {
+        *recipients = Recipients::normalize(recipients)
+            .map_err(|error| Status::invalid_argument(format!("invalid recipients: {error}")))?;
+    }
+    Ok(())
 }
 
 #[async_trait]
@@ -159,6 +172,8 @@ impl Tenants for StoresService {
         list.tenants.extend(stores.into_iter().map(|store| self.tenant(&members, store)));
         list.domain = self.stores.domain().as_deref().unwrap_or_default().to_owned();
         list.cluster = Some(self.cluster());
+        let keys = self.stores.catalog_reader().map(|catalog| catalog.encryption(CATALOG));
+        list.archive_recipients = Some(keys.unwrap_or_default().recipients);
         let random = self.stores.catalog_reader().map(Reader::history).filter(|id| *id != 0);
         let cluster_id = self.context.backend.identity().cluster_id;
         list.archive_history = random.map_or(0, |random| random ^ cluster_id);
@@ -181,7 +196,8 @@ impl Tenants for StoresService {
         request: Request<pb::ClusterChange>,
     ) -> Result<Response<pb::ClusterSettings>, Status> {
         let actor = Actor::of(&self.context, &request);
-        let (_, extensions, change) = request.into_parts();
+        let (_, extensions, mut change) = request.into_parts();
+        normalize(&mut change.archive_recipients)?;
         // A tombstone with the caller's own name would lock the caller out.
         let names = change.restore.iter().map(|tombstone| tombstone.client_name.clone());
         super::client_names(names.filter(|name| !name.is_empty()).collect(), &extensions)?;

@@ -78,11 +78,12 @@ impl Shared {
     pub(super) fn try_append(&self, batch: &[(GroupId, Vec<LogOp>)]) -> Result<Appended, LogError> {
         self.with_buffer(|state, buffer| {
             self.look_for_space(state)?;
+            self.scrub_step(state, buffer)?;
             let elements = self.append_elements(state, buffer, batch, share_left_by)?;
-            // The log can free old segments only after a sync. If space is short, sync here,
+            // The log can free old segments only after a sync. If they must go soon, sync here,
             // because there is no guarantee that the caller will sync.
             let may_free = state.floor_lsn > state.durable_upto && state.unwritten.is_empty();
-            if may_free && !state.has_reserve() {
+            if may_free && (!state.has_reserve() || state.is_scrubbing()) {
                 self.sync_active(state)?;
                 self.retire(state)?;
             }
@@ -285,7 +286,7 @@ impl State {
     }
 
     /// Whether the log has room for many more appends.
-    fn has_reserve(&self) -> bool {
+    pub(super) fn has_reserve(&self) -> bool {
         self.unwritten.is_empty() && !self.lacks_next && !self.is_low
     }
 

@@ -79,6 +79,7 @@ mod read;
 mod record;
 mod recovery;
 mod rotation;
+mod scrub;
 mod segment;
 #[cfg(test)]
 mod tests;
@@ -234,6 +235,7 @@ struct State {
     /// Whether the disk has less free space than
     /// [`reserve_bytes`](crate::DiskSpace::reserve_bytes).
     is_low: bool,
+    scrub: scrub::Scrub,
     stop: bool,
     failure: Option<Failure>,
     stats: WalStats,

@@ -407,6 +407,7 @@ impl Replay {
             unwritten: Vec::new(),
             lacks_next: false,
             is_low: false,
+            scrub: Default::default(),
             stop: false,
             failure: None,
             stats: WalStats { tail_bytes_cut, ..WalStats::default() },

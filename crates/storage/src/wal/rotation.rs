@@ -191,7 +191,7 @@ impl Shared {
         }
     }
 
-    fn copy_entry(
+    pub(super) fn copy_entry(
         &self,
         state: &mut State,
         buffer: &mut Vec<u8>,
@@ -321,10 +321,12 @@ impl Shared {
             !space.has_room_for(more_bytes)
         });
         // The removal of a spare needs no sync, because a boot removes all spares.
-        while state.is_low && state.spares.len() > 1 {
+        while state.is_low && state.spares.len() > 1
+            || state.spares.first().is_some_and(|(_, spare)| spare.number <= state.scrub.condemned)
+        {
             let spare = state.spares.remove(0);
             if MutexGuard::unlocked(state, || self.disk.remove(&spare.0)).is_err() {
-                state.spares.push(spare);
+                state.spares.insert(0, spare);
                 break;
             }
         }
@@ -356,7 +358,8 @@ impl Shared {
             let exhausted = io::Error::other("segment numbers are exhausted");
             LogError::from_io("preparation of a segment", exhausted)
         })?;
-        let spare = state.spares.pop();
+        let condemned = state.scrub.condemned;
+        let spare = state.spares.pop_if(|(_, spare)| spare.number > condemned);
         let recycled = spare.is_some();
         // A gentle preparation can take a second on a busy machine. If the log waited for it, all
         // groups would stop, and their leaders would step down.
@@ -391,6 +394,7 @@ impl Shared {
             .is_some_and(|space| space.has_room_for(AMPLE_SEGMENTS * segment.size_bytes));
         let reusable = state.spares.len() < if is_ample { SPARES_MAX } else { 1 }
             && segment.size_bytes == self.options.segment_bytes
+            && segment.number > state.scrub.condemned
             && Arc::strong_count(&segment) == 1;
         let spare = reusable.then(|| segment::spare_name(segment.number));
         let operation = "removal of a segment";

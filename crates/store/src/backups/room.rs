@@ -11,7 +11,7 @@ use conclave_config::layout;
 use conclave_datadir::{
     backup_list::List,
     backup_names::{self, DATA, Kind, LIST, Named, STORES, UNFINISHED_DATA},
-    snapshot_file::{HashCheck, SnapshotFile},
+    snapshot_file::{HashCheck, SnapshotFile, SnapshotFileError},
 };
 use conclave_storage::DiskSpace;
 
@@ -136,11 +136,14 @@ fn size(file: &Named) -> u64 {
 
 /// The files of one store that are older than its newest intact file. After the clock was set back,
 /// the last file with a future time or the last file with a past time can be the newest. Both stay.
-/// The newest confirmed file stays too.
+/// The newest confirmed file stays too. A member cannot check an encrypted file, and trusts it.
 fn spare(kind: Kind, files: &[Named]) -> Vec<&Named> {
     let is_intact = |file: &Named| match kind == LIST {
         true => List::read(&file.path).is_ok(),
-        false => SnapshotFile::open(&file.path, HashCheck::Required).is_ok(),
+        false => matches!(
+            SnapshotFile::open(&file.path, HashCheck::Required),
+            Ok(_) | Err(SnapshotFileError::Encrypted { .. })
+        ),
     };
     let now = backup_names::now();
     let (past, future) = files.split_at(files.partition_point(|file| file.time <= now));

@@ -119,6 +119,10 @@ the prefix CONCLAVE_ in extraEnvVars overrides them. */ -}}
   value: {{ int .keep | quote }}
 {{- end }}
 {{- end }}
+{{- with (.Values.archive).recipient }}
+- name: CONCLAVE_ARCHIVE_RECIPIENT
+  value: {{ quote . }}
+{{- end }}
 {{- if (.Values.archive).url }}
 {{- range $name, $value := pick .Values.archive "url" "interval" "keep" }}
 - name: CONCLAVE_ARCHIVE_{{ upper $name }}

@@ -146,7 +146,9 @@ async fn a_demand_is_confirmed_only_when_the_store_can_be_restored() {
         let (_, revision) = cluster.write_for(seconds).await.pop().unwrap();
         cluster.lose(text);
         let archiver = cluster.archiver(0);
-        assert!(archiver.upload_now(&cluster.world, vec![GROUP], INTERVAL / 2).await.is_empty());
+        assert!(
+            archiver.upload_now(&cluster.world, vec![GROUP], INTERVAL / 2, false).await.is_empty()
+        );
         assert_eq!(cluster.restore(At::Latest).await.unwrap().1, revision);
     }
 }

@@ -9,10 +9,12 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use conclave_api::etcdserverpb::PutRequest;
+use conclave_catalog::{CATALOG, Encryption};
 use conclave_consensus::{
     Ballot, Entry, GroupId, Kind, Membership, NodeId, ProposalId, ReplicaId, Slot, SlotRange,
     SnapshotMeta,
 };
+use conclave_encryption::Identities;
 use conclave_fair::Budget;
 use conclave_kv::{
     Machine, Options,
@@ -57,6 +59,10 @@ pub(super) struct Facts {
     pub(super) hangs: Option<&'static str>,
     /// The listings of this member wait.
     pub(super) stalled: Option<u64>,
+    /// The recipients in the catalog of each member.
+    pub(super) keys: [Encryption; 3],
+    pub(super) identities: Arc<Identities>,
+    pub(super) is_catalog_away: bool,
     archivers: BTreeMap<u64, Arc<Archiver>>,
 }
 
@@ -90,7 +96,13 @@ impl Node for Member {
 
     fn policy(&self, _: GroupId) -> Option<Policy> {
         let facts = self.facts.lock();
-        (!facts.is_off).then(|| Policy::new("a", INTERVAL, facts.keep.unwrap_or(KEEP)))
+        let policy = Policy::new("a", INTERVAL, facts.keep.unwrap_or(KEEP));
+        (!facts.is_off)
+            .then_some(Policy { keys_version: facts.keys[self.id as usize].version, ..policy })
+    }
+
+    fn encryption(&self, _: GroupId) -> Option<Encryption> {
+        Some(self.facts.lock().keys[self.id as usize].clone())
     }
 
     fn leader(&self, _: GroupId) -> Option<NodeId> {
@@ -102,8 +114,11 @@ impl Node for Member {
         Some(membership())
     }
 
-    fn barrier(&self, _: GroupId) -> BoxFuture<'_, bool> {
-        Box::pin(ready(!self.facts.lock().isolated.contains(&self.id)))
+    fn barrier(&self, group: GroupId) -> BoxFuture<'_, bool> {
+        let facts = self.facts.lock();
+        Box::pin(ready(
+            !(facts.isolated.contains(&self.id) || group == CATALOG && facts.is_catalog_away),
+        ))
     }
 
     fn ask(&self, member: NodeId, notice: Notice) -> BoxFuture<'_, Option<Answer>> {
@@ -346,7 +361,10 @@ impl Cluster {
 
     pub(super) async fn archive(&self) -> Archive {
         let (bucket, history) = (Arc::clone(&self.world.bucket), self.world.history().unwrap());
-        Archive::open(bucket, history, Arc::new(MemoryEngine::default())).await.unwrap()
+        let mut archive =
+            Archive::open(bucket, history, Arc::new(MemoryEngine::default())).await.unwrap();
+        archive.decrypt_with(Arc::clone(&self.facts().identities));
+        archive
     }
 
     /// The moment and the revision that a restore reaches.

@@ -3,6 +3,7 @@
 mod buckets;
 mod clocks;
 mod cluster;
+mod keys;
 
 use std::time::Duration;
 

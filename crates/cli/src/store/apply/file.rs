@@ -11,7 +11,7 @@ use conclave_admin::{
         credentials::{CA_FLAG, DIR_FLAG, authority, in_file},
         settings::{
             self, ARCHIVE, ARCHIVE_INTERVAL, ARCHIVE_KEEP, CLIENTS, COMPACTION, CONNECTIONS, QUOTA,
-            REPLICAS, WATCHES, WEIGHT,
+            RECIPIENT, REPLICAS, WATCHES, WEIGHT,
         },
     },
 };
@@ -32,8 +32,15 @@ pub(super) const PLAIN: [&str; 9] = [
     ARCHIVE_INTERVAL.name,
     ARCHIVE_KEEP.name,
 ];
-const OTHERS: [&str; 6] =
-    ["name", "engine", CLIENTS.name, settings::HOME.name, CA_FLAG.name, DIR_FLAG.name];
+const OTHERS: [&str; 7] = [
+    "name",
+    "engine",
+    RECIPIENT.name,
+    CLIENTS.name,
+    settings::HOME.name,
+    CA_FLAG.name,
+    DIR_FLAG.name,
+];
 
 #[derive(Debug, PartialEq)]
 pub(super) struct File {
@@ -100,7 +107,12 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     let all = entries(node, &[&OTHERS[..], &PLAIN].concat())?;
     let value = |key: &str| all.get(key).map(|node| text(node)).transpose();
     let invalid = |key: &str, expected: &str| {
-        let written = value(key).ok().flatten().unwrap_or_default();
+        // A wrong recipient can be a private key.
+        let written = if key == RECIPIENT.name {
+            "..."
+        } else {
+            value(key).ok().flatten().unwrap_or_default()
+        };
         at(all.get(key).unwrap_or(&node), format_args!("invalid {key} {written:?}: {expected}"))
     };
     let name = value("name")?.ok_or_else(|| at(node, "the store has no name"))?;
@@ -116,8 +128,12 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
         return Err(invalid(REPLICAS.name, "expected 1, 3, 5 or 7"));
     }
     PLAIN.iter().chain([&settings::HOME.name]).try_for_each(|key| value(key).map(drop))?;
+    let join =
+        |node| items(node).iter().map(text).collect::<Result<Vec<_>, _>>().map(|all| all.join(","));
+    let recipients = all.get(RECIPIENT.name).copied().map(join).transpose()?;
     let setting = |key: &str| match value(key).ok().flatten() {
         _ if key == CLIENTS.name => None,
+        _ if key == RECIPIENT.name => recipients.clone(),
         // Helm and other readers of YAML 1.1 turn `off` into `false`.
         Some("false") if key == COMPACTION.name => Some("off".to_owned()),
         written => written.map(str::to_owned),
@@ -125,7 +141,7 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     let mut change =
         settings::read(name, &setting).map_err(|(key, expected)| invalid(key, &expected))?;
     if let Some(node) = all.get(CLIENTS.name) {
-        let lists = items(node).iter().map(text).collect::<Result<Vec<_>, _>>()?.join(",");
+        let lists = join(node)?;
         let names = lists.split(',').map(|name| name.trim().to_owned());
         change.store.get_or_insert_default().client_cert_names = names.collect();
     }

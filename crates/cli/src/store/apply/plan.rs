@@ -153,6 +153,10 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
         changes
             .push((settings::HOME.name, (settings::home_text(&tenant).unwrap_or_default(), home)));
     }
+    if let Some(keys) = &new.archive_recipients {
+        let text = |keys: &str| if keys.is_empty() { "default" } else { keys }.to_owned();
+        changes.push((settings::RECIPIENT.name, (text(&old.archive_recipients), text(keys))));
+    }
     changes.retain(|(_, (before, after))| before != after);
     let value = |key: &str| {
         changes.iter().find(|(name, _)| *name == key).map(|(_, (_, after))| after.clone())

@@ -61,6 +61,17 @@ impl Case<'_> {
                  If the members' logs report lost objects, find out what has removed them.",
             );
         }
+        let others = self
+            .names
+            .of(all().filter(|(_, facts)| facts.has_other_recipients).map(|(member, _)| member));
+        if !others.is_empty() {
+            self.add(
+                Kind::ArchiveDiffers,
+                format!("The cluster does not use the --archive-recipient of {others}."),
+                "To change the keys, run \"conclave archive encrypt KEYS\". Otherwise give the \
+                 flag the keys that `conclave store list` shows.",
+            );
+        }
         if self.store.id == DEFAULT.0 {
             self.same_archive();
         }

@@ -6,6 +6,7 @@ mod fault_disk;
 mod full_disk;
 mod power_cut;
 mod refusal;
+mod scrub;
 mod slow_disk;
 mod space;
 mod suite;

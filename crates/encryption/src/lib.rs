@@ -1,0 +1,15 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod identities;
+mod recipients;
+mod secret;
+#[cfg(test)]
+mod tests;
+
+#[doc(hidden)]
+pub use self::{
+    identities::{Identities, is_encrypted, new_key_pair},
+    recipients::{InvalidRecipients, Recipients, shortened},
+    secret::Secret,
+};
