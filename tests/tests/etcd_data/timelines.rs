@@ -186,7 +186,10 @@ async fn a_rewind_goes_on_while_a_member_is_down_and_says_what_is_missing() -> R
     bank.put("n", "2").await?;
     trial.cluster.servers_mut()[1].kill()?;
     ensure!(number(&bank).await? == 2);
-    let said = operator.run(&trial, &format!("archive rewind URL --store=bank --at={time}"))?;
+    // If the drained fourth node received the snapshot, it would be a third replica.
+    let endpoints = trial.endpoints()[..3].join(",");
+    let words = format!("archive rewind URL --store=bank --at={time} --endpoints={endpoints}");
+    let said = operator.run(&trial, &words)?;
     ensure!(
         said.contains("restart the earlier clients") && said.contains("without 1 of"),
         "{said}"

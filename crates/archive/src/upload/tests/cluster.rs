@@ -318,10 +318,10 @@ impl Cluster {
         moments
     }
 
-    /// Takes a checkpoint on each member. With `cuts`, the logs lose all entries.
+    /// Takes a checkpoint on each current member. With `cuts`, the logs lose all entries.
     pub(super) fn checkpoint(&mut self, cuts: bool) {
         let slot = Slot(self.facts().log.len() as u64);
-        for tap in self.taps.values_mut() {
+        for tap in self.taps.values_mut().filter(|tap| tap.last_applied() == Some(slot)) {
             let meta = SnapshotMeta { slot, config: membership(), ..SnapshotMeta::default() };
             tap.checkpoint(meta).unwrap().run().unwrap();
             tap.checkpointed();

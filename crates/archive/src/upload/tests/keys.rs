@@ -5,6 +5,8 @@ use crate::{Error, tests::encrypted::key_pair};
 
 /// Gives the first `members` new recipients, and returns a moment that needs only these.
 async fn rotate(cluster: &mut Cluster, members: usize, version: u64) -> (crate::Time, i64) {
+    // A leader pauses for an interval after each base.
+    sleep(INTERVAL).await;
     let (keys, identities) = key_pair(version);
     cluster.facts().keys[..members].fill(keys);
     cluster.facts().identities = identities;
@@ -38,6 +40,7 @@ async fn a_leader_with_an_old_catalog_uploads_no_clear_text() {
     rotate(&mut cluster, 2, 1).await;
     (0..2).for_each(|id| cluster.kill(id));
     cluster.facts().isolated.remove(&2);
+    sleep(INTERVAL).await;
     cluster.elect(2);
     let segments = cluster.count("/segments/");
     let moments = cluster.write_for(30).await;
