@@ -2,11 +2,11 @@
 
 use std::{
     fs::File,
-    io::{self, BufReader, Seek as _},
+    io::{self, BufReader, BufWriter, Seek as _},
     path::Path,
 };
 
-use conclave_datadir::snapshot_file::SnapshotFileError;
+use conclave_datadir::{large_file::paced, snapshot_file::SnapshotFileError};
 use conclave_encryption::{Identities, is_encrypted};
 
 use crate::{
@@ -50,7 +50,9 @@ pub fn decrypted(path: &Path, keys: &Identities) -> Result<Option<File>, Failure
     };
     let clear = keys.decrypt(BufReader::new(file)).map_err(failed)?;
     let mut clear = clear.ok_or_else(|| SnapshotFileError::Encrypted { path: path.to_owned() })?;
-    let mut copy = tempfile::tempfile().map_err(failed)?;
-    io::copy(&mut clear, &mut copy).and_then(|_| copy.rewind()).map_err(failed)?;
+    let mut copy = BufWriter::new(tempfile::tempfile().map_err(failed)?);
+    io::copy(&mut clear, &mut paced(&mut copy)).map_err(failed)?;
+    let mut copy = copy.into_inner().map_err(|error| failed(error.into_error()))?;
+    copy.rewind().map_err(failed)?;
     Ok(Some(copy))
 }

@@ -23,6 +23,8 @@ mod contents;
 mod default_quota;
 mod error;
 pub mod identity;
+#[doc(hidden)]
+pub mod large_file;
 pub mod log_dir;
 mod record;
 mod required_level;

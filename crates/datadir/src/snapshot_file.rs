@@ -15,6 +15,8 @@ use conclave_storage::DiskSpace;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
+use crate::large_file::{LastHandle, Pace};
+
 /// Length of the checksum at the end of a snapshot's file, in bytes.
 const HASH_BYTES: usize = 32;
 /// The length of a database is always a multiple of `UNIT_BYTES`. So if the length of a file is not
@@ -42,6 +44,9 @@ pub struct Bounded {
     /// The open file.
     pub file: File,
     left_bytes: u64,
+    pace: Pace,
+    /// This field must be dropped after `file`.
+    last: LastHandle,
 }
 
 impl Bounded {
@@ -49,7 +54,17 @@ impl Bounded {
     /// disappears when the process ends.
     pub fn scratch(directory: &Path) -> io::Result<Self> {
         let free_bytes = DiskSpace::of(directory)?.free_bytes;
-        Ok(Self { file: scratch(directory)?, left_bytes: free_bytes / 2 })
+        let (pace, last) = (Pace::default(), LastHandle::default());
+        Ok(Self { file: scratch(directory)?, left_bytes: free_bytes / 2, pace, last })
+    }
+
+    /// Like [`scratch`](Self::scratch), but dropping the file does not wait until its space is
+    /// free. A task that shares its thread with clients needs this.
+    #[doc(hidden)]
+    pub fn scratch_of_task(directory: &Path) -> io::Result<Self> {
+        let mut new = Self::scratch(directory)?;
+        new.last.0.replace(new.file.try_clone()?);
+        Ok(new)
     }
 }
 
@@ -59,6 +74,7 @@ impl Write for Bounded {
             let why = "this would take more than half of the free space";
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }
+        self.pace.admit(&self.file, bytes.len())?;
         let written = self.file.write(bytes)?;
         self.left_bytes -= written as u64;
         Ok(written)
@@ -337,7 +353,7 @@ mod tests {
     #[test]
     fn a_scratch_file_leaves_space_on_the_disk() {
         let directory = tempfile::tempdir().unwrap();
-        let mut file = Bounded { file: scratch(directory.path()).unwrap(), left_bytes: 10 };
+        let mut file = Bounded { left_bytes: 10, ..Bounded::scratch(directory.path()).unwrap() };
         file.write_all(b"12345678").unwrap();
         let refused = file.write_all(b"901").unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull);

@@ -42,8 +42,12 @@ const PIECES_WAITING_MAX: usize = 16;
 /// Maximum time that a message waits for space in the queue. After this time, the snapshot fails,
 /// so that a stalled client does not block other snapshots.
 const PLACE_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Total time that a snapshot waits for its client before it uses a spool.
+/// Total time that a new snapshot waits for its client before it uses a spool.
 const PATIENCE: Duration = Duration::from_millis(300);
+/// Each message adds this time to the patience, up to [`PATIENCE_MAX`]. A client that reads 32 MiB
+/// a second thus needs no spool, however large the store is.
+const PATIENCE_PER_PIECE: Duration = Duration::from_millis(1);
+const PATIENCE_MAX: Duration = Duration::from_secs(5);
 /// The memory in which a snapshot sorts its data.
 const SORT_BYTES: usize = 32 << 20;
 /// Maximum number of snapshots of one store that are sent at the same time. Further snapshots wait.
@@ -243,6 +247,9 @@ impl Output<'_> {
         // As in etcd, `remaining_bytes` does not include the checksum.
         self.remaining_bytes = self.remaining_bytes.saturating_sub(blob.len() as u64);
         let Self { remaining_bytes, version, pieces, .. } = *self;
+        if let Some((left, _)) = &mut self.patience {
+            *left = PATIENCE_MAX.min(*left + PATIENCE_PER_PIECE);
+        }
         if let Some((left, directory)) = self.patience.take_if(|_| pieces.capacity() == 0) {
             let began = Instant::now();
             let _ = block_on(timeout(left, pieces.reserve()));
@@ -251,7 +258,7 @@ impl Output<'_> {
             let has_room =
                 || DiskSpace::of(directory).is_ok_and(|it| it.free_bytes / 4 > remaining_bytes);
             if self.patience.is_none() && has_room() {
-                let blobs = Bounded::scratch(directory).ok();
+                let blobs = Bounded::scratch_of_task(directory).ok();
                 self.spool = blobs.map(|blobs| Spool { blobs, messages: Vec::new(), version });
             }
         }

@@ -341,6 +341,7 @@ impl Files {
         // The state also contains replaced data, so the file can be smaller than the state.
         self.save(reader.usage().size_bytes / 2, |file| {
             snapshot_file::save(file, |out| {
+                let out = &mut conclave_datadir::large_file::paced(out);
                 if self.keys.recipients.is_empty() {
                     let mut export = snapshot_file::export(reader, log, &self.directory)?;
                     return Ok::<_, BackupError>(snapshot_file::write(&mut export, out)?);

@@ -20,8 +20,10 @@ use tonic::Request;
 use super::{CHANGE_TIMEOUT, calls};
 use crate::Failure;
 
-/// Maximum time to send a snapshot and to create the store.
+/// Maximum time to send a small snapshot and to create the store.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The time limit grows with the snapshot, by one second for this many bytes.
+const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// Maximum number of the snapshot's bytes in one message.
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -116,7 +118,9 @@ impl Upload {
         hold: bool,
     ) -> Result<pb::Tenant, Failure> {
         calls::require_encryption(client, calls::recipients(store.settings.as_ref())).await?;
-        let client = client.with_timeout(UPLOAD_TIMEOUT);
+        let size_bytes = self.file.metadata()?.len();
+        let limit = UPLOAD_TIMEOUT + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
+        let client = client.with_timeout(limit);
         if self.source.is_empty() && calls::is_empty(store.settings.as_ref()) {
             // Older members have only this service.
             let create = |channel, request: Request<()>| {

@@ -215,6 +215,24 @@ pub fn read_compaction<R: Read + Seek>(
     Ok(Source { database, buckets }.numbers()?.compacted)
 }
 
+/// Reads the revision of a database's last change or compaction, or 0. Keeps no keys in memory.
+///
+/// # Errors
+/// See [`ImportError`].
+#[doc(hidden)]
+pub fn read_revision<R: Read + Seek>(database: &mut Database<R>) -> Result<i64, ImportError> {
+    let buckets = database.buckets()?;
+    let mut source = Source { database, buckets };
+    let mut newest = source.numbers()?.compacted.unwrap_or(0);
+    source.each(KEY, true, &mut |key, _| {
+        let (revision, ..) =
+            ChangeKey::decode(key).ok_or(Refusal::Damaged("its key is not a revision"))?;
+        newest = newest.max(revision);
+        Ok(())
+    })?;
+    Ok(newest)
+}
+
 /// Reads the users and roles of a database.
 pub(super) fn users<R: Read + Seek>(database: &mut Database<R>) -> Result<EtcdAuth, ImportError> {
     let buckets = database.buckets()?;

@@ -29,6 +29,7 @@ pub use contents::{read_changes, read_users};
 pub use export::{Export, ExportError, LogPosition};
 pub use import::{
     ImportError, Imported, LogState, import, import_at_level, log_state, read_compaction,
+    read_revision,
 };
 pub use log::{LogError, LogTail, apply};
 pub use origin::{LogOrigin, members, replicated_entries};

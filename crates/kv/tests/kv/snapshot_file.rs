@@ -22,7 +22,9 @@ use conclave_kv::{
     Machine, Options, Reader,
     auth::{AddUser, Change},
     command::{self, Revision},
-    snapshot_file::{ImportError, Imported, LogPosition, Scratch, import, summarize},
+    snapshot_file::{
+        ImportError, Imported, LogPosition, Scratch, import, read_revision, summarize,
+    },
 };
 use conclave_storage::{MemoryEngine, StateEngine, StateMachine, StateStore};
 use proptest::{collection::vec, prelude::*};
@@ -296,5 +298,6 @@ fn a_summary_counts_existing_keys() {
     let file = exported(&replica.reader);
     let summary = summarize(&mut Database::open(Cursor::new(&file)).unwrap()).unwrap();
     assert_eq!((summary.revision, summary.keys), (5, 1));
+    assert_eq!(read_revision(&mut Database::open(Cursor::new(&file)).unwrap()).unwrap(), 5);
     assert_eq!((summary.size_bytes, summary.version.as_str()), (file.len() as u64, "3.6.0"));
 }

@@ -11,10 +11,7 @@ use conclave_backend::StoreError;
 use conclave_catalog::{Command, Refusal, SettingsChange, State, Store};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_datadir::snapshot_file::SnapshotFile;
-use conclave_kv::{
-    snapshot_file::{ImportError, read_compaction, summarize},
-    stores::Seal,
-};
+use conclave_kv::{snapshot_file, stores::Seal};
 use conclave_platform::task::spawn_blocking;
 use conclave_tasks::{is_lost, purge_time};
 use futures::{
@@ -48,11 +45,8 @@ struct Pair {
 
 /// Finds the revision of a snapshot. This reads the whole snapshot.
 async fn read_revision(mut snapshot: SnapshotFile) -> Result<(i64, SnapshotFile), StoreError> {
-    let read = move || -> Result<(i64, SnapshotFile), ImportError> {
-        let compacted = read_compaction(&mut snapshot.database)?.unwrap_or(0);
-        let own = summarize(&mut snapshot.database)?.revision.max(compacted);
-        Ok((own, snapshot))
-    };
+    let read =
+        move || snapshot_file::read_revision(&mut snapshot.database).map(|own| (own, snapshot));
     spawn_blocking(read).await.map_err(unusable)?.map_err(unusable)
 }
 

@@ -12,9 +12,8 @@ use crate::{NodeStores, PAUSE};
 
 /// The replicas get this time, plus the time to copy the data at [`BYTES_PER_SECOND_MIN`].
 const WAIT_MIN: Duration = Duration::from_secs(30);
+/// The command that sends the snapshot allows a quarter of this rate for all steps together.
 const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
-/// The command that sends the snapshot waits for an hour in all.
-const WAIT_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// The places for a store that has its data at `own`. `is_able` says which nodes can take part.
 fn places(
@@ -60,7 +59,7 @@ impl NodeStores {
         let catalog = &self.catalog().await.reader;
         let mut places = places(catalog, store, self.place, |node| able.contains(&NodeId(node)));
         let patience = WAIT_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
-        let deadline = Instant::now() + patience.min(WAIT_MAX);
+        let deadline = Instant::now() + patience;
         while let Some(store) = catalog.store(GroupId(store.group))
             && Instant::now() < deadline
         {
