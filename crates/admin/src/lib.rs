@@ -17,6 +17,8 @@ pub mod members;
 #[doc(hidden)]
 pub mod output;
 #[doc(hidden)]
+pub mod progress;
+#[doc(hidden)]
 pub mod store;
 #[doc(hidden)]
 pub mod uploads;

@@ -1,6 +1,7 @@
 //! `conclave node`: lists the nodes of a cluster, and controls which nodes get replicas of stores.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use conclave_admin::{
     Command, Failure, Run,
@@ -8,6 +9,7 @@ use conclave_admin::{
     arguments::{Arguments, Flag, UsageError},
     connection::block_on,
     output::{Format, notice, table},
+    progress::Progress,
     store::client,
 };
 use conclave_api::conclave::v1 as pb;
@@ -17,6 +19,9 @@ use serde::Serialize;
 
 const WEIGHT: &str = "weight";
 const ZONE: &str = "zone";
+const WAIT: Flag = Flag::switch("wait", "Wait until the node has no replicas of stores.");
+/// The pause between two looks at a draining node.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// The flag that makes a command only show the effect of a change, without making the change.
 const PREVIEW: Flag = Flag::switch("dry-run", "Only show what would move.");
@@ -36,7 +41,7 @@ pub(super) const DRAIN: Command = Command {
     summary: "Move all replicas of stores away from a node. NODE is the name or the id of a \
               member.",
     connects: true,
-    flags: &[PREVIEW],
+    flags: &[PREVIEW, WAIT],
     run: Run::Plain(drain),
 };
 
@@ -233,14 +238,45 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
     if arguments.is_on(PREVIEW.name) {
         return show(preview, arguments, format);
     }
-    let node: Node = block_on(async {
+    let waits = request.draining == Some(true) && arguments.is_on(WAIT.name);
+    let mut node = block_on(async {
         let set = |channel, request| async move { NodesClient::new(channel).set(request).await };
         Ok(client(arguments).await?.ask_once(request, set).await?)
-    })?
-    .into();
-    format.print(&node, || text(std::slice::from_ref(&node)))?;
+    })?;
     warn_of_reduced(&preview, arguments);
+    if waits {
+        node = block_on(await_empty(arguments, node.id))?;
+    }
+    let node = Node::from(node);
+    format.print(&node, || text(std::slice::from_ref(&node)))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Waits until a draining node has no replicas. Fails if an operator must act first.
+async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::Node, Failure> {
+    let progress = Progress::begin("waiting for the cluster");
+    let client = client(arguments).await?;
+    loop {
+        let ask = |channel, request| async move { NodesClient::new(channel).list(request).await };
+        let found: pb::ListNodesResponse = client.ask(pb::ListNodesRequest {}, ask).await?;
+        let node = found.nodes.iter().find(|node| node.id == id);
+        let node = node.ok_or("the node has left the cluster: see `conclave node list`")?;
+        if !node.draining {
+            return Err("another command has ended the drain: see `conclave node list`".into());
+        }
+        let left = node.replicas + node.arriving;
+        if left == 0 {
+            return Ok(node.clone());
+        }
+        if found.moves_stopped {
+            return Err("the drain cannot end: first run `conclave node resume-moves`".into());
+        }
+        if found.nodes.iter().all(|node| node.draining || node.lost) {
+            return Err("no node can take the replicas: add a member, or undrain one".into());
+        }
+        progress.set(&format!("replicas that must still leave {}: {left}", node.name));
+        tokio::time::sleep(PAUSE).await;
+    }
 }
 
 fn drain(arguments: &Arguments) -> Result<ExitCode, Failure> {

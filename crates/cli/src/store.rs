@@ -10,6 +10,7 @@ use conclave_admin::{
     connection::block_on,
     identities,
     output::{Format, notice, print},
+    progress::Progress,
     store::{
         BUMP, BUMP_FLAG, calls, client, credentials,
         settings::{
@@ -201,13 +202,16 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let engine = arguments.text("engine").unwrap_or_default();
     let request = settings::for_new(settings::of(arguments)?, engine);
     let bump_revision = arguments.value(BUMP)?.unwrap_or_default();
-    let send = |upload: Option<Upload>| -> Result<ExitCode, Failure> {
+    let send = |upload: Option<(Upload, Progress)>| -> Result<ExitCode, Failure> {
         let credentials = credentials::Credentials::prepare(arguments, &name(arguments))?;
         let mut request = request.clone();
         request.settings.get_or_insert_default().add_authorities = credentials.authorities();
         let tenant = block_on(async {
             let client = client(arguments).await?;
-            let Some(upload) = upload else { return calls::create(&client, request).await };
+            let Some((upload, progress)) = upload else {
+                return calls::create(&client, request).await;
+            };
+            progress.set("waiting for the cluster");
             // First send a short request, to check that a member answers. Without this check, an
             // upload to an unreachable cluster would fail only after its long timeout.
             let cluster = calls::list(&client, DEFAULT_NAME).await?;
@@ -218,7 +222,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
                 notice(conclave_admin::store::restore::NOT_ENCRYPTED);
             }
             let is_standby = !upload.source.is_empty();
-            let tenant = upload.send(&client, request.clone()).await?;
+            let tenant = upload.send(&client, request.clone(), &progress).await?;
             let tenant = calls::with_home(tenant, request.settings.as_ref())?;
             let warnings = upload::warnings(&tenant);
             warnings
@@ -240,7 +244,8 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             return Err(UsageError::Contradiction(why).into());
         }
         return conclave_import::create_store(arguments, &|file, source| {
-            send(Some(Upload { file: file.into(), bump_revision, source })).map(drop)
+            let upload = Upload { file: file.into(), bump_revision, source };
+            send(Some((upload, Progress::begin("connecting to the cluster")))).map(drop)
         });
     }
     if arguments.is_on(conclave_import::NEW_TIMELINE.name) {
@@ -248,7 +253,9 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     match arguments.text(SNAPSHOT) {
         Some(file) => {
-            send(Some(Upload::open(file.as_ref(), &identities::read(arguments)?, bump_revision)?))
+            let progress = Progress::begin("checking the snapshot");
+            let upload = Upload::open(file.as_ref(), &identities::read(arguments)?, bump_revision)?;
+            send(Some((upload, progress)))
         }
         None if bump_revision > 0 => {
             Err(UsageError::Contradiction("--bump-revision needs --snapshot").into())

@@ -115,7 +115,7 @@ pub(super) fn send(
 
 fn users(source: &Source, store: &Restored) -> Result<Users, Failure> {
     let mut scratch = source.scratch()?;
-    source.write(store, &mut BufWriter::new(&mut scratch))?;
+    source.write(DEFAULT_NAME, store, &mut BufWriter::new(&mut scratch))?;
     let mut snapshot =
         SnapshotFile::of(scratch.file, Path::new(DEFAULT_NAME), HashCheck::Required)?;
     Ok(read_users(&mut snapshot.database)?)

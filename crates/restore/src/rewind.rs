@@ -248,6 +248,7 @@ fn send_all(transfer: &Transfer<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
     if ids.is_empty() || has_failure(jobs) {
         return Ok(());
     }
+    let _step = source.progress.step("switching to the new data");
     // A loss of the cluster must not find a store that the archive has never seen.
     let Uploaded { unconfirmed: stale, .. } = match source.ids.contains(&target.history()) {
         true => {

@@ -5,7 +5,6 @@
 use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt as _;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use conclave_admin::{
     Failure,
     arguments::Arguments,
     output::{bytes, notice},
+    progress::Progress,
 };
 use conclave_api::conclave::v1::StoreSettings;
 use conclave_archive::{Archive, At, Bucket, Cut, Error, HistoryId, Restored};
@@ -29,13 +29,12 @@ use conclave_platform::{
 use conclave_storage::{LsmEngine, LsmOptions};
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::Instant;
 
 use super::HISTORY;
 use super::moment::Moment;
 
-/// Minimum time between two lines about the progress of replays.
-const PROGRESS_SECONDS: u64 = 2;
+/// The progress while no other step runs.
+const WORKING: &str = "working on the archive";
 /// Maximum number of stores that are replayed at the same time.
 const REPLAYS_MAX: usize = 4;
 /// A failure of the bucket would waste the replay, so the commands wait for it.
@@ -45,6 +44,7 @@ const PATIENCE: Patience = Patience { limit: Duration::from_secs(180), report: n
 pub(super) struct Source {
     /// The histories that `--history` allows.
     pub(super) ids: Vec<HistoryId>,
+    pub(super) progress: Progress,
     bucket: Arc<dyn Bucket>,
     identities: Arc<Identities>,
     engine: Arc<LsmEngine>,
@@ -63,6 +63,7 @@ impl Source {
     pub(super) fn open(arguments: &Arguments) -> Result<Self, Failure> {
         let chosen: Option<HistoryId> = arguments.value(HISTORY.name)?;
         let identities = Arc::new(conclave_admin::identities::read(arguments)?);
+        let progress = Progress::begin(WORKING);
         let runtime = Runtime::with_threads(2)?;
         let bucket = conclave_bucket::open_patiently(&arguments.operands()[0], PATIENCE)?;
         let mut ids = runtime.block_on(Archive::histories(&*bucket))?;
@@ -91,6 +92,7 @@ impl Source {
         let engine = LsmEngine::open(directory.path().join("state"), &LsmOptions::default())?;
         Ok(Self {
             ids,
+            progress,
             bucket,
             identities,
             engine: Arc::new(engine),
@@ -113,12 +115,10 @@ impl Source {
         let (bucket, engine) = (Arc::clone(&self.bucket), Arc::clone(&self.engine));
         let mut archive = self.wait(Archive::open(bucket, id, engine))?;
         archive.decrypt_with(Arc::clone(&self.identities));
-        let (began, shown) = (Instant::now(), AtomicU64::new(0));
-        archive.on_progress(move |GroupId(id), done, all| {
-            let period = began.elapsed().as_secs() / PROGRESS_SECONDS;
-            if shown.fetch_max(period, Relaxed) < period {
-                notice(&format!("store {id}: replayed {} of {}", bytes(done), bytes(all)));
-            }
+        let progress = self.progress.clone();
+        archive.on_progress(move |GroupId(id), done, all| match done < all {
+            true => progress.count(&format!("store {id}: replayed"), done, all),
+            false => progress.set(WORKING),
         });
         Ok(History { source: self, id, archive, newest: OnceLock::new(), then: OnceLock::new() })
     }
@@ -149,9 +149,17 @@ impl Source {
     }
 
     /// Writes a snapshot in etcd's format.
-    pub(super) fn write(&self, store: &Restored, out: &mut dyn Write) -> Result<(), Failure> {
+    pub(super) fn write(
+        &self,
+        name: &str,
+        store: &Restored,
+        out: &mut dyn Write,
+    ) -> Result<(), Failure> {
+        let step = self.progress.step(&format!("{name}: sorting the data"));
         let mut export = store.export(&mut || Ok(Box::new(self.scratch()?) as Box<dyn Scratch>))?;
-        Ok(snapshot_file::write(&mut export, out)?)
+        step.count(&format!("{name}: wrote"), 0, export.size_bytes());
+        snapshot_file::write(&mut export, &mut step.counting(out))?;
+        Ok(())
     }
 }
 
@@ -378,6 +386,7 @@ mod tests {
         let source = Source {
             identities: Arc::default(),
             ids: vec![id],
+            progress: Progress::begin(WORKING),
             bucket: conclave_bucket::open(&url).unwrap(),
             engine: Arc::new(engine.unwrap()),
             directory,

@@ -63,6 +63,7 @@ impl Target {
     ) -> Result<Self, Failure> {
         Format::of(arguments)?;
         let connection = Connection::of(arguments)?;
+        let _step = source.progress.step("waiting for the cluster");
         let (mut clients, mut endpoints) = (Vec::new(), connection.endpoints().to_vec());
         for _ in 0..endpoints.len() {
             let client = source.wait(connection.client_of(endpoints.clone(), CHANGE_TIMEOUT))?;
@@ -320,7 +321,7 @@ impl Transfer<'_> {
         let store = self.history.replay(&job.name, cut)?;
         let follows = self.source_of(job, &store)?;
         let mut out = BufWriter::with_capacity(1 << 20, source.scratch()?);
-        source.write(&store, &mut out)?;
+        source.write(&job.name, &store, &mut out)?;
         let file = Arc::new(out.into_inner().map_err(|error| error.into_error())?.file);
         let later = last.map_or(0, |last| (last - store.revision()).max(0));
         let mut bump_revision = job.bump.saturating_add_signed(later);
@@ -370,8 +371,8 @@ impl Transfer<'_> {
         // This call finds a member that answers, and renews the login. The upload has one attempt.
         source.wait(calls::list(client, DEFAULT_NAME))?;
         let tenant = match job.origin().replaces {
-            0 => source.wait(upload.send(client, job.request.clone()))?,
-            _ => source.wait(upload.hold(client, job.request.clone()))?,
+            0 => source.wait(upload.send(client, job.request.clone(), &source.progress))?,
+            _ => source.wait(upload.hold(client, job.request.clone(), &source.progress))?,
         };
         if let Some(store) = tenant.store.as_ref().filter(|store| store.state == "incomplete") {
             job.held = Some(store.id);

@@ -149,8 +149,10 @@ impl Operator {
     async fn drain(&mut self, gauge: &RefCell<Gauge>) -> Result<()> {
         let mut admin = self.running.connect_to(0).await?;
         let before = hosts(&mut admin).await?;
-        let drained = before.first().context("the store has no replica")?;
-        self.command(&["node", "drain", drained], gauge).await?;
+        // The first node gets the commands, so it will import the rewound store.
+        let first = self.running.cluster.servers()[0].name();
+        let drained = before.iter().find(|name| *name != first).context("too few replicas")?;
+        self.command(&["node", "drain", drained, "--wait"], gauge).await?;
         loop {
             let now = hosts(&mut admin).await?;
             let list: ListNodesResponse = admin.ask(Call::NodeList, &()).await?;

@@ -15,6 +15,7 @@ use crate::arguments::{Arguments, Flag};
 use crate::connection::block_on;
 use crate::identities;
 use crate::output::{Format, notice};
+use crate::progress::Progress;
 use crate::{Command, Failure, Run};
 
 pub const FORCE: Flag =
@@ -96,7 +97,9 @@ pub fn undo_note(old: u64) -> String {
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, name) = (Format::of(arguments)?, arguments.operands()[0].as_str());
     let (file, force) = (Path::new(&arguments.operands()[1]), arguments.is_on(FORCE.name));
+    let progress = Progress::begin("checking the snapshot");
     let mut upload = Upload::open(file, &identities::read(arguments)?, 0)?;
+    progress.set("waiting for the cluster");
     let tenant = block_on(async {
         let client = client(arguments).await?;
         // The member asks a running store whether it is a standby. A lost one cannot tell.
@@ -104,7 +107,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             || credentials::find(&calls::list(&client, "").await?, name)
                 .is_none_or(|tenant| tenant.store.as_ref().is_some_and(|it| it.state != "active"));
         let is_standby = may_be_lost && upload.keep_standby(file)?;
-        let tenant = with(&client, name, upload, force).await?;
+        let tenant = with(&client, name, upload, force, &progress).await?;
         if is_standby {
             notice(&still_standby(name));
         } else if may_be_lost {
@@ -121,6 +124,7 @@ pub async fn with(
     name: &str,
     upload: Upload,
     force: bool,
+    progress: &Progress,
 ) -> Result<pb::Tenant, Failure> {
     let old = holder(&calls::list(client, "").await?, name).map(id).ok_or_else(|| {
         format!("the cluster has no store {name:?}: use `conclave store create --snapshot`")
@@ -132,7 +136,7 @@ pub async fn with(
     let mut request = pb::CreateTenantRequest::default();
     request.store.get_or_insert_default().name = name.to_owned();
     request.settings.get_or_insert_default().origin.get_or_insert_default().replaces = old;
-    let held = upload.hold(client, request).await?;
+    let held = upload.hold(client, request, progress).await?;
     // A loss of the cluster must not find a store that the archive has never seen. `conclave
     // status` reports a failed upload.
     let _ = crate::uploads::upload(client, &[id(&held)]).await;

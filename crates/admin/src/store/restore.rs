@@ -24,6 +24,7 @@ use crate::arguments::{Arguments, Flag};
 use crate::connection::{Connection, block_on};
 use crate::identities;
 use crate::output::{Format, notice, print};
+use crate::progress::Progress;
 use crate::{Command, Failure, Run};
 
 /// Maximum number of stores that the command creates at the same time.
@@ -70,6 +71,7 @@ async fn create(
     (store, file): (Listed, PathBuf),
     keys: &Identities,
     bump_revision: u64,
+    progress: &Progress,
 ) -> Result<String, String> {
     let Listed { name, engine, quota_bytes, client_names, replica_count, settings, .. } = store;
     let client_cert_names = client_names;
@@ -79,9 +81,10 @@ async fn create(
     request.settings = Some(super::settings::as_change(settings));
     let path = file.display().to_string();
     let created = async {
+        let step = progress.step(&format!("checking {path}"));
         let mut upload = Upload::open(&file, keys, bump_revision)?;
         let is_standby = upload.keep_standby(&file)?;
-        let tenant = upload.send(client, request).await?;
+        let tenant = upload.send(client, request, &step).await?;
         let name = tenant.store.as_ref().map_or("", |store| &store.name);
         for text in warnings(&tenant)
             .into_iter()
@@ -162,6 +165,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         notice(warning);
     }
     let connection = Connection::of(arguments)?;
+    let progress = &Progress::begin("waiting for the cluster");
     let outcomes = block_on(async {
         // Give each client a different first endpoint, to spread the restored stores over all
         // members. The member that receives a back-up gets the first replica of the store.
@@ -204,7 +208,11 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         for stores in [closed, open] {
             let stores = stream::iter(stores.into_iter().zip(clients.iter().cycle()));
             let creating = stores.map(|((name, found), client)| async move {
-                (name, async move { create(client, found?, keys, bump_revision).await }.await)
+                (
+                    name,
+                    async move { create(client, found?, keys, bump_revision, progress).await }
+                        .await,
+                )
             });
             let mut creating = creating.buffer_unordered(UPLOADS_MAX);
             while let Some((name, created)) = creating.next().await {

@@ -18,7 +18,7 @@ use futures::stream::{self, Stream, StreamExt as _};
 use tonic::Request;
 
 use super::{CHANGE_TIMEOUT, calls};
-use crate::Failure;
+use crate::{Failure, progress::Progress};
 
 /// Maximum time to send a small snapshot and to create the store.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -94,8 +94,9 @@ impl Upload {
         self,
         client: &Client,
         store: pb::CreateTenantRequest,
+        progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
-        self.upload(client, store, false).await
+        self.upload(client, store, false, progress).await
     }
 
     /// Like [`send`](Self::send), for a store that replaces another one. The store stays incomplete
@@ -107,8 +108,9 @@ impl Upload {
         self,
         client: &Client,
         store: pb::CreateTenantRequest,
+        progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
-        self.upload(client, store, true).await
+        self.upload(client, store, true, progress).await
     }
 
     async fn upload(
@@ -116,15 +118,26 @@ impl Upload {
         client: &Client,
         store: pb::CreateTenantRequest,
         hold: bool,
+        progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
         calls::require_encryption(client, calls::recipients(store.settings.as_ref())).await?;
         let size_bytes = self.file.metadata()?.len();
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
         let client = client.with_timeout(limit);
+        let name = store.store.as_ref().map_or("", |store| &store.name);
+        let step = progress.step(&format!("{name}: waiting for a member"));
+        let sent = format!("{name}: sent");
+        let importing = format!("{name}: the cluster imports the data, and creates the replicas");
+        let report = move |done_bytes: u64| match done_bytes < size_bytes {
+            true => step.count(&sent, done_bytes, size_bytes),
+            false => step.set(&importing),
+        };
         if self.source.is_empty() && calls::is_empty(store.settings.as_ref()) {
             // Older members have only this service.
             let create = |channel, request: Request<()>| {
-                let pieces = self.pieces(&store, hold).map(|next| next.piece.unwrap_or_default());
+                let pieces = self
+                    .pieces(&store, hold, report.clone())
+                    .map(|next| next.piece.unwrap_or_default());
                 let request = request.map(|()| pieces);
                 async move { StoresClient::new(channel).create_from_snapshot(request).await }
             };
@@ -136,7 +149,7 @@ impl Upload {
                 .unwrap_or_else(|| calls::plain(store)));
         }
         let create = |channel, request: Request<()>| {
-            let request = request.map(|()| self.pieces(&store, hold));
+            let request = request.map(|()| self.pieces(&store, hold, report.clone()));
             async move { TenantsClient::new(channel).create_from_snapshot(request).await }
         };
         let tenant: pb::Tenant = client.ask_once((), create).await.map_err(calls::explained)?;
@@ -152,11 +165,13 @@ impl Upload {
         Ok(tenant)
     }
 
-    fn pieces(
+    /// `report` gets the number of bytes so far.
+    fn pieces<R: Fn(u64) + Send>(
         &self,
         store: &pb::CreateTenantRequest,
         hold: bool,
-    ) -> impl Stream<Item = pb::TenantPiece> + Send + use<> {
+        report: R,
+    ) -> impl Stream<Item = pb::TenantPiece> + Send + use<R> {
         let mut first = pb::TenantPiece::default();
         first.settings = store.settings.clone();
         (first.source, first.hold) = (self.source.clone(), hold);
@@ -169,6 +184,7 @@ impl Upload {
             // snapshot.
             let length = file.read_at(&mut blob, offset).ok().filter(|length| *length > 0)?;
             offset += length as u64;
+            report(offset);
             blob.truncate(length);
             let mut next = pb::TenantPiece::default();
             next.piece.get_or_insert_default().blob = blob.into();

@@ -11,6 +11,7 @@ use conclave_admin::{
     arguments::{Arguments, Flag, UsageError},
     identities,
     output::{Format, notice},
+    progress::Progress,
 };
 use conclave_config::{Config, Invocation};
 use conclave_datadir::{
@@ -96,6 +97,7 @@ fn run(arguments: &Arguments, restorer: &dyn Restorer) -> Result<ExitCode, Failu
     let options = Options { hash_check, revision_bump };
     let config = configuration(arguments)?;
     let (from, from_wal_dir) = (&arguments.operands()[0], arguments.text("from-wal-dir"));
+    let _progress = Progress::begin(&format!("restoring {from}"));
     let clear = identities::decrypted(from.as_ref(), &identities::read(arguments)?)?;
     let unnamed = clear.as_ref().map(|file| format!("/dev/fd/{}", file.as_raw_fd()));
     let from = unnamed.as_ref().unwrap_or(from);

@@ -9,10 +9,11 @@ use conclave_admin::{
     arguments::Arguments,
     connection::{Connection, block_on},
     output::{Format, bytes},
+    progress::Progress,
 };
 use conclave_api::etcdserverpb::SnapshotRequest;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
-use conclave_datadir::snapshot_file;
+use conclave_datadir::{large_file::paced, snapshot_file};
 use serde::Serialize;
 
 pub(crate) const COMMAND: Command = Command {
@@ -35,7 +36,11 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let connection = Connection::of(arguments)?;
     let format = Format::of(arguments)?;
     let file = Path::new(&arguments.operands()[0]);
-    let size_bytes = snapshot_file::save(file, |out| receive(&connection, out))?;
+    let mut progress = None;
+    let size_bytes = snapshot_file::save(file, |out| {
+        progress.insert(receive(&connection, &mut paced(out))?).set("checking the file");
+        Ok::<_, Failure>(())
+    })?;
     let saved = Saved { file, size_bytes };
     format.print(&saved, || {
         format!("Snapshot saved at {} ({})\n", file.display(), bytes(saved.size_bytes))
@@ -43,8 +48,9 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Receives a snapshot from a member, and writes it to `out`.
-fn receive(connection: &Connection, out: &mut dyn Write) -> Result<(), Failure> {
+/// Receives a snapshot from a member, and writes it to `out`. The progress begins with the
+/// member's answer, so a wrong endpoint causes only one line.
+fn receive(connection: &Connection, out: &mut dyn Write) -> Result<Progress, Failure> {
     block_on(async {
         let client = connection.client().await?;
         let mut pieces = client
@@ -52,9 +58,12 @@ fn receive(connection: &Connection, out: &mut dyn Write) -> Result<(), Failure> 
                 MaintenanceClient::new(channel).snapshot(request).await
             })
             .await?;
+        let (progress, mut received) = (Progress::begin("the member prepares the snapshot"), 0u64);
         while let Some(piece) = pieces.message().await? {
             out.write_all(&piece.blob)?;
+            received += piece.blob.len() as u64;
+            progress.count("received", received, received.saturating_add(piece.remaining_bytes));
         }
-        Ok(())
+        Ok(progress)
     })
 }

@@ -8,6 +8,7 @@ use conclave_admin::{
     arguments::Arguments,
     identities,
     output::{Format, bytes, table},
+    progress::Progress,
 };
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_kv::snapshot_file::{Summary, summarize};
@@ -36,8 +37,10 @@ struct Report {
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let path = Path::new(&arguments.operands()[0]);
+    let progress = Progress::begin("verifying the checksum");
     let file = identities::open(path, &identities::read(arguments)?)?;
     let mut file = SnapshotFile::of(file, path, HashCheck::IfPresent)?;
+    progress.set("counting the keys");
     let summary = summarize(&mut file.database);
     let Summary { hash, revision, keys, size_bytes, version } =
         summary.map_err(|error| format!("{}: {error}", path.display()))?;

@@ -3,6 +3,7 @@
 use std::vec;
 
 use bytes::Bytes;
+use conclave_admin::progress::Progress;
 use conclave_client::{Client, KeyValue, Revision};
 
 use super::Standby;
@@ -42,6 +43,7 @@ impl Standby {
     /// Fails unless both sides have the same keys. If the source compacts meanwhile, compares the
     /// remaining keys at the store's new revision.
     pub(super) async fn compare(&self) -> Result<(), Stop> {
+        let _progress = Progress::begin("comparing the store with its source");
         let mut last = Bytes::new();
         loop {
             let revision = self.store.revision();

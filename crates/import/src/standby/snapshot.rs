@@ -12,6 +12,7 @@ use std::io::{Seek as _, Write as _};
 use std::path::Path;
 
 use conclave_admin::output::{bytes, first_cause};
+use conclave_admin::progress::Progress;
 use conclave_api::etcdserverpb::SnapshotRequest;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use conclave_api::mvccpb::KeyValue;
@@ -92,6 +93,7 @@ impl Standby {
         let pieces = self.source.ask(SnapshotRequest {}, call).await;
         let mut pieces = pieces.map_err(|error| Stop::of(SOURCE, &error))?;
         let (mut received, mut shown) = (0, None::<Instant>);
+        let mut waiting = Some(Progress::begin("the source prepares its snapshot"));
         loop {
             // A large source can need minutes to prepare its snapshot.
             let piece = timeout(10 * REQUEST_TIMEOUT, pieces.message()).await;
@@ -103,7 +105,9 @@ impl Standby {
                     _ => broken(&first_cause(&status)),
                 }
             })?;
+            drop(waiting.take());
             let Some(piece) = piece else {
+                let _progress = Progress::begin("checking the snapshot");
                 self.users.learn_from(&mut open(out.file.try_clone().map_err(unreadable)?)?);
                 return Ok(out.file);
             };

@@ -117,7 +117,8 @@ impl Standby {
         let source = self.record().encode_to_vec().into();
         let upload = Upload { file: file.into(), bump_revision: 0, source };
         let client = conclave_admin::store::client(arguments).await?;
-        replace::with(&client, &self.store.name, upload, false).await?;
+        let progress = conclave_admin::progress::Progress::begin("waiting for the cluster");
+        replace::with(&client, &self.store.name, upload, false, &progress).await?;
         Ok(events)
     }
 }

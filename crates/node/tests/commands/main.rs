@@ -15,6 +15,7 @@ mod init;
 mod keys;
 mod metrics;
 mod node;
+mod progress;
 mod restore;
 mod secrets;
 mod secured;
