@@ -122,7 +122,7 @@ pub static FLAGS: &[Flag] = &[
             "Number of applied entries after which the member saves its state to disk. It also \
              saves after ",
             checkpoint_mib!(),
-            " MiB of changes (up to 24 MiB in a store with many keys), and after a minute.",
+            " MiB of changes (up to 24 MiB in a large store), and after a minute.",
         ),
     ),
     served(

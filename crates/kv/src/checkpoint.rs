@@ -36,20 +36,23 @@ const LARGE_KEYS: u64 = 1 << 19;
 /// Before a large store begins a checkpoint, it waits until the pending changes reach this many
 /// bytes per key in the store. A change is *pending* while it is only in memory. See [`bytes_min`].
 const PENDING_BYTES_A_KEY: u64 = 12;
+/// A store is also large from this size on.
+const LARGE_BYTES: u64 = 192 << 20;
+/// Such a store waits until the pending changes reach this part of its size, as a divisor.
+const PENDING_SHARE: u64 = 32;
 /// Maximum result of [`bytes_min`].
 const BYTES_MIN_MAX: u64 = 24 << 20;
 
-/// Returns how many bytes must be pending before a store begins a checkpoint. `keys` is the number
-/// of keys in the store.
+/// Returns how many bytes must be pending before a store begins a checkpoint. The arguments
+/// describe the whole store.
 ///
 /// A large store waits for more bytes, to limit write amplification. Each checkpoint adds a sorted
 /// run to the engine, and the engine merges small runs into large ones. With many small runs, the
 /// engine would rewrite the large runs too often.
-pub(crate) fn bytes_min(keys: u64) -> usize {
-    if keys < LARGE_KEYS {
-        return 0;
-    }
-    keys.saturating_mul(PENDING_BYTES_A_KEY).min(BYTES_MIN_MAX) as usize
+pub(crate) fn bytes_min(keys: u64, size_bytes: u64) -> usize {
+    let for_keys = if keys < LARGE_KEYS { 0 } else { keys.saturating_mul(PENDING_BYTES_A_KEY) };
+    let for_size = if size_bytes < LARGE_BYTES { 0 } else { size_bytes / PENDING_SHARE };
+    for_keys.max(for_size).min(BYTES_MIN_MAX) as usize
 }
 
 /// Writes a checkpoint. This job contains all data that the checkpoint needs from memory.

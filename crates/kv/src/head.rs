@@ -22,6 +22,9 @@ use crate::layout::Numbers;
 
 /// A sentinel position, which means that the generation is not in the [`Head`].
 pub(crate) const NOWHERE: u64 = u64::MAX;
+/// A position with this bit is not in the [`Head`] either. The other bits are the revision of the
+/// generation, so a reader finds it in the engine with one lookup.
+pub(crate) const IN_ENGINE: u64 = 1 << 63;
 
 /// The head expects at most this many entries until the next checkpoint, even after a huge delete.
 const EXPECTED_ENTRIES_MAX: usize = 1 << 18;
@@ -35,7 +38,7 @@ pub(crate) struct HeadEntry {
     /// The index of the change within its transaction.
     pub(crate) index: u32,
     pub(crate) numbers: Numbers,
-    /// The position of the key's previous generation, or [`NOWHERE`].
+    /// The position of the key's previous generation. See also [`NOWHERE`] and [`IN_ENGINE`].
     pub(crate) previous: u64,
 }
 
@@ -46,6 +49,12 @@ impl HeadEntry {
 
     pub(crate) fn value(&self) -> &[u8] {
         &self.payload[self.key_bytes as usize..]
+    }
+
+    /// The revision of the key's previous generation, if this generation was only in the engine.
+    pub(crate) fn previous_revision(&self) -> Option<i64> {
+        let revision = self.previous.checked_sub(IN_ENGINE)?.cast_signed();
+        (revision < self.numbers.modified).then_some(revision)
     }
 
     fn size_bytes(&self) -> usize {
@@ -83,7 +92,7 @@ impl Head {
     /// The generation at a position, or `None` if a completed checkpoint has written it to the
     /// engine.
     pub(crate) fn get(&self, position: u64) -> Option<&HeadEntry> {
-        if position == NOWHERE {
+        if position >= IN_ENGINE {
             return None;
         }
         if let Some(at) = position.checked_sub(self.active_at) {

@@ -63,6 +63,24 @@ impl Interval {
         Self { from: self.from.clone(), to: End::Before(key.clone()) }
     }
 
+    /// Whether `other` is this range, or a [rest](Self::rest) of it that is not empty.
+    pub(crate) fn ends_with(&self, other: &Self) -> bool {
+        self.from <= other.from
+            && self.rest(other.from.clone()) == *other
+            && other.bounds().is_some()
+    }
+
+    /// A copy that does not keep the buffer of a request alive. `None` if it exceeds `bytes_max`.
+    pub(crate) fn copy_within(&self, bytes_max: usize) -> Option<Self> {
+        let left_bytes = bytes_max.checked_sub(self.from.len())?;
+        let to = match &self.to {
+            End::Before(end) if end.len() > left_bytes => return None,
+            End::Before(end) => End::Before(Bytes::copy_from_slice(end)),
+            to => to.clone(),
+        };
+        Some(Self { from: Bytes::copy_from_slice(&self.from), to })
+    }
+
     /// The bounds for an ordered map, or `None` if the range is empty.
     pub(crate) fn bounds(&self) -> Option<Bounds<'_>> {
         let from = Bound::Included(self.from.as_ref());

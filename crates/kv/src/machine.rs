@@ -30,6 +30,7 @@ use crate::{
     layout::FORMAT_WITH_ALONE,
     leases::LeaseObserver,
     outcomes::Outcomes,
+    pages::Counts,
     reader::Reader,
     registry::StoreObserver,
     removal::{self, Garbage},
@@ -103,6 +104,8 @@ pub struct Machine {
     late: LateReplies,
     applied: Slot,
     stored_once_from_keys: u64,
+    /// The size of the engine at the last checkpoint. An engine can take long to measure it.
+    saved_bytes: u64,
     garbage: Arc<Garbage>,
     account: Account,
     pub(crate) trace: Option<Trace>,
@@ -154,6 +157,7 @@ impl Machine {
             engine_reads: AtomicU64::new(0),
             outcomes_bytes: outcomes.size_bytes().into(),
             misses: Misses::default(),
+            counts: Counts::default(),
             observers: Observers::default(),
             auth,
             alarms,
@@ -165,6 +169,7 @@ impl Machine {
         let stored_once_from_keys = STORED_ONCE_FROM_KEYS;
         let late = LateReplies::default();
         let machine = Self {
+            saved_bytes: shared.store.size_bytes(),
             shared,
             options,
             outcomes,
@@ -431,7 +436,7 @@ impl StateMachine for Machine {
     }
 
     fn checkpoint_bytes_min(&self) -> usize {
-        checkpoint::bytes_min(self.shared.state.peek().live_keys)
+        checkpoint::bytes_min(self.shared.state.peek().live_keys, self.saved_bytes)
     }
 
     fn needs_checkpoint(&self) -> bool {
@@ -482,6 +487,7 @@ impl StateMachine for Machine {
     /// the lock regularly, so that readers can continue.
     fn checkpointed(&mut self) {
         self.outcomes.thaw();
+        self.saved_bytes = self.shared.store.size_bytes();
         let last = self.shared.store.checkpoint().map(|last| read_record(&last.record));
         let mut state = self.shared.state.write();
         if let Some(Ok(record)) = last {
@@ -559,6 +565,7 @@ impl StateMachine for Machine {
         })?;
         self.applied = meta.slot;
         self.outcomes = outcomes;
+        self.saved_bytes = store.size_bytes();
         drop((old, last, built));
         if nodes_changed {
             self.notify_nodes_changed();

@@ -16,7 +16,7 @@ use crate::{
     budget::{Budget, Need, Room, contents_bytes},
     command::KvError,
     interval::Interval,
-    pages::{Filter, Query, View, after},
+    pages::{Filter, PAGE_BYTES_MAX, Query, View, after},
     state::Shared,
     validate::{has_revision_filters, is_default_order},
 };
@@ -219,6 +219,9 @@ pub struct RangeStream {
     /// Maximum number of keys in all remaining chunks together; `None` means no limit.
     left: Option<usize>,
     given: i64,
+    /// The number of keys that probably fill the next chunk with [`PAGE_BYTES_MAX`]. The client
+    /// receives such a chunk while the next one is read.
+    chunk_keys: usize,
     done: bool,
 }
 
@@ -238,6 +241,7 @@ impl RangeStream {
             count_only: request.count_only,
             left: usize::try_from(request.limit).ok().filter(|limit| *limit > 0),
             given: 0,
+            chunk_keys: CHUNK_KEYS_MAX,
             done: false,
             shared,
         })
@@ -254,7 +258,7 @@ impl RangeStream {
         if !self.count_only {
             let values = !self.keys_only || self.target == SortTarget::Value;
             let query = Query { values, ..Query::keys(self.view) };
-            let keys_max = self.left.map_or(CHUNK_KEYS_MAX, |left| left.min(CHUNK_KEYS_MAX));
+            let keys_max = self.left.unwrap_or(usize::MAX).min(self.chunk_keys);
             // A page is empty if none of its keys exists at the revision. In that case, read the
             // next page, because only the last chunk is allowed to be empty.
             let mut rest = Some(self.interval.clone());
@@ -272,6 +276,8 @@ impl RangeStream {
             }
             if let Some(last) = response.kvs.last() {
                 self.interval = after(&self.interval, &last.key);
+                let pair_bytes = contents_bytes(&response.kvs, false) / response.kvs.len();
+                self.chunk_keys = PAGE_BYTES_MAX.div_ceil(pair_bytes.max(1)).min(CHUNK_KEYS_MAX);
             }
             sort(&mut response.kvs, self.target, SortOrder::None);
             if self.keys_only {

@@ -37,6 +37,7 @@ use crate::{
     keymap::KeyMap,
     layout::{self, FORMAT_OF_SNAPSHOTS, INDEX, Numbers},
     leases::Leases,
+    pages::Counts,
     registry::Registry,
     removal,
     stores::{SealFront, Stores},
@@ -342,7 +343,7 @@ impl State {
                 Numbers { created, modified: revision, version: version + 1, lease }
             };
             self.cached_bytes -= newest.cached_bytes(&self.head);
-            let position = self.head.push(entry(numbers, newest.position));
+            let position = self.head.push(entry(numbers, newest.link(&self.head)));
             *newest = Newest { numbers, position, payload: kept };
         } else {
             self.leases.attach(key, 0, lease);
@@ -510,7 +511,7 @@ fn delete(head: &mut Head, key: &[u8], newest: &mut Newest, revision: i64, index
         key_bytes: key.len() as u32,
         index,
         numbers,
-        previous: newest.position,
+        previous: newest.link(head),
     };
     *newest = Newest { numbers, position: head.push(entry), payload: Payload::elsewhere(0) };
 }
@@ -552,6 +553,7 @@ pub(crate) struct Shared {
     /// The memory of the clients whose outcomes the store keeps.
     pub(crate) outcomes_bytes: AtomicUsize,
     pub(crate) misses: Misses,
+    pub(crate) counts: Counts,
     /// Observers of the newest revision.
     pub(crate) observers: Observers,
     /// Says whether clients must authenticate, and holds the observers that receive issued tokens.

@@ -84,7 +84,16 @@ impl Shared {
             return Ok(Before::Nothing);
         }
         let key = change.key();
-        match newest_at(store, key, change.revision - 1)? {
+        let mut previous = None;
+        if let Payload::Memory(entry) = &change.payload
+            && let Some(revision) = entry.previous_revision()
+        {
+            previous = generation_at(store, key, revision)?;
+        }
+        if previous.is_none() {
+            previous = newest_at(store, key, change.revision - 1)?;
+        }
+        match previous {
             Some((numbers, value)) => {
                 Ok(Before::Read(key_value(Bytes::copy_from_slice(key), &numbers, value)))
             }

@@ -7,6 +7,7 @@
 //! version of a key) that the page needs.
 
 mod copied;
+mod count;
 mod engine;
 
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use crate::{
     state::{Seen, Shared, State},
 };
 use copied::{Copied, CopiedKey, KeyState};
+pub(crate) use count::Counts;
 use engine::{Groups, Lookups};
 
 /// Maximum number of keys that a reader examines in the map before it releases the lock.
@@ -31,8 +33,6 @@ pub(crate) const PAGE_BYTES_MAX: usize = 1 << 20;
 /// that are only in the engine, so [`PAGE_BYTES_MAX`] cannot limit them. This limit is higher,
 /// because the next page must copy the remaining keys again.
 const COMPLETED_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of keys that a reader counts before it releases the lock.
-const COUNT_KEYS_MAX: usize = 16 << 10;
 /// Minimum number of keys for which the reader scans the engine. If a page needs fewer keys from
 /// the engine, the reader looks them up one by one.
 const SCAN_KEYS_MIN: usize = 4;
@@ -256,55 +256,6 @@ impl Shared {
         }
         self.count_engine_reads(looked_at);
         Ok(page)
-    }
-
-    pub(crate) fn count(&self, interval: &Interval, view: View) -> Result<i64, KvError> {
-        let mut count = 0;
-        let mut rest = Some(interval.clone());
-        while let Some(part) = rest.take() {
-            if let Some((counted, resume)) = self.count_in_memory(&part, view)? {
-                count += counted;
-                rest = resume.map(|key| interval.rest(key));
-            } else {
-                let page = self.page(&part, &Query::keys(view), PAGE_KEYS_MAX)?;
-                count += page.seen;
-                rest = page.resume.map(|key| interval.rest(key));
-            }
-        }
-        Ok(count)
-    }
-
-    /// Counts the keys in the first part of a range. Returns `None` if the count needs data from
-    /// the engine.
-    fn count_in_memory(
-        &self,
-        interval: &Interval,
-        view: View,
-    ) -> Result<Option<(i64, Option<Bytes>)>, KvError> {
-        let state = self.state.read();
-        check(&state, view)?;
-        if view.revision < state.forgotten {
-            return Ok(None);
-        }
-        let mut count = 0;
-        for (looked_at, (key, newest)) in state.range(interval).enumerate() {
-            if looked_at == COUNT_KEYS_MAX {
-                return Ok(Some((count, Some(Bytes::copy_from_slice(key)))));
-            }
-            let Numbers { created, version, .. } = newest.numbers;
-            if version > 0 && created <= view.revision {
-                // The key exists now, and was created at or before the view's revision. So it also
-                // existed at that revision.
-                count += 1;
-            } else if newest.numbers.modified > view.revision {
-                match state.see(key, newest, view.revision) {
-                    Seen::Generation(..) => count += 1,
-                    Seen::Absent => {}
-                    Seen::InEngine => return Ok(None),
-                }
-            }
-        }
-        Ok(Some((count, None)))
     }
 
     pub(crate) fn get(&self, key: &Bytes, query: &Query) -> Result<Option<KeyValue>, KvError> {

@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 
 use super::State;
 use crate::{
-    head::{Head, NOWHERE},
+    head::{Head, IN_ENGINE, NOWHERE},
     layout::{INDEXED_BYTES_MAX, Numbers},
 };
 
@@ -38,6 +38,16 @@ impl Payload {
 }
 
 impl Newest {
+    /// The value of [`HeadEntry::previous`](crate::head::HeadEntry::previous) for the key's next
+    /// generation.
+    pub(super) fn link(&self, head: &Head) -> u64 {
+        if self.has_left(head) {
+            IN_ENGINE | self.numbers.modified.cast_unsigned()
+        } else {
+            self.position
+        }
+    }
+
     pub(super) fn has_left(&self, head: &Head) -> bool {
         self.position == NOWHERE || head.has_retired(self.position)
     }

@@ -19,6 +19,7 @@ mod install;
 mod keeper;
 mod leases;
 mod lessor;
+mod lists;
 mod marks;
 mod memory;
 mod model;

@@ -22,7 +22,7 @@ use crate::{
 
 const MIB: usize = 1 << 20;
 
-fn filled(keys: usize, value_bytes: usize) -> Replica {
+pub(crate) fn filled(keys: usize, value_bytes: usize) -> Replica {
     let (mut replica, value) = (Replica::with_cache(64 * MIB), "v".repeat(value_bytes));
     for at in 0..keys {
         replica.set(&format!("k{at:05}"), &value);
