@@ -71,7 +71,7 @@ impl Group {
             is_urgent,
             account,
             window,
-            is_watched: AtomicBool::new(true),
+            is_watched: AtomicBool::new(false),
             is_loaded: setup.machine.loaded_flag(),
             replica: setup.core.replica(),
             gate,

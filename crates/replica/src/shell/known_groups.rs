@@ -22,12 +22,12 @@ impl KnownGroups {
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Group>> {
-        self.pick(|group| Some(Arc::clone(group)))
+        self.pick(|_, group| Some(Arc::clone(group)))
     }
 
     /// Calls `pick` for each group, while the table is locked.
-    pub(super) fn pick<T>(&self, pick: impl Fn(&Arc<Group>) -> Option<T>) -> Vec<T> {
-        self.0.read().iter().filter_map(|(_, group)| pick(group.as_ref()?)).collect()
+    pub(super) fn pick<T>(&self, pick: impl Fn(GroupId, &Arc<Group>) -> Option<T>) -> Vec<T> {
+        self.0.read().iter().filter_map(|(id, group)| pick(id, group.as_ref()?)).collect()
     }
 
     /// Adds a group. Returns false if its id is in use.

@@ -1,7 +1,7 @@
 //! The data that the shell's threads and its handles share.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     fmt,
     sync::{
         Arc, OnceLock,
@@ -65,6 +65,9 @@ pub(super) struct Shared {
     pub(super) applies_awaited: AtomicBool,
     pub(super) checkpoints: Pool<Checkpoint, ()>,
     pub(super) upkeep: Mailbox<UpkeepInput>,
+    /// Contains each group that [is watched](Group::is_watched). So the regular chores need not
+    /// read the data of thousands of idle groups.
+    pub(super) watched: Mutex<BTreeSet<GroupId>>,
     /// Held by the thread that unloads a large group.
     pub(super) unloading: Mutex<()>,
     /// The groups that have a large entry. The first one has the turn.
@@ -182,6 +185,7 @@ impl Shared {
             applies_awaited: AtomicBool::new(true),
             checkpoints: Pool::new(checkpoint::THREADS, Resource::Checkpoints),
             upkeep: Mailbox::new(usize::MAX),
+            watched: Mutex::default(),
             unloading: Mutex::new(()),
             large_entries: Mutex::default(),
             budget: config.budget.clone(),
@@ -229,6 +233,13 @@ impl Shared {
         }
         let window = Window::new(self.window_space.share());
         Arc::new(Group::new(setup, gate, account, window, is_isolated, is_urgent))
+    }
+
+    pub(super) fn set_watched(&self, group: &Group, is_watched: bool) {
+        let was_watched = group.is_watched.swap(is_watched, Ordering::Relaxed);
+        if is_watched && !was_watched {
+            self.watched.lock().insert(group.id);
+        }
     }
 
     pub(super) fn entries_share(&self, group: &Group) -> Share {

@@ -77,14 +77,21 @@ fn sweep(shared: &Shared, number: u64, unload_after: Option<Duration>) {
     let is_due = |group: GroupId, period: u64| number.wrapping_add(group.0).is_multiple_of(period);
     let unload_sweeps =
         unload_after.map(|after| (after.div_duration_f64(SWEEP_EVERY).ceil() as u64).max(1));
-    let regular = |group: &Arc<Group>| {
-        if group.is_isolated && unload_sweeps.is_some_and(|period| is_due(group.id, period)) {
-            return Some((group.id, Chore::Unload));
+    let watched = {
+        let mut watched = shared.watched.lock();
+        watched.retain(|id| {
+            shared.groups.read(*id, |group| group.is_watched.load(Ordering::Relaxed)) == Some(true)
+        });
+        watched.clone()
+    };
+    let regular = |id: GroupId, group: &Arc<Group>| {
+        if unload_sweeps.is_some_and(|period| is_due(id, period)) && group.is_isolated {
+            return Some((id, Chore::Unload));
         }
         let is_loaded = || group.is_loaded.as_ref().is_none_or(|flag| flag.load(Ordering::Relaxed));
-        let needs_check = group.is_watched.load(Ordering::Relaxed)
-            || is_due(group.id, IDLE_SWEEPS) && (unload_after.is_none() || is_loaded());
-        needs_check.then_some((group.id, Chore::Check))
+        let needs_check = watched.contains(&id)
+            || is_due(id, IDLE_SWEEPS) && (unload_after.is_none() || is_loaded());
+        needs_check.then_some((id, Chore::Check))
     };
     let (mut chores, mut excess_bytes) =
         (shared.groups.pick(regular), shared.budget.excess_bytes());
@@ -94,7 +101,7 @@ fn sweep(shared: &Shared, number: u64, unload_after: Option<Duration>) {
         let due =
             groups.iter().filter(|group| group.is_isolated && is_due(group.id, UNLOAD_SWEEPS));
         // Two turns in one sweep would make a busy group look unused.
-        let due = due.filter(|group| !matches!(regular(group), Some((_, Chore::Unload))));
+        let due = due.filter(|group| !matches!(regular(group.id, group), Some((_, Chore::Unload))));
         chores.extend(due.map(|group| (group.id, Chore::UnloadEarly)));
     }
     shared

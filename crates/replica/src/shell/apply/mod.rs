@@ -135,6 +135,7 @@ pub(super) fn add(shared: &Shared, group: Arc<Group>, applier: Box<Applier>) {
     };
     let mut results = ApplyResults::default();
     of.end_if_removed(&mut results);
+    shared.set_watched(&group, true);
     shared.applies.add(group, Box::new(of));
     results.report(shared);
 }
@@ -168,7 +169,7 @@ impl Applying {
         match job {
             ApplyJob::Work(_) if !self.is_usable() => {}
             ApplyJob::Work(work) => {
-                self.note_work();
+                self.note_work(shared);
                 self.applier.add(work);
             }
             ApplyJob::End(ending) => self.ending = Some(ending),

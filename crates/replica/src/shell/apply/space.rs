@@ -73,9 +73,9 @@ impl Usage {
 }
 
 impl Applying {
-    pub(super) fn note_work(&mut self) {
+    pub(super) fn note_work(&mut self, shared: &Shared) {
         (self.usage.idle_turns, self.usage.idle_cut_at) = (0, None);
-        self.group.is_watched.store(true, Ordering::Relaxed);
+        shared.set_watched(&self.group, true);
     }
 
     pub(super) fn do_chore(&mut self, shared: &Shared, chore: Chore, results: &mut ApplyResults) {
@@ -103,7 +103,7 @@ impl Applying {
             shared.upkeep.push(UpkeepInput::MemoryFreed);
         }
         let is_idle = self.applier.needs_no_checkpoint();
-        self.group.is_watched.store(!is_idle, Ordering::Relaxed);
+        shared.set_watched(&self.group, !is_idle);
         if is_idle && *self.usage.idle_cut_at.get_or_insert(now.after(IDLE_LOG_AFTER)) <= now {
             self.cut_idle_log(shared, now, results);
         }
