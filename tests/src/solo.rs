@@ -20,10 +20,7 @@ use xtask::engine::Engine;
 use xtask::server::system;
 use xtask::server::{Cluster, Launch, Ports, Server};
 
-use crate::{
-    load::{Client, connect},
-    trial::program,
-};
+use crate::{load::Client, trial::program};
 
 /// Maximum time until a node is ready or has ended, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -113,20 +110,12 @@ impl Solo {
         self.0.wait_ready(PATIENCE)
     }
 
-    /// A client of the node.
-    ///
-    /// # Errors
-    /// Fails if the node's address is not a valid URL.
-    pub fn client(&self) -> Result<Client> {
-        connect(&self.endpoint())
-    }
-
-    /// A client for writing many megabytes. It waits long for each answer, because parallel tests
+    /// A client of the node. It waits long for each answer, because parallel tests
     /// can keep the disk busy for seconds.
     ///
     /// # Errors
     /// Fails if the node's address is not a valid URL.
-    pub fn bulk_client(&self) -> Result<Client> {
+    pub fn client(&self) -> Result<Client> {
         Ok(Client::new(self.channel(PATIENCE)?))
     }
 

@@ -97,7 +97,7 @@ async fn fill(part: &str, mebibytes: u64, values_max: u64) -> Result<()> {
         return Ok(());
     };
     solo.restart()?;
-    let (mut bulk, mut kv) = (solo.bulk_client()?, solo.client()?);
+    let (mut bulk, mut kv) = (solo.client()?, solo.client()?);
     put(&mut kv, "before").await?;
     let (written, why) = Written::until_refused(&mut bulk, values_max, VALUE_BYTES).await;
     ensure!(why.as_ref().is_none_or(is_refusal), "{why:?}");
@@ -187,7 +187,7 @@ async fn a_node_without_a_quota_waits_for_space() -> Result<()> {
         return Ok(());
     };
     solo.restart()?;
-    let (mut bulk, mut kv) = (solo.bulk_client()?, solo.client()?);
+    let (mut bulk, mut kv) = (solo.client()?, solo.client()?);
     let (written, why) = Written::until_refused(&mut bulk, 400, VALUE_BYTES).await;
     ensure!(written.count() >= 5 && why.as_ref().is_some_and(is_refusal), "{written:?} {why:?}");
     written.check(&mut kv).await?;

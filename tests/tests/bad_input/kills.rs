@@ -155,7 +155,7 @@ async fn check_history(kv: &mut Client, oldest: i64, newest: i64) -> Result<()> 
 async fn a_compaction_continues_after_the_node_was_killed() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut solo = Solo::start(directory.path())?;
-    let (mut bulk, mut kv) = (solo.bulk_client()?, solo.client()?);
+    let (mut bulk, mut kv) = (solo.client()?, solo.client()?);
     let mut newest = 0;
     for revision in 0..REVISIONS {
         newest = put_all(&mut bulk, &value(revision)).await?;

@@ -37,7 +37,7 @@ fn code<T>(outcome: Result<T, Status>) -> Code {
 async fn huge_answers_use_bounded_memory_and_their_writes_take_effect() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut solo = Solo::start(directory.path())?;
-    let (mut kv, channel) = (solo.bulk_client()?, solo.channel(Duration::from_secs(60))?);
+    let (mut kv, channel) = (solo.client()?, solo.channel(Duration::from_secs(60))?);
     let create = pb::CreateRequest { name: "anchor".to_owned(), ..pb::CreateRequest::default() };
     StoresClient::new(channel.clone()).create(create).await?;
     let across = async |parts: Vec<(&str, Vec<RequestOp>)>| {
@@ -75,7 +75,7 @@ async fn huge_answers_use_bounded_memory_and_their_writes_take_effect() -> Resul
 
     solo.kill()?;
     solo.restart()?;
-    let mut kv = solo.bulk_client()?;
+    let mut kv = solo.client()?;
     assert_eq!(code(kv.txn(named()?).await), Code::AlreadyExists);
     let written = kv.range(range("a", "e")).await?.into_inner().kvs;
     assert_eq!(written.iter().map(|kv| kv.version).collect::<Vec<_>>(), [1; 4]);

@@ -85,7 +85,7 @@ fn newest_segment(solo: &Solo) -> Result<u32> {
 async fn serves_on(hard: u64, says: &[Says]) -> Result<()> {
     open_files::raise_limit()?;
     let mut solo = Solo(Launch::nodes(1).open_files(SOFT, hard).start()?);
-    let mut kv = solo.bulk_client()?;
+    let mut kv = solo.client()?;
     Written::keys(&mut kv, 5).await?;
     let crowd = crowd(solo.ports().client, says).await;
     ensure!(crowd.len() > SOFT as usize, "only {} of the crowd could connect", crowd.len());

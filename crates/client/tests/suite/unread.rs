@@ -8,7 +8,7 @@ use std::time::Duration;
 use conclave_api::etcdserverpb::watch_server::{Watch as Service, WatchServer};
 use conclave_api::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use conclave_api::mvccpb::{Event, KeyValue};
-use conclave_client::{Client, Watch, Watcher};
+use conclave_client::{Client, Config, Watch, Watcher};
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming, async_trait};
@@ -64,7 +64,10 @@ async fn read_all(mut watcher: Watcher) {
 async fn unread_watches_do_not_block_their_connection() {
     let sender = Sender::default();
     let (endpoint, server) = serve(WatchServer::new(sender.clone())).await;
-    let client = Client::connect([endpoint]).unwrap().with_timeout(PATIENCE);
+    // The confirmation of a watch waits behind the events of the others. After the limit for an
+    // attempt, the client would open another stream.
+    let config = Config { attempt_timeout: PATIENCE, ..Config::of([endpoint]) };
+    let client = Client::new(config).unwrap().with_timeout(PATIENCE);
     let mut unread = Vec::new();
     for _ in 0..3 {
         let mut watcher = client.watch(Watch::new("k"));
