@@ -16,12 +16,15 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::nodes_client::NodesClient;
 use conclave_catalog::WEIGHT_MAX;
 use serde::Serialize;
+use tokio::time::Instant;
 
 const WEIGHT: &str = "weight";
 const ZONE: &str = "zone";
 const WAIT: Flag = Flag::switch("wait", "Wait until the node has no replicas of stores.");
 /// The pause between two looks at a draining node.
 const PAUSE: Duration = Duration::from_secs(1);
+/// The wait for a drain fails if the cluster has planned no move for this long.
+const STILL_MAX: Duration = Duration::from_secs(60);
 
 /// The flag that makes a command only show the effect of a change, without making the change.
 const PREVIEW: Flag = Flag::switch("dry-run", "Only show what would move.");
@@ -255,7 +258,7 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
 /// Waits until a draining node has no replicas. Fails if an operator must act first.
 async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::Node, Failure> {
     let progress = Progress::begin("waiting for the cluster");
-    let client = client(arguments).await?;
+    let (client, mut moved_at) = (client(arguments).await?, Instant::now());
     loop {
         let ask = |channel, request| async move { NodesClient::new(channel).list(request).await };
         let found: pb::ListNodesResponse = client.ask(pb::ListNodesRequest {}, ask).await?;
@@ -273,6 +276,11 @@ async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::Node, Failure
         }
         if found.nodes.iter().all(|node| node.draining || node.lost) {
             return Err("no node can take the replicas: add a member, or undrain one".into());
+        }
+        if node.leaving + node.arriving > 0 || found.nodes.iter().any(|node| node.arriving > 0) {
+            moved_at = Instant::now();
+        } else if moved_at.elapsed() > STILL_MAX {
+            return Err("the remaining replicas cannot move: see `conclave status`".into());
         }
         progress.set(&format!("replicas that must still leave {}: {left}", node.name));
         tokio::time::sleep(PAUSE).await;

@@ -12,7 +12,7 @@ use conclave_kv::{
     snapshot_file::{Export, ExportError, LogPosition, Scratch},
 };
 use conclave_storage::DiskSpace;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 use thiserror::Error;
 
 use crate::large_file::{LastHandle, Pace};
@@ -126,10 +126,10 @@ fn scratch(directory: &Path) -> io::Result<File> {
 /// # Errors
 /// Errors of `out`, and of the temporary file for data that did not fit into memory.
 pub fn write(export: &mut Export, out: &mut dyn Write) -> Result<(), ExportError> {
-    let mut hashing = Hashing { out, hash: Sha256::new() };
+    let mut hashing = Hashing { out, hash: Context::new(&SHA256) };
     export.write_to(&mut hashing)?;
     let Hashing { out, hash } = hashing;
-    out.write_all(&hash.finalize())
+    out.write_all(hash.finish().as_ref())
         .and_then(|()| out.flush())
         .map_err(|error| conclave_bolt::Error::from(error).into())
 }
@@ -187,7 +187,8 @@ fn save_as<E: From<SnapshotFileError>>(
 
 struct Hashing<'a> {
     out: &'a mut dyn Write,
-    hash: Sha256,
+    /// Without SHA instructions in the processor, `ring` is much faster than `sha2`.
+    hash: Context,
 }
 
 impl Write for Hashing<'_> {
@@ -314,10 +315,11 @@ impl SnapshotFile {
             return Err(SnapshotFileError::NoHash { path: path.to_owned() });
         }
         let hashed = if has_hash { length - HASH_BYTES as u64 } else { length };
-        let mut hash = Sha256::new();
+        let mut hashing = Hashing { out: &mut io::sink(), hash: Context::new(&SHA256) };
         file.seek(SeekFrom::Start(0)).map_err(read)?;
-        io::copy(&mut (&file).take(hashed), &mut hash).map_err(read)?;
-        let hash: [u8; HASH_BYTES] = hash.finalize().into();
+        io::copy(&mut (&file).take(hashed), &mut hashing).map_err(read)?;
+        let mut hash = [0; HASH_BYTES];
+        hash.copy_from_slice(hashing.hash.finish().as_ref());
         if has_hash && check != HashCheck::Skipped {
             let mut expected = [0; HASH_BYTES];
             file.read_exact(&mut expected).map_err(read)?;

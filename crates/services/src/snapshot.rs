@@ -45,9 +45,11 @@ const PLACE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Total time that a new snapshot waits for its client before it uses a spool.
 const PATIENCE: Duration = Duration::from_millis(300);
 /// Each message adds this time to the patience, up to [`PATIENCE_MAX`]. A client that reads 32 MiB
-/// a second thus needs no spool, however large the store is.
+/// a second thus needs no spool before [`WAITED_MAX`].
 const PATIENCE_PER_PIECE: Duration = Duration::from_millis(1);
 const PATIENCE_MAX: Duration = Duration::from_secs(5);
+/// After waits of this total time, the patience no longer grows: other stores need the turn.
+const WAITED_MAX: Duration = Duration::from_secs(60);
 /// The memory in which a snapshot sorts its data.
 const SORT_BYTES: usize = 32 << 20;
 /// Maximum number of snapshots of one store that are sent at the same time. Further snapshots wait.
@@ -194,8 +196,16 @@ fn write(
         let (remaining_bytes, piece) = (size_bytes, BytesMut::new());
         let wait_max = PLACE_WAIT_MAX;
         let patience = Some((PATIENCE, directory));
-        let mut out =
-            Output { remaining_bytes, version, piece, pieces, wait_max, patience, spool: None };
+        let mut out = Output {
+            remaining_bytes,
+            version,
+            piece,
+            pieces,
+            wait_max,
+            patience,
+            waited: Duration::ZERO,
+            spool: None,
+        };
         snapshot_file::write(&mut export, &mut out).map(|()| out.spool)
     });
     match outcome {
@@ -239,6 +249,7 @@ struct Output<'a> {
     wait_max: Duration,
     /// The rest of [`PATIENCE`], and the directory for the spool.
     patience: Option<(Duration, &'a Path)>,
+    waited: Duration,
     spool: Option<Spool>,
 }
 
@@ -247,12 +258,15 @@ impl Output<'_> {
         // As in etcd, `remaining_bytes` does not include the checksum.
         self.remaining_bytes = self.remaining_bytes.saturating_sub(blob.len() as u64);
         let Self { remaining_bytes, version, pieces, .. } = *self;
-        if let Some((left, _)) = &mut self.patience {
+        if let Some((left, _)) = &mut self.patience
+            && self.waited < WAITED_MAX
+        {
             *left = PATIENCE_MAX.min(*left + PATIENCE_PER_PIECE);
         }
         if let Some((left, directory)) = self.patience.take_if(|_| pieces.capacity() == 0) {
             let began = Instant::now();
             let _ = block_on(timeout(left, pieces.reserve()));
+            self.waited += began.elapsed();
             self.patience = left.checked_sub(began.elapsed()).map(|left| (left, directory));
             // On a disk without room, the snapshot keeps its turn and waits for the client.
             let has_room =
@@ -311,6 +325,7 @@ mod tests {
                 pieces: &pieces,
                 wait_max: Duration::from_millis(10),
                 patience: None,
+                waited: Duration::ZERO,
                 spool: None,
             };
             out.send(Bytes::new()).unwrap();

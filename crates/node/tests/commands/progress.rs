@@ -48,8 +48,8 @@ async fn a_rewind_and_a_drain_report_while_replicas_are_copied() {
     let url = format!("file://{}", directory.path().display());
     let cluster = Cluster::start(3, |config| {
         config.archive = Some(conclave_config::Archive::new(url.clone()));
-        // The second piece of a snapshot follows 8 s after the first one.
-        config.snapshot_serve_bytes_per_second = Some(128 << 10);
+        // A copy of the store takes about 7 s.
+        config.snapshot_serve_bytes_per_second = Some(1 << 20);
     })
     .await;
     let endpoint = cluster.endpoint(0);
@@ -58,7 +58,7 @@ async fn a_rewind_and_a_drain_report_while_replicas_are_copied() {
     let client = Client::secured(Config::of([endpoint.clone()]), &Tls::default()).unwrap();
     let (shop, random) = (client.in_store("shop").unwrap(), RandomState::new());
     for key in 0..15 {
-        let value = (0..12_500).flat_map(|at| random.hash_one((key, at)).to_le_bytes());
+        let value = (0..70_000).flat_map(|at| random.hash_one((key, at)).to_le_bytes());
         shop.put(format!("key-{key}"), value.collect::<Vec<u8>>()).await.unwrap();
     }
     let is_archived = async || run(&format!("{REWIND} {url} --dry-run")).await.code == 0;
