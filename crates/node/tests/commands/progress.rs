@@ -46,7 +46,7 @@ async fn a_save_that_waits_for_the_member_says_so() {
 async fn a_rewind_and_a_drain_report_while_replicas_are_copied() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().display());
-    let cluster = Cluster::start(3, |config| {
+    let cluster = Cluster::start(4, |config| {
         config.archive = Some(conclave_config::Archive::new(url.clone()));
         // A copy of the store takes about 7 s.
         config.snapshot_serve_bytes_per_second = Some(1 << 20);
@@ -54,7 +54,7 @@ async fn a_rewind_and_a_drain_report_while_replicas_are_copied() {
     .await;
     let endpoint = cluster.endpoint(0);
     let run = async |line: &str| conclave(&format!("{line} --json --endpoints={endpoint}")).await;
-    shown(&run("store create shop --replicas=2").await);
+    shown(&run("store create shop").await);
     let client = Client::secured(Config::of([endpoint.clone()]), &Tls::default()).unwrap();
     let (shop, random) = (client.in_store("shop").unwrap(), RandomState::new());
     for key in 0..15 {
