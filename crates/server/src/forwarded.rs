@@ -8,9 +8,12 @@ use std::{fmt, io};
 use conclave_platform::task::spawn_in_on;
 use conclave_transport::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::RwLock;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
+use super::DRAIN_LIMIT;
 use super::connection::{Connections, Threads};
 use super::dispatch::Dispatch;
 
@@ -21,6 +24,8 @@ pub struct Forwarded {
     pub(super) dispatch: Dispatch,
     pub(super) threads: Arc<Threads>,
     pub(super) stopping: watch::Receiver<bool>,
+    /// Each open stream holds this lock for reading.
+    pub(super) open: Arc<RwLock<()>>,
 }
 
 impl fmt::Debug for Forwarded {
@@ -33,12 +38,20 @@ impl Forwarded {
     /// Serves the calls on a stream from another member, until the stream ends or this member
     /// stops. Dropping the future ends all calls.
     pub async fn serve(&self, stream: Box<dyn Stream>) {
-        let Self { connections, dispatch, threads, stopping } = self.clone();
+        let Self { connections, dispatch, threads, stopping, open } = self.clone();
+        let Some(_open) = open.try_read().ok().filter(|_| !*stopping.borrow()) else { return };
         let (thread, token) = threads.least_loaded();
         let serving = connections.serve_member(Tunnel(stream), dispatch, stopping, token);
         let mut task = JoinSet::new();
         spawn_in_on(&mut task, thread, serving);
         task.join_next().await;
+    }
+
+    /// Waits at most [`DRAIN_LIMIT`] for the calls in progress. The member must be stopping.
+    pub(super) async fn drain(&self) {
+        if timeout(DRAIN_LIMIT, self.open.write()).await.is_err() {
+            tracing::warn!("closing connections of members that may have requests in progress");
+        }
     }
 }
 

@@ -152,8 +152,8 @@ impl Forwarding {
         Self { stores, http, connections, opening, failed: Arc::default() }
     }
 
-    /// Forwards a call to the first reachable member in `members`. Returns `None` if no member is
-    /// reachable.
+    /// Forwards a call to the first reachable member in `members`. Returns `None` if no member has
+    /// accepted the call.
     pub(super) async fn forward(
         &self,
         store: &str,
@@ -196,7 +196,8 @@ impl Forwarding {
                         Some(unsent) => request = unsent,
                         None => {
                             self.failed.remember(store, member);
-                            return Some(Status::unavailable(LOST).into_http());
+                            let lost = || Status::unavailable(LOST).into_http();
+                            return (!is_refused(&failure.into_error())).then(lost);
                         }
                     },
                 }
@@ -226,6 +227,14 @@ impl Forwarding {
         }
         sender.await.ok()?
     }
+}
+
+/// Whether a stopping member has said that it ignores a call. The call then had no effect.
+fn is_refused(error: &hyper::Error) -> bool {
+    // Only the streams after the last stream id in the GOAWAY frame end with this error.
+    error.source().and_then(|source| source.downcast_ref::<h2::Error>()).is_some_and(|error| {
+        error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
+    })
 }
 
 /// Opens a connection to a member, and reports the result to `state` and `opened`. After a failure,

@@ -137,6 +137,7 @@ impl Server {
             dispatch: dispatch.clone().of_member(),
             threads: Arc::clone(&threads),
             stopping: stops.clone(),
+            open: Arc::default(),
         };
         let mut tasks = JoinSet::new();
         for bound in listeners.bound {
@@ -183,7 +184,8 @@ impl Server {
     /// remaining connections.
     pub async fn shutdown(mut self) {
         self.stopping.send_replace(true);
-        while self.listeners.join_next().await.is_some() {}
+        let clients = async { while self.listeners.join_next().await.is_some() {} };
+        tokio::join!(clients, self.forwarded.drain());
         self.forwarded.dispatch.stop_transactions();
     }
 }

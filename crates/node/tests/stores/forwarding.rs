@@ -1,8 +1,11 @@
 //! Tests calls to a member that has a replica of the store, but does not serve the store.
 
+use std::cell::Cell;
+
 use conclave_backend::StoreChange;
 use conclave_client::{Client, Error, Keys, Revision, Watch};
 use conclave_platform::net::TcpStream;
+use futures::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::Code;
 
@@ -144,4 +147,29 @@ async fn a_forwarded_call_of_the_gateway_keeps_the_host_name_of_its_store() {
     let mut answer = String::new();
     http.read_to_string(&mut answer).await.unwrap();
     assert!(answer.contains("http://a.stores.example:"), "{answer}");
+}
+
+#[testbed::test]
+async fn a_clean_stop_fails_no_write_that_another_member_forwards() {
+    let mut cluster = Cluster::start(4).await;
+    cluster.create(0, "t1").await;
+    let forwarder = cluster.without_replica("t1").await;
+    let client = cluster.plain_client(forwarder, "t1");
+    for at in (0..4).filter(|at| *at != forwarder).cycle().take(6) {
+        let has_stopped = Cell::new(false);
+        let writers = (0..8).map(async |pause| {
+            while !has_stopped.get() {
+                client.put("k").await.unwrap();
+                sleep(Duration::from_millis(pause)).await;
+            }
+        });
+        let stop = async {
+            client.put("k").await.unwrap();
+            cluster.stop(at).await;
+            has_stopped.set(true);
+        };
+        tokio::join!(join_all(writers), stop);
+        cluster.start_all().await;
+        cluster.open(at, "t1").await;
+    }
 }
