@@ -24,6 +24,8 @@ pub struct Operator {
     pub url: String,
     /// The variables with which the nodes and the commands reach the archive.
     pub variables: Vec<(&'static str, String)>,
+    /// The program of the commands. `None` means [`program`].
+    pub program: Option<PathBuf>,
     directory: TempDir,
 }
 
@@ -37,7 +39,7 @@ impl Operator {
         let directory = tempfile::tempdir()?;
         std::fs::create_dir(directory.path().join("archive"))?;
         let url = format!("file://{}/archive", directory.path().display());
-        Ok(Self { url, variables: Vec::new(), directory })
+        Ok(Self { url, variables: Vec::new(), program: None, directory })
     }
 
     /// The present time, as `--at` takes it.
@@ -61,7 +63,8 @@ impl Operator {
     }
 
     fn command(&self, trial: &Trial, words: &str) -> Result<Command> {
-        let mut command = Command::new(program()?.canonicalize()?);
+        let path = self.program.clone().map_or_else(program, Ok)?;
+        let mut command = Command::new(path.canonicalize()?);
         command.args(words.split(' ').map(|word| if word == "URL" { &self.url } else { word }));
         command.current_dir(&self.directory).envs(self.variables.clone());
         if !words.contains("--endpoints") {

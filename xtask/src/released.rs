@@ -15,32 +15,13 @@ use xtask::{command, workspace};
 use crate::metadata::list;
 
 /// The commits of the released versions, oldest first.
-pub(crate) const COMMITS: [&str; 2] = ["c0fe8cc", "522afc4c"];
+pub(crate) const COMMITS: [&str; 3] = ["c0fe8cc", "522afc4c", "1df066be"];
 
-/// Findings that are no new breaks, with the commit that they concern.
-const ACCEPTED: [(&str, &str); 19] = [
-    // Programs must end a literal with `..Config::default()`, as the type's documentation says.
-    ("c0fe8cc", "constructible_struct_adds_field: field Config.log_rotation"),
-    // Structs with settings and the simulator's `Counters` can get new fields.
-    ("c0fe8cc", "constructible_struct_adds_field: field Config.memory_limit"),
-    ("522afc4c", "constructible_struct_adds_field: field Config.memory_limit"),
-    ("c0fe8cc", "constructible_struct_adds_field: field ShellConfig.budget"),
-    ("522afc4c", "constructible_struct_adds_field: field ShellConfig.budget"),
-    ("c0fe8cc", "constructible_struct_adds_field: field ShellConfig.urgent_groups"),
-    ("522afc4c", "constructible_struct_adds_field: field ShellConfig.urgent_groups"),
-    ("c0fe8cc", "constructible_struct_adds_field: field Config.archive"),
-    ("c0fe8cc", "constructible_struct_adds_field: field Config.zone"),
-    ("522afc4c", "constructible_struct_adds_field: field Config.zone"),
-    ("c0fe8cc", "constructible_struct_adds_field: field Config.archive_recipients"),
-    ("522afc4c", "constructible_struct_adds_field: field Config.archive_recipients"),
-    ("522afc4c", "constructible_struct_adds_field: field Counters.repairs"),
-    ("c0fe8cc", "constructible_struct_adds_field: field Counters.false_hints"),
-    ("522afc4c", "constructible_struct_adds_field: field Counters.false_hints"),
-    ("c0fe8cc", "constructible_struct_adds_field: field Counters.yielding_syncs"),
-    ("522afc4c", "constructible_struct_adds_field: field Counters.yielding_syncs"),
-    // The second release has the same findings, under the name `Front`.
-    ("c0fe8cc", "auto_trait_impl_removed: type Server is no longer RefUnwindSafe,"),
-    ("c0fe8cc", "auto_trait_impl_removed: type Server is no longer UnwindSafe,"),
+/// Findings that are no breaks. Programs must end a literal with `..Config::default()`, as the
+/// type's documentation says.
+const ACCEPTED: [&str; 2] = [
+    "constructible_struct_adds_field: field Config.zone",
+    "constructible_struct_adds_field: field Config.archive_recipients",
 ];
 
 /// `cargo xtask prove semver`: compares the API of all crates with each released version. The
@@ -55,10 +36,8 @@ pub(crate) fn semver() -> Result<()> {
         // Where two released versions differ, the current one can follow only the newer.
         let released = breaks(&described(commit)?, &described(newest)?)?;
         let all = breaks(&described(commit)?, &current)?;
-        let new: Vec<&String> = all
-            .difference(&released)
-            .filter(|line| !ACCEPTED.contains(&(commit, line.as_str())))
-            .collect();
+        let new: Vec<&String> =
+            all.difference(&released).filter(|line| !ACCEPTED.contains(&line.as_str())).collect();
         println!("== {commit}: {} breaks, besides {} in {newest}", new.len(), released.len());
         new.iter().for_each(|line| println!("{line}"));
         count += new.len();

@@ -10,7 +10,7 @@ use crate::{cluster, released, test::proofs};
 
 /// For each released version, the variable that names its program.
 const VARIABLES: [&str; released::COMMITS.len()] =
-    ["CONCLAVE_RELEASED_BIN", "CONCLAVE_SECOND_RELEASED_BIN"];
+    ["CONCLAVE_RELEASED_BIN", "CONCLAVE_SECOND_RELEASED_BIN", "CONCLAVE_THIRD_RELEASED_BIN"];
 
 pub(crate) fn run() -> Result<()> {
     let programs = VARIABLES.into_iter().zip(released::COMMITS);

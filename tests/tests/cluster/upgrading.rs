@@ -1,8 +1,8 @@
 //! Tests a cluster with members of a released version and of this version.
 //!
 //! `cargo xtask prove upgrade` builds the released versions and runs these tests. The variable
-//! `CONCLAVE_RELEASED_BIN` names the program of `c0fe8cc`, and `CONCLAVE_SECOND_RELEASED_BIN` that
-//! of `522afc4c`.
+//! `CONCLAVE_RELEASED_BIN` names the program of `c0fe8cc`, `CONCLAVE_SECOND_RELEASED_BIN` that of
+//! `522afc4c`, and `CONCLAVE_THIRD_RELEASED_BIN` that of `1df066be`.
 
 use std::{
     fs,
@@ -16,20 +16,23 @@ use conclave_api::etcdserverpb::{
     auth_client::AuthClient, downgrade_request::DowngradeAction,
     maintenance_client::MaintenanceClient,
 };
-use conclave_client::Get;
+use conclave_client::{Client, Get, Keys};
 use conclave_sim::check::agree;
 use conclave_tests::{
+    access::{DEFAULT, STORE},
+    archive::Operator,
     load::{Load, connect},
-    solo::Written,
+    solo::{Solo, Written},
     trial::{ELECTION, Setup, Trial, program},
 };
 use tempfile::TempDir;
+use testbed::retry;
 use tonic::transport::Channel;
 
 use super::{
     check_watchers, pause,
     rejoining::ends_with,
-    small_steps, start_load, start_watchers,
+    small_steps, soak, start_load, start_watchers,
     transfers::{self, Bank, nothing_is_prepared},
 };
 
@@ -55,7 +58,8 @@ impl Mixed {
         let links = tempfile::tempdir()?;
         let link = links.path().join("conclave");
         symlink(&released, &link)?;
-        let setup = Setup { flags: small_steps(), program: Some(link.clone()), ..setup };
+        let flags = [small_steps(), setup.flags].concat();
+        let setup = Setup { flags, program: Some(link.clone()), ..setup };
         Ok(Self { trial: Trial::start(&setup).await?, released, link, _links: links })
     }
 
@@ -83,6 +87,51 @@ impl Mixed {
 
     fn auth(&self, node: usize) -> Result<AuthClient<Channel>> {
         Ok(AuthClient::new(self.trial.channel(node, 10 * ELECTION)?))
+    }
+
+    /// Checks that a command fails because a member runs the released version.
+    fn check_refused(&self, words: &[&str]) -> Result<()> {
+        let refusal = self.trial.conclave(words).err().context("no refusal")?.to_string();
+        let texts = ["run an older version", "first upgrade all members"];
+        ensure!(texts.iter().any(|text| refusal.contains(text)), "{refusal}");
+        Ok(())
+    }
+
+    /// Checks that the released version refuses a directory, and that this version still opens it.
+    async fn check_no_way_back(&mut self, format: u32) -> Result<()> {
+        self.check_format(format)?;
+        self.choose(&self.released)?;
+        self.trial.cluster.servers_mut()[2].kill()?;
+        ends_with(&mut self.trial, 2, &format!("has format {format}")).await?;
+        self.choose(&program()?)?;
+        self.trial.restart_ended()
+    }
+
+    /// Stops the transfers, and compares the replicas of their stores.
+    async fn check_transfers(&self, bank: Bank) -> Result<()> {
+        let (transfers, audits) = bank.close().await?;
+        println!("{transfers} transfers and {audits} audits");
+        nothing_is_prepared(&self.trial).await?;
+        for (store, _) in transfers::STORES {
+            let revision =
+                self.trial.client()?.in_store(store)?.read(Get::new("any")).await?.revision;
+            let hashes = self.trial.hashes(store, revision.0).await?;
+            agree(&hashes)
+                .map_err(|violation| anyhow::anyhow!("in the store {store}: {violation}"))?;
+        }
+        Ok(())
+    }
+
+    /// The `cluster_id` of `default` and of each of these stores, at each node.
+    async fn cluster_ids(&self, stores: &[&str]) -> Result<Vec<u64>> {
+        let mut ids = Vec::new();
+        for store in [DEFAULT].iter().chain(stores) {
+            for node in self.trial.nodes() {
+                let status = retry(store, async || self.trial.status_of(node, store).await).await;
+                ids.push(status.header.context("a header")?.cluster_id);
+            }
+        }
+        Ok(ids)
     }
 
     /// Checks the format of all data directories.
@@ -195,30 +244,113 @@ async fn the_second_release_can_return_until_a_new_feature_is_used() -> Result<(
             mixed.replace(node, program, &load).await?;
             bank.progress("transfers after a restart").await?;
             for words in features.iter().filter(|_| node + 1 < nodes.end) {
-                let refusal = mixed.trial.conclave(words).err().context("no refusal")?.to_string();
-                let texts = ["run an older version", "first upgrade all members"];
-                ensure!(texts.iter().any(|text| refusal.contains(text)), "node {node}: {refusal}");
+                mixed.check_refused(words).with_context(|| format!("after node {node}"))?;
             }
             mixed.check_format(7)?;
         }
     }
 
     features.iter().try_for_each(|words| mixed.trial.conclave(words).map(drop))?;
-    mixed.check_format(8)?;
-    mixed.choose(&released)?;
-    mixed.trial.cluster.servers_mut()[2].kill()?;
-    ends_with(&mut mixed.trial, 2, "has format 8").await?;
-    mixed.choose(&new)?;
-    mixed.trial.restart_ended()?;
+    mixed.check_no_way_back(8).await?;
     bank.progress("transfers with the new features").await?;
 
-    let (transfers, audits) = bank.close().await?;
-    println!("{transfers} transfers and {audits} audits");
-    nothing_is_prepared(&mixed.trial).await?;
-    for (store, _) in transfers::STORES {
-        let revision = mixed.trial.client()?.in_store(store)?.read(Get::new("any")).await?.revision;
-        let hashes = mixed.trial.hashes(store, revision.0).await?;
-        agree(&hashes).map_err(|violation| anyhow::anyhow!("in the store {store}: {violation}"))?;
-    }
+    mixed.check_transfers(bank).await?;
     check_watchers(&mut mixed.trial, load, watchers).await
+}
+
+/// Waits until a standby has the keys and revisions of its source. It must refuse writes.
+async fn check_standby(trial: &Trial, source: &Client) -> Result<()> {
+    let standby = trial.client()?.in_store("standby")?;
+    let wanted = source.read(Get::new(Keys::all())).await?.kvs;
+    retry("the standby equals its source", async || {
+        let found = standby.read(Get::new(Keys::all())).await?.kvs;
+        ensure!(found == wanted, "the standby has {found:?}");
+        anyhow::Ok(())
+    })
+    .await;
+    let refusal = standby.put("own", "").await.err().context("the standby is open")?;
+    ensure!(refusal.to_string().contains("read-only"), "{refusal}");
+    Ok(())
+}
+
+/// Checks that `shop` has this number of keys, and admits only the clients of its own authority.
+async fn check_shop(trial: &Trial, keys: usize) -> Result<()> {
+    let found = trial.client_of(trial.endpoints(), "shop")?.read(Get::new(Keys::all())).await?.kvs;
+    ensure!(found.len() == keys, "instead of {keys} keys, the store has {found:?}");
+    ensure!(trial.client()?.in_store("shop")?.get("old").await.is_err(), "the store is open");
+    Ok(())
+}
+
+/// The cluster also has an archive, a standby, and the store `shop` with an authority of its own.
+/// `shop` is too small for a second base, so its restore replays the segments of both versions.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove upgrade: needs the program of the released version"]
+async fn the_third_release_can_return_and_a_restore_crosses_the_upgrade() -> Result<()> {
+    let (mut operator, directory) = (Operator::new()?, tempfile::tempdir()?);
+    let setup = operator.setup(Setup::default());
+    let mut mixed = Mixed::of("CONCLAVE_THIRD_RELEASED_BIN", setup).await?;
+    let (new, released, nodes) = (program()?, mixed.released.clone(), mixed.trial.nodes());
+    // Each command of the operator has the version of the node that has started last.
+    operator.program = Some(mixed.link.clone());
+    operator.run(&mixed.trial, "store create shop --credentials=shop")?;
+    mixed.trial.certificates()?.adopt("shop", &operator.path("shop"))?;
+    let shop = mixed.trial.client_of(mixed.trial.endpoints(), "shop")?.with_timeout(30 * ELECTION);
+    shop.put("old", "").await?;
+
+    let solo = Solo::start(directory.path())?;
+    let from = solo.0.endpoints().join(",");
+    let source = Client::connect([from.as_str()])?;
+    source.put("old", "").await?;
+    let follow = format!("store create standby --from={from}");
+    let mut follower = operator.start(&mixed.trial, &follow)?;
+    check_standby(&mixed.trial, &source).await?;
+
+    let (load, bank) = (start_load(&mixed.trial, 13)?, Bank::open(&mixed.trial).await?);
+    let watchers = mixed.trial.stores().iter().map(|store| start_watchers(&mixed.trial, store));
+    let watchers = watchers.collect::<Result<_>>()?;
+    bank.progress("the first transfers").await?;
+    let stores = [STORE, "eu", "us", "shop", "standby"];
+    let (ids, mut keys) = (mixed.cluster_ids(&stores).await?, 1);
+    let before = operator.archived(&mixed.trial, &stores.join(",")).await?;
+    for program in [&new, &released, &new] {
+        for node in nodes.clone() {
+            mixed.replace(node, program, &load).await?;
+            bank.progress("transfers after a restart").await?;
+            keys += 1;
+            shop.put(format!("key-{keys}"), "").await?;
+            source.put(format!("key-{keys}"), "").await?;
+            check_shop(&mixed.trial, keys).await?;
+            check_standby(&mixed.trial, &source).await?;
+            if node + 1 < nodes.end {
+                mixed.check_refused(&["store", "set", "eu", "--clients-of=shop"])?;
+            }
+            ensure!(mixed.cluster_ids(&stores).await? == ids, "node {node} changes a cluster_id");
+            mixed.check_format(8)?;
+        }
+        // Each version continues the standby of the other one, and reads its archive.
+        follower.kill()?;
+        follower = operator.start(&mixed.trial, &follow)?;
+        source.put("old", keys.to_string()).await?;
+        check_standby(&mixed.trial, &source).await?;
+        operator.archived(&mixed.trial, &stores.join(",")).await?;
+        operator.run(&mixed.trial, "archive verify URL --store=shop")?;
+        mixed.check_format(8)?;
+    }
+
+    // The first copy from the archive raises the feature level.
+    operator.run(&mixed.trial, &format!("archive copy URL early --store=shop --at={before}"))?;
+    let early = mixed.trial.client()?.in_store("early")?.as_administrator();
+    let found = early.read(Get::new(Keys::all())).await?.kvs;
+    ensure!(found.len() == 1 && found[0].key == "old", "the copy has {found:?}");
+    mixed.check_no_way_back(9).await?;
+    bank.progress("transfers at the new feature level").await?;
+    ensure!(mixed.cluster_ids(&stores).await? == ids, "the feature level changes a cluster_id");
+    shop.put("new", "").await?;
+    mixed.check_transfers(bank).await?;
+    check_watchers(&mut mixed.trial, load, watchers).await?;
+
+    drop(follower);
+    soak::restore(&mut mixed.trial, &operator, &stores.map(str::to_owned)).await?;
+    check_shop(&mixed.trial, keys + 1).await?;
+    check_standby(&mixed.trial, &source).await
 }

@@ -165,7 +165,11 @@ async fn contents(trial: &Trial, stores: &[String]) -> Result<Vec<Vec<KeyValue>>
 }
 
 /// Destroys the cluster, restores it from the archive, and compares these stores.
-async fn restore(trial: &mut Trial, operator: &Operator, stores: &[String]) -> Result<()> {
+pub(super) async fn restore(
+    trial: &mut Trial,
+    operator: &Operator,
+    stores: &[String],
+) -> Result<()> {
     let before = contents(trial, stores).await?;
     operator.archived(trial, &stores.join(",")).await?;
     for server in trial.cluster.servers_mut() {
