@@ -45,10 +45,7 @@ const EXAMPLES: [&str; 12] = [
     "transfer",
     "two_resources",
 ];
-/// Packages the published crates. Cargo would look for the others' dependencies in the registry.
-const PACKAGE: &str = "package --locked --no-verify --no-metadata --allow-dirty --workspace \
-                       --exclude xtask --exclude conclave-tests --exclude conclave-*benches \
-                       --exclude testbed*";
+const PACKAGE: &str = "package --locked --no-verify --no-metadata --allow-dirty --workspace";
 /// The checks of cargo-deny that need no database from the internet.
 const DENY: &str = "deny --locked --workspace check licenses bans sources";
 

@@ -23,7 +23,7 @@ pub(crate) struct Package {
     pub(crate) categories: usize,
     /// Whether docs.rs shows the items of all features.
     pub(crate) documents_all_features: bool,
-    /// Whether the package is published. If not, its manifest has the line `publish = false`.
+    /// See [`is_shipped`].
     pub(crate) shipped: bool,
     /// The kind and the root file of each library, binary, test, example and bench.
     pub(crate) targets: Vec<(String, PathBuf)>,
@@ -75,10 +75,16 @@ fn parse_package(json: &Value) -> Result<Package> {
         dependencies: dependencies.map(|it| text(&it["name"])).collect::<Result<_>>()?,
         categories: list(&json["categories"]).len(),
         documents_all_features: json["metadata"]["docs"]["rs"]["all-features"] == true,
-        shipped: !json["publish"].as_array().is_some_and(Vec::is_empty),
+        shipped: is_shipped(json),
         targets,
         left_out: left_out.collect::<Result<_>>()?,
     })
+}
+
+/// Whether a package is for users. These packages are in the folder `crates`.
+pub(crate) fn is_shipped(package: &Value) -> bool {
+    let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
+    manifest.ancestors().nth(2).is_some_and(|folder| folder.ends_with("crates"))
 }
 
 pub(crate) fn list(json: &Value) -> &[Value] {

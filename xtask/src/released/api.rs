@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use xtask::command;
 
 use super::{cargo, features, folder, packages, text};
-use crate::metadata::list;
+use crate::metadata::{is_shipped, list};
 
 const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --cap-lints=allow \
                              --document-private-items --document-hidden-items";
@@ -25,7 +25,7 @@ const IDS: [&str; 8] =
 pub(super) fn describe(source: &Path, file: &Path) -> Result<()> {
     let mut doc = cargo(source, &["doc", "--locked", "--no-deps", "--lib"]);
     let mut names = Vec::new();
-    for package in packages(source)?.iter().filter(|package| package["publish"].is_null()) {
+    for package in packages(source)?.iter().filter(|package| is_shipped(package)) {
         let name = text(&package["name"]);
         doc.arg(format!("--package={name}"));
         doc.args(features(package).map(|feature| format!("--features={name}/{feature}")));
