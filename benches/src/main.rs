@@ -64,9 +64,6 @@ struct Cli {
     /// With `--grow-keys`: number of clients.
     #[arg(long, default_value_t = 256)]
     grow_clients: usize,
-    /// With `--grow-keys`: number of nodes.
-    #[arg(long, default_value_t = 3)]
-    nodes: usize,
     /// With `--grow-keys` or `--only fleet`: draw the results to this file.
     #[arg(long, value_name = "FILE.svg")]
     plot: Option<PathBuf>,
@@ -178,7 +175,7 @@ async fn run(cli: Cli) -> Result<()> {
         return arrivals::run(&subjects, rate, duration).await;
     }
     if let Some(keys) = cli.grow_keys {
-        let growth = Growth { keys, clients: cli.grow_clients, nodes: cli.nodes };
+        let growth = Growth { keys, clients: cli.grow_clients, nodes: cli.fleet.nodes.into() };
         return growth::run(&subjects, growth, cli.plot.as_deref()).await;
     }
     let warm_up = Duration::try_from_secs_f64(cli.warm_up)?;

@@ -47,6 +47,9 @@ pub struct Options {
     /// Time between two compactions of a tenant, also with `--only giant`.
     #[arg(long, default_value_t = 300.0, value_parser = positive)]
     compact_seconds: f64,
+    /// Number of nodes of Conclave. With `--grow-keys`, also of etcd.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+    pub nodes: u8,
     /// The memory limit of each node of Conclave, in MiB.
     #[arg(long, default_value_t = 1024)]
     memory_mib: u32,

@@ -17,6 +17,8 @@ use crate::subject::NODES;
 const ENGINES: &str = "conclave-net";
 /// The sizing table has this multiple of the measured use.
 const RESERVE: f64 = 2.0;
+/// The end of a subject's name if the cluster does not have [`NODES`] nodes.
+pub(super) const OTHER_SIZE: &str = "-nodes";
 
 /// The result of one run. Resources are totals of all servers. Each array of times has the median,
 /// the 99th percentile and the maximum.
@@ -149,6 +151,7 @@ pub(super) fn tables(outcomes: &[Outcome]) -> Result<String, fmt::Error> {
     }
     let real =
         outcomes.iter().filter(|it| it.kind == Kind::Real && it.subject.starts_with("conclave"));
+    let real = real.filter(|it| !it.subject.ends_with(OTHER_SIZE));
     if let Some(real) = real.max_by_key(|it| it.tenants) {
         sizing(&mut text, real)?;
     }

@@ -13,11 +13,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Options;
 use super::objects::Kind;
 use super::requests;
+use super::results::OTHER_SIZE;
 use super::results::Outcome;
 use super::tally::{Counts, Tally};
 use super::tenant::{Session, Tenant};
 use crate::process::{self, Sample};
 use crate::stores;
+use crate::subject::NODES;
 use crate::subject::{Running, Subject};
 
 /// Number of tenants that are set up at the same time.
@@ -43,8 +45,10 @@ impl Site {
         if shared {
             subject.flags.push(format!("--memory-limit={}MiB", options.memory_mib));
         }
+        let nodes = if shared { options.nodes.into() } else { NODES };
         let starts = stream::repeat(subject.clone()).take(if shared { 1 } else { count });
-        let starts = starts.map(|subject| async { spawn_blocking(move || subject.start()).await? });
+        let starts =
+            starts.map(|it| async move { spawn_blocking(move || it.start_nodes(nodes)).await? });
         let clusters: Vec<Running> = starts.buffered(ARRIVING).try_collect().await?;
         if shared {
             stores::create(&clusters[0].connect(1).await?, 0..count).await?;
@@ -69,7 +73,8 @@ impl Site {
         let sessions = sessions.buffer_unordered(ARRIVING).map_ok(Arc::new).try_collect().await?;
         let users = if options.passwords { "-users" } else { "" };
         let compressed = if shared && options.compress { "-lz4" } else { "" };
-        let name = [subject.name, users, compressed].concat();
+        let size = if nodes == NODES { String::new() } else { format!("-{nodes}{OTHER_SIZE}") };
+        let name = [subject.name, users, compressed, &size].concat();
         Ok(Self { name, options: options.clone(), sessions, clusters, tally })
     }
 

@@ -157,10 +157,10 @@ async fn a_clean_stop_fails_no_write_that_another_member_forwards() {
     let client = cluster.plain_client(forwarder, "t1");
     for at in (0..4).filter(|at| *at != forwarder).cycle().take(6) {
         let has_stopped = Cell::new(false);
-        let writers = (0..8).map(async |pause| {
+        let writers = (0..24).map(async |writer| {
             while !has_stopped.get() {
                 client.put("k").await.unwrap();
-                sleep(Duration::from_millis(pause)).await;
+                sleep(Duration::from_millis(writer % 8)).await;
             }
         });
         let stop = async {
