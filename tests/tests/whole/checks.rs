@@ -230,11 +230,19 @@ impl Operator {
                 cluster.run(&format!("status --endpoints={endpoint}")).await;
             }
         }
-        sleep(2 * SECOND).await;
+        // Regular work has short tasks, for example the comparison of hashes. A leaked task is in
+        // both counts.
+        for _ in 0..2 {
+            sleep(2 * SECOND).await;
+            for node in self.clusters.iter().flat_map(|cluster| &cluster.nodes) {
+                let least =
+                    used.entry(format!("tasks of {}", node.machine())).or_insert(usize::MAX);
+                *least = node.tasks().min(*least);
+            }
+        }
         for cluster in &self.clusters {
             for (node, ports) in cluster.nodes.iter().zip(&cluster.ports) {
                 let name = node.machine();
-                used.insert(format!("tasks of {name}"), node.tasks());
                 used.insert(format!("connections of {name}"), testbed::connections(name));
                 // `default` and the catalog remain, and they have grown.
                 let starts = ["conclave_memory_used_bytes ", "conclave_store_memory_bytes{"];
