@@ -244,12 +244,6 @@ pub enum SnapshotFileError {
         /// The checksum of the contents.
         found: String,
     },
-    /// The file is encrypted, and no private key fits.
-    #[error("{} is encrypted: add its private key with --identity", .path.display())]
-    Encrypted {
-        /// The path of the snapshot's file.
-        path: PathBuf,
-    },
     /// The file has no checksum.
     #[error(
         "{} has no SHA-256 at its end, so it may be incomplete: save the snapshot again, or \
@@ -259,6 +253,12 @@ pub enum SnapshotFileError {
         .path.display()
     )]
     NoHash {
+        /// The path of the snapshot's file.
+        path: PathBuf,
+    },
+    /// The file is encrypted, and no private key fits.
+    #[error("{} is encrypted: add its private key with --identity", .path.display())]
+    Encrypted {
         /// The path of the snapshot's file.
         path: PathBuf,
     },
