@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use xtask::engine::Engine;
 use xtask::server::{Launch, Ports};
 use xtask::{command, workspace};
@@ -13,10 +13,12 @@ use xtask::{command, workspace};
 use crate::certs;
 
 const POLL: Duration = Duration::from_millis(100);
+const REMEDY: &str = "An existing cluster keeps its members, ports, engine and TLS. To run another \
+                      cluster, choose a new --data-dir and a free --base-port.";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Number of nodes.
+    /// Number of nodes. An existing cluster keeps its members.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
     /// The engine that replicates the data. An existing cluster keeps its engine.
@@ -78,7 +80,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         .chain(args.secure.then(|| "--client-cert-auth".to_owned()));
     let certificates = has_tls.then_some(&*certificates);
     let launch = Launch::at(&ports).program(&program).dir(&data_dir).flags(flags);
-    let mut cluster = launch.certificates(certificates).start()?;
+    let started = launch.certificates(certificates).start();
+    let mut cluster = started.map_err(|error| anyhow!("{error:#}\n{REMEDY}"))?;
 
     let hosts: Vec<String> = ports.iter().map(|p| format!("127.0.0.1:{}", p.client)).collect();
     for server in cluster.servers() {
