@@ -78,7 +78,7 @@ impl Outcome {
         ];
         if let Some(cores) = self.threads.get(ENGINES).filter(|cores| **cores > 0.0) {
             let rate = self.updates as f64 / self.seconds / (cores / NODES as f64);
-            lines.push(format!("the engines' thread fills a core at {rate:.0} updates a second"));
+            lines.push(format!("the engines' thread fills a core at {rate:.0} updates/s per node"));
         }
         lines.extend(self.first_error.iter().map(|error| format!("first error: {error}")));
         lines.join("\n  ")
