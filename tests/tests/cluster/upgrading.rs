@@ -10,16 +10,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{
     AlarmRequest, AuthRoleAddRequest, AuthRoleListRequest, DowngradeRequest, MoveLeaderRequest,
     auth_client::AuthClient, downgrade_request::DowngradeAction,
     maintenance_client::MaintenanceClient,
 };
-use conclave_client::{Client, Get, Keys};
+use conclave_client::{Client, Error, Get, Keys};
 use conclave_sim::check::agree;
 use conclave_tests::{
-    access::{DEFAULT, STORE},
+    access::{DEFAULT, NAMELESS, STORE},
     archive::Operator,
     load::{Load, connect},
     solo::{Solo, Written},
@@ -27,7 +28,7 @@ use conclave_tests::{
 };
 use tempfile::TempDir;
 use testbed::retry;
-use tonic::transport::Channel;
+use tonic::{Code, transport::Channel};
 
 use super::{
     check_watchers, pause,
@@ -122,10 +123,10 @@ impl Mixed {
         Ok(())
     }
 
-    /// The `cluster_id` of `default` and of each of these stores, at each node.
+    /// The `cluster_id` of each of these stores, at each node.
     async fn cluster_ids(&self, stores: &[&str]) -> Result<Vec<u64>> {
         let mut ids = Vec::new();
-        for store in [DEFAULT].iter().chain(stores) {
+        for store in stores {
             for node in self.trial.nodes() {
                 let status = retry(store, async || self.trial.status_of(node, store).await).await;
                 ids.push(status.header.context("a header")?.cluster_id);
@@ -277,8 +278,19 @@ async fn check_standby(trial: &Trial, source: &Client) -> Result<()> {
 async fn check_shop(trial: &Trial, keys: usize) -> Result<()> {
     let found = trial.client_of(trial.endpoints(), "shop")?.read(Get::new(Keys::all())).await?.kvs;
     ensure!(found.len() == keys, "instead of {keys} keys, the store has {found:?}");
-    ensure!(trial.client()?.in_store("shop")?.get("old").await.is_err(), "the store is open");
-    Ok(())
+    match trial.client()?.in_store("shop")?.get("old").await {
+        Err(Error::Answered { code: Code::PermissionDenied, .. }) => Ok(()),
+        other => bail!("a client of another authority gets {other:?}"),
+    }
+}
+
+/// Counts the bases of `shop` in all histories of the archive.
+fn bases_of_shop(trial: &Trial, operator: &Operator) -> Result<usize> {
+    let shown = trial.conclave(&["store", "show", "shop", "--json"])?;
+    let id = &serde_json::from_str::<serde_json::Value>(&shown)?["id"];
+    let histories = fs::read_dir(operator.path("archive"))?.flatten();
+    let folders = histories.map(|history| history.path().join(format!("stores/{id}/bases")));
+    Ok(folders.flat_map(fs::read_dir).flatten().count())
 }
 
 /// The cluster also has an archive, a standby, and the store `shop` with an authority of its own.
@@ -309,7 +321,7 @@ async fn the_third_release_can_return_and_a_restore_crosses_the_upgrade() -> Res
     let watchers = mixed.trial.stores().iter().map(|store| start_watchers(&mixed.trial, store));
     let watchers = watchers.collect::<Result<_>>()?;
     bank.progress("the first transfers").await?;
-    let stores = [STORE, "eu", "us", "shop", "standby"];
+    let stores = [DEFAULT, STORE, "eu", "us", "shop", "standby"];
     let (ids, mut keys) = (mixed.cluster_ids(&stores).await?, 1);
     let before = operator.archived(&mixed.trial, &stores.join(",")).await?;
     for program in [&new, &released, &new] {
@@ -350,7 +362,14 @@ async fn the_third_release_can_return_and_a_restore_crosses_the_upgrade() -> Res
     check_watchers(&mut mixed.trial, load, watchers).await?;
 
     drop(follower);
+    let bases = bases_of_shop(&mixed.trial, &operator)?;
+    ensure!(bases == 1, "with {bases} bases, the restore does not cross the upgrade");
     soak::restore(&mut mixed.trial, &operator, &stores.map(str::to_owned)).await?;
     check_shop(&mixed.trial, keys + 1).await?;
+    let nameless = mixed.trial.client_of(mixed.trial.endpoints(), NAMELESS)?;
+    for store in mixed.trial.stores() {
+        let refusal = nameless.in_store(store)?.get("old").await.err().context("no refusal")?;
+        ensure!(refusal.is(EtcdError::UserEmpty), "{store}: {refusal}");
+    }
     check_standby(&mixed.trial, &source).await
 }
