@@ -269,6 +269,7 @@ fn live(
         world.end_leases()?;
         liveness(world)?;
         catch_up(world)?;
+        world.check_leases_ended()?;
         world.await_watches()?;
         return judge(world);
     }
@@ -280,6 +281,7 @@ fn live(
     world.end_leases()?;
     liveness(world)?;
     catch_up(world)?;
+    world.check_leases_ended()?;
     if world.context.options.sessions.is_none() {
         world.drill(drill)?;
         catch_up(world)?;

@@ -24,6 +24,7 @@ use conclave_kv::{ClientId, Renewal, RequestId};
 use super::{
     Context, World,
     events::{Event, NodeEvent, Op},
+    node::Node,
     serving::{KEEPER, ServingEvent, token_of},
 };
 use crate::{
@@ -473,7 +474,7 @@ impl World {
     pub(crate) fn end_leases(&mut self) -> Result<(), Violation> {
         let Some(options) = self.context.options.sessions.clone() else { return Ok(()) };
         self.users.sessions.stop();
-        let stopped = self.context.now;
+        let (stopped, chosen) = (self.context.now, self.context.checks.machines.last());
         let leader = self.leader();
         let target =
             self.healthy().into_iter().find(|node| Some(*node) != leader && self.votes(*node));
@@ -496,7 +497,21 @@ impl World {
             }
             self.run_until(until)?;
         }
-        let mut members = self.members();
+        // A follower that needs a snapshot learns the end later. The run checks it again after it
+        // has caught up.
+        let leader = self.leader();
+        self.check_no_leases(|node| {
+            leader.is_some_and(|it| it != node.id) && node.lacked(stopped, chosen)
+        })
+    }
+
+    /// Checks that the leases of the sessions have ended on all members.
+    pub(crate) fn check_leases_ended(&self) -> Result<(), Violation> {
+        self.check_no_leases(|_| self.context.options.sessions.is_none())
+    }
+
+    fn check_no_leases(&self, is_excused: impl Fn(&Node) -> bool) -> Result<(), Violation> {
+        let mut members = self.members().filter(|node| !is_excused(node));
         match members.find_map(|node| node.leases().first().map(|lease| (node.id, *lease))) {
             Some((node, lease)) => {
                 let what = format!(
