@@ -325,6 +325,33 @@ impl State {
     }
 }
 
+/// The numbered states from the first state to the one that the search expands.
+///
+/// A state takes kilobytes, and one level of the search can have millions of states. So the search
+/// keeps only the origin of each state, and repeats the steps. Consecutive states share most of
+/// their path, so few steps are repeated.
+#[derive(Default)]
+struct Path(Vec<(u32, State)>);
+
+impl Path {
+    /// Returns the state `number`, which is `depth` steps away from the first state.
+    fn go_to(
+        &mut self,
+        number: u32,
+        depth: usize,
+        origins: &[(u32, Step)],
+        plans: &[Plan],
+    ) -> &State {
+        if self.0.get(depth).is_none_or(|(kept, _)| *kept != number) {
+            let (previous, step) = origins[number as usize];
+            let state = self.go_to(previous, depth - 1, origins, plans).after(step, plans);
+            self.0.truncate(depth);
+            self.0.push((number, state.expect("the same step has passed before")));
+        }
+        &self.0[depth].1
+    }
+}
+
 /// Settings that make a coordinator give up after only two attempts to reach a participant. The low
 /// limit lets the explorer reach states in which the coordinator has given up.
 fn settings() -> Settings {
@@ -378,18 +405,19 @@ pub fn explore(shards: usize, plans: &[Plan], bounds: Bounds) -> Report {
     let mut known = HashSet::new();
     let mut origins: Vec<(u32, Step)> = Vec::new();
     let mut found = None;
-    let mut level = Vec::new();
+    let mut path = Path::default();
     match start.after(Step::Begins, plans) {
         Ok(state) => {
             known.insert(state.print());
             origins.push((0, Step::Begins));
-            level.push((0_u32, state));
+            path.0.push((0, state));
         }
         Err(violation) => found = Some((None, violation)),
     }
+    let mut level = 0..1;
     'search: while found.is_none() && !level.is_empty() {
-        let mut next_level = Vec::new();
-        for (number, state) in level {
+        for number in level.clone() {
+            let state = path.go_to(number, report.depth, &origins, plans);
             for step in state.steps(&bounds) {
                 report.steps += 1;
                 let next = match state.after(step, plans) {
@@ -403,24 +431,22 @@ pub fn explore(shards: usize, plans: &[Plan], bounds: Bounds) -> Report {
                 if !known.insert(print) {
                     continue;
                 }
-                let place = u32::try_from(origins.len()).expect("fewer than 2^32 states");
                 origins.push((number, step));
                 if (print as u64).is_multiple_of(bounds.rest_every) {
                     report.rested += 1;
-                    if let Err(violation) = next.clone().rest() {
+                    if let Err(violation) = next.rest() {
                         found = Some((Some((number, step)), violation));
                         break 'search;
                     }
                 }
-                next_level.push((place, next));
                 if origins.len() >= bounds.states_max {
                     report.complete = false;
                     break 'search;
                 }
             }
         }
-        report.depth += usize::from(!next_level.is_empty());
-        level = next_level;
+        level = level.end..u32::try_from(origins.len()).expect("fewer than 2^32 states");
+        report.depth += usize::from(!level.is_empty());
     }
     report.states = origins.len();
     report.complete &= found.is_none();
