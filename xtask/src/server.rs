@@ -238,18 +238,22 @@ impl Cluster {
     ///
     /// # Errors
     /// If a server ends, if the servers are not ready within `limit`, or if this process is
-    /// interrupted. In the first case, the message contains the last lines of the server's log.
+    /// interrupted. In the first two cases, the message contains the last lines of a server's log.
     pub fn wait_ready(&mut self, limit: Duration) -> Result<()> {
         let started = system::current().now();
         loop {
             self.check_alive()?;
-            let waiting: Vec<&str> =
-                self.servers.iter().filter(|s| !s.is_ready()).map(Server::name).collect();
-            if waiting.is_empty() {
-                return Ok(());
-            }
+            let waiting: Vec<&Server> = self.servers.iter().filter(|s| !s.is_ready()).collect();
+            let Some(first) = waiting.first() else { return Ok(()) };
             if system::current().now() - started > limit {
-                bail!("not ready after {} s: {}", limit.as_secs(), waiting.join(", "));
+                let names: Vec<&str> = waiting.iter().map(|server| server.name()).collect();
+                bail!(
+                    "not ready after {} s: {}; the last lines of the log of {}:\n{}",
+                    limit.as_secs(),
+                    names.join(", "),
+                    first.name,
+                    first.last_log_lines()
+                );
             }
             if command::interrupted() {
                 bail!("interrupted");
