@@ -268,8 +268,8 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
     }
 }
 
-/// Runs the simulator on all cores of the processor. Two cores simulate more than a thousand hours
-/// in one real hour.
+/// Runs the simulator on all cores of the processor. One core simulates about 400 hours in one real
+/// hour.
 fn simulate(hours: u64, engine: Engine, seeds: Seeds, args: &[String]) -> Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).to_string();
     let hours = hours.to_string();
