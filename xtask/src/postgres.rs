@@ -99,7 +99,7 @@ impl Postgres {
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut server) = self.server.take() else { return Ok(()) };
         // Pause the server first, so that it starts no new child processes.
-        command::signal(&server, Signal::STOP)?;
+        command::pause(&server)?;
         let children = children(server.id())?;
         server.kill()?;
         server.wait()?;
