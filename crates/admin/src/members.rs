@@ -15,6 +15,7 @@ use conclave_client::{Client, Error};
 use futures::future::{join, join_all};
 use serde::Serialize;
 use tonic::metadata::MetadataMap;
+use tonic::metadata::MetadataValue;
 use tonic::{Response, Status};
 
 use crate::{Failure, connection::Connection, output::first_cause};
@@ -169,9 +170,16 @@ pub async fn clusters(connection: &Connection) -> Vec<(u64, Vec<&str>)> {
 /// A member can send this list even if the cluster has no leader. So the commands also work for a
 /// cluster that has lost its quorum.
 async fn member_list(client: &Client) -> Result<pb::MemberListResponse, Error> {
-    let ask =
-        |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
+    let ask = |channel, request| async move {
+        ClusterClient::new(channel).member_list(stale(request)).await
+    };
     client.ask(MemberListRequest { linearizable: false }, ask).await
+}
+
+/// Lets a member answer even if it has found no quorum since its start.
+fn stale<T>(mut request: tonic::Request<T>) -> tonic::Request<T> {
+    request.metadata_mut().insert("conclave-consistency", MetadataValue::from_static("stale"));
+    request
 }
 
 /// Asks a member for its status, at the URLs that the member advertises.
@@ -211,7 +219,7 @@ async fn ask_endpoints(
 async fn status(connection: &Connection, urls: Vec<String>) -> Result<Answer, String> {
     let ask = async {
         let client = connection.client_of(urls, MEMBER_TIMEOUT).await?;
-        Ok::<_, Failure>(ask_status(&client).await?)
+        Ok::<_, Failure>(ask_status_with(&client, stale).await?)
     };
     ask.await.map_err(|error| first_cause(&*error))
 }
@@ -221,8 +229,15 @@ async fn status(connection: &Connection, urls: Vec<String>) -> Result<Answer, St
 /// # Errors
 /// Fails if the member does not answer.
 pub async fn ask_status(client: &Client) -> Result<Answer, Error> {
+    ask_status_with(client, |request| request).await
+}
+
+async fn ask_status_with(
+    client: &Client,
+    mark: fn(tonic::Request<StatusRequest>) -> tonic::Request<StatusRequest>,
+) -> Result<Answer, Error> {
     let answer = client.ask(StatusRequest {}, |channel, request| async move {
-        let response = MaintenanceClient::new(channel).status(request).await?;
+        let response = MaintenanceClient::new(channel).status(mark(request)).await?;
         let metadata = response.metadata().clone();
         Ok::<_, Status>(Response::new((metadata, response.into_inner())))
     });

@@ -12,6 +12,7 @@ pub mod awaited;
 mod change;
 mod feature;
 mod replicas;
+mod standing;
 mod stores;
 
 use std::future::Future;
@@ -19,6 +20,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use self::standing::{Stage, Standing};
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::Member;
@@ -120,6 +123,16 @@ pub trait Backend: Send + Sync {
     fn awaits_first_barrier(&self) -> bool {
         false
     }
+
+    /// How far the replica has come since its start.
+    #[doc(hidden)]
+    fn standing(&self) -> Standing {
+        Standing::CURRENT
+    }
+
+    /// Stops the node, because a task that it needs has panicked.
+    #[doc(hidden)]
+    fn task_panicked(&self, _name: &'static str) {}
 
     /// Whether calls that require a leader must fail now. By default, they fail whenever the
     /// replica knows no leader.

@@ -165,9 +165,28 @@ pub trait Stores: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Whether this node may report that it is ready. After a start, the node waits until every
-    /// store has all its replicas, but only for a limited time. Once the result is true, it stays
-    /// true, even if replicas move later. By default, the result is always true.
+    /// Whether this node's catalog may lack changes that it had before the node's start.
+    #[doc(hidden)]
+    fn is_catalog_undecided(&self) -> bool {
+        false
+    }
+
+    /// The highest feature level that the cluster can have. The node knows it from its start on.
+    #[doc(hidden)]
+    fn promised_level(&self) -> u32 {
+        0
+    }
+
+    /// Whether this node is not ready because a replica is far behind its leader.
+    #[doc(hidden)]
+    fn is_behind(&self) -> bool {
+        false
+    }
+
+    /// Whether this node may report that it is ready. After a start, the node waits until its
+    /// replicas have caught up and every store has all its replicas, but only for a limited time.
+    /// Once the result is true, it stays true, even if replicas move later. By default, the result
+    /// is always true.
     fn is_ready(&self) -> bool {
         true
     }

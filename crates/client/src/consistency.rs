@@ -94,12 +94,13 @@ impl Reads {
         request
     }
 
-    /// Adds the consistency level to a read. For `Stale`, sets the flag `serializable` instead,
-    /// because etcd understands that flag too. If the caller has already set the flag, the read
+    /// Adds the consistency level to a read. For `Stale`, also sets the flag `serializable`,
+    /// because etcd understands only that flag. If the caller has already set the flag, the read
     /// stays stale, whatever the level.
     pub(crate) fn mark_read(&self, mut request: Request<RangeRequest>) -> Request<RangeRequest> {
         if self.level == Consistency::Stale {
             request.get_mut().serializable = true;
+            return self.mark(request);
         }
         if request.get_ref().serializable { request } else { self.mark(request) }
     }
@@ -128,7 +129,7 @@ mod tests {
         );
         assert_eq!(at(Consistency::Bounded(Duration::from_micros(999))), None, "no weaker bound");
         let stale = reads.at(Consistency::Stale);
-        assert_eq!(marked(&stale), None, "etcd's flag is enough");
+        assert_eq!(marked(&stale).unwrap(), "stale", "etcd's flag alone can wait after a restart");
         let flagged = stale.mark_read(Request::new(RangeRequest::default()));
         assert!(flagged.get_ref().serializable);
         assert_eq!(stale.mark(Request::new(())).metadata().get(CONSISTENCY).unwrap(), "stale");

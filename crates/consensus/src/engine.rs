@@ -536,6 +536,11 @@ pub trait Consensus: Send + fmt::Debug {
     /// message of the leader cancels the hint, and every lease promise is kept.
     fn suspect(&mut self, _now: Time, _node: NodeId) {}
 
+    /// Writes down how far the log is chosen, because the replica is about to stop. After its next
+    /// start, it can then apply these entries without a leader. Does nothing by default.
+    #[doc(hidden)]
+    fn record_chosen(&mut self) {}
+
     /// Removes the log's entries below a slot to free disk space. Does nothing by default.
     ///
     /// The log always keeps the last entry of the newest durable checkpoint, and all later entries.

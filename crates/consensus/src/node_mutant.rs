@@ -4,7 +4,7 @@
 use crate::mutant::mutants;
 
 mutants! {
-    /// A known bug of restores, standbys or the archive, which a test can switch on.
+    /// A known bug of the whole node or of a command, which a test can switch on.
     #[doc(hidden)]
     #[non_exhaustive]
     NodeMutant:
@@ -31,4 +31,14 @@ mutants! {
     OwnClockTrusted = "own-clock-trusted",
     /// A standby follows a source that has another past.
     StandbyIgnoresTimeline = "standby-ignores-timeline",
+    /// After a start, a replica serves weak reads from its checkpoint.
+    CheckpointShown = "checkpoint-shown",
+    /// After a start, a replica checks stale reads against the users in its checkpoint.
+    OutdatedUsersTrusted = "outdated-users-trusted",
+    /// A node is ready although its replicas have not caught up.
+    ReadyWhileBehind = "ready-while-behind",
+    /// A leader with a slow disk resigns, although no other disk is faster.
+    SlowLeaderResigns = "slow-leader-resigns",
+    /// A node keeps a silent connection to a peer until TCP gives up.
+    SilentConnectionKept = "silent-connection-kept",
 }

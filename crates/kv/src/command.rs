@@ -245,6 +245,18 @@ pub fn is_transaction_step(mut command: &[u8]) -> bool {
     matches!(decode_key(&mut command), Ok((field::TRANSACTION_STEP, _)))
 }
 
+/// Whether the command can change users, roles or permissions.
+#[doc(hidden)]
+#[must_use]
+pub fn may_change_users(command: &Bytes) -> bool {
+    use FeatureOperation::{ChangeAuth, Follow};
+    !is_ordinary_write(command)
+        && decode(command.clone()).is_ok_and(|decoded| {
+            // A standby gets the users of its source together with the keys.
+            matches!(decoded.operation, AnyOperation::Feature(ChangeAuth(_) | Follow(_)))
+        })
+}
+
 /// Encodes a [`Command`] with a borrowed request. The generated type would need an owned request.
 pub(crate) fn encode(revision: Revision, field: u32, request: &impl Message) -> Bytes {
     let request_bytes = request.encoded_len();

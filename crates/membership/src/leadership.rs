@@ -89,7 +89,8 @@ pub async fn hand_over<R>(group: &Group<R>, own: NodeId) {
         let _outcome = group.transfer(*heir).await;
         let _role = role.wait_for(|role| role.leader.is_some_and(|leader| leader != own)).await;
     };
-    if timeout(HANDOVER_LIMIT, changed).await.is_err() {
+    // The heir stores the last entries and its vote, and then the others store their votes.
+    if timeout(HANDOVER_LIMIT + group.handle.time_for_writes(3), changed).await.is_err() {
         tracing::warn!("the transfer of leadership timed out");
     }
 }

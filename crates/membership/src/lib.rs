@@ -56,7 +56,6 @@ use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 use conclave_fair::Budget;
 use conclave_kv::StoreObserver;
-use conclave_platform::task::spawn;
 use conclave_replica::{Responder, Room};
 use conclave_transport::TcpTransport;
 use prost::Message as _;
@@ -196,11 +195,12 @@ impl Members {
     /// with the other members, and follow changes of addresses. On the leader, they also complete
     /// unfinished membership changes.
     pub fn begin(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
+        let handle = &self.group.handle;
         vec![
-            spawn(Arc::clone(self).refresh_introductions()),
-            spawn(Arc::clone(self).follow_changes()),
-            spawn(Arc::clone(self).find_role()),
-            spawn(Arc::clone(self).run_background_work()),
+            handle.spawn_vital("introductions", Arc::clone(self).refresh_introductions()),
+            handle.spawn_vital("addresses", Arc::clone(self).follow_changes()),
+            handle.spawn_vital("role", Arc::clone(self).find_role()),
+            handle.spawn_vital("members", Arc::clone(self).run_background_work()),
         ]
     }
 
@@ -312,7 +312,8 @@ impl Members {
     async fn find_role(self: Arc<Self>) {
         let is_member = || self.membership().nodes.values().any(|node| *node == self.own());
         while self.is_joining() {
-            let barrier = timeout(self.settings.election_timeout, self.group.read_barrier());
+            let limit = self.settings.election_timeout + self.group.handle.time_for_writes(1);
+            let barrier = timeout(limit, self.group.read_barrier());
             let is_current = matches!(barrier.await, Ok(Ok(())));
             if is_member() && (is_current || self.group.role().leader.is_none()) {
                 self.learns.store(self.find_whether_learner(), Ordering::Relaxed);

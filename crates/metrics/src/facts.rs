@@ -42,6 +42,10 @@ pub struct StoreFacts {
     #[doc(hidden)]
     #[prost(bool, tag = "30")]
     pub is_lost: bool,
+    /// Whether the replica on this member votes, but has not caught up since the member's start.
+    #[doc(hidden)]
+    #[prost(bool, tag = "31")]
+    pub is_catching_up: bool,
 }
 
 /// The state of a running replica.

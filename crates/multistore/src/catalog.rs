@@ -20,7 +20,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_backend::StoreError;
 use conclave_catalog::{CATALOG, Changed, Command, Machine, catalog_replica, read_amendment_reply};
-use conclave_consensus::{Membership, NodeId, ReplicaId};
+use conclave_consensus::{Kind, Membership, NodeId, ReplicaId};
 use conclave_kv::{feature::Feature, stores::CatalogFounder};
 use conclave_membership::{group::Group, has_no_data};
 use conclave_platform::task::spawn_blocking;
@@ -146,12 +146,16 @@ impl NodeStores {
             if leads_first {
                 boot = hurried(boot, node.config.election_timeout);
             }
+            let last_change = boot.entries.iter().rfind(|entry| entry.kind == Kind::Command);
+            let tail_end = last_change.map_or(0, |entry| entry.slot.0);
             let (machine, reader) = Machine::open(Arc::clone(&data.state), Some(observer))?;
             let machine = Archive::tap(archive.as_deref(), CATALOG, machine, &data.state, &boot);
             let (engine, settings) = (node.config.engine, sleeping(&node.config));
-            Ok::<_, OpenError>((data.setup(boot, machine, engine, settings)?, reader))
+            Ok::<_, OpenError>((data.setup(boot, machine, engine, settings)?, reader, tail_end))
         });
-        let (setup, reader) = opening.await?.inspect_err(|error| self.report_catalog(error))?;
+        let (setup, reader, tail_end) =
+            opening.await?.inspect_err(|error| self.report_catalog(error))?;
+        self.catalog_tail_end.store(tail_end, Ordering::Release);
         let is_outdated = self.node.storage.damage.has(CATALOG, Mark::Outdated);
         self.is_catalog_outdated.store(is_outdated, Ordering::Release);
         self.handle.add_group(setup).await?;

@@ -47,14 +47,16 @@ mod usage;
 use std::{
     collections::{BTreeSet, HashMap},
     fmt,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::Duration,
 };
 
 use conclave_across::InTransactions;
 use conclave_catalog::{Place, Steward};
 use conclave_consensus::{GroupId, NodeId, ReplicaId};
-use conclave_platform::task::spawn;
 use conclave_replica::{AddError, DestroyError, Handle};
 use futures::{FutureExt as _, future::join_all};
 use parking_lot::{Mutex, RwLock};
@@ -118,6 +120,8 @@ pub struct NodeStores {
     /// can list replicas that this node has destroyed and forgotten. If they started again, they
     /// could vote twice.
     is_catalog_outdated: AtomicBool,
+    /// The slot of the last change that the catalog's log had at the start.
+    catalog_tail_end: AtomicU64,
     steward: Mutex<Steward>,
     /// The replicas that have started.
     #[doc(hidden)]
@@ -205,6 +209,7 @@ impl NodeStores {
             catalog,
             knows_domain: AtomicBool::new(false),
             is_catalog_outdated: AtomicBool::new(false),
+            catalog_tail_end: AtomicU64::new(0),
             steward: Mutex::new(Steward::new(place)),
             hosted,
             unfilled: Mutex::default(),
@@ -220,16 +225,23 @@ impl NodeStores {
         let departures = Arc::downgrade(&stores);
         stores.node.members.set_departures(departures);
         stores.add_routes();
+        let handle = &stores.handle;
         let mut tasks = vec![
-            spawn(Arc::clone(&stores).open_catalog()),
-            spawn(duties::run(Arc::clone(&stores), local)),
-            spawn(Arc::clone(&stores).lead_catalog()),
-            spawn(Arc::clone(&stores).set_own_zone()),
-            spawn(Arc::clone(&stores).repair_stores()),
-            spawn(Arc::clone(&stores).update_accounts()),
-            spawn(Arc::clone(&stores).run_archive()),
+            handle.spawn_vital("readiness", Arc::clone(&stores).become_ready()),
+            handle.spawn_vital("catalog", Arc::clone(&stores).open_catalog()),
+            handle.spawn_vital("duties", duties::run(Arc::clone(&stores), local)),
+            handle.spawn_vital("catalog-leader", Arc::clone(&stores).lead_catalog()),
+            handle.spawn_vital("zone", Arc::clone(&stores).set_own_zone()),
+            handle.spawn_vital("repair", Arc::clone(&stores).repair_stores()),
+            handle.spawn_vital("accounts", Arc::clone(&stores).update_accounts()),
+            handle.spawn_vital("archive", Arc::clone(&stores).run_archive()),
         ];
-        tasks.extend(stores.backups.clone().map(|backups| spawn(backups.save_lists())));
+        tasks.extend(
+            stores
+                .backups
+                .clone()
+                .map(|backups| handle.spawn_vital("backups", backups.save_lists())),
+        );
         (stores, tasks)
     }
 

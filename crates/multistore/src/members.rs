@@ -86,7 +86,7 @@ impl NodeStores {
                 tracing::debug!(%error, "not all due moves have begun");
             }
             self.end_departures(catalog, &mut departures, Instant::now()).await;
-            let short = ReportRequest { is_short: true };
+            let short = ReportRequest { is_short: true, awaited: Vec::new() };
             let pause = timeout(TICK, changes.changed());
             let (_, reports) = futures::join!(pause, self.ask_nodes(ids(), short));
             moves.update(

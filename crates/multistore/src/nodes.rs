@@ -81,7 +81,7 @@ impl NodeStores {
                 false => self.current_shares(&catalog.reader, version, &nodes).await,
             }
         };
-        let asking = self.ask_nodes(ids, ReportRequest { is_short: false });
+        let asking = self.ask_nodes(ids, ReportRequest { is_short: false, awaited: Vec::new() });
         let (shares, reports) = futures::join!(planning, asking);
         let state = |node: Node| NodeState {
             share: shares.get(&node.id).copied().unwrap_or_default(),

@@ -116,7 +116,7 @@ impl NodeStores {
             spawn(async move { calls::reply(respond, &stores.write_seal(request).await) });
         });
         self.peer_router.route(self, |stores, request: ReportRequest, respond| {
-            calls::reply(respond, &stores.report(request));
+            calls::reply(respond, &stores.report(&request));
         });
         self.peer_router.route(self, |stores, request, respond| {
             spawn(async move { stores.hash_checks.answer_leader(request, respond) });

@@ -1,9 +1,13 @@
 //! Decides when this node can report that it is ready, based on the state of the stores.
 //!
-//! An operator who replaces machines one by one waits until each new node is ready. To make this
-//! procedure safe, a node becomes ready only after every store has its full number of voting
-//! replicas. Moves of replicas between healthy nodes do not delay readiness, because the old
-//! replicas vote until the new ones do.
+//! Ready means that the next node may stop. A store is *pending* until this node's replica has
+//! caught up with its leader, and the store has its full number of voting replicas. Moves of
+//! replicas between healthy nodes do not delay readiness, because the old replicas vote until the
+//! new ones do.
+//!
+//! A load balancer lists only ready nodes, so one store must never keep all nodes unready. After a
+//! grace period, the node therefore waits only while another node is ready and serves a pending
+//! store.
 
 use std::{
     collections::HashMap,
@@ -11,17 +15,16 @@ use std::{
     time::Duration,
 };
 
-use conclave_catalog::{Node, Replica, Store, catalog_replica};
+use conclave_backend::{Backend as _, Stage, Standing};
+use conclave_catalog::{DEFAULT, Node, Replica, Store, catalog_replica};
 use conclave_consensus::{GroupId, ReplicaId};
 use conclave_tasks::is_lost;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::{NodeStores, replicas::HostedReplica};
+use super::{NodeStores, replicas::HostedReplica, reports::ReportRequest};
 
 /// Maximum time that the node waits without progress before it reports ready anyway. Progress means
-/// that the number of *incomplete* stores falls. A store is incomplete if it lacks voting replicas.
-/// A store without a quorum never gets its missing replicas. Such a store must not stop the node
-/// from serving the other stores.
+/// that the number of pending stores falls, or that a replica is receiving data.
 #[doc(hidden)]
 pub const PATIENCE: Duration = Duration::from_secs(10 * 60);
 
@@ -29,6 +32,9 @@ pub const PATIENCE: Duration = Duration::from_secs(10 * 60);
 /// from the node's start. Without this limit, one store without a quorum could keep the node
 /// unready forever.
 const EXTENSION_MAX: Duration = Duration::from_secs(2 * 3600);
+
+/// The grace period in election timeouts. It begins again with each progress.
+const GRACE_ELECTIONS: u32 = 10;
 
 /// The progress of a node from its start until it is ready.
 #[derive(Debug)]
@@ -49,7 +55,7 @@ impl Readiness {
         Self { is_ready: false, incomplete: usize::MAX, since: now, began: now }
     }
 
-    /// Records the number of incomplete stores, and decides whether the node is ready. It is ready
+    /// Records the number of pending stores, and decides whether the node is ready. It is ready
     /// if the number is 0, or has not fallen for [`PATIENCE`].
     ///
     /// If `must_wait` is true, the `PATIENCE` timer restarts. Once the node has run for
@@ -71,29 +77,108 @@ impl NodeStores {
             // If this node does not know the domain of the stores' host names yet, it refuses many
             // requests, even to the store `default`.
             let must_wait = !self.knows_domain.load(Ordering::Acquire)
-                || self.hosted.read().values().any(|hosted| is_receiving(hosted));
-            readiness.update(self.incomplete(), must_wait, now);
+                || self.hosted.read().values().any(|hosted| is_receiving(hosted))
+                || self.has_replica_behind();
+            readiness.update(self.pending().map_or(usize::MAX, |all| all.len()), must_wait, now);
         }
         readiness.is_ready
     }
 
-    /// Returns the number of stores that do not have all their replicas yet, or `usize::MAX` if
-    /// this node does not know this number.
-    fn incomplete(&self) -> usize {
-        if !self.knows_domain.load(Ordering::Acquire) {
-            return usize::MAX;
+    /// The last result of [`is_ready`](Self::is_ready).
+    pub(super) fn was_ready(&self) -> bool {
+        self.readiness.lock().is_ready
+    }
+
+    pub(super) fn has_replica_behind(&self) -> bool {
+        self.default.standing().is_behind
+            || self
+                .hosted
+                .read()
+                .values()
+                .any(|hosted| hosted.votes() && hosted.standing().is_behind)
+    }
+
+    /// Runs until the node is ready. Ends the wait for stores that no ready node serves.
+    pub(super) async fn become_ready(self: Arc<Self>) {
+        let election_timeout = self.node.config.election_timeout;
+        let mut fewest = usize::MAX;
+        let mut grace_began = Instant::now();
+        while !self.is_ready(Instant::now()) {
+            match self.pending() {
+                Some(pending) if pending.len() < fewest => {
+                    fewest = pending.len();
+                    grace_began = Instant::now();
+                }
+                Some(pending) if !self.must_wait_for(&pending).await => {
+                    // After a restart of all nodes, those that have the data become ready first.
+                    let periods = if self.has_replica_behind() { 2 } else { 1 };
+                    if grace_began.elapsed() >= periods * GRACE_ELECTIONS * election_timeout {
+                        tracing::warn!(
+                            stores = pending.len(),
+                            "this member no longer waits for stores that no ready member serves"
+                        );
+                        self.readiness.lock().is_ready = true;
+                    }
+                }
+                _ => grace_began = Instant::now(),
+            }
+            sleep(election_timeout).await;
         }
-        let Some(catalog) = self.catalog.get() else { return 0 };
+    }
+
+    /// Whether another node may be ready and serve one of these stores.
+    async fn must_wait_for(&self, pending: &[GroupId]) -> bool {
+        let mut reachable = self.reachable();
+        let voters = self.default.store.group.membership.borrow().voters.len();
+        // A node that is cut off knows nothing about the stores.
+        if 2 * reachable.len() <= voters {
+            return true;
+        }
+        reachable.remove(&self.place.node);
+        // The rebuild of a damaged replica can be stopped for any time.
+        let intact = pending.iter().filter(|group| self.damage(**group).is_none());
+        let awaited: Vec<u64> = intact.map(|group| group.0).collect();
+        if awaited.is_empty() {
+            return false;
+        }
+        let reports = self
+            .ask_nodes(Vec::from_iter(reachable.clone()), ReportRequest { is_short: true, awaited })
+            .await;
+        reachable.iter().any(|node| reports.get(node).is_none_or(|report| !report.serves_none))
+    }
+
+    /// Whether this node's replica of a store has caught up, and has a leader.
+    pub(super) fn serves(&self, group: GroupId) -> bool {
+        if group == DEFAULT {
+            return has_caught_up(self.default.standing()) && self.default.raft().leader.is_some();
+        }
+        self.hosted.read().get(&group).is_some_and(|hosted| {
+            has_caught_up(hosted.standing()) && hosted.group.role().leader.is_some()
+        })
+    }
+
+    /// The pending stores. `None` if this node does not know them yet.
+    fn pending(&self) -> Option<Vec<GroupId>> {
+        if !self.knows_domain.load(Ordering::Acquire) {
+            return None;
+        }
+        let mut pending = Vec::new();
+        if !has_caught_up(self.default.standing()) {
+            pending.push(DEFAULT);
+        }
+        let Some(catalog) = self.catalog.get() else { return Some(pending) };
         let own = catalog_replica(self.replica_of_default);
         let nodes = catalog.reader.nodes();
         if !catalog.membership.borrow().voters.contains(&own)
             || !nodes.iter().any(|node| node.place() == self.place)
         {
-            return usize::MAX;
+            return None;
         }
         let hosted = self.hosted.read();
         let stores = catalog.reader.stores().into_iter();
-        stores.filter(|store| !self.is_complete(store, &nodes, &hosted)).count()
+        let incomplete = stores.filter(|store| !self.is_complete(store, &nodes, &hosted));
+        pending.extend(incomplete.map(|store| GroupId(store.group)));
+        Some(pending)
     }
 
     fn is_complete(
@@ -102,20 +187,28 @@ impl NodeStores {
         nodes: &[Node],
         hosted: &HashMap<GroupId, Arc<HostedReplica>>,
     ) -> bool {
-        // This node forwards the calls for a damaged replica, and serves all other stores.
         if self.damage(GroupId(store.group)).is_some() {
-            return true;
+            return false;
         }
         let own = store.voting().find(|replica| replica.place() == self.place);
         let votes = own.is_none_or(|replica| {
             let hosted = hosted.get(&GroupId(store.group));
             hosted.is_some_and(|hosted| {
                 hosted.group.membership.borrow().voters.contains(&ReplicaId(replica.id))
+                    && has_caught_up(hosted.standing())
             })
         });
         // A store has no running replica until the import of its snapshot has ended.
         store.awaits_snapshot || votes && (is_lost(store, nodes) || has_voters(store, nodes))
     }
+}
+
+fn has_caught_up(standing: Standing) -> bool {
+    #[cfg(feature = "mutants")]
+    if conclave_consensus::NodeMutant::ReadyWhileBehind.is_on() {
+        return true;
+    }
+    standing.stage == Stage::Current
 }
 
 /// Whether a replica on this node is still receiving its initial data. A new replica normally needs

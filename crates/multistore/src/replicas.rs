@@ -22,16 +22,18 @@ use std::{
     time::Duration,
 };
 
-use conclave_backend::Backend as _;
+use conclave_backend::{Backend as _, Standing};
 use conclave_catalog::{Replica, State};
 use conclave_config::{Config, engine::Engine};
-use conclave_consensus::{Boot, GroupId, Membership, ReplicaId, Settings, Time};
+use conclave_consensus::{Boot, GroupId, Membership, NodeId, ReplicaId, Settings, Time};
 use conclave_kv::feature::Feature;
 use conclave_membership::group::Group;
-use conclave_platform::task::{spawn, spawn_blocking};
+use conclave_platform::task::spawn_blocking;
 use conclave_replica::{AddError, GroupEnd, Handle, Role};
 use conclave_storage::StateMachine as _;
-use conclave_store::{OpenStore, replicated::ReplicatedBackend, storage::OpenError};
+use conclave_store::{
+    OpenStore, catch_up::CatchUp, replicated::ReplicatedBackend, storage::OpenError,
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch::Receiver,
@@ -91,6 +93,12 @@ impl HostedReplica {
         (!backend.has_left()).then_some(backend)
     }
 
+    /// How far the replica has come since its start.
+    pub(super) fn standing(&self) -> Standing {
+        let catch_up = self.open.catch_up.as_ref();
+        catch_up.map_or(Standing::CURRENT, |catch_up| catch_up.standing(&self.group))
+    }
+
     /// Whether the replica takes part in its group.
     pub(super) fn runs(&self) -> bool {
         !self.has_ended.load(Ordering::Acquire)
@@ -116,7 +124,7 @@ impl HostedReplica {
     }
 
     /// Whether the replica runs and has a vote.
-    fn votes(&self) -> bool {
+    pub(super) fn votes(&self) -> bool {
         let membership = self.group.membership.borrow();
         let is_unknown = membership.nodes.is_empty();
         self.runs() && if is_unknown { self.is_founder } else { membership.is_voter(self.replica) }
@@ -199,6 +207,7 @@ impl NodeStores {
         let account = self.node.budget.account(id.0);
         account.set_name(&store.name);
         let archive = self.archive.clone();
+        let own = NodeId(self.place.node);
         let opening = spawn_blocking(move || {
             let data = node.storage.group(id)?;
             data.state.set_account(account);
@@ -207,8 +216,9 @@ impl NodeStores {
                 boot = hurried(boot, node.config.election_timeout);
             }
             let (state, level) = (Arc::clone(&data.state), Feature::Stores.level());
-            let (open, mut machine) =
+            let (mut open, mut machine) =
                 OpenStore::open(id, &node.tokens, state, Arc::new(observer), level)?;
+            open.catch_up = Some(CatchUp::new(own, &boot, node.config.election_timeout));
             machine.reserve_answers_in(node.budget.account(id.0));
             // Remove the keys from memory. Right after the start of the node, most stores have no
             // clients.
@@ -251,7 +261,13 @@ impl NodeStores {
         self.changes.in_transactions.add(id);
         let updates = (hosted.group.role.clone(), hosted.group.membership.clone());
         let changes = Arc::clone(&self.changes);
-        spawn(watch(Arc::downgrade(&hosted), id, self.handle.clone(), updates, changes));
+        if let Some(catch_up) = hosted.open.catch_up.clone() {
+            self.handle.spawn_vital("catch-up", catch_up.run(self.handle.clone(), id));
+        }
+        self.handle.spawn_vital(
+            "replica",
+            watch(Arc::downgrade(&hosted), id, self.handle.clone(), updates, changes),
+        );
         tracing::debug!(store = store.name, group = id.0, "a replica has started");
         Ok(())
     }

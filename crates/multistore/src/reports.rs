@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use conclave_consensus::NodeId;
+use conclave_consensus::{GroupId, NodeId};
 use conclave_membership::calls::{self, Call, Field};
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -13,11 +13,14 @@ use super::{NodeStores, readiness::is_receiving};
 /// Maximum time to wait for an answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
-#[derive(Clone, Copy, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ReportRequest {
     /// Whether the caller does not need [`Report::leads`], which takes a look at each store.
     #[prost(bool, tag = "1")]
     pub(super) is_short: bool,
+    /// The stores for which the caller waits before it becomes ready.
+    #[prost(uint64, repeated, tag = "2")]
+    pub(super) awaited: Vec<u64>,
 }
 
 impl Call for ReportRequest {
@@ -34,11 +37,18 @@ pub(super) struct Report {
     /// The number of the node's replicas that are still receiving their initial data.
     #[prost(uint32, tag = "15")]
     pub(super) receiving: u32,
+    /// Whether the node is not ready, or serves none of the awaited stores. An older node leaves
+    /// this out, and so counts as serving.
+    #[prost(bool, tag = "16")]
+    pub(super) serves_none: bool,
 }
 
 impl NodeStores {
-    pub(super) fn report(&self, request: ReportRequest) -> Report {
-        let (mut report, all) = (Report::default(), self.hosted.read());
+    pub(super) fn report(&self, request: &ReportRequest) -> Report {
+        let serves_any =
+            request.awaited.iter().any(|group| self.serves(GroupId(*group))) && self.was_ready();
+        let mut report = Report { serves_none: !serves_any, ..Report::default() };
+        let all = self.hosted.read();
         self.unfilled.lock().retain(|group| {
             let Some(hosted) = all.get(group) else { return false };
             report.receiving += u32::from(is_receiving(hosted));
@@ -56,11 +66,12 @@ impl NodeStores {
         nodes: Vec<u64>,
         request: ReportRequest,
     ) -> BTreeMap<u64, Report> {
+        let request = &request;
         let ask = |node: u64| async move {
             if node == self.place.node {
                 return Some((node, self.report(request)));
             }
-            let answer = calls::ask(&self.handle, NodeId(node), &request);
+            let answer = calls::ask(&self.handle, NodeId(node), request);
             Some((node, timeout(ANSWER_MAX, answer).await.ok()??))
         };
         join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect()

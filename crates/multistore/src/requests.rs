@@ -407,6 +407,21 @@ impl Stores for NodeStores {
         Some(self.archive()?.archiver.now().0)
     }
 
+    fn is_catalog_undecided(&self) -> bool {
+        let has_replayed = |catalog: &CatalogGroup| {
+            catalog.applied().0 >= self.catalog_tail_end.load(Ordering::Acquire)
+        };
+        !self.knows_domain() && !self.catalog.get().is_some_and(has_replayed)
+    }
+
+    fn promised_level(&self) -> u32 {
+        self.node.features.promised_level()
+    }
+
+    fn is_behind(&self) -> bool {
+        !self.was_ready() && self.has_replica_behind()
+    }
+
     fn is_ready(&self) -> bool {
         Self::is_ready(self, Instant::now())
     }

@@ -19,6 +19,7 @@ use conclave_peers::{
     peering::Peering,
 };
 use conclave_platform::task::spawn_blocking;
+use conclave_replica::Fatal;
 use conclave_server::{Forwarded, Listeners, Server};
 use conclave_store::hash_check;
 use conclave_transport::{Stream, TunnelFuture};
@@ -273,6 +274,7 @@ impl Node {
         let has_rejoin = self.running.backend.node().config.rejoin;
         tokio::select! {
             fatal = group.handle.failed() => fatal.into(),
+            () = self.network.transport.panicked() => Fatal::Panicked("transport").into(),
             damage = repair => damage.into(),
             refusal = self.running.admission.dismissed() => NodeError::Dismissed(refusal),
             () = hash_check::fenced(group, own) => {
@@ -286,9 +288,11 @@ impl Node {
         }
     }
 
-    /// Whether this node has found damage that its next start tries to repair.
-    pub(crate) fn has_damaged_state(&self) -> bool {
-        !self.running.backend.node().storage.damage.found.borrow().is_empty()
+    /// Damage that this node has found, and that its next start tries to repair.
+    pub(crate) fn damage(&self) -> Option<Fatal> {
+        let found = self.running.backend.node().storage.damage.found.borrow();
+        let (group, source) = found.first_key_value()?;
+        Some(Fatal::State { group: *group, source: source.clone() })
     }
 
     /// Stops the node cleanly. If the node leads and another member can take over, the node

@@ -41,7 +41,7 @@ pub fn program(arguments: &[OsString], variables: &[(OsString, OsString)]) -> Ex
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 print_error(&error);
-                ExitCode::FAILURE
+                ExitCode::from(error.exit_code())
             }
         },
         Err(error) => {

@@ -20,6 +20,11 @@ use crate::notify::notify;
 const RESTARTS_MAX: usize = 3;
 const RESTART_PERIOD: Duration = Duration::from_secs(3_600);
 
+/// The exit codes after which a service manager must not start the node again. The units for
+/// systemd list them.
+const EXIT_DISK_FAILED: u8 = 3;
+const EXIT_REMOVED: u8 = 4;
+
 /// The errors that end the process. A normal stop after a signal is not an error.
 #[derive(Debug, Error)]
 pub enum RunError {
@@ -34,6 +39,25 @@ pub enum RunError {
     Node(NodeError),
 }
 
+impl RunError {
+    pub(crate) fn exit_code(&self) -> u8 {
+        let Self::Node(error) = self else { return 1 };
+        match error {
+            NodeError::Halted(Fatal::Removed { .. }) | NodeError::Dismissed(_) => EXIT_REMOVED,
+            // A new process gets new file descriptors and memory.
+            _ if [Errno::MFILE, Errno::NFILE, Errno::NOMEM]
+                .into_iter()
+                .any(|number| has_cause(error, number)) =>
+            {
+                1
+            }
+            NodeError::Halted(Fatal::Log(_) | Fatal::State { .. }) => EXIT_DISK_FAILED,
+            _ if has_cause(error, Errno::IO) => EXIT_DISK_FAILED,
+            _ => 1,
+        }
+    }
+}
+
 impl From<io::Error> for RunError {
     fn from(error: io::Error) -> Self {
         Self::Process(error)
@@ -46,16 +70,17 @@ impl From<NodeError> for RunError {
     }
 }
 
+/// Searches the message for the operating system's text. The data directory, the log and the state
+/// have different error types, but all their messages include this text.
+fn has_cause(error: &NodeError, number: Errno) -> bool {
+    error.to_string().contains(&io::Error::from(number).to_string())
+}
+
 /// Returns advice for an operator whose disk fails or refuses writes.
 fn remedy(error: &NodeError) -> &'static str {
-    // Search the error message for the operating system's text for each `Errno`. The data
-    // directory, the log and the state have different error types, but all their messages include
-    // this text.
-    let message = error.to_string();
-    let is = |number: Errno| message.contains(&io::Error::from(number).to_string());
-    if is(Errno::ROFS) {
+    if has_cause(error, Errno::ROFS) {
         "; check the disk, mount it with write access, and start the node again"
-    } else if is(Errno::IO) {
+    } else if has_cause(error, Errno::IO) {
         "; replace the disk, and start the node with --rejoin"
     } else {
         ""
@@ -149,12 +174,18 @@ async fn run_once(
         error @ (NodeError::State(_) | NodeError::Halted(Fatal::State { .. } | Fatal::Panicked(_))),
     ) = &outcome
         && Instant::now() >= restarts_from
-        && node.has_damaged_state()
+        && node.damage().is_some()
     {
         tracing::error!(%error, "the node restarts, to replace a damaged state");
         node.shutdown().await;
         return Ok(true);
     }
+    // A failed read of the state can end in a panic. The damage is then the cause to report, so
+    // that a service manager does not repeat the repairs without a limit.
+    let outcome = match (outcome, node.damage()) {
+        (Err(NodeError::Halted(Fatal::Panicked(_))), Some(damage)) => Err(damage.into()),
+        (outcome, _) => outcome,
+    };
     notify_manager("STOPPING=1");
     node.shutdown().await;
     tracing::info!("stopped");
@@ -192,8 +223,29 @@ mod tests {
     use std::sync::Arc;
 
     use conclave_storage::LogError;
+    use conclave_transport::{BindError, Refusal};
 
     use super::*;
+
+    #[test]
+    fn only_a_failed_disk_and_a_removal_prevent_a_restart() {
+        let of_log =
+            |number: Errno| LogError::Io { operation: "sync", source: Arc::new(number.into()) };
+        let late = BindError::Io { address: String::new(), source: Errno::ADDRNOTAVAIL.into() };
+        let cases: [(NodeError, u8); 7] = [
+            (Fatal::Log(of_log(Errno::ROFS)).into(), 3),
+            (of_log(Errno::IO).into(), 3),
+            (Fatal::Removed { group: conclave_catalog::DEFAULT }.into(), 4),
+            (NodeError::Dismissed(Refusal::Removed(conclave_consensus::NodeId(1))), 4),
+            (Fatal::Log(of_log(Errno::MFILE)).into(), 1),
+            (Fatal::Panicked("leases").into(), 1),
+            (late.into(), 1),
+        ];
+        for (error, code) in cases {
+            let error = RunError::Node(error);
+            assert_eq!(error.exit_code(), code, "{error}");
+        }
+    }
 
     #[test]
     fn an_error_of_the_disk_names_its_remedy() {

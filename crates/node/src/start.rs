@@ -15,11 +15,12 @@ use conclave_membership::{
 };
 use conclave_multistore::{Archive, DefaultObserver, NodeStores};
 use conclave_peers::network::Network;
-use conclave_platform::task::{spawn, spawn_blocking};
+use conclave_platform::task::spawn_blocking;
 use conclave_replica::{CheckpointPolicy, GroupSetup, HostConfig, Prepared, Shell, ShellConfig};
 use conclave_storage::LogStore;
 use conclave_store::{
     OpenStore,
+    catch_up::CatchUp,
     hash_check::HashChecker,
     peer_router::PeerRouter,
     replicated::{NodeParts, Observer, ReplicatedBackend},
@@ -58,6 +59,7 @@ impl Running {
         }
         self.stores.close();
         let shell = self.shell;
+        let _ = tokio::time::timeout(STOP_LIMIT, shell.handle().record_chosen()).await;
         // `stop` must not run on a thread of the async runtime, because it waits for threads that
         // may be syncing the log.
         let stopping = spawn_blocking(move || shell.stop());
@@ -93,8 +95,8 @@ pub(crate) async fn start(
     data_dir: &mut DataDir,
     network: &Network,
 ) -> Result<Running, NodeError> {
-    let (opened, machine) = open(config, bootstrap, data_dir)?;
-    let Opened { storage, data, observer, admission, .. } = &opened;
+    let (mut opened, machine) = open(config, bootstrap, data_dir)?;
+    let Opened { data, admission, .. } = &opened;
 
     let deferred_inbound = network.open(Arc::clone(admission) as _);
     if data.has_no_data()
@@ -109,7 +111,8 @@ pub(crate) async fn start(
         return Err(NodeError::Dismissed(refusal));
     }
 
-    let groups = vec![boot_group(config, bootstrap, &opened, machine)?];
+    let groups = vec![boot_group(config, bootstrap, &mut opened, machine)?];
+    let Opened { storage, observer, .. } = &opened;
     let shell_config = shell_config(config, bootstrap, storage.epoch, observer, &opened.budget);
     let peer_router = Arc::new(PeerRouter::new(Arc::clone(&opened.tokens)));
     let prepared = Prepared::new(shell_config, groups, Some(Arc::clone(&peer_router) as _));
@@ -257,17 +260,16 @@ fn begin_tasks(
     accept_packets();
     let mut tasks = node.members.begin();
     tasks.extend(store_tasks);
-    tasks.push(spawn(peer_router.wait_for_lease_owners(node.budget.clone())));
-    let default = Arc::clone(&backend);
-    let (stores, store_tasks) = NodeStores::begin(
-        bootstrap,
-        node,
-        shell.handle(),
-        peer_router,
-        default,
-        in_transactions,
-        archive,
+    let handle = shell.handle();
+    if let Some(catch_up) = store.catch_up {
+        tasks.push(handle.spawn_vital("catch-up", catch_up.run(handle.clone(), DATA)));
+    }
+    tasks.push(
+        handle.spawn_vital("lease-owners", peer_router.wait_for_lease_owners(node.budget.clone())),
     );
+    let default = Arc::clone(&backend);
+    let (stores, store_tasks) =
+        NodeStores::begin(bootstrap, node, handle, peer_router, default, in_transactions, archive);
     stores.compare_default_with(hash_checker);
     tasks.extend(store_tasks);
     Running { backend, stores, shell, admission, tasks }
@@ -300,7 +302,7 @@ pub(crate) fn create_admission(
 fn boot_group(
     config: &Config,
     bootstrap: &Bootstrap,
-    Opened { storage, data, archive, .. }: &Opened,
+    Opened { storage, data, archive, store, .. }: &mut Opened,
     machine: Machine,
 ) -> Result<GroupSetup, NodeError> {
     let boot = data.boot(bootstrap)?;
@@ -312,6 +314,8 @@ fn boot_group(
         first = boot.first.0,
         "opened log and state"
     );
+    let own = NodeId(bootstrap.identity.member_id);
+    store.catch_up = Some(CatchUp::new(own, &boot, config.election_timeout));
     let machine = Archive::tap(archive.as_deref(), DATA, machine, &data.state, &boot);
     Ok(data.setup(boot, machine, config.engine, config.consensus_settings())?)
 }

@@ -398,8 +398,12 @@ impl Paxos {
     }
 
     fn on_persisted(&mut self, mark: Mark) {
-        if !self.outbox.complete(mark) {
+        let awaited_meta = self.outbox.awaits_meta();
+        if !self.outbox.complete_at(mark, self.now) {
             return;
+        }
+        if awaited_meta && !self.outbox.awaits_meta() {
+            self.wait_for_slow_voters();
         }
         self.advance_persisted();
         match self.role {
@@ -458,10 +462,7 @@ impl Consensus for Paxos {
     fn next_deadline(&self) -> Option<Time> {
         let role = match &self.role {
             _ if self.is_asleep() => self.sleep.deadline(),
-            Role::Leader(leader) => {
-                let waits_since = self.outbox.waits_since().filter(|_| !self.is_sole_voter());
-                leader.deadline(waits_since, &self.settings)
-            }
+            Role::Leader(leader) => leader.deadline(None, &self.settings),
             Role::Candidate(candidate) => Some(candidate.beat_due),
             Role::Follower => self.members.current().is_voter(self.id).then_some(self.election_due),
         };
@@ -477,6 +478,11 @@ impl Consensus for Paxos {
             self.begin_read_round();
             self.send_accepts();
             self.hand_over_to_next_config();
+        }
+        if let Role::Leader(leader) = &self.role
+            && leader.is_overtaken(self.persisted, self.members.current())
+        {
+            self.outbox.note_overtaken(self.now, &self.settings);
         }
         self.flush_acknowledgement();
         self.flush();
@@ -561,6 +567,12 @@ impl Consensus for Paxos {
     fn suspect(&mut self, now: Time, node: NodeId) {
         self.now = self.now.max(now);
         self.suspect_leader_on(node);
+    }
+
+    fn record_chosen(&mut self) {
+        if self.chosen > self.chosen_recorded.max(self.state.slot) && !self.fetch.is_installing() {
+            self.write_meta();
+        }
     }
 
     fn memory_bytes(&self) -> usize {

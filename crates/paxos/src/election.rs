@@ -28,8 +28,8 @@
 //!    timeout, because it may have answered a leader just before the crash.
 //! 3. Within each election timeout, a leader needs answers from enough replicas to choose entries
 //!    and to confirm reads. Without these answers, it steps down and tells the other replicas. The
-//!    leader also steps down if its disk hangs for an election timeout, unless it is the only
-//!    voter.
+//!    leader also steps down if its disk hangs for an election timeout, and the disk of another
+//!    voter works.
 //! 4. A replica that has promised a higher ballot refuses the leader's messages. If enough other
 //!    replicas still follow the leader, the leader immediately starts a new election. These
 //!    followers promise ballots only to their leader, so the leader wins. Without this rule, a late
@@ -106,6 +106,9 @@ pub(crate) struct Seek {
     /// The highest configuration number that this replica has seen in a ballot. All earlier
     /// configurations have ended: the entry that ends each of them (its *stop*) is chosen.
     config_seen: u64,
+    /// Whether a promise has arrived after this replica had given up its last candidacy. The voters
+    /// are then slow, and the next candidacy waits longer.
+    pub(crate) was_hasty: bool,
 }
 
 /// Whether a leader reaches enough replicas to choose entries and to confirm reads. `reaches` must
@@ -188,6 +191,7 @@ impl Paxos {
         }
         self.heard_until = self.heard_until.max(self.now.after(self.settings.timing.election));
         self.candidate_until = Time(0);
+        self.seek.was_hasty = false;
         self.seek.connected_since = None;
         self.rearm_election();
     }
@@ -541,7 +545,7 @@ impl Paxos {
     }
 
     /// Handles a tick of the leader. The leader steps down if it has no quorum, or if its disk
-    /// hangs and another voter could lead. In all other cases, the leader sends heartbeats.
+    /// hangs and another voter's works. In all other cases, the leader sends heartbeats.
     pub(crate) fn tick_leader(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let is_here = |replica: ReplicaId| {
@@ -551,7 +555,7 @@ impl Paxos {
         #[cfg(feature = "mutants")]
         let hears_quorum =
             hears_quorum || conclave_consensus::Mutant::PreVoteWithoutCheckQuorum.is_on();
-        if !hears_quorum || (self.disk_stalls() && !self.is_sole_voter()) {
+        if !hears_quorum || self.outbox.must_resign(self.now, &self.settings) {
             self.resign();
             return;
         }

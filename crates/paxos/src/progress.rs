@@ -61,6 +61,9 @@ pub(crate) struct Peer {
     /// The value of `matched` at the last heartbeat. If the follower reports a lower slot, the
     /// follower has rebooted since that heartbeat.
     expected: Slot,
+    /// While [large](Inflight::LARGE_BYTES) entries are on their way: a round of heartbeats, and
+    /// the value of `next` when this round began.
+    sent_before: Option<(u64, Slot)>,
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
     /// The first slot of the leader's log, recorded when the leader told the follower to fetch a
@@ -108,6 +111,7 @@ impl Peer {
             poke: false,
             overdue: false,
             expected: Slot(0),
+            sent_before: None,
             read: None,
             awaits: Slot(0),
             inflight: Inflight::default(),
@@ -163,6 +167,22 @@ impl Peer {
     pub(crate) fn note_beat(&mut self) {
         self.overdue = self.next > self.matched.next();
         self.expected = self.matched;
+    }
+
+    /// Call this before a heartbeat. `begin_round` gives this heartbeat a new round.
+    pub(crate) fn check_large_entries(&mut self, begin_round: impl FnOnce() -> u64) {
+        if self.sent_before.is_none() && self.inflight.is_large() {
+            self.sent_before = Some((begin_round(), self.next));
+        }
+    }
+
+    /// Like [`note_received`](Self::note_received), for the answer to the heartbeat of `round`.
+    pub(crate) fn note_answer(&mut self, round: u64, received: Slot) {
+        let checked = self.sent_before.take_if(|(awaited, _)| round >= *awaited);
+        if self.inflight.is_large() && received.next() < self.next {
+            self.overdue = checked.is_some_and(|(_, next)| received.next() < next);
+        }
+        self.note_received(received);
     }
 
     /// Handles the answer to a heartbeat. The follower has accepted every slot up to `received` in
@@ -265,6 +285,7 @@ impl Peer {
 
     fn enter(&mut self, mode: Mode) {
         self.mode = mode;
+        self.sent_before = None;
         self.read = None;
         self.inflight.clear();
     }

@@ -50,6 +50,9 @@ use crate::{
     wire::{self, Body},
 };
 
+/// Maximum number of election timeouts for which a candidate waits for a slow disk.
+const SLOW_DISK_ELECTIONS: u32 = 8;
+
 /// What one replica has reported to the candidate since it promised the candidate's ballot.
 #[derive(Clone, Copy, Debug)]
 struct Told {
@@ -74,6 +77,8 @@ pub(crate) struct Candidate {
     reports: BTreeMap<Slot, Reports<Entry>>,
     /// The time at which the candidate last made progress.
     progress_at: Time,
+    /// Before this time, the candidate waits for slow disks even without progress.
+    patient_until: Time,
     pub(crate) beat_due: Time,
     /// The ballot of the leader that transfers its leadership to this candidate. `None` if there is
     /// no transfer.
@@ -99,6 +104,8 @@ impl Paxos {
             supporters,
             reports: BTreeMap::new(),
             progress_at: self.now,
+            // No voter hears of the candidate before its own promise is durable.
+            patient_until: self.now.after(self.settings.timing.election * SLOW_DISK_ELECTIONS),
             beat_due,
             handed_over_in,
             waiting: None,
@@ -135,7 +142,7 @@ impl Paxos {
         candidate.beat_due = now.after(heartbeat);
         let is_idle = self.fetch.is_idle()
             && now.since(candidate.progress_at) >= self.settings.timing.election;
-        if is_idle || stalls {
+        if (is_idle || stalls) && now >= candidate.patient_until {
             self.give_up();
             return;
         }
@@ -152,6 +159,19 @@ impl Paxos {
             }
         }
         self.ask_most_complete();
+    }
+
+    /// Call this when the candidate's own promise has become durable. The voters get its request
+    /// only now, and their disks may be as slow as its own.
+    pub(crate) fn wait_for_slow_voters(&mut self) {
+        let Role::Candidate(candidate) = &mut self.role else { return };
+        let wait = if std::mem::take(&mut self.seek.was_hasty) {
+            self.settings.timing.election * SLOW_DISK_ELECTIONS
+        } else {
+            // Each voter syncs once. The candidate may then have to store entries that it lacks.
+            2 * self.outbox.slack(&self.settings)
+        };
+        candidate.patient_until = self.now.after(wait);
     }
 
     pub(crate) fn note_progress(&mut self) {
@@ -203,6 +223,7 @@ impl Paxos {
         entries: &[Entry],
     ) {
         let chosen = self.chosen;
+        self.seek.was_hasty |= matches!(self.role, Role::Follower);
         let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.supporters.insert(from);
         let told = candidate.told.entry(from).or_insert(Told {

@@ -317,7 +317,7 @@ impl Paxos {
         if peer.mode == Mode::Snapshot && received >= floor {
             peer.mode = Mode::Probe; // An earlier snapshot arrived late.
         }
-        peer.note_received(received);
+        peer.note_answer(round, received);
         self.reads().on_round_answered(from, reply.round);
         self.campaign_again_if_refused();
         self.sleep_if_followers_sleep();
@@ -336,6 +336,7 @@ impl Paxos {
         leader.beat_due = self.settings.next_beat(self.now);
         for (_, peer) in leader.peers.iter_mut() {
             peer.note_beat();
+            peer.check_large_entries(|| leader.reads.begin());
         }
         self.count_idle_beat();
         let Role::Leader(leader) = &self.role else { return };

@@ -26,7 +26,9 @@ impl Paxos {
         if leader.protocol.is_over {
             return Err(StepError::Busy);
         }
-        leader.transfers.begin(id, to, self.now)?;
+        // The target stores the last entries and then its vote, before the leader hears of it.
+        let slack = 2 * self.outbox.slack(&self.settings);
+        leader.transfers.begin(id, to, self.now.after(slack))?;
         self.wake();
         self.hand_over_if_ready(to);
         Ok(())

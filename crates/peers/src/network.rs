@@ -3,6 +3,7 @@
 use std::{
     io,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -18,6 +19,10 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::Instant};
 
 use crate::peering::{OPEN_LIMIT, Peering, PeeringError};
+
+/// A connection to a peer is replaced after it was silent for this time, or for two election
+/// timeouts if these are longer.
+const SILENCE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Serves the calls that other members forward to this member.
 pub trait TunnelServer: std::fmt::Debug + Send + Sync {
@@ -112,6 +117,7 @@ impl Network {
             connector: Arc::clone(peering) as _,
             acceptor: Arc::clone(peering) as _,
             dial_timeout: OPEN_LIMIT,
+            write_timeout: SILENCE_LIMIT.max(2 * config.election_timeout),
             versions: (VERSION_MIN, version_max),
             ..TcpOptions::new(NodeId(member_id), ClusterId(cluster_id), listen)
         };

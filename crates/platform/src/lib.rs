@@ -57,6 +57,9 @@ pub trait Platform: Send + Sync + fmt::Debug {
     /// Suspends the calling [thread](Self::thread) until the future is complete.
     fn block_on(&self, future: Pin<&mut dyn Future<Output = ()>>);
 
+    /// See [`thread::charge`].
+    fn charge(&self, _work: thread::Work, _bytes: usize) {}
+
     /// Looks up a host name.
     fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>>;
 

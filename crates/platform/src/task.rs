@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    panic::AssertUnwindSafe,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -21,6 +22,11 @@ where
     F: Future<Output: Send> + Send + 'static,
 {
     spawn_on(&Handle::current(), future)
+}
+
+/// Wraps a task, so that its panic calls `report`. Tokio would only end the task.
+pub fn on_panic(task: impl Future<Output = ()>, report: impl FnOnce()) -> impl Future<Output = ()> {
+    AssertUnwindSafe(task).catch_unwind().map(|outcome| outcome.unwrap_or_else(|_| report()))
 }
 
 /// Like `Handle::spawn`.

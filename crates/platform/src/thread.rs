@@ -68,6 +68,26 @@ pub fn sleep(duration: Duration) {
     if is_system() { std::thread::sleep(duration) } else { block_on(tokio::time::sleep(duration)) }
 }
 
+/// Work that takes time on a real machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Work {
+    /// A sync of the log.
+    Log,
+    /// A write of state files: a checkpoint, or a piece of a snapshot.
+    State,
+    /// Applying entries.
+    Apply,
+}
+
+/// Lets a simulation delay the calling thread by the time that this work would take. Has no effect
+/// on the operating system.
+#[inline]
+pub fn charge(work: Work, bytes: impl FnOnce() -> usize) {
+    if let Some(platform) = current() {
+        platform.charge(work, bytes());
+    }
+}
+
 /// Waits for a future inside [`spawn_blocking`](task::spawn_blocking).
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     complete(future, &block_on_erased)

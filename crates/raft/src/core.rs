@@ -239,6 +239,7 @@ impl Raft {
         if Mutant::BootedReplicaVotes.is_on() {
             raft.quiet_until = Time(0);
         }
+        raft.commit_to(Meta::committed_in(&boot.meta).min(raft.log.last()));
         if !raft.is_sole_voter() || !raft.meta.promise.is_zero() {
             raft.rearm_election();
         }
@@ -306,8 +307,12 @@ impl Raft {
     }
 
     fn on_persisted(&mut self, mark: Mark) {
-        if !self.outbox.complete(mark) {
+        let awaited_meta = self.outbox.awaits_meta();
+        if !self.outbox.complete_at(mark, self.now) {
             return;
+        }
+        if awaited_meta && !self.outbox.awaits_meta() {
+            self.wait_for_slow_voters();
         }
         self.persisted.complete(self.outbox.durable());
         match self.role {
@@ -356,10 +361,7 @@ impl Consensus for Raft {
     fn next_deadline(&self) -> Option<Time> {
         let role = match &self.role {
             _ if self.is_asleep() => self.sleep.deadline(),
-            Role::Leader(leader) => {
-                let waits_since = self.outbox.waits_since().filter(|_| !self.is_sole_voter());
-                leader.deadline(waits_since, &self.settings)
-            }
+            Role::Leader(leader) => leader.deadline(None, &self.settings),
             _ => self.may_campaign().then_some(self.election_due),
         };
         [role, self.asking.late_at(&self.settings)].into_iter().flatten().min()
@@ -371,6 +373,11 @@ impl Consensus for Raft {
             self.begin_read_round();
             self.send_appends();
             self.retire_if_removed();
+        }
+        if let Role::Leader(leader) = &self.role
+            && leader.is_overtaken(self.persisted.slot(), self.members.current())
+        {
+            self.outbox.note_overtaken(self.now, &self.settings);
         }
         self.flush_acknowledgement();
         self.outbox.flush(self.ballot(), self.now);
@@ -454,6 +461,12 @@ impl Consensus for Raft {
     fn suspect(&mut self, now: Time, node: NodeId) {
         self.now = self.now.max(now);
         self.suspect_leader_on(node);
+    }
+
+    fn record_chosen(&mut self) {
+        if self.committed > self.state.slot && !self.fetch.is_installing() {
+            self.outbox.write_meta(self.meta.encode_with(self.committed));
+        }
     }
 
     fn memory_bytes(&self) -> usize {

@@ -25,6 +25,9 @@ pub(crate) struct Candidate {
     /// The number of the write batch that contains this replica's vote for itself. The vote counts
     /// only after this batch is durable.
     voted_in: u64,
+    /// For a pre-candidate whose election in the current term has timed out: the votes of that
+    /// election. A voter with a slow disk answers late, and its vote can still decide.
+    earlier_votes: Option<BTreeSet<ReplicaId>>,
 }
 
 /// Whether a leader reaches enough replicas to continue leading. `reaches` must return true for the
@@ -40,6 +43,14 @@ impl Raft {
     pub(crate) fn rearm_election(&mut self) {
         let (least, election) = (self.vote_refusal_time(), self.settings.timing.election);
         self.election_due = self.now.after(self.random.between(least, least + election));
+    }
+
+    /// Prolongs an election after this replica has stored its term or vote slowly. The other voters
+    /// may need as long, and a new election would make their votes useless.
+    pub(crate) fn wait_for_slow_voters(&mut self) {
+        if self.leader.is_none() {
+            self.election_due = self.election_due.after(self.outbox.slack(&self.settings));
+        }
     }
 
     /// Whether this replica ignores candidates, so that it does not help to depose a live leader.
@@ -145,6 +156,11 @@ impl Raft {
             self.rearm_election();
             return;
         }
+        let earlier_votes = match &mut self.role {
+            Role::Candidate(candidate) => Some(std::mem::take(&mut candidate.granted)),
+            Role::PreCandidate(candidate) => candidate.earlier_votes.take(),
+            Role::Follower | Role::Leader(_) => None,
+        };
         self.become_follower(self.meta.term, None);
         let heartbeat = self.settings.timing.heartbeat;
         // If this attempt fails, the replica soon asks again. Pre-votes change no state, so several
@@ -152,7 +168,7 @@ impl Raft {
         self.election_due = self.now.after(self.random.between(heartbeat, heartbeat * 3));
         let granted = BTreeSet::from([self.id]);
         let wins = self.members.current().is_elect_quorum(|replica| granted.contains(&replica));
-        self.role = Role::PreCandidate(Candidate { granted, voted_in: 0 });
+        self.role = Role::PreCandidate(Candidate { granted, voted_in: 0, earlier_votes });
         if wins {
             self.campaign(false);
             return;
@@ -174,10 +190,14 @@ impl Raft {
         self.meta.vote = Some(self.id);
         self.meta.promise = std::time::Duration::ZERO;
         let voted_in = self.outbox.write_meta(self.meta.encode());
-        self.role = Role::Candidate(Candidate { granted: BTreeSet::new(), voted_in });
+        self.role = Role::Candidate(Candidate { voted_in, ..Candidate::default() });
         #[cfg(feature = "mutants")]
         if Mutant::VoteBeforeDurable.is_on() {
-            self.role = Role::Candidate(Candidate { granted: BTreeSet::from([self.id]), voted_in });
+            self.role = Role::Candidate(Candidate {
+                granted: BTreeSet::from([self.id]),
+                voted_in,
+                earlier_votes: None,
+            });
         }
         let body = Body::Vote(self.candidacy(transfer));
         for to in self.other_voters() {
@@ -260,9 +280,13 @@ impl Raft {
     }
 
     pub(crate) fn on_vote_reply(&mut self, from: ReplicaId, reply: VoteReply) {
-        let Role::Candidate(candidate) = &mut self.role else { return };
+        let (Role::Candidate(Candidate { granted, .. })
+        | Role::PreCandidate(Candidate { earlier_votes: Some(granted), .. })) = &mut self.role
+        else {
+            return;
+        };
         if reply.granted && reply.asked_in == self.meta.term {
-            candidate.granted.insert(from);
+            granted.insert(from);
             self.start_leading_if_elected();
         }
     }
@@ -277,8 +301,12 @@ impl Raft {
     }
 
     fn start_leading_if_elected(&mut self) {
-        let Role::Candidate(candidate) = &self.role else { return };
-        if !self.members.current().is_elect_quorum(|replica| candidate.granted.contains(&replica)) {
+        let (Role::Candidate(Candidate { granted, .. })
+        | Role::PreCandidate(Candidate { earlier_votes: Some(granted), .. })) = &self.role
+        else {
+            return;
+        };
+        if !self.members.current().is_elect_quorum(|replica| granted.contains(&replica)) {
             return;
         }
         let next = self.log.last().next();
@@ -313,7 +341,7 @@ impl Raft {
     }
 
     /// Handles a tick of the leader. The leader steps down if it does not hear from a quorum, or if
-    /// its disk hangs and another voter could lead. In all other cases, the leader does its
+    /// its disk hangs and another voter's works. In all other cases, the leader does its
     /// periodic work.
     pub(crate) fn tick_leader(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
@@ -322,7 +350,7 @@ impl Raft {
         });
         #[cfg(feature = "mutants")]
         let hears_quorum = hears_quorum || Mutant::PreVoteWithoutCheckQuorum.is_on();
-        if !hears_quorum || (self.disk_stalls() && !self.is_sole_voter()) {
+        if !hears_quorum || self.outbox.must_resign(self.now, &self.settings) {
             // Step down, so that another replica can lead. Without a quorum or a working disk, this
             // leader can deliver no new entries, and its clients would wait in vain.
             self.become_follower(self.meta.term, None);

@@ -69,8 +69,8 @@
 //!    `wounds::a_rebooted_replica_waits_before_it_votes`. A
 //!    [hint](conclave_consensus::Consensus::suspect) that the leader is gone ends the wait, and
 //!    [orders the candidates](conclave_consensus::parts::Suspicion).
-//! 4. **A leader with a hanging disk steps down** if a write takes longer than an election timeout.
-//!    *Else* the group waits for as long as the disk hangs.
+//! 4. **A leader with a hanging disk steps down** if no write completes for an election timeout,
+//!    and another voter is much faster. *Else* the group waits for as long as the disk hangs.
 //!    `golden::leader_with_a_hanging_disk_steps_down`.
 //! 5. **Leadership transfer** (thesis 3.10): the leader stops accepting proposals, sends the target
 //!    all missing entries, and then tells the target to start an election. The other replicas vote

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_consensus::ReplicaId;
+use conclave_consensus::{ReplicaId, Slot};
 use prost::Message as _;
 
 use crate::wire::{PROMISE_US_MAX, TERM_MAX};
@@ -23,6 +23,10 @@ struct Record {
     vote: u64,
     #[prost(uint64, tag = "4")]
     promise_us: u64,
+    /// The last committed slot, if the replica wrote this record at a clean stop. Otherwise zero.
+    /// Older versions ignore it.
+    #[prost(uint64, tag = "5")]
+    committed: u64,
 }
 
 /// The term and the vote (Raft paper, figure 2, "persistent state on all servers"), and the
@@ -49,9 +53,20 @@ impl crate::Raft {
 
 impl Meta {
     pub(crate) fn encode(self) -> Bytes {
+        self.encode_with(Slot(0))
+    }
+
+    /// The slot that [`encode_with`](Self::encode_with) has recorded.
+    pub(crate) fn committed_in(bytes: &[u8]) -> Slot {
+        Slot(Record::decode(bytes).map_or(0, |record| record.committed))
+    }
+
+    pub(crate) fn encode_with(self, Slot(committed): Slot) -> Bytes {
         let vote = self.vote.map_or(0, |replica| replica.0);
         let promise_us = u64::try_from(self.promise.as_micros()).unwrap_or(u64::MAX);
-        Record { version: VERSION, term: self.term, vote, promise_us }.encode_to_vec().into()
+        Record { version: VERSION, term: self.term, vote, promise_us, committed }
+            .encode_to_vec()
+            .into()
     }
 
     /// Decodes a record that [`encode`](Self::encode) wrote. Returns `None` if the record is

@@ -49,6 +49,9 @@ pub(crate) struct Peer {
     pub(crate) poke: bool,
     /// Whether an acknowledgement that was pending at the last heartbeat is still missing.
     pub(crate) overdue: bool,
+    /// While a [large](Inflight::LARGE_BYTES) probe is on its way: the last round of heartbeats
+    /// before it.
+    pub(crate) round_before_probe: Option<u64>,
     /// The pending read of the log for this follower, and the first slot of the read.
     pub(crate) read: Option<(LogReadId, Slot)>,
     /// When the leader tells the follower to fetch a snapshot, it stores the first slot of its log
@@ -95,6 +98,7 @@ impl Peer {
             has_answered: false,
             poke: false,
             overdue: false,
+            round_before_probe: None,
             read: None,
             awaits: Slot(0),
             known: None,
@@ -180,6 +184,7 @@ impl Peer {
 
     pub(crate) fn enter(&mut self, mode: Mode) {
         self.mode = mode;
+        self.round_before_probe = None;
         self.read = None;
         self.inflight.clear();
     }

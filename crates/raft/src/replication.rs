@@ -9,7 +9,7 @@
 use conclave_consensus::Mutant;
 use conclave_consensus::{
     Ballot, Effect, Entries, Entry, LogOp, LogReadId, LogSlice, ReplicaId, Slot, SlotRange,
-    StepError,
+    StepError, parts::Inflight,
 };
 
 use crate::{
@@ -117,6 +117,9 @@ impl Raft {
         let append = Append { prev_slot, prev_term, committed, quiet };
         peer.told = self.committed;
         peer.sent(last, bytes);
+        if let (Mode::Probe { .. }, Role::Leader(leader)) = (peer.mode, &self.role) {
+            peer.round_before_probe = (bytes >= Inflight::LARGE_BYTES).then(|| leader.reads.last());
+        }
         if let Some(last) = entries.last() {
             peer.known = Some((last.slot, last.ballot));
         }
@@ -328,7 +331,7 @@ impl Raft {
         peer.contact.answered(now, round, &leader.lease, priority, asleep);
         peer.has_answered = true;
         match &mut peer.mode {
-            Mode::Probe { paused } => *paused = false,
+            Mode::Probe { paused } => *paused &= peer.round_before_probe >= Some(round),
             Mode::Replicate => peer.poke |= peer.awaits_acknowledgement() && peer.overdue,
             Mode::Snapshot => {}
         }
@@ -355,6 +358,12 @@ impl Raft {
         if self.settings.lease_drift_ppm.is_some() {
             let round = leader.reads.begin();
             leader.lease.beat_sent(round, self.now);
+        } else if leader
+            .peers
+            .values()
+            .any(|peer| peer.round_before_probe == Some(leader.reads.last()))
+        {
+            leader.reads.begin();
         }
         self.count_idle_beat();
         let Role::Leader(leader) = &self.role else { return };

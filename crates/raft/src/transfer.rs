@@ -28,7 +28,9 @@ impl Raft {
             return Err(StepError::NotLeader { leader: self.leader });
         };
         Transfers::check_target(self.id, to, self.members.current())?;
-        leader.transfers.begin(id, to, self.now)?;
+        // The target stores the last entries and then its vote, before the leader hears of it.
+        let slack = 2 * self.outbox.slack(&self.settings);
+        leader.transfers.begin(id, to, self.now.after(slack))?;
         self.wake();
         self.hand_over_if_ready(to);
         Ok(())

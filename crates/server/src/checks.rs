@@ -118,7 +118,10 @@ impl Check {
             }
             Self::NonLearner => Ok(()),
             Self::Stores if stores.is_ready() => Ok(()),
-            Self::Stores => Err("some stores do not have all their replicas yet".to_owned()),
+            Self::Stores => Err(
+                "some stores do not have all their replicas yet, or this member has not caught up"
+                    .to_owned(),
+            ),
         }
     }
 }

@@ -36,7 +36,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use self::answer::Answer;
-use super::Offer;
 use super::access::{self, Access};
 use super::audit::{Audit, Audited};
 use super::call::{Call, Records};
@@ -55,6 +54,7 @@ use super::store_access::StoreAccess;
 use super::store_authorities::StoreAuthorities;
 use super::stores::{self, NamedByHost, OtherStores};
 use super::transactions::{self, TransactionRouter};
+use super::{Offer, vital};
 
 /// Answers requests. Clones are cheap, because they share all servers.
 #[derive(Clone)]
@@ -116,12 +116,16 @@ impl Dispatch {
             Arc::clone(&router),
         );
         let transactions = Arc::new(transactions);
-        spawn(Arc::clone(&transactions).recover(stopping.clone()));
+        spawn(vital(
+            &context.backend,
+            "transactions",
+            Arc::clone(&transactions).recover(stopping.clone()),
+        ));
         let console = {
             let (stores, transactions) = (Arc::clone(&stores), Arc::clone(&transactions));
             Console::new(config, context.clone(), stores, transactions, Arc::clone(&router) as _)
         };
-        spawn(Arc::clone(&console).measure(stopping.clone()));
+        spawn(vital(&context.backend, "console", Arc::clone(&console).measure(stopping.clone())));
         let administration = Arc::new(administration);
         let node = NodeServers {
             health: HealthServer::new(HealthService::new(stopping.clone())),

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
-use conclave_backend::Backend;
+use conclave_backend::{Backend, Stage};
 use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
 use conclave_services::methods::{METHODS, Method, Need, Server};
 use conclave_services::{FollowingService, PartStores, ServiceContext};
@@ -229,6 +229,9 @@ impl OtherStores {
         let default = Arc::clone(default);
         boxed(async move {
             let context = &default.context;
+            if context.backend.standing().stage == Stage::UsersUndecided {
+                context.read_barrier().await?;
+            }
             if uses_data(called)
                 || (called.need != Need::Nothing
                     && context.backend.reader().requires_authentication())

@@ -28,6 +28,7 @@ use conclave_config::Config;
 use conclave_platform::task::{spawn, spawn_in};
 use conclave_runtime::answers::{Relayed, trailers};
 use conclave_services::StoreHost;
+use conclave_services::methods::{self, METHODS};
 use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use http::uri::{Authority, Scheme, Uri};
 use http::{Request, Response};
@@ -44,6 +45,7 @@ use tonic::{Code, Status};
 use super::clients::tenants::head_bytes;
 use super::connection::{HEADERS_BYTES_MAX, STREAM_WINDOW_BYTES};
 use super::entrance::Administrator;
+use super::last_answers::{LastAnswers, can_go_back};
 use super::servers::CallBody;
 use super::stores::authority;
 
@@ -101,6 +103,7 @@ pub(super) struct Forwarding {
     /// a short time limit could never reach a member whose first address does not answer.
     opening: Mutex<JoinSet<()>>,
     failed: Arc<Failed>,
+    pub(super) last_answers: LastAnswers,
 }
 
 /// For each store, the members whose last call has failed, in the order of these failures. The next
@@ -146,10 +149,19 @@ impl Forwarding {
             .max_local_error_reset_streams(None)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .timer(TokioTimer::new())
-            .keep_alive_interval(config.election_timeout)
+            // A firewall can forget an idle connection, and the next call would be lost on it.
+            .keep_alive_while_idle(true)
+            .keep_alive_interval(config.election_timeout / 2)
             .keep_alive_timeout(config.request_timeout() / 2);
         let (connections, opening) = (Mutex::default(), Mutex::default());
-        Self { stores, http, connections, opening, failed: Arc::default() }
+        Self {
+            stores,
+            http,
+            connections,
+            opening,
+            failed: Arc::default(),
+            last_answers: LastAnswers::default(),
+        }
     }
 
     /// Forwards a call to the first reachable member in `members`. Returns `None` if no member has
@@ -168,6 +180,8 @@ impl Forwarding {
             return Some(Status::from(EtcdError::RequestTooLarge).into_http());
         }
         let has_failed = self.failed.sort(store, &mut members);
+        let method = methods::find(request.uri().path());
+        let is_read = method.is_some_and(|method| can_go_back(&METHODS[method], request.headers()));
         for member in members {
             let connection = Arc::clone(self.connections.lock().entry(member).or_default());
             // The open connection may have just ended. In this case, the first attempt fails
@@ -177,11 +191,18 @@ impl Forwarding {
                     self.failed.remember(store, member);
                     break;
                 };
+                let sent = Instant::now();
+                if is_read {
+                    self.last_answers.mark_forwarded(store, member, request.headers_mut());
+                }
                 match sender.try_send_request(request).await {
                     Ok(mut response) => {
                         response.extensions_mut().insert(Relayed(STREAM_WINDOW_BYTES as usize));
                         // The headers contain a status if the member did not serve the call.
                         let status = Status::from_header_map(response.headers());
+                        if status.is_none() && method.is_some() {
+                            self.last_answers.record(store, member, sent);
+                        }
                         if status.is_some_and(|status| status.code() == Code::Unavailable) {
                             self.failed.remember(store, member);
                         } else if has_failed {

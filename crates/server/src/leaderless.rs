@@ -74,7 +74,12 @@ impl LeaderMonitor {
     fn leader_lost(self: &Arc<Self>) -> LeaderLost {
         let mut ends = self.ends.subscribe();
         if !self.is_watching.swap(true, SeqCst) {
-            spawn(watch_leader(Arc::downgrade(self), self.election_timeout));
+            let weak = Arc::downgrade(self);
+            spawn(super::vital(
+                &self.backend,
+                "leader-monitor",
+                watch_leader(weak, self.election_timeout),
+            ));
         }
         Box::pin(async move {
             if ends.changed().await.is_err() {
@@ -106,7 +111,9 @@ async fn watch_leader(of: Weak<LeaderMonitor>, election_timeout: Duration) {
         sleep(election_timeout).await;
         let Some(leaderless) = of.upgrade() else { return };
         timeouts = if leaderless.backend.raft().leader.is_some() { 0 } else { timeouts + 1 };
-        if timeouts >= ELECTION_TIMEOUTS {
+        // The backend knows whether slow disks can explain a long election.
+        let backend = &leaderless.backend;
+        if timeouts >= ELECTION_TIMEOUTS && (backend.is_leaderless() || backend.has_left()) {
             leaderless.ends.send_replace(());
         }
         if leaderless.can_stop() {

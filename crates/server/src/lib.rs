@@ -25,6 +25,7 @@ mod clients;
 mod connection;
 mod console;
 mod dispatch;
+mod early_calls;
 mod endpoints;
 mod entrance;
 mod exposition;
@@ -32,6 +33,7 @@ mod forwarded;
 mod forwarding;
 mod handshake;
 mod identity;
+mod last_answers;
 mod leaderless;
 mod listeners;
 mod lists;
@@ -102,6 +104,18 @@ pub struct Server {
     _sweeps: JoinSet<()>,
 }
 
+/// Wraps a task that the node cannot do without, so that its panic stops the node.
+fn vital<F: Future<Output = ()>>(
+    backend: &Arc<dyn Backend>,
+    name: &'static str,
+    task: F,
+) -> impl Future<Output = ()> + use<F> {
+    let backend = Arc::downgrade(backend);
+    conclave_platform::task::on_panic(task, move || {
+        backend.upgrade().inspect(|backend| backend.task_panicked(name));
+    })
+}
+
 impl Server {
     /// Starts to serve requests for one store, `default`. Needs a tokio runtime.
     #[must_use]
@@ -131,7 +145,13 @@ impl Server {
             PROBES_MAX,
             "look for a program that opens many connections for metrics or health checks",
         );
-        let sweeps = [&clients, &probes].map(|all| Arc::clone(all).sweep()).into_iter().collect();
+        let mut sweeps = JoinSet::new();
+        for all in [&clients, &probes] {
+            spawn_in(
+                &mut sweeps,
+                vital(&dispatch.serving().backend, "connections", Arc::clone(all).sweep()),
+            );
+        }
         let forwarded = Forwarded {
             connections: connections.clone(),
             dispatch: dispatch.clone().of_member(),
@@ -150,11 +170,15 @@ impl Server {
             let dispatch = dispatch.clone().with_offer(offer);
             spawn_in(
                 &mut tasks,
-                connections.clone().with_security(security).accept(
-                    listener,
-                    Arc::clone(&threads),
-                    dispatch,
-                    stops.clone(),
+                vital(
+                    &dispatch.serving().backend,
+                    "listener",
+                    connections.clone().with_security(security).accept(
+                        listener,
+                        Arc::clone(&threads),
+                        dispatch,
+                        stops.clone(),
+                    ),
                 ),
             );
         }

@@ -28,8 +28,10 @@ use tonic::body::Body;
 
 use super::clients::Client;
 use super::connection::{NO_STORE, stopped};
+use super::early_calls::Demand;
 use super::entrance::Administrator;
 use super::identity::Identity;
+use super::last_answers::can_go_back;
 use super::leaderless::ResponseFuture;
 use super::retries::{self, WAIT_MAX};
 use super::revocable::Revocable;
@@ -93,7 +95,16 @@ impl OtherStores {
         let access = client.access().ok_or(EtcdError::PermissionDenied)?;
         let identity = &access.identity;
         let access = (!Administrator::exempts(&request)).then_some(access);
-        let mut target = self.target(store, access).await?;
+        let demand = Demand::of(&METHODS[method], request.headers());
+        let can_move =
+            demand == Demand::Service || can_go_back(&METHODS[method], request.headers());
+        // An old catalog can give the name to a store that was deleted or replaced.
+        if demand > Demand::Rescue && self.stores.is_catalog_undecided() {
+            let tries_others =
+                retries::is_go_client(request.headers()) && !METHODS[method].is_list();
+            Box::pin(self.know_domain(tries_others)).await?;
+        }
+        let mut target = self.target(store, access, can_move).await?;
         // The call may have arrived before this member knew the store. Only an admitted client can
         // use the share of the store.
         if client.store() == NO_STORE && access.is_some() {
@@ -104,7 +115,7 @@ impl OtherStores {
         if matches!(target, Target::Elsewhere { .. }) && !is_renewal && is_starting() {
             let wait = timeout(self.config.request_timeout(), self.starting.wait(is_starting));
             permit = Box::pin(wait).await.map_err(|_| Status::unavailable(retries::STARTING))?;
-            target = Box::pin(self.target(store, access)).await?;
+            target = Box::pin(self.target(store, access, can_move)).await?;
         }
         if !METHODS[method].takes_one_message() {
             return self.attempt(target, store, method, request, identity).await;
@@ -142,13 +153,19 @@ impl OtherStores {
             }
             sleep(pause).await;
             pause = PAUSE_MAX.min(2 * pause);
-            target = self.target(store, access).await?;
+            target = self.target(store, access, can_move).await?;
         }
     }
 
     /// Finds the replicas of a store, and checks that the client can use this store. `access` is
-    /// `None` for an administrator.
-    async fn target(&self, store: &str, access: Option<&StoreAccess>) -> Result<Target, Status> {
+    /// `None` for an administrator. `can_move` says whether another replica serves the call while
+    /// this member's own one is behind.
+    async fn target(
+        &self,
+        store: &str,
+        access: Option<&StoreAccess>,
+        can_move: bool,
+    ) -> Result<Target, Status> {
         // Looking for a store takes a time that shows whether it exists, and can wake the store.
         if let Some(access) = access
             && !access.is_admitted(store)
@@ -156,19 +173,26 @@ impl OtherStores {
             return Err(access.identity.refusal(store));
         }
         let conceal = |error| access.and_then(|it| it.check_unknown(store).err()).unwrap_or(error);
-        self.find_target(store, access).await.map_err(conceal)
+        self.find_target(store, access, can_move).await.map_err(conceal)
     }
 
     async fn find_target(
         &self,
         store: &str,
         access: Option<&StoreAccess>,
+        can_move: bool,
     ) -> Result<Target, Status> {
         let deadline = Instant::now() + self.config.request_timeout();
         let late = |_| EtcdError::Timeout;
         while Instant::now() < deadline {
             let id = self.stores.id(store);
             let target = match self.stores.running(store) {
+                Some(backend) if can_move && backend.standing().is_behind => {
+                    match self.stores.elsewhere(store) {
+                        members if members.is_empty() => Target::Here(backend),
+                        members => Target::Elsewhere { id, members },
+                    }
+                }
                 Some(backend) => Target::Here(backend),
                 None => match self.stores.elsewhere(store) {
                     members if !members.is_empty() => Target::Elsewhere { id, members },
@@ -210,6 +234,13 @@ impl OtherStores {
     ) -> Result<Response<Body>, Status> {
         match target {
             Target::Here(backend) => {
+                let headers = request.headers_mut();
+                self.forwarding.last_answers.mark_local(
+                    store,
+                    &*backend,
+                    &METHODS[method],
+                    headers,
+                );
                 Ok(self.answer_here(backend, store, method, request, identity).await)
             }
             Target::Elsewhere { id, members } => {

@@ -22,7 +22,6 @@ use conclave_api::etcdserverpb::maintenance_server::MaintenanceServer;
 use conclave_api::grpc::health::v1::health_server::HealthServer;
 use conclave_api::v3electionpb::election_server::ElectionServer;
 use conclave_api::v3lockpb::lock_server::LockServer;
-use conclave_catalog::DEFAULT;
 use conclave_config::Config;
 use conclave_console::{Console, ConsoleService};
 use conclave_runtime::body_limits::{CallMemory, LimitedBody, PREFIX_BYTES};
@@ -32,23 +31,20 @@ use conclave_services::{
     TransactionsService, WatchService,
     methods::{METHODS, Server},
 };
-use http::{HeaderMap, Request};
+use http::Request;
 use http_body_util::Full;
 use hyper::body::{Frame, Incoming, SizeHint};
-use tokio::time::{Duration, Instant, sleep, timeout_at};
+use tokio::time::Duration;
 use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
 use super::call::Requests;
+use super::early_calls::Arrival;
 use super::entrance::boxed;
 use super::leaderless::{self, LeaderMonitor, ResponseFuture};
-use super::retries::{STARTING, WAIT_MAX};
 use super::routing::read_message;
 use super::stores::refused;
-
-/// Pause between two checks while a call waits for a replica that is starting.
-const START_PAUSE: Duration = Duration::from_millis(10);
 
 /// The body of a gRPC request. The body comes from a client or from the JSON gateway. Both kinds of
 /// bodies have the same type, so that the compiler generates each server only once.
@@ -181,43 +177,20 @@ impl Servers {
         method: usize,
         request: Request<CallBody>,
     ) -> ResponseFuture {
-        if !self.is_too_early(method, request.headers()) {
+        if !self.arrival(method, &request).is_too_early() {
             return self.answer_now(method, request);
         }
-        // No client repeats a list, and `routing` repeats it only in a named store.
-        let is_last = METHODS[method].is_list() && self.context.backend.store_id() == DEFAULT.0;
-        let patience = if is_last { self.request_timeout } else { WAIT_MAX };
-        let (servers, deadline) = (Arc::clone(self), Instant::now() + patience);
-        Box::pin(async move {
-            while servers.is_too_early(method, request.headers()) {
-                if Instant::now() >= deadline {
-                    return Ok(Status::unavailable(STARTING).into_http());
-                }
-                // A barrier usually ends just when the replica is ready.
-                let barrier = timeout_at(deadline, servers.context.read_barrier()).await;
-                if barrier == Ok(Err(EtcdError::Stopped)) {
-                    return Ok(Status::from(EtcdError::Stopped).into_http());
-                }
-                if servers.is_too_early(method, request.headers()) {
-                    sleep(START_PAUSE).await;
-                }
-            }
-            servers.answer_now(method, request).await
+        let servers = Arc::clone(self);
+        boxed(async move {
+            let arrival = servers.arrival(method, &request);
+            arrival.wait(servers.request_timeout).await?;
+            let Ok(answer) = servers.answer_now(method, request).await;
+            Ok(answer)
         })
     }
 
-    /// Whether a call must wait, because the replica has only just started.
-    fn is_too_early(&self, method: usize, headers: &HeaderMap) -> bool {
-        let (backend, method) = (&self.context.backend, &METHODS[method]);
-        // Operators need these calls to find out why a member does not join.
-        let is_diagnosis = || {
-            matches!(method.server, Server::Health | Server::Console)
-                || method.path == "/etcdserverpb.Maintenance/Status"
-        };
-        (backend.is_joining() && !is_diagnosis())
-            || (leaderless::requires_leader(headers) && backend.awaits_first_leader())
-            // The permission for a watch is checked only once, so the users must not be outdated.
-            || (method.server == Server::Watch && backend.awaits_first_barrier())
+    fn arrival<'a>(&'a self, method: usize, request: &'a Request<CallBody>) -> Arrival<'a> {
+        Arrival { context: &self.context, method: &METHODS[method], headers: request.headers() }
     }
 
     /// Reads a transaction before tonic decodes it, because its operations decide where it runs.

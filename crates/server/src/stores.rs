@@ -153,7 +153,9 @@ impl OtherStores {
         };
         let may_be_closed = || {
             let method = methods::find(request.uri().path());
-            self.default.backend.reader().feature_level() >= Feature::Tenants.level()
+            // The entry that has raised the level may be in the log, but not applied yet.
+            self.default.backend.reader().feature_level().max(self.stores.promised_level())
+                >= Feature::Tenants.level()
                 && method.is_none_or(|method| uses_data(&METHODS[method]))
         };
         (has_certificate || (knows_others && names_other()) || may_be_closed())

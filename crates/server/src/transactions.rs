@@ -263,13 +263,18 @@ impl PartsOfMembers for TransactionRouter {
 }
 
 impl OtherStores {
-    /// Applies a command on this member. Returns `None` if this member has no replica of the store.
+    /// Applies a command on this member. Returns `None` if this member has no replica of the store,
+    /// or if its replica is behind.
     async fn apply_here(
         self: &Arc<Self>,
         store: u64,
         user: &Credentials,
         command: Bytes,
     ) -> Option<Result<Bytes, Status>> {
+        let backend = || self.stores.replicas()?.replica(store)?.backend();
+        if store != DEFAULT.0 && backend().is_some_and(|own| own.standing().is_behind) {
+            return None;
+        }
         if matches!(user, Credentials::Member) {
             let replica =
                 self.stores.replicas()?.replica(store).filter(|of| of.takes_commands())?;

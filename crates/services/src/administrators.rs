@@ -2,6 +2,7 @@
 
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
+use conclave_backend::Stage;
 use conclave_kv::auth::{Access, ROOT};
 use tonic::Status;
 
@@ -18,7 +19,9 @@ impl ServiceContext {
     /// Fails if the replica cannot catch up.
     pub async fn has_users(&self) -> Result<bool, EtcdError> {
         let is_enabled = || self.backend.reader().requires_authentication();
-        if !is_enabled() && (self.backend.is_joining() || self.backend.awaits_first_barrier()) {
+        let is_starting = || self.backend.is_joining() || self.backend.awaits_first_barrier();
+        if !is_enabled() && is_starting() || self.backend.standing().stage == Stage::UsersUndecided
+        {
             self.read_barrier().await?;
         }
         Ok(is_enabled())

@@ -4,6 +4,8 @@
 
 pub mod backups;
 pub mod boot;
+#[doc(hidden)]
+pub mod catch_up;
 pub mod compaction;
 pub mod hash_check;
 mod leader_contact;
@@ -21,13 +23,13 @@ use conclave_backend::awaited::AwaitedKeys;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Machine, OpenError, Reader, StoreObserver};
 use conclave_membership::group::Group;
-use conclave_platform::task::spawn;
 use conclave_replica::Handle;
 use conclave_storage::StateStore;
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
     backups::Backups,
+    catch_up::CatchUp,
     leader_contact::LeaderContact,
     lease::{Deadlines, Leases},
     peer_router::PeerRouter,
@@ -54,6 +56,7 @@ pub struct Store {
     pub state: Arc<dyn StateStore>,
     pub(crate) tokens: Arc<SimpleTokens>,
     pub(crate) contact: Arc<LeaderContact>,
+    pub(crate) catch_up: Option<Arc<CatchUp>>,
     /// The back-ups of the store `default`. `None` for all other stores, and if this member makes
     /// no back-ups.
     pub(crate) backups: Option<Arc<Backups>>,
@@ -65,6 +68,9 @@ pub struct OpenStore {
     /// The data that this replica has applied.
     pub state: Arc<dyn StateStore>,
     pub(crate) reader: Reader,
+    /// Without this value, the replica counts as up to date from its start.
+    #[doc(hidden)]
+    pub catch_up: Option<Arc<CatchUp>>,
     tokens: Arc<SimpleTokens>,
     deadlines: Arc<Deadlines>,
     awaited: Arc<AwaitedKeys>,
@@ -92,7 +98,7 @@ impl OpenStore {
             Machine::open_at_level(Arc::clone(&state), options, first_level)?;
         machine.cache_repeated_reads(READ_CACHE_BYTES);
         let tokens = tokens.collect(id, &reader);
-        Ok((Self { state, reader, tokens, deadlines, awaited }, machine))
+        Ok((Self { state, reader, catch_up: None, tokens, deadlines, awaited }, machine))
     }
 
     /// Returns the group of the store, or `None` if the node does not run the group.
@@ -113,14 +119,17 @@ impl OpenStore {
         let (backend, mut tasks) =
             self.serve_without_duties(node, peer_router, group.clone(), quota_bytes);
         if let Some(retention) = node.config.auto_compaction.filter(|_| group.id() == DATA) {
-            tasks.push(spawn(compaction::compact_regularly(
-                group,
-                retention,
-                node.config.request_timeout(),
-            )));
+            tasks.push(group.handle.spawn_vital(
+                "compaction",
+                compaction::compact_regularly(
+                    group.clone(),
+                    retention,
+                    node.config.request_timeout(),
+                ),
+            ));
         }
         let (saved, keys) = (Arc::clone(&backend), backups::Keys::of(&node.config));
-        tasks.push(spawn(async move {
+        tasks.push(group.handle.spawn_vital("backups", async move {
             while let Some(due) = saved.store.save_if_due(async { Ok(keys.clone()) }).await {
                 tokio::time::sleep_until(due).await;
             }
@@ -143,17 +152,22 @@ impl OpenStore {
         let (awaited, state) = (Arc::clone(&self.awaited), Arc::clone(&self.state));
         let (tokens, contact) = (Arc::clone(&self.tokens), Arc::<LeaderContact>::default());
         let mut tasks = Vec::from(tasks);
-        tasks.push(spawn(Arc::clone(&contact).follow(group.role.clone())));
+        tasks.push(
+            group
+                .handle
+                .spawn_vital("leader-contact", Arc::clone(&contact).follow(group.role.clone())),
+        );
         peer_router.add_leases(group.id(), &leases);
         let (quota_bytes, updates) = watch::channel(quota_bytes);
         let (quota, features) = (config.quota, Arc::clone(&node.features));
         let account = node.budget.account(group.id().0);
         let enforcer =
             QuotaEnforcer { own: member, quota, group: group.clone(), features, account };
-        tasks.push(spawn(enforcer.follow(updates)));
+        tasks.push(group.handle.spawn_vital("quota", enforcer.follow(updates)));
         let settings = config.backup.clone().filter(|_| group.id() == DATA);
         let backups = settings.map(|settings| Arc::new(Backups::new(settings, member.0)));
-        let store = Store { group, leases, awaited, state, tokens, contact, backups };
+        let catch_up = self.catch_up.clone();
+        let store = Store { group, leases, awaited, state, tokens, contact, catch_up, backups };
         (Arc::new(ReplicatedBackend::new(Arc::clone(node), store, quota_bytes)), tasks)
     }
 }

@@ -16,7 +16,7 @@ use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_auth::SimpleTokens;
 use conclave_backend::{
     Backend, BarrierError, BoxFuture, Change, Downgrade, FeatureError, ProposeError, RaftStatus,
-    Room, StorageStatus, awaited::AwaitedKeys,
+    Room, Standing, StorageStatus, awaited::AwaitedKeys,
 };
 use conclave_config::Config;
 use conclave_consensus::{GroupId, NodeId};
@@ -324,13 +324,25 @@ impl Backend for ReplicatedBackend {
         self.state_age().is_none()
     }
 
+    fn standing(&self) -> Standing {
+        let Store { catch_up, group, .. } = &self.store;
+        catch_up.as_ref().map_or(Standing::CURRENT, |catch_up| catch_up.standing(group))
+    }
+
+    fn task_panicked(&self, name: &'static str) {
+        self.store.group.handle.task_panicked(name);
+    }
+
     /// One election is no reason to fail, because the error "no leader" ends a watch for good.
     /// Planned work causes such elections.
     fn is_leaderless(&self) -> bool {
         let contact = &self.store.contact;
+        // An election needs two writes in turn.
+        let limit =
+            2 * self.node.config.election_timeout + self.store.group.handle.time_for_writes(2);
         self.store.group.role().leader.is_none()
             && !self.has_left()
-            && (!contact.has_begun() || contact.is_lost_for(2 * self.node.config.election_timeout))
+            && (!contact.has_begun() || contact.is_lost_for(limit))
     }
 
     fn has_left(&self) -> bool {

@@ -131,6 +131,9 @@ pub(crate) struct Hello {
     /// A question for the application on the receiving node. Only an enquiry has a question.
     #[prost(bytes = "bytes", tag = "10")]
     pub question: bytes::Bytes,
+    /// The interval at which the dialing node wants receipts, in milliseconds. Zero for none.
+    #[prost(uint32, tag = "11")]
+    pub receipt_ms: u32,
 }
 
 /// The reply of the node that was dialed.
@@ -154,4 +157,7 @@ pub(crate) struct Answer {
     /// The id of the node's data directory, or zero if the node sends no id.
     #[prost(fixed64, tag = "7")]
     pub incarnation: u64,
+    /// Whether this node sends the receipts that the dialing node wants. Older nodes send none.
+    #[prost(bool, tag = "8")]
+    pub sends_receipts: bool,
 }

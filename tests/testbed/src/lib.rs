@@ -15,7 +15,8 @@
 //! On Linux with glibc, the first run of a process repeats exactly. A later run differs, because
 //! tokio mixes a counter of the process into the seed of `select!`.
 //!
-//! Work takes no virtual time. A loop that waits for a timer must therefore sleep.
+//! Work takes no virtual time, unless [`set_speed`] or [`set_link_speed`] gives it a duration. A
+//! loop that waits for a timer must therefore sleep.
 
 #[cfg(all(
     feature = "testing",
@@ -28,18 +29,21 @@ mod coroutine;
 mod log;
 mod network;
 mod process;
+mod speed;
 #[cfg(test)]
 mod tests;
 mod waiting;
 mod world;
 
+pub use conclave_platform::thread::Work;
 pub use conclave_ports::free_port;
 pub use testbed_macros::test;
 
 pub use self::{
     log::has_logged,
-    network::{connections, cut, heal, listen},
+    network::{Stall, connections, cut, heal, listen, set_link_speed, stall},
     process::{Main, Process, set_clock_error},
+    speed::{Speed, set_speed},
     waiting::{LIMIT, Ready, eventually, retry, until, within},
     world::{Outcome, Run, elapsed, now, run_test, seed, trace},
 };

@@ -1,7 +1,8 @@
 //! TCP in memory. All machines share the loopback address, so a port identifies a listener.
 //!
 //! A packet takes one to three milliseconds. A cut link drops packets silently: the sender repeats
-//! them, and gives the connection up after [`GIVE_UP`].
+//! them, and gives the connection up after [`GIVE_UP`]. On a slow link, the busy connections share
+//! the bandwidth equally.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,7 +23,7 @@ use tokio::{
 };
 
 use crate::{
-    Process, free_port,
+    Process, Speed, free_port,
     world::{random, record, world},
 };
 
@@ -38,9 +39,60 @@ const GIVE_UP: Duration = Duration::from_secs(10);
 pub(crate) struct Network {
     listeners: BTreeMap<u16, (Process, mpsc::Sender<Stream>)>,
     cuts: BTreeSet<[String; 2]>,
+    slow_links: Vec<SlowLink>,
+    /// Each direction of each connection, with its sender and its receiver.
+    pipes: Vec<([Process; 2], Weak<Mutex<Pipe>>)>,
     /// The machine of each end of a connection.
     ends: Vec<Weak<Process>>,
     connections_made: u16,
+}
+
+struct SlowLink {
+    machines: [String; 2],
+    speed: Speed,
+    /// For each busy connection, the time at which it has sent its last packet.
+    busy_until: BTreeMap<[SocketAddr; 2], Instant>,
+}
+
+impl SlowLink {
+    /// The time that a packet needs, including its wait for the earlier packets of its connection.
+    fn carry(&mut self, connection: [SocketAddr; 2], bytes: usize) -> Duration {
+        let now = Instant::now();
+        self.busy_until.retain(|_, until| *until > now);
+        let begins = self.busy_until.remove(&connection).unwrap_or(now);
+        let ends = begins + self.speed.transfer_time(bytes * (self.busy_until.len() + 1));
+        self.busy_until.insert(connection, ends);
+        ends - now + self.speed.delay
+    }
+}
+
+/// Why an open connection delivers nothing any more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stall {
+    /// A firewall has forgotten the connection. TCP gives up after ten seconds.
+    Firewall,
+    /// A proxy takes the bytes and passes nothing on. TCP notices nothing.
+    Proxy,
+}
+
+/// Stalls the bytes from one machine to another, on all open connections. New connections work.
+pub fn stall(from: &str, to: &str, stall: Stall) {
+    for ([sender, receiver], pipe) in &world().network.lock().pipes {
+        if [sender.machine(), receiver.machine()] == [from, to]
+            && let Some(pipe) = pipe.upgrade()
+        {
+            pipe.lock().stall = Some(stall);
+        }
+    }
+}
+
+/// Sets the speed of the packets from one machine to another.
+pub fn set_link_speed(from: &str, to: &str, speed: Speed) {
+    let world = world();
+    let links = &mut world.network.lock().slow_links;
+    let machines = [from, to].map(str::to_owned);
+    links.retain(|link| link.machines != machines);
+    links.push(SlowLink { machines, speed, busy_until: BTreeMap::new() });
 }
 
 /// Listens on a port, or on any port for 0.
@@ -55,9 +107,19 @@ pub fn cut(from: &str, to: &str) {
     world().network.lock().cuts.insert([from, to].map(str::to_owned));
 }
 
-/// Repairs all links.
+/// Repairs all links, gives all work its full speed, and resets the stalled connections.
 pub fn heal() {
-    world().network.lock().cuts.clear();
+    let world = world();
+    world.speeds.lock().clear();
+    let mut network = world.network.lock();
+    network.cuts.clear();
+    network.slow_links.clear();
+    for pipe in network.pipes.iter().filter_map(|(_, pipe)| pipe.upgrade()) {
+        let mut pipe = pipe.lock();
+        if pipe.stall.is_some() {
+            pipe.time_out();
+        }
+    }
 }
 
 /// The number of open connections of a machine.
@@ -104,6 +166,7 @@ pub(crate) async fn connect(client: &Process, to: SocketAddr) -> io::Result<Box<
         let world = world();
         let mut network = world.network.lock();
         network.ends.retain(|end| end.strong_count() > 0);
+        network.pipes.retain(|(_, pipe)| pipe.strong_count() > 0);
         network.connections_made = (network.connections_made + 1) % 30_000;
         SocketAddr::new(to.ip(), 32_768 + network.connections_made)
     };
@@ -140,6 +203,7 @@ struct Pipe {
     offset: usize,
     unread_bytes: usize,
     has_timed_out: bool,
+    stall: Option<Stall>,
     /// The time at which the writer learns that the reader has gone.
     reset_at: Option<Instant>,
     reader: Option<Waker>,
@@ -147,9 +211,9 @@ struct Pipe {
 }
 
 impl Pipe {
-    fn send(&mut self, packet: Vec<u8>) {
+    fn send(&mut self, packet: Vec<u8>, delay: Duration) {
         self.unread_bytes += packet.len();
-        self.packets.push_back((Instant::now() + latency(), packet));
+        self.packets.push_back((Instant::now() + latency() + delay, packet));
         wake(&mut self.reader);
     }
 
@@ -184,7 +248,17 @@ impl Stream {
     ) -> Self {
         let (owner, timer) = (Arc::new(owner.clone()), Box::pin(sleep(Duration::ZERO)));
         world().network.lock().ends.push(Arc::downgrade(&owner));
+        let ends = [Process::clone(&owner), peer.clone()];
+        world().network.lock().pipes.push((ends, Arc::downgrade(&outgoing)));
         Self { owner, peer: peer.clone(), addresses, incoming, outgoing, timer }
+    }
+
+    fn delay_of(&self, bytes: usize) -> Duration {
+        let world = world();
+        let links = &mut world.network.lock().slow_links;
+        let machines = [self.owner.machine(), self.peer.machine()];
+        let link = links.iter_mut().find(|link| link.machines == machines);
+        link.map_or(Duration::ZERO, |link| link.carry(self.addresses, bytes))
     }
 }
 
@@ -204,13 +278,14 @@ impl Connection for Stream {
     ) -> Poll<io::Result<usize>> {
         let (mut pipe, now) = (self.incoming.lock(), Instant::now());
         while !pipe.has_timed_out {
-            let Some((arrival, packet)) = pipe.packets.front() else {
+            let next = if pipe.stall == Some(Stall::Proxy) { None } else { pipe.packets.front() };
+            let Some((arrival, packet)) = next else {
                 pipe.reader = Some(cx.waker().clone());
                 return Poll::Pending;
             };
             if now < *arrival {
                 self.timer.as_mut().reset(*arrival);
-            } else if !is_cut(&self.peer, &self.owner) {
+            } else if pipe.stall.is_none() && !is_cut(&self.peer, &self.owner) {
                 let count = into.remaining().min(packet.len() - pipe.offset);
                 into.put_slice(&packet[pipe.offset..][..count]);
                 return Poll::Ready(Ok(count));
@@ -279,7 +354,7 @@ impl AsyncWrite for Stream {
             // The size is not part of the trace. It depends on facts of the real machine, such as
             // the names of temporary directories.
             record(u64::MAX);
-            pipe.send(packet);
+            pipe.send(packet, self.delay_of(count));
         }
         Poll::Ready(Ok(count))
     }
@@ -293,16 +368,18 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.outgoing.lock().send(Vec::new());
+        self.outgoing.lock().send(Vec::new(), Duration::ZERO);
         Poll::Ready(Ok(()))
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.outgoing.lock().send(Vec::new());
+        self.outgoing.lock().send(Vec::new(), Duration::ZERO);
         let mut incoming = self.incoming.lock();
-        incoming.reset_at = Some(Instant::now() + Duration::from_millis(4));
+        if incoming.stall.is_none() {
+            incoming.reset_at = Some(Instant::now() + Duration::from_millis(4));
+        }
         wake(&mut incoming.writer);
     }
 }

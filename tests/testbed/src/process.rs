@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use crate::{
-    coroutine, log, network,
+    Work, coroutine, log, network, speed,
     world::{elapsed, now, random, record, world},
 };
 
@@ -258,6 +258,10 @@ impl Platform for Process {
 
     fn block_on(&self, future: Pin<&mut dyn Future<Output = ()>>) {
         coroutine::block_on(future);
+    }
+
+    fn charge(&self, work: Work, bytes: usize) {
+        speed::wait_for(self.machine(), work, bytes);
     }
 
     fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Process, log, network::Network};
+use crate::{Process, Speed, Work, log, network::Network};
 
 /// Each run begins on 1 January 2030.
 pub(crate) const START: Duration = Duration::from_secs(1_893_456_000);
@@ -51,6 +51,7 @@ pub(crate) struct World {
     pub(crate) began: Instant,
     pub(crate) network: Mutex<Network>,
     pub(crate) clock_errors: Mutex<BTreeMap<String, i64>>,
+    pub(crate) speeds: Mutex<BTreeMap<String, BTreeMap<Work, Speed>>>,
     pub(crate) log: Mutex<Vec<String>>,
     pub(crate) processes: Mutex<Vec<Process>>,
     panicked: Notify,
@@ -194,6 +195,7 @@ impl Run {
             began: runtime.block_on(async { Instant::now() }),
             network: Mutex::default(),
             clock_errors: Mutex::default(),
+            speeds: Mutex::default(),
             log: Mutex::default(),
             processes: Mutex::default(),
             panicked: Notify::new(),

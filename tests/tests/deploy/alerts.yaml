@@ -4,6 +4,8 @@ rule_files:
 tests:
   - interval: 1m
     input_series:
+      - series: 'conclave_store_problem{instance="a",store="t-catching-up",problem="catching-up"}'
+        values: 1+0x60
       - series: 'conclave_store_problem{instance="a",store="t-no-quorum",problem="no-quorum"}'
         values: 1+0x60
       - series: 'conclave_store_problem{instance="b",store="t-no-quorum",problem="no-quorum"}'
@@ -91,6 +93,14 @@ tests:
             exp_annotations:
               summary: A store lacks replicas.
               description: "The store t-missing-replicas has too few replicas. Start the members that are down, or remove them."
+      - {alertname: ConclaveMemberCatchesUpSlowly, eval_time: 14m}
+      - alertname: ConclaveMemberCatchesUpSlowly
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: A member has not caught up since its start.
+              description: "Replicas on a are behind. Stop no other member, and check the network and the disks."
       - alertname: ConclaveStoresAlarm
         eval_time: 0m
         exp_alerts:

@@ -23,3 +23,14 @@ fn the_service_starts_with_the_settings_in_its_files() -> Result<()> {
     assert!(config.data_dir.starts_with(format!("/var/lib/{state}")), "{config:?}");
     Ok(())
 }
+
+#[test]
+fn both_units_restart_the_node_except_after_a_failed_disk_or_a_removal() -> Result<()> {
+    for path in ["deploy/systemd/conclave.service", "crates/cli/src/init/conclave.service"] {
+        let unit = read(path)?;
+        let (general, service) = unit.split_once("[Service]").context("no service")?;
+        assert!(general.contains("\nStartLimitIntervalSec=0\n"), "{path}");
+        assert!(service.contains("\nRestart=always\nRestartPreventExitStatus=3 4\n"), "{path}");
+    }
+    Ok(())
+}

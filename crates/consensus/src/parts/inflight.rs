@@ -14,6 +14,19 @@ pub struct Inflight {
 }
 
 impl Inflight {
+    /// From this size on, entries can take longer than a heartbeat interval on a slow link. The
+    /// leader sends them again only if the follower has answered a *later* round of heartbeats.
+    /// Otherwise each answer to an earlier heartbeat would put another copy on the link.
+    #[doc(hidden)]
+    pub const LARGE_BYTES: usize = 64 << 10;
+
+    /// Whether the messages have at least [`LARGE_BYTES`](Self::LARGE_BYTES).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.bytes >= Self::LARGE_BYTES
+    }
+
     /// Whether the leader can send another message. The check ignores the size of the new message,
     /// so the total size can exceed the byte limit after this message is sent.
     #[must_use]

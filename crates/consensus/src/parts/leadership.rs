@@ -52,12 +52,21 @@ impl<F: Follower, P> Leadership<F, P> {
         }
     }
 
-    /// The time of the next tick. The leader steps down if the write that `waits_since` a time
-    /// takes an election timeout.
+    /// The time of the next tick. With `waits_since`, a tick is also due an election timeout after
+    /// that time.
     pub fn deadline(&self, waits_since: Option<Time>, settings: &Settings) -> Option<Time> {
         let beat = (!self.peers.is_empty()).then_some(self.beat_due);
         let stall = waits_since.map(|since| since.after(settings.timing.election));
         [beat, stall, self.transfers.due()].into_iter().flatten().min()
+    }
+
+    /// Whether another voter has stored more than the leader, whose log is durable up to
+    /// `persisted`.
+    #[doc(hidden)]
+    pub fn is_overtaken(&self, persisted: Slot, membership: &Membership) -> bool {
+        self.peers.iter().any(|(replica, peer)| {
+            peer.as_follower(replica).matched > persisted && membership.is_voter(replica)
+        })
     }
 
     /// The followers that have answered recently.

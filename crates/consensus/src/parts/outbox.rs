@@ -1,7 +1,7 @@
 //! Collects the outgoing effects of a core, and holds messages back until the writes that they
 //! depend on are durable.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
@@ -16,6 +16,9 @@ use crate::{
 /// messages. Without the limit, held-back messages would fill the memory while a disk is full or
 /// hangs. For the protocol, a dropped message is the same as a message lost in the network.
 const WRITES_MAX: usize = 4_096;
+
+/// A slow disk prolongs a timeout by at most this number of election timeouts.
+const SLACK_ELECTIONS_MAX: u32 = 5;
 
 /// Collects the effects of a core until the driver takes them.
 ///
@@ -49,6 +52,11 @@ pub struct Outbox {
     meta_in: u64,
     /// The id of the last read of the log.
     log_reads: u64,
+    /// How long the last completed write took, including its time in the queue. The state explorer
+    /// of `conclave-sim` finds this field by name.
+    last_write_took: Duration,
+    /// The time at which a leader resigns, unless a write completes before.
+    resigns_after: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +82,8 @@ impl Outbox {
             durable: 0,
             meta_in: 0,
             log_reads: 0,
+            last_write_took: Duration::ZERO,
+            resigns_after: None,
         }
     }
 
@@ -130,7 +140,7 @@ impl Outbox {
             self.send(message);
             return;
         }
-        if self.meta_in > self.durable { self.then.push(message) } else { self.send(message) }
+        if self.awaits_meta() { self.then.push(message) } else { self.send(message) }
     }
 
     /// Adds the replica's durable record (term, vote, promises) to the batch. Returns the number of
@@ -224,8 +234,66 @@ impl Outbox {
             return false;
         };
         self.durable = self.durable.max(mark.sequence);
+        self.resigns_after = None;
         self.outstanding.drain(..=place);
         true
+    }
+
+    /// Like [`complete`](Self::complete), and measures the write.
+    #[doc(hidden)]
+    pub fn complete_at(&mut self, mark: Mark, now: Time) -> bool {
+        let oldest = self.outstanding.front().map_or(now, |(_, since)| *since);
+        let was_pending = self.complete(mark);
+        if was_pending {
+            self.last_write_took = now.since(oldest);
+        }
+        was_pending
+    }
+
+    /// Whether the record from the last call of [`write_meta`](Self::write_meta) is still pending.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_meta(&self) -> bool {
+        self.meta_in > self.durable
+    }
+
+    /// The additional time to wait for a write of another replica, whose disk may be as slow as
+    /// this one. That write can need two syncs: the one that already runs, and its own. Zero for a
+    /// disk of normal speed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn slack(&self, settings: &Settings) -> Duration {
+        if self.last_write_took <= settings.timing.heartbeat {
+            return Duration::ZERO;
+        }
+        (2 * self.last_write_took).min(settings.timing.election * SLACK_ELECTIONS_MAX)
+    }
+
+    /// Call this when another voter has stored an entry that the leader has not stored yet.
+    ///
+    /// The leader resigns if it completes no write for an election timeout, and for four times as
+    /// long as that voter has needed. If all disks are slow, an election would not help.
+    #[doc(hidden)]
+    pub fn note_overtaken(&mut self, now: Time, settings: &Settings) {
+        let election = settings.timing.election;
+        if self.resigns_after.is_none()
+            && let Some(since) = self.waits_since()
+        {
+            let margin = (3 * now.since(since)).min(election * SLACK_ELECTIONS_MAX);
+            let usual = since.after(election + self.slack(settings));
+            self.resigns_after = Some(usual.max(now.after(margin)));
+        }
+    }
+
+    /// Whether a leader must resign because of its disk.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn must_resign(&self, now: Time, _settings: &Settings) -> bool {
+        #[cfg(feature = "mutants")]
+        if crate::NodeMutant::SlowLeaderResigns.is_on() {
+            return self.stalls(now, _settings);
+        }
+        self.resigns_after.is_some_and(|time| now >= time)
     }
 
     /// The number of the last batch that is known to be durable.

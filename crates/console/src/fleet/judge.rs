@@ -66,6 +66,7 @@ pub(super) enum Kind {
     FollowingStopped,
     AlmostFull,
     MissingReplicas,
+    CatchingUp,
     CredentialsExpire,
     Incomplete,
 }
@@ -89,6 +90,7 @@ impl Kind {
             Self::FollowingStopped => "following-stopped",
             Self::AlmostFull => "almost-full",
             Self::MissingReplicas => "missing-replicas",
+            Self::CatchingUp => "catching-up",
             Self::CredentialsExpire => "credentials-expire",
             Self::Incomplete => "incomplete",
         }
@@ -207,6 +209,16 @@ impl Case<'_> {
                 format!("There is no quorum without the replicas on {absent}, so writes fail."),
                 "Start these members, or repair the network. Only if their data is lost, restore \
                  it: see docs/operations/way-back.md.",
+            );
+        }
+        let behind = views.iter().filter(|view| view.facts.is_catching_up);
+        let behind = self.names.of(behind.map(|view| view.member));
+        if !behind.is_empty() {
+            self.add(
+                Kind::CatchingUp,
+                format!("The replicas on {behind} have not caught up since their start."),
+                "Wait, and stop no other member meanwhile. If this lasts, check the network and \
+                 the disks of these members.",
             );
         }
         let lacks = |view: &&View| view.facts.replica.is_some_and(|of| of.missing_replicas > 0);

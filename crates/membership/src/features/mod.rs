@@ -150,7 +150,10 @@ impl Features {
             }
             let request = PeerRequest { request };
             let asked = calls::ask(&self.group.handle, node, &request);
-            let answer = timeout(ANSWER_MAX, asked).await.ok().flatten();
+            let answer = timeout(ANSWER_MAX + self.group.handle.time_for_writes(2), asked)
+                .await
+                .ok()
+                .flatten();
             // An older version does not know this request, so its answer contains no status. Use
             // the default status, in which `supported_level` is 0.
             (node, answer.map(|answer| answer.status.unwrap_or_default()))

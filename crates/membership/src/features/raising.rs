@@ -48,7 +48,7 @@ impl Features {
     /// # Errors
     /// See [`FeatureError`].
     pub async fn require(self: &Arc<Self>, feature: Feature) -> Result<(), FeatureError> {
-        within_limit(self.raise_level(feature.level())).await
+        within_limit(&self.group, self.raise_level(feature.level())).await
     }
 
     /// Like [`require`](Self::require), but for a store other than `default`. After all members of
@@ -63,7 +63,7 @@ impl Features {
         feature: Feature,
     ) -> Result<(), FeatureError> {
         let level = feature.level();
-        within_limit(async {
+        within_limit(group, async {
             self.raise_level(level).await?;
             while group.reader.feature_level() < level {
                 match group.execute(command::raise_feature_level(level)).await.map_err(error_of) {
@@ -115,7 +115,11 @@ impl Features {
         }
         let features = Arc::clone(self);
         let attempt = async move {
-            let raised = timeout(ATTEMPT_MAX, features.raise_at_leader(level)).await;
+            let raised = timeout(
+                ATTEMPT_MAX + features.group.handle.time_for_writes(4),
+                features.raise_at_leader(level),
+            )
+            .await;
             raised.unwrap_or(Err(EtcdError::Timeout.into()))
         };
         let attempt = attempt.boxed().shared();
@@ -212,9 +216,11 @@ impl Features {
     }
 }
 
-/// Limits a client's wait for a feature to [`REQUEST_MAX`].
-async fn within_limit(raise: impl Future<Output = Raised>) -> Raised {
-    timeout(REQUEST_MAX, raise).await.unwrap_or(Err(EtcdError::Timeout.into()))
+/// Limits a client's wait for a feature to [`REQUEST_MAX`], unless the disk is slow.
+async fn within_limit(group: &Group, raise: impl Future<Output = Raised>) -> Raised {
+    timeout(REQUEST_MAX + group.handle.time_for_writes(4), raise)
+        .await
+        .unwrap_or(Err(EtcdError::Timeout.into()))
 }
 
 /// Converts the error of a failed proposal.

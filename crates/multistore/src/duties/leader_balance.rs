@@ -106,8 +106,12 @@ impl LeaderBalance {
     async fn attempt(&self, id: GroupId) {
         let Some((hosted, heir, node)) = self.wrongly_led(id) else { return };
         let last = self.attempts.lock().get(&id).copied();
-        let has_tried =
-            !hosted.group.handle.is_yielding(node) && hand_over(&hosted, heir, node).await;
+        // A transfer blocks the store's writes for several syncs.
+        let is_quick =
+            hosted.group.handle.time_for_writes(1) < self.local.node.config.election_timeout / 2;
+        let has_tried = is_quick
+            && !hosted.group.handle.is_yielding(node)
+            && hand_over(&hosted, heir, node).await;
         drop(hosted);
         let pause =
             last.filter(|_| has_tried).map_or(PAUSE_MIN, |(_, pause)| (pause * 2).min(PAUSE_MAX));

@@ -74,11 +74,12 @@ impl Queue {
         self.start_due();
         let next = self.by_time.first().map(|(time, _)| *time);
         tokio::select! {
-            Some(ended) = self.tasks.join_next_with_id() => {
-                let (task, next) =
-                    ended.unwrap_or_else(|panic| (panic.id(), Some(Instant::now() + RETRY_PAUSE)));
-                self.end(task, next);
-            }
+            Some(ended) = self.tasks.join_next_with_id() => match ended {
+                Ok((task, next)) => self.end(task, next),
+                // The panic ends the queue's task too, which stops the node.
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                Err(cancelled) => self.end(cancelled.id(), None),
+            },
             () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
             else => std::future::pending().await,
         }

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use conclave_api::etcdserverpb::AlarmType;
+use conclave_backend::{Backend as _, Stage, Standing};
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Node, Store};
 use conclave_config::Quota;
 use conclave_consensus::GroupId;
 use conclave_kv::following::{Following, Source};
 use conclave_membership::group::Group;
 use conclave_metrics::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts};
+use tokio::time::Instant;
 
 use crate::{NodeStores, replicas::HostedReplica};
 
@@ -21,6 +23,7 @@ pub(super) struct Survey<'a> {
     reachable: BTreeSet<u64>,
     nodes: Vec<Node>,
     disk_stall_seconds: u64,
+    is_ready: bool,
 }
 
 impl NodeStores {
@@ -66,6 +69,17 @@ impl<'a> Survey<'a> {
             reachable: stores.reachable(),
             nodes: stores.catalog.get().map(|catalog| catalog.reader.nodes()).unwrap_or_default(),
             disk_stall_seconds: stores.handle.log_stalled_for().as_secs(),
+            is_ready: stores.is_ready(Instant::now()),
+        }
+    }
+
+    /// `standing` is `None` if the replica has not started. On a ready node, the first moments of a
+    /// new store are no problem.
+    fn is_catching_up(&self, standing: Option<Standing>) -> bool {
+        match standing {
+            Some(Standing { stage: Stage::Current, .. }) => false,
+            Some(Standing { is_behind: true, .. } | Standing { is_alone: true, .. }) => true,
+            _ => !self.is_ready,
         }
     }
 
@@ -73,6 +87,9 @@ impl<'a> Survey<'a> {
         let store = &self.stores.default.store;
         let mut facts = self.of_group(DEFAULT, DEFAULT_NAME, Some(&store.group));
         let wanted = facts.voters;
+        let default = &self.stores.default;
+        facts.is_catching_up =
+            !default.is_learner() && self.is_catching_up(Some(default.standing()));
         add_data(&mut facts, &store.group, self.stores.node.config.quota, wanted);
         facts.backup_error = store.backup_error();
         if let Some(archive) = self.stores.archive() {
@@ -121,6 +138,9 @@ impl<'a> Survey<'a> {
             let possible = store.wanted_replicas().min(usable) as u32;
             add_data(&mut facts, group, quota, store.place_count.max(possible));
         }
+        facts.is_catching_up = !has_failed
+            && store.voting().any(|replica| replica.place() == self.stores.place)
+            && self.is_catching_up(hosted.map(HostedReplica::standing));
         facts.awaits_snapshot = store.awaits_snapshot;
         let settings = self.stores.catalog.get().and_then(|catalog| catalog.reader.settings(id));
         let authorities = settings.iter().flat_map(|settings| &settings.authorities);

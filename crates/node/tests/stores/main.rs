@@ -26,9 +26,11 @@ mod purging;
 mod readiness;
 mod repair;
 mod restart_grace;
+mod returning;
 mod sealing;
 mod trust;
 mod users;
+mod vital_tasks;
 
 use std::{
     path::Path,

@@ -16,7 +16,7 @@ impl Cluster {
         until("the member is ready", async || self.passes(at, "readyz").await).await;
     }
 
-    async fn passes(&self, at: usize, check: &str) -> bool {
+    pub(super) async fn passes(&self, at: usize, check: &str) -> bool {
         let mut http = TcpStream::connect(self.node(at).client_addr()).await.unwrap();
         http.write_all(format!("GET /{check} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
         let mut answer = String::new();

@@ -124,6 +124,10 @@ impl Core {
         self.call(|core| core.set_slow_disk(now, is_slow));
     }
 
+    pub(super) fn record_chosen(&mut self) {
+        self.call(|core| core.record_chosen());
+    }
+
     pub(super) fn suspect(&mut self, now: Time, node: NodeId) {
         self.call(|core| core.suspect(now, node));
     }

@@ -4,6 +4,8 @@
 //! A *window* lasts for [`HostConfig::alive_for`](super::HostConfig::alive_for). Its *score* is the
 //! mean duration of its syncs, without their time in the queue. A window without a sync has no
 //! score. After each score, a node reports the median of its last three scores to its peers.
+//! A sync that takes unusually long counts at once: at each heartbeat, the node reports the longest
+//! wait of this window and the previous one.
 //!
 //! # Invariants
 //!
@@ -59,6 +61,8 @@ pub(super) struct Disks {
     scores: VecDeque<Score>,
     /// The last report of each peer, and the time at which it expires.
     reports: BTreeMap<NodeId, (DiskReport, Time)>,
+    /// The longest unusual wait for a sync in this window, and in the previous one.
+    stalls: [Option<Duration>; 2],
     is_slow: bool,
     /// Whether the last comparison was above half of both limits.
     lags: bool,
@@ -88,7 +92,7 @@ impl Disks {
     }
 
     /// The score above which this disk is slow. `None` if no peer has reported a score.
-    fn limit(&self) -> Option<Duration> {
+    pub(super) fn limit(&self) -> Option<Duration> {
         let mut peers: Vec<_> = self.reports.values().filter_map(|(of, _)| of.sync_us).collect();
         peers.sort_unstable();
         let most = Duration::from_micros(*peers.get(peers.len() / 2)?);
@@ -150,17 +154,8 @@ impl Host {
         self.disks.yielding = yielding.map(|(node, _)| *node).collect();
     }
 
-    /// Ends the window if it is over. Call this at each heartbeat of the node.
-    pub(super) fn compare_disks(&mut self) {
-        if self.now < self.disks.window_ends {
-            return;
-        }
-        self.disks.window_ends = self.now.next_multiple(self.config.alive_for);
-        let was_slow = self.disks.is_slow;
-        let score = self.disks.end_window(self.now);
-        self.list_yielding();
-        let is_slow = self.disks.is_slow;
-        let yields = is_slow || self.room != Room::Enough;
+    fn report_disk(&mut self, score: Option<Duration>) {
+        let yields = self.disks.is_slow || self.room != Room::Enough;
         if yields || score.is_some() {
             let sync_us = score.map(|score| u64::try_from(score.as_micros()).unwrap_or(u64::MAX));
             let packet = Note::of_disk(DiskReport { sync_us, yields }).packet();
@@ -168,6 +163,26 @@ impl Host {
                 self.nodes.living().map(|to| HostEffect::Send { to, packet: packet.clone() });
             self.effects.extend(notes);
         }
+    }
+
+    /// Ends the window if it is over. Call this at each heartbeat of the node. `stall` is the time
+    /// that an unusually long sync has taken so far.
+    pub(super) fn compare_disks(&mut self, stall: Option<Duration>) {
+        self.disks.stalls[0] = self.disks.stalls[0].max(stall);
+        let longest = self.disks.stalls[0].max(self.disks.stalls[1]);
+        if self.now < self.disks.window_ends {
+            if stall.is_some() {
+                self.report_disk(longest);
+            }
+            return;
+        }
+        self.disks.window_ends = self.now.next_multiple(self.config.alive_for);
+        let was_slow = self.disks.is_slow;
+        let score = self.disks.end_window(self.now);
+        self.list_yielding();
+        let is_slow = self.disks.is_slow;
+        self.disks.stalls = [None, self.disks.stalls[0]];
+        self.report_disk(score.max(longest));
         if is_slow != was_slow {
             let groups: Vec<GroupId> = self.groups().collect();
             for group in groups {

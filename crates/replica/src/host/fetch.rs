@@ -33,7 +33,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use conclave_consensus::{NodeId, Slot, Time};
+use conclave_consensus::{NodeId, Slot, Time, parts::Inflight};
 use conclave_transport::SnapshotPrefix;
 
 use crate::snapshot::{BYTES_INFLIGHT_MAX, PIECES_INFLIGHT_MAX};
@@ -261,6 +261,10 @@ impl Fetch {
         self.piece_bytes = self.piece_bytes.max(arrived.body.len());
         if !self.open {
             self.open = true;
+            // The next pieces are requested together, and each waits on the link for those before.
+            if arrived.body.len() >= Inflight::LARGE_BYTES {
+                self.latency = self.latency.max(3 * now.since(asked.first));
+            }
             self.retry_until = None;
             if self.have.pieces > 0 {
                 steps.push(FetchStep::Resumed);
@@ -277,6 +281,15 @@ impl Fetch {
             steps.push(FetchStep::Store(next));
         }
         self.ask(now, steps);
+    }
+
+    /// Handles a large piece that an earlier fetch has requested. That fetch has given up too soon
+    /// on a slow link, and the pieces of this one wait behind its pieces.
+    pub(super) fn earlier_piece_arrived(&mut self, now: Time, configured_timeout: Duration) {
+        if !self.open {
+            self.timeout = configured_timeout * BACKOFF_MAX;
+            (self.progressed, self.heard) = (now, now);
+        }
     }
 
     pub(super) fn stored(&mut self, now: Time, have: SnapshotPrefix, steps: &mut Vec<FetchStep>) {

@@ -7,7 +7,8 @@
 //!    [`HostConfig::alive_every`](super::HostConfig::alive_every). The node stops its heartbeats if
 //!    the log seems to hang: a group waits for a sync, and no sync of any group has completed for
 //!    [`HostConfig::alive_for`](super::HostConfig::alive_for). If the heartbeats continued,
-//!    sleeping groups would rely on a replica that cannot act.
+//!    sleeping groups would rely on a replica that cannot act. If the peers report slow disks too,
+//!    the node waits longer, because no election would find a better leader.
 //! 2. A node counts as alive as long as its last heartbeat is not older than `alive_for`. A remote
 //!    node can fall silent, come back or restart. The host reports such a change immediately to
 //!    each group whose leader is on that remote node or on the local node. The other groups do not
@@ -197,9 +198,14 @@ impl Nodes {
         nodes.iter().all(|node| heard(node).is_some_and(|heard| heard.lives))
     }
 
-    fn disk_stalls(&self, now: Time) -> bool {
-        now.since(self.synced) >= self.lasts
-            && self.writing.iter().any(|(_, (since, _))| now.since(*since) >= self.lasts)
+    /// For how long a group has waited while no sync has completed, if this is unusually long.
+    fn disk_stall(&self, now: Time) -> Option<Duration> {
+        let unusual = self.lasts / 4;
+        if now.since(self.synced) < unusual {
+            return None;
+        }
+        let oldest = self.writing.iter().map(|(_, (since, _))| *since).min()?;
+        Some(now.since(oldest.max(self.synced))).filter(|stall| *stall >= unusual)
     }
 }
 
@@ -287,8 +293,13 @@ impl Host {
         }
         if self.nodes.due <= now {
             self.nodes.due = now.next_multiple(every);
-            self.compare_disks();
-            if !self.nodes.disk_stalls(now) {
+            let stall = self.nodes.disk_stall(now);
+            self.compare_disks(stall);
+            let hangs_after = self.disks.limit().unwrap_or_default().max(self.nodes.lasts);
+            // If too many other nodes are down, the groups need even a slow disk.
+            let living = self.nodes.living().count();
+            let is_needed = living > 0 && 2 * living <= self.nodes.nodes.len();
+            if is_needed || stall.is_none_or(|stall| stall < hangs_after) {
                 let epoch = self.config.epoch;
                 let to = self.nodes.nodes.keys();
                 self.effects.extend(

@@ -41,7 +41,7 @@ use std::{
 
 use conclave_consensus::{
     Ballot, Effect, Epoch, GroupId, Input, Message, NodeId, Proposal, ReadId, ReplicaId, Slot,
-    Status, StepError, Time,
+    Status, StepError, Time, parts::Inflight,
 };
 use conclave_transport::Packet;
 
@@ -379,6 +379,14 @@ impl Host {
         }
     }
 
+    /// Lets each group write down how far its log is chosen.
+    pub(crate) fn record_chosen(&mut self) {
+        for (group, g) in self.groups.iter_mut() {
+            self.touched.add(group, g);
+            g.core.record_chosen();
+        }
+    }
+
     /// Lets a group remove its log entries before the slot `below`, because old entries use too
     /// much disk space. Call this after `Checkpointed`, if
     /// [`LogStore::wanted_cut`](conclave_storage::LogStore::wanted_cut) returns a slot.
@@ -494,9 +502,12 @@ impl Host {
                 );
             }
             Packet::SnapshotPiece { group, fetch, after, body, last } => {
+                let timeout = self.config.piece_timeout;
                 self.fetch_step(group, |f, now, steps| {
                     if f.id() == fetch {
                         f.arrived(now, from, Piece { after, body, last }, steps);
+                    } else if body.len() >= Inflight::LARGE_BYTES {
+                        f.earlier_piece_arrived(now, timeout);
                     }
                 });
             }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use conclave_platform::thread::{Work, charge};
 use conclave_storage::{Job, scheduling};
 
 use super::{
@@ -18,13 +19,21 @@ pub(super) struct Checkpoint {
     group: Arc<Group>,
     job: Option<Box<dyn Job>>,
     length: Length,
+    /// The size of the changes that the job writes.
+    bytes: usize,
     /// `None` unless the job has run to its end.
     outcome: Option<CheckpointOutcome>,
 }
 
-pub(super) fn add(shared: &Shared, group: Arc<Group>, job: Box<dyn Job>, length: Length) {
+pub(super) fn add(
+    shared: &Shared,
+    group: Arc<Group>,
+    job: Box<dyn Job>,
+    length: Length,
+    bytes: usize,
+) {
     let checkpoint =
-        Checkpoint { group: Arc::clone(&group), job: Some(job), length, outcome: None };
+        Checkpoint { group: Arc::clone(&group), job: Some(job), length, bytes, outcome: None };
     shared.checkpoints.add(group, checkpoint);
 }
 
@@ -35,7 +44,7 @@ pub(super) fn run(shared: &Shared, thread: usize) {
 
 impl Checkpoint {
     fn write(&mut self, shared: &Shared, turn: &Turn) -> Next {
-        let Self { group, job, length, outcome } = self;
+        let Self { group, job, length, bytes, outcome } = self;
         // A shutdown must be quick, and there can be thousands of isolated groups.
         if shared.checkpoints.is_closed() && group.is_isolated {
             return Next::Sleep;
@@ -44,6 +53,7 @@ impl Checkpoint {
             return Next::Work(*length);
         };
         let began = clock::now();
+        charge(Work::State, || *bytes);
         *outcome = isolation::run(group.is_isolated, || CheckpointOutcome::of(job));
         if matches!(outcome, Some(CheckpointOutcome::Durable)) {
             if let Some(observer) = &shared.observer {

@@ -46,12 +46,14 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
     let mut effects = Vec::new();
     let mut out = Outgoing::default();
     let mut yielding = Vec::new();
+    let mut recording = Vec::new();
     let mut alarm = Alarm::new();
     host.drain(&mut effects);
     loop {
         if !dispatch(shared, &groups, &mut effects, &mut out) {
             return;
         }
+        recording.clear();
         // `dispatch` has given the other threads all jobs for these groups, so the groups can end
         // now.
         if !ends.is_empty() {
@@ -98,6 +100,10 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                 }
                 ShellInput::Room(room) => host.set_room(room),
                 ShellInput::Suspect(node) => host.suspect(now, node),
+                ShellInput::RecordChosen(done) => {
+                    host.record_chosen();
+                    recording.push(done);
+                }
                 ShellInput::AddLearner { group, id, learner } => {
                     host.add_learner(now, group, id, learner);
                 }

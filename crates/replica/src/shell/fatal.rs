@@ -32,7 +32,7 @@ pub enum Fatal {
         /// The id of the group.
         group: GroupId,
     },
-    /// A thread panicked.
+    /// A thread or a background task panicked.
     #[error("the thread {0} panicked")]
     Panicked(&'static str),
 }

@@ -65,6 +65,7 @@ impl Group {
         is_isolated: bool,
         is_urgent: bool,
     ) -> Self {
+        let status = setup.core.status();
         Self {
             id: setup.group,
             is_isolated,
@@ -75,10 +76,10 @@ impl Group {
             is_loaded: setup.machine.loaded_flag(),
             replica: setup.core.replica(),
             gate,
-            role: watch::Sender::new(Role::default()),
+            role: watch::Sender::new(Role { ballot: status.ballot, ..Role::default() }),
             led_since: AtomicU64::new(0),
             committed: AtomicU64::new(setup.state.slot.0),
-            newest_membership: Mutex::new(setup.core.status().config),
+            newest_membership: Mutex::new(status.config),
             membership: watch::Sender::new(setup.state.config.clone()),
             end: watch::Sender::new(None),
             proposals: Arc::new(()),

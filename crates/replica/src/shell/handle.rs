@@ -11,8 +11,9 @@ use conclave_consensus::{
     Ballot, GroupId, Membership, MembershipChange, NodeId, Proposal, ProposalId, ReplicaId, Slot,
     Status, Time,
 };
-use conclave_platform::task::spawn;
+use conclave_platform::task::{on_panic, spawn};
 use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
 
 use super::{
     BarrierError, Fatal, Role, clock,
@@ -268,6 +269,43 @@ impl Handle {
             0 => Duration::ZERO,
             since => clock::now().since(Time(since)),
         }
+    }
+
+    /// The time that this number of durable writes in turn can take at the present speed of the
+    /// log. Each write can wait for an earlier sync. Callers add the result to their timeouts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn time_for_writes(&self, count: u32) -> Duration {
+        /// A disk that hangs must not prolong a timeout forever.
+        const LIMIT: Duration = Duration::from_secs(6);
+        let last = Duration::from_millis(self.shared.last_sync_ms.load(Ordering::Relaxed));
+        (2 * count * last.max(self.log_stalled_for())).min(LIMIT)
+    }
+
+    /// Lets each group write down how far its log is chosen. Call this just before
+    /// [`Shell::stop`](super::Shell::stop), which waits for the write.
+    #[doc(hidden)]
+    pub async fn record_chosen(&self) {
+        let (done, recorded) = oneshot::channel();
+        self.shared.inbox.push(ShellInput::RecordChosen(done));
+        let _ = recorded.await;
+    }
+
+    /// Starts a task that the node cannot do without. If the task panics, the shell halts.
+    #[doc(hidden)]
+    pub fn spawn_vital(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
+        let handle = self.clone();
+        spawn(on_panic(task, move || handle.task_panicked(name)))
+    }
+
+    /// Halts the shell, because a task of the node has panicked.
+    #[doc(hidden)]
+    pub fn task_panicked(&self, name: &'static str) {
+        self.shared.halt(Fatal::Panicked(name));
     }
 
     /// Asks this node's replica to transfer the leadership to the replica on the node `to`. This

@@ -9,6 +9,7 @@ use std::{
 
 use conclave_consensus::{GroupId, LogOp, Mark, NodeId, SnapshotMeta, Time};
 use conclave_fair::Resource;
+use conclave_platform::thread::{Work, charge};
 use conclave_storage::{Appended, LogError, LogStore, destruction, is_destroyed, scheduling};
 use conclave_transport::Packet;
 use tokio::sync::oneshot;
@@ -160,6 +161,9 @@ impl<'a> Writer<'a> {
 
     /// Divides the time of a write between its groups, by bytes. The remaining groups have waited.
     fn record(&mut self, took: Duration) {
+        if self.sizes.iter().any(|(_, bytes)| *bytes > 0) {
+            self.shared.last_sync_ms.store(took.as_millis() as u64, Ordering::Relaxed);
+        }
         let groups = &self.shared.groups;
         let total = self.sizes.iter().map(|(_, bytes)| bytes).sum::<usize>().max(1);
         for (group, bytes) in self.sizes.drain(..) {
@@ -175,6 +179,10 @@ impl<'a> Writer<'a> {
     /// Returns false if the disk is full.
     fn sync(&mut self) -> Result<bool, LogError> {
         if self.appended.must_sync() {
+            let operations = self.appended.operations();
+            if operations.iter().any(|(_, ops)| !ops.is_empty()) {
+                charge(Work::Log, || operations.iter().map(size_bytes).sum());
+            }
             match self.log.sync() {
                 Err(LogError::Full) => return Ok(false),
                 synced => synced?,

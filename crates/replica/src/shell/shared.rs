@@ -84,6 +84,8 @@ pub(super) struct Shared {
     pub(super) log_space: Arc<Space>,
     /// The time at which the log thread began its current write, or zero.
     pub(super) writes_since: AtomicU64,
+    /// The duration of the last write and sync of the log, in milliseconds.
+    pub(super) last_sync_ms: AtomicU64,
     /// The number of received batches in the inbox.
     pub(super) packets: AtomicUsize,
     /// The number of groups whose checkpoint waits for free space.
@@ -121,6 +123,8 @@ pub(super) enum ShellInput {
     Room(Room),
     /// The process of another node has probably ended.
     Suspect(NodeId),
+    /// The sender is dropped when the log thread has the records.
+    RecordChosen(oneshot::Sender<()>),
     /// The group must remove its log entries below a slot, because they take too much disk space.
     CutLog {
         group: GroupId,
@@ -195,6 +199,7 @@ impl Shared {
             window_space: Space::new((limit_bytes / 64).min(32 * MIB), MIB / 4),
             log_space: Space::new(256 * MIB, 2 * MIB),
             writes_since: AtomicU64::new(0),
+            last_sync_ms: AtomicU64::new(0),
             packets: AtomicUsize::new(0),
             checkpoints_postponed: AtomicUsize::new(0),
             room: watch::Sender::default(),

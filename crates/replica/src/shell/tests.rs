@@ -133,7 +133,7 @@ fn push_checkpoints(shared: &Shared, work: &Work) {
     for id in [ADDED[0], ADDED[1], FIRST, ADDED[2]] {
         let group = shared.groups.read(id, Arc::clone).unwrap();
         let job = Box::new(Recorded(id, Arc::clone(work)));
-        checkpoint::add(shared, group, job, Length::Short);
+        checkpoint::add(shared, group, job, Length::Short, 0);
     }
 }
 

@@ -82,3 +82,37 @@ fn a_slow_node_is_the_last_candidate_after_a_hint() {
         assert_eq!(cluster.leaders(), [Some(NodeId(2)); 20], "{name}");
     }
 }
+
+#[test]
+fn no_group_holds_an_election_if_all_syncs_take_long() {
+    for (name, engine) in ENGINES {
+        let mut cluster = start(engine);
+        let ballots = |cluster: &mut Cluster| {
+            let host = &cluster.node(1).host;
+            Vec::from_iter(host.groups().map(|group| host.status(group).unwrap().ballot))
+        };
+        let before = ballots(&mut cluster);
+        for sync_ms in [[700; 3], [2_500; 3], [1_500, 1_900, 2_300], [8_000; 3]] {
+            work(&mut cluster, sync_ms, 20);
+            work(&mut cluster, [1; 3], 25);
+            assert_eq!(ballots(&mut cluster), before, "{name}: {sync_ms:?}");
+        }
+    }
+}
+
+#[test]
+fn elections_end_although_the_syncs_of_a_needed_voter_take_longer_than_their_timeout() {
+    for (name, engine) in ENGINES {
+        for sync_ms in [[1_200; 3], [3_000; 3], [1, 3_000, 1]] {
+            let mut cluster = start(engine);
+            cluster.node(3).up = false;
+            work(&mut cluster, sync_ms, 90);
+            let is_led = |leader: &Option<NodeId>| matches!(leader, Some(NodeId(1 | 2)));
+            assert!(
+                cluster.leaders().iter().all(is_led),
+                "{name}: {sync_ms:?}: {:?}",
+                cluster.leaders()
+            );
+        }
+    }
+}

@@ -50,6 +50,11 @@ pub(super) fn reduce(text: &str, now: Time) -> String {
         rest = after;
         if let Some(value) = after.strip_prefix(": ") {
             field = word;
+            // This duration only prolongs deadlines.
+            if word == "last_write_took" {
+                rest = &value[value.find(',').unwrap_or(0)..];
+                continue;
+            }
             if WRITES.contains(&word) {
                 let (written, length) = number(value);
                 out.push_str(word);

@@ -103,8 +103,8 @@ impl Leases {
     /// Loads the leases into memory. Returns false if this fails.
     ///
     /// The keeper's task must call `load` before it reads the leases. Otherwise, the read itself
-    /// might have to load the leases, and would panic on a disk error. The panic would end the
-    /// task, and no lease would ever expire again.
+    /// might have to load the leases, and would panic on a disk error. The panic would stop the
+    /// node.
     async fn load(&self) -> bool {
         let is_loaded = self.group.reader.stats().leases == 0 || self.group.load().await;
         if !is_loaded {

@@ -28,7 +28,6 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use conclave_consensus::{Ballot, NodeId};
 use conclave_kv::{Keeper, LeaseChange, LeaseObserver, Renewal};
-use conclave_platform::task::spawn;
 use conclave_replica::{Responder, boot_time};
 use parking_lot::Mutex;
 use tokio::{
@@ -115,8 +114,11 @@ impl Leases {
             renewals,
         });
         let tasks = [
-            spawn(Arc::clone(&leases).track_deadlines()),
-            spawn(Arc::clone(&leases).serve_renewals(pending)),
+            leases.group.handle.spawn_vital("leases", Arc::clone(&leases).track_deadlines()),
+            leases
+                .group
+                .handle
+                .spawn_vital("renewals", Arc::clone(&leases).serve_renewals(pending)),
         ];
         (leases, tasks)
     }

@@ -73,6 +73,8 @@ pub(crate) struct Identity<'a> {
     pub incarnation: u64,
     /// The addresses at which other nodes reach this node.
     pub addresses: &'a [String],
+    /// The interval at which this node wants receipts for its packets. Zero for none.
+    pub receipt_ms: u32,
 }
 
 /// The purpose of a connection: a [`Lane`] for packets, or a tunnel. The dialing node sends the
@@ -99,14 +101,16 @@ pub(crate) struct Agreed {
     pub version: u32,
     /// The maximum frame length in bytes that the peer accepts.
     pub frame_bytes_max: usize,
+    /// Whether the peer sends receipts.
+    pub has_receipts: bool,
 }
 
 /// The result of the handshake on an accepted connection.
 #[derive(Debug)]
 pub(crate) enum Arrival {
-    /// A peer has connected. The fields are its id, the [`Lane`] of the connection, and its
-    /// advertised addresses.
-    Peer(NodeId, Lane, Vec<String>),
+    /// A peer has connected. The fields are its id, the [`Lane`] of the connection, its
+    /// advertised addresses, and its [`receipt_ms`](Identity::receipt_ms).
+    Peer(NodeId, Lane, Vec<String>, u32),
     /// A request for general information about the cluster. This node has already answered it.
     Enquiry,
     /// A question for the application. The caller must send the answer with [`tell`].
@@ -133,6 +137,7 @@ pub(crate) async fn introduce(
         lane: purpose.into().0,
         incarnation: own.incarnation,
         addresses: fitting(own.addresses),
+        receipt_ms: own.receipt_ms,
         ..Hello::default()
     };
     write_word(stream, &hello).await?;
@@ -160,6 +165,7 @@ pub(crate) async fn introduce(
     Ok(Agreed {
         version: own.versions.1.min(answer.version_max),
         frame_bytes_max: usize::try_from(answer.frame_bytes_max).unwrap_or(usize::MAX),
+        has_receipts: answer.sends_receipts,
     })
 }
 
@@ -186,6 +192,7 @@ pub(crate) async fn receive(
         node: own.node.0,
         frame_bytes_max: own.frame_bytes_max as u64,
         incarnation: own.incarnation,
+        sends_receipts: hello.receipt_ms > 0,
     };
     write_word(stream, &answer).await?;
     if let Some(refusal) = refusal {
@@ -205,7 +212,7 @@ pub(crate) async fn receive(
         return Ok(Arrival::Tunnel(from));
     }
     let lane = lane.ok_or(HandshakeError::Foreign("it asks for an unknown lane"))?;
-    Ok(Arrival::Peer(from, lane, hello.addresses))
+    Ok(Arrival::Peer(from, lane, hello.addresses, hello.receipt_ms))
 }
 
 /// Decides whether to accept the connection of a node that sent this `hello`.

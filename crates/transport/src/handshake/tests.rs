@@ -3,6 +3,7 @@ use std::io;
 use super::{enquiry::QUESTION_BYTES_MAX, *};
 
 const OWN: Identity<'_> = Identity {
+    receipt_ms: 0,
     node: NodeId(2),
     cluster: ClusterId(7),
     versions: (1, 1),
@@ -49,7 +50,7 @@ async fn meet(
     let strict = strict();
     tokio::join!(introduce(&mut left, &dialer, to, Lane::Bulk, &strict), async {
         match receive(&mut right, &acceptor, |node| node == NodeId(99), &strict).await? {
-            Arrival::Peer(node, lane, _) => Ok((node, lane)),
+            Arrival::Peer(node, lane, ..) => Ok((node, lane)),
             other => panic!("expected a peer, got {other:?}"),
         }
     })
@@ -139,7 +140,7 @@ fn refusals(
 #[tokio::test]
 async fn nodes_agree_on_the_highest_common_version() {
     let (dialer, acceptor) = meet(Identity { node: NodeId(1), ..OWN }, NodeId(2), OWN).await;
-    assert_eq!(dialer.unwrap(), Agreed { version: 1, frame_bytes_max: 1024 });
+    assert_eq!(dialer.unwrap(), Agreed { version: 1, frame_bytes_max: 1024, has_receipts: false });
     assert_eq!(acceptor.unwrap(), (NodeId(1), Lane::Bulk));
     let wide = Identity { node: NodeId(1), versions: (1, 9), ..OWN };
     let (dialer, acceptor) = meet(wide, NodeId(2), OWN).await;
@@ -294,7 +295,7 @@ async fn a_dialing_node_sends_as_many_addresses_as_fit() {
     );
     assert!(dialer.is_ok());
     match acceptor.unwrap() {
-        Arrival::Peer(NodeId(1), Lane::Bulk, said) => assert_eq!(said, addresses[..2]),
+        Arrival::Peer(NodeId(1), Lane::Bulk, said, _) => assert_eq!(said, addresses[..2]),
         other => panic!("{other:?}"),
     }
 }

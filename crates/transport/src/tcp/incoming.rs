@@ -15,6 +15,7 @@ use tracing::{debug, info, warn};
 
 use super::{
     Alive, Shared,
+    receipts::Receipts,
     sockets::{Accepted, Listener, Origin},
     unidentified::Entry,
 };
@@ -175,8 +176,10 @@ impl Visit {
         let welcome = handshake::receive(&mut *stream, &identity, removed, &options.doorkeeper);
         let arrival =
             timeout(options.handshake_timeout, welcome).await.map_err(|_| Ended::Silent)??;
-        let (node, lane, addresses) = match arrival {
-            Arrival::Peer(node, lane, addresses) => (node, lane, addresses),
+        let (node, lane, addresses, receipts) = match arrival {
+            Arrival::Peer(node, lane, addresses, receipt_ms) => {
+                (node, lane, addresses, Receipts::every(receipt_ms))
+            }
             Arrival::Enquiry => return Ok(()),
             Arrival::Question(question) => {
                 let answer = options.doorkeeper.answer(question).await;
@@ -203,7 +206,7 @@ impl Visit {
         // packets of the previous reader could arrive after the first packets of this connection.
         let turn = reader.turn.lock().await;
         let ended = if *claims.borrow_and_update() == number {
-            self.read(&mut *stream, node, lane, &mut claims).await
+            self.read(&mut *stream, node, lane, receipts, &mut claims).await
         } else {
             Ok(())
         };
@@ -234,6 +237,7 @@ impl Visit {
         stream: &mut dyn Stream,
         node: NodeId,
         lane: Lane,
+        mut receipts: Receipts,
         claims: &mut watch::Receiver<u64>,
     ) -> Result<(), Ended> {
         let mut decoder = Decoder::new(self.shared.options.frame_bytes_max);
@@ -247,12 +251,18 @@ impl Visit {
             }
             let read = tokio::select! {
                 biased;
+                () = receipts.due() => tokio::select! {
+                    // After an error, the last packets of the peer can still be read.
+                    _ = receipts.send(stream) => continue,
+                    _ = claims.changed() => return Ok(()),
+                },
                 read = stream.read_buf(&mut buffer) => read?,
                 _ = claims.changed() => return Ok(()),
             };
             if read == 0 || claims.has_changed().unwrap_or(true) {
                 return Ok(());
             }
+            receipts.bytes_arrived();
             let decoded = decoder.decode(&mut buffer, &mut packets);
             if let Some(peer) = self.shared.peers.read().get(&node) {
                 let counters = &peer.link(lane).counters;

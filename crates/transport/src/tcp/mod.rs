@@ -9,6 +9,7 @@
 
 mod incoming;
 mod outgoing;
+mod receipts;
 mod removed;
 mod sockets;
 mod unidentified;
@@ -26,7 +27,10 @@ use std::{
 
 use conclave_consensus::NodeId;
 use conclave_fair::Budget;
-use conclave_platform::{net::lookup_host, task::spawn_on};
+use conclave_platform::{
+    net::lookup_host,
+    task::{on_panic, spawn_on},
+};
 use parking_lot::{Mutex, RwLock};
 use tokio::{
     runtime::Handle,
@@ -91,7 +95,9 @@ pub struct TcpOptions {
     /// example with a TLS handshake. The timeout for that step is `handshake_timeout` or
     /// [`dial_timeout`](Self::dial_timeout), whichever is longer.
     pub handshake_timeout: Duration,
-    /// Maximum duration of a write. If a write takes longer, the connection is closed. Default 5 s.
+    /// Maximum time that the peer may read nothing of the packets that were written. After that,
+    /// the connection is replaced. With a peer of version 0.1.2 or older, this time begins only
+    /// when the operating system's buffers are full. Default 5 s.
     pub write_timeout: Duration,
     /// The pause after the first failure to connect. The pause doubles with each further failure.
     /// Default 50 ms.
@@ -147,6 +153,7 @@ impl TcpOptions {
             frame_bytes_max: self.frame_bytes_max,
             incarnation: self.incarnation,
             addresses: &self.advertised,
+            receipt_ms: receipts::interval_ms(self.write_timeout),
         }
     }
 }
@@ -227,9 +234,15 @@ struct Shared {
     dropped_unknown_peer: Counter,
     /// Whether the shutdown has begun. From then on, no peer is added.
     stopped: AtomicBool,
+    has_panicked: watch::Sender<bool>,
 }
 
 impl Shared {
+    fn spawn_vital(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let has_panicked = self.has_panicked.clone();
+        spawn_on(&self.runtime, on_panic(task, move || _ = has_panicked.send_replace(true)));
+    }
+
     fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
         self.peers.read().get(&node).cloned()
     }
@@ -283,7 +296,7 @@ impl Shared {
         let peer = Arc::new(peer);
         for lane in Lane::ALL {
             let (shared, peer) = (Arc::clone(self), Arc::clone(&peer));
-            spawn_on(&self.runtime, outgoing::run(alive.clone(), shared, peer, lane));
+            self.spawn_vital(outgoing::run(alive.clone(), shared, peer, lane));
         }
         peers.insert(peer.node, peer);
     }
@@ -363,6 +376,7 @@ impl TcpTransport {
                 unknown_frames: Counter::default(),
                 dropped_unknown_peer: Counter::default(),
                 stopped: AtomicBool::new(false),
+                has_panicked: watch::Sender::new(false),
             }),
             addresses,
             listeners: Mutex::new(sockets),
@@ -392,10 +406,13 @@ impl TcpTransport {
         for listener in std::mem::take(&mut *self.listeners.lock()) {
             let Some(alive) = self.alive.lock().clone() else { return };
             let (shared, stop) = (Arc::clone(&self.shared), self.stop.subscribe());
-            spawn_on(
-                &self.shared.runtime,
-                incoming::listen(alive, shared, listener, Arc::clone(&inbound), stop),
-            );
+            self.shared.spawn_vital(incoming::listen(
+                alive,
+                shared,
+                listener,
+                Arc::clone(&inbound),
+                stop,
+            ));
         }
     }
 
@@ -446,6 +463,12 @@ impl TcpTransport {
             io::Error::new(io::ErrorKind::NotFound, "the address of the node is not known")
         })?;
         outgoing::open_tunnel(&self.shared.options, &peer).await.map_err(io::Error::other)
+    }
+
+    /// Waits until the task of a lane or of a listener has panicked. Nothing replaces such a task.
+    #[doc(hidden)]
+    pub async fn panicked(&self) {
+        let _ = self.shared.has_panicked.subscribe().wait_for(|panicked| *panicked).await;
     }
 
     /// The statistics so far.

@@ -18,13 +18,12 @@ use conclave_fair::Budget;
 use conclave_platform::clock;
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
     sync::{Notify, watch},
     time::{Instant, sleep, timeout},
 };
 use tracing::{debug, error, info, warn};
 
-use super::{Alive, Shared, TcpOptions};
+use super::{Alive, Shared, TcpOptions, receipts::Writer};
 use crate::{
     Failure, Lane, LaneStats, Packet, PeerStats, QueueBounds, Stream,
     codec::Encoder,
@@ -378,26 +377,20 @@ async fn write(
     shared: &Shared,
     peer: &Peer,
     lane: Lane,
-    mut stream: Box<dyn Stream>,
+    stream: Box<dyn Stream>,
     agreed: Agreed,
 ) -> String {
     let link = peer.link(lane);
     let counters = &link.counters;
+    let mut writer = Writer::new(stream, agreed.has_receipts, shared.options.write_timeout);
     let (mut encoder, mut batch) = (Encoder::new(), Vec::new());
     loop {
         link.take(&mut batch);
         if batch.is_empty() {
-            // The peer never sends on this connection. So this read returns only when the
-            // connection closes.
-            let mut byte = [0];
             tokio::select! {
                 biased;
                 () = link.wake.notified() => continue,
-                read = stream.read(&mut byte) => return match read {
-                    Ok(0) => "the peer closed the connection".to_owned(),
-                    Ok(_) => "the peer sent data on a connection that it may only read".to_owned(),
-                    Err(error) => format!("connection lost: {error}"),
-                },
+                why = writer.failure() => return why,
             }
         }
         let mut count = 0;
@@ -417,15 +410,7 @@ async fn write(
             }
         }
         let bytes = encoder.remaining() as u64;
-        let written = async {
-            stream.write_all_buf(&mut encoder).await?;
-            stream.flush().await
-        };
-        let failure = match timeout(shared.options.write_timeout, written).await {
-            Ok(Ok(())) => None,
-            Ok(Err(error)) => Some(format!("connection lost: {error}")),
-            Err(_) => Some(format!("the peer read nothing for {:?}", shared.options.write_timeout)),
-        };
+        let failure = writer.write(&mut encoder).await.err();
         counters.writes.add(1);
         counters.sent_bytes.add(bytes - encoder.remaining() as u64);
         match failure {

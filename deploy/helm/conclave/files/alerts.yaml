@@ -97,6 +97,14 @@ groups:
         annotations:
           summary: A store lacks replicas.
           description: "The store {{ $labels.store }} has too few replicas. Start the members that are down, or remove them."
+      - alert: ConclaveMemberCatchesUpSlowly
+        expr: count by (cluster, namespace, job, instance) (conclave_store_problem{problem="catching-up"})
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member has not caught up since its start.
+          description: "Replicas on {{ $labels.instance }} are behind. Stop no other member, and check the network and the disks."
       - alert: ConclaveStoresAlarm
         expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="full",store!="default"})
         labels:

@@ -10,6 +10,7 @@ use std::{
 };
 
 use conclave_consensus::{Entries, Time};
+use conclave_platform::thread::{Work, charge};
 use conclave_storage::{Replies, scheduling};
 
 use self::{large::LargeEntry, snapshots::Arriving, space::Usage};
@@ -329,6 +330,7 @@ impl Applying {
     ) {
         let (bytes_max, waits) = (self.entry_bytes_max(shared), |id| shared.waiters.awaits(id));
         let offered = entries.len();
+        charge(Work::Apply, || entries.size_bytes());
         let changed =
             self.applier.apply_part(&mut entries, bytes_max, &waits, &mut results.replies);
         if entries.is_empty() && offered > 0 {

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use conclave_consensus::{Mark, SnapshotMeta};
+use conclave_platform::thread::{Work, charge};
 use conclave_storage::{SnapshotSink, SnapshotSource, StateError};
 
 use super::{ApplyResults, Applying};
@@ -59,6 +60,7 @@ impl Applying {
     pub(super) fn store_piece(&mut self, results: &mut ApplyResults) {
         let Self { group, arriving, applier, .. } = self;
         let Some(piece) = arriving.pieces.pop_front() else { return };
+        charge(Work::State, || piece.body.len());
         let mut open = |generation| -> Result<Box<dyn SnapshotSink>, StateError> {
             let sink = isolation::run(group.is_isolated, || applier.receive(generation));
             let sink = sink.ok_or(StateError::Closed)??;

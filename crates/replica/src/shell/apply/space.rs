@@ -188,7 +188,7 @@ impl Applying {
             Length::Short
         };
         self.is_checkpointing = true;
-        checkpoint::add(shared, Arc::clone(&self.group), job, length);
+        checkpoint::add(shared, Arc::clone(&self.group), job, length, bytes);
     }
 
     pub(super) fn end_checkpoint(
