@@ -52,7 +52,7 @@ const AUTHORITY: &str = "trial";
 /// After this error, etcd's client for Go repeats even a write or a login.
 const NO_CONNECTION: &str = "there is no connection available";
 /// The pause of etcd's client for Go before it repeats a request.
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
+pub const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 /// A temporary directory with a certificate authority and its certificates.
 #[derive(Clone, Debug)]
@@ -250,12 +250,14 @@ pub fn asks_for_login(status: &Status) -> bool {
 }
 
 /// Whether the server has sent this error. Other errors come from the connection.
-pub(crate) fn is_answer(status: &Status) -> bool {
+#[must_use]
+pub fn is_answer(status: &Status) -> bool {
     status.source().is_none()
 }
 
 /// Whether etcd's client for Go repeats any request after this error.
-pub(crate) fn is_repeated(status: &Status) -> bool {
+#[must_use]
+pub fn is_repeated(status: &Status) -> bool {
     status.code() == Code::Unavailable && status.message() == NO_CONNECTION
 }
 

@@ -88,6 +88,17 @@ const OF_THE_NODE: &[(&str, &str)] = &[
     ("standby-ignores-timeline", "a_standby_keeps_its_data"),
 ];
 
+/// The bugs of restarts, slow disks and silent connections, each with the drill of the random
+/// operator that must fail.
+const OF_THE_DRILLS: &[(&str, &str)] = &[
+    ("checkpoint-shown", "no_member_goes_back"),
+    ("outdated-users-trusted", "no_member_goes_back"),
+    ("ready-while-behind", "a_node_that_returns_far_behind"),
+    ("slow-leader-resigns", "slow_disks_cause_no_error"),
+    ("silent-connection-kept", "forgotten_connections"),
+    ("silent-connection-kept", "stalled_connections"),
+];
+
 /// A violation that a checker has reported for a mutant.
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
@@ -125,19 +136,25 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns the numbers of detected and undetected mutants in [`OF_THE_NODE`].
+/// Returns the numbers of detected and undetected mutants in [`OF_THE_NODE`] and
+/// [`OF_THE_DRILLS`].
 fn of_the_node(args: &Args) -> Result<(u32, u32)> {
     let is_wanted = |name| args.only.as_ref().map_or(args.engine.is_none(), |only| only == name);
     let (mut caught, mut survived) = (0, 0);
-    for (name, test) in OF_THE_NODE.iter().filter(|(name, _)| is_wanted(*name)) {
-        // Without etcd, a test would be skipped.
-        workspace::peer("etcd")?;
-        let mut tests = command::cargo(["test", "--workspace", "--test=etcd_data", test]);
+    let of_restores = OF_THE_NODE.iter().map(|mutant| ("etcd_data", mutant));
+    let all = of_restores.chain(OF_THE_DRILLS.iter().map(|mutant| ("whole", mutant)));
+    for (program, (name, test)) in all.filter(|(_, (name, _))| is_wanted(*name)) {
+        if program == "etcd_data" {
+            // Without etcd, a test would be skipped.
+            workspace::peer("etcd")?;
+        }
+        let mut tests = command::cargo(["test", "--workspace", "--test", program, test]);
         ensure!(tests.output()?.status.success(), "{test} fails without a mutant");
         let output = tests.env("CONCLAVE_MUTANT", name).output()?;
         let said = String::from_utf8_lossy(&output.stdout);
-        let is_verdict =
-            |line: &&str| line.starts_with("Error: ") || line.starts_with("not within");
+        let is_verdict = |line: &&str| {
+            ["Error: ", "not within", "check "].iter().any(|start| line.starts_with(start))
+        };
         match said.lines().find(is_verdict) {
             Some(error) if !output.status.success() => {
                 caught += 1;

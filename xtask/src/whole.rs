@@ -14,6 +14,11 @@ use crate::test::programs;
 /// For more seeds, an optimised build saves time.
 const UNOPTIMISED_SEEDS_MAX: u64 = 20;
 
+/// Lets glibc keep freed memory. The simulated nodes and commands would otherwise ask the kernel
+/// for the same pages again and again.
+const KEEP_MEMORY: &str = "glibc.malloc.trim_threshold=4000000000:\
+                           glibc.malloc.mmap_threshold=33000000:glibc.malloc.tcache_count=4000";
+
 /// Parses `A..B`, or a single seed.
 pub(crate) fn seeds(text: &str) -> Result<Range<u64>> {
     let number = |text: &str| text.parse::<u64>().context("--seeds needs a number, or A..B");
@@ -44,6 +49,7 @@ pub(crate) fn run(seeds: Range<u64>, rounds: Option<u32>, limit: Duration) -> Re
             };
             let (mut test, since) = (program.command(), Instant::now());
             test.args(["--ignored", "--nocapture", "one_seed"])
+                .env("GLIBC_TUNABLES", KEEP_MEMORY)
                 .env("CONCLAVE_SEED", seed.to_string());
             let output =
                 test.envs(rounds.map(|count| ("CONCLAVE_ROUNDS", count.to_string()))).output()?;

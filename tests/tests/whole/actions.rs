@@ -7,11 +7,66 @@ use conclave_client::{MultiTxn, Put, Txn};
 use testbed::elapsed;
 
 use crate::{
+    drills::Drill,
     greed::GREEDY,
     model::{State, Store},
     operator::Operator,
     tenants::new_key,
 };
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    Create,
+    Delete,
+    UndeleteOrPurge,
+    RotateOrRevoke,
+    ChangeSetting,
+    ChangeKeys,
+    ChangeHome,
+    ToggleUser,
+    WriteToTwo,
+    MakeMistake,
+    Rewind,
+    CopyStore,
+    ReplaceBySnapshot,
+    FollowOrPromote,
+    LoseAndRestore,
+    AdmitGreedyTenant,
+    CheckStatus,
+    Run(Drill),
+}
+
+use Action::*;
+
+/// All actions, each with its relative frequency.
+pub(crate) const WEIGHTS: &[(Action, usize)] = &[
+    (Create, 4),
+    (Delete, 4),
+    (UndeleteOrPurge, 3),
+    (RotateOrRevoke, 4),
+    (ChangeSetting, 3),
+    (ChangeKeys, 2),
+    (ChangeHome, 4),
+    (ToggleUser, 3),
+    (WriteToTwo, 4),
+    (MakeMistake, 4),
+    (Rewind, 6),
+    (CopyStore, 2),
+    (ReplaceBySnapshot, 2),
+    (FollowOrPromote, 4),
+    (LoseAndRestore, 2),
+    (AdmitGreedyTenant, 1),
+    (CheckStatus, 2),
+    (Run(Drill::RestartAll), 1),
+    (Run(Drill::RollingRestart), 1),
+    (Run(Drill::ReturnFarBehind), 1),
+    (Run(Drill::SlowDisks), 1),
+    (Run(Drill::SlowMachines), 1),
+    (Run(Drill::SlowElections), 1),
+    (Run(Drill::ForgetConnections), 1),
+    (Run(Drill::StallConnections), 1),
+    (Run(Drill::LoseNode), 1),
+];
 
 /// Whether the administrator's certificate can write to a store.
 pub(crate) fn is_open(store: &Store) -> bool {
@@ -22,32 +77,39 @@ impl Operator {
     /// Does one random thing to a cluster. An action that does not fit the stores does nothing.
     pub(crate) async fn act(&mut self, at: usize) -> Result<()> {
         let Some(store) = self.pick(at, |_| true) else { return self.create(at, false).await };
-        match self.choose(27) {
-            0..=2 => self.create(at, false).await,
-            3 | 4 => self.delete(store).await,
-            5 => self.undelete_or_purge(at).await,
-            6 | 7 => self.rotate_or_revoke(store).await,
-            8 => self.change_setting(store).await,
-            24 if self.one_in(2) => self.change_keys(store).await,
-            9 | 10 if self.clusters[at].was_calm_at(elapsed()) => {
-                self.clusters[at].toggle_user("guest").await
-            }
-            9..=12 => self.write_to_two(at).await,
-            13 | 14 => self.make_mistake(store).await,
-            15..=17 => self.rewind(store).await,
-            18 => self.copy(store).await,
-            19 => self.replace_by_snapshot(store).await,
-            20 | 21 => self.follow_or_promote(store).await,
-            23 if self.clusters[at].was_calm_at(elapsed()) && !self.done.contains_key(GREEDY) => {
+        let action = *self.random.pick(&self.actions);
+        tracing::info!("action: {action:?}");
+        let is_calm = self.clusters[at].was_calm_at(elapsed());
+        match action {
+            Create => self.create(at, false).await,
+            Delete => self.delete(store).await,
+            UndeleteOrPurge => self.undelete_or_purge(at).await,
+            RotateOrRevoke => self.rotate_or_revoke(store).await,
+            ChangeSetting => self.change_setting(store).await,
+            ChangeKeys => self.change_keys(store).await,
+            ChangeHome => self.change_home(at).await,
+            ToggleUser if is_calm => self.clusters[at].toggle_user("guest").await,
+            ToggleUser | WriteToTwo => self.write_to_two(at).await,
+            MakeMistake => self.make_mistake(store).await,
+            Rewind => self.rewind(store).await,
+            CopyStore => self.copy(store).await,
+            ReplaceBySnapshot => self.replace_by_snapshot(store).await,
+            FollowOrPromote => self.follow_or_promote(store).await,
+            LoseAndRestore => self.lose_and_restore(at).await,
+            AdmitGreedyTenant if is_calm && !self.done.contains_key(GREEDY) => {
                 self.admit_greedy_tenant(at).await
             }
-            25 | 26 => self.change_home(at).await,
-            22 => self.lose_and_restore(at).await,
-            _ => self.check_status(at).await.map(drop),
+            AdmitGreedyTenant | CheckStatus => self.check_status(at).await.map(drop),
+            Run(drill) => {
+                // A drill takes as long as several rounds, so a run has each drill only once.
+                self.actions.retain(|other| *other != action);
+                let engine = self.random.pick(&["raft", "paxos"]);
+                self.drill(at, drill, engine).await
+            }
         }
     }
 
-    async fn create(&mut self, at: usize, is_protected: bool) -> Result<()> {
+    pub(crate) async fn create(&mut self, at: usize, is_protected: bool) -> Result<()> {
         let Some(name) = self.free_name(at) else { return Ok(()) };
         let mut words =
             format!("store create {name} --engine={}", self.random.pick(&["raft", "paxos"]));
@@ -132,9 +194,12 @@ impl Operator {
             format!("archive encrypt {key}")
         };
         let said = self.insist(cluster, &words).await?;
-        ensure!(said.is_ok(), "check 2: the keys do not change: {}", said.text);
+        ensure!(said.is_ok(), "check commands: the keys do not change: {}", said.text);
         let listed = self.clusters[cluster].run("store list").await;
-        ensure!(!listed.is_ok() || listed.text.contains(&key), "check 2: the key is not set");
+        ensure!(
+            !listed.is_ok() || listed.text.contains(&key),
+            "check commands: the key is not set"
+        );
         Ok(())
     }
 
@@ -152,7 +217,7 @@ impl Operator {
                 .await?;
                 ensure!(
                     self.learn_id(index).await?["weight"] == weight,
-                    "check 2: the weight is not set"
+                    "check commands: the weight is not set"
                 );
             }
         }
@@ -211,7 +276,7 @@ impl Operator {
             }
         }
         let words = self.random.pick(&mistakes).clone();
-        ensure!(!self.attempt(at, &words).await.is_ok(), "check 2: `{words}` succeeds");
+        ensure!(!self.attempt(at, &words).await.is_ok(), "check commands: `{words}` succeeds");
         Ok(())
     }
 }

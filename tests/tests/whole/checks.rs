@@ -36,7 +36,7 @@ pub(crate) fn has_replicas(shown: &Value) -> bool {
 }
 
 /// The report of a gap in the archive stays for an hour, and its remedy is to do nothing.
-fn is_well(status: &Said) -> bool {
+pub(crate) fn is_well(status: &Said) -> bool {
     let is_past = |problem: &Value| problem["kind"] == "archive-gap";
     status.json["problems"].as_array().is_some_and(|all| all.iter().all(is_past))
 }
@@ -52,18 +52,26 @@ impl Operator {
         self.check_promises(at, &status, elapsed()).await?;
         let listed = self.clusters[at].stores().await?;
         let serving = listed.iter().filter(|shown| shown["state"] == "active").count();
-        ensure!(serving == active.len(), "check 2: the cluster has other stores: {listed:?}");
+        ensure!(
+            serving == active.len(),
+            "check commands: the cluster has other stores: {listed:?}"
+        );
         for store in self.stores.iter().filter(|store| store.cluster == at) {
             let shown = listed.iter().find(|shown| shown["id"] == store.id);
             let state = shown.and_then(|shown| shown["state"].as_str()).unwrap_or("purged");
             let is_right = state.eq_ignore_ascii_case(&format!("{:?}", store.state));
-            ensure!(is_right, "check 2: the store {} is {state}, not {:?}", store.id, store.state);
+            ensure!(
+                is_right,
+                "check commands: the store {} is {state}, not {:?}",
+                store.id,
+                store.state
+            );
         }
         let list = |to, request| async { AuthClient::new(to).user_list(request).await };
         let users = self.clusters[at].client(None)?.ask(AuthUserListRequest {}, list).await?.users;
         ensure!(
             BTreeSet::from_iter(users.clone()) == self.clusters[at].users,
-            "check 3: the users are {users:?}"
+            "check access: the users are {users:?}"
         );
         self.check_viewer(at).await?;
         self.check_credentials(at).await
@@ -74,15 +82,15 @@ impl Operator {
         let Some(index) = self.pick(at, |_| true) else { return Ok(()) };
         let (cluster, Store { name, id, .. }) = (&self.clusters[at], &self.stores[index]);
         let shown = cluster.run_as_viewer(&format!("store show {name}")).await;
-        ensure!(shown.json["id"] == *id, "check 3: the viewer sees {}", shown.text);
+        ensure!(shown.json["id"] == *id, "check access: the viewer sees {}", shown.text);
         let words = self.random.pick(&["store delete ", "get key --store=", "put key v --store="]);
         let said = cluster.run_as_viewer(&format!("{words}{name}")).await;
-        ensure!(said.text.contains("permission denied"), "check 3: the viewer gets {said:?}");
+        ensure!(said.text.contains("permission denied"), "check access: the viewer gets {said:?}");
         Ok(())
     }
 
     /// Does what `conclave status` says until all is well, and returns its last answer.
-    async fn follow_remedies(&self, at: usize) -> Result<Said> {
+    pub(crate) async fn follow_remedies(&self, at: usize) -> Result<Said> {
         let (cluster, began) = (&self.clusters[at], elapsed());
         loop {
             cluster.wait_ready().await?;
@@ -92,7 +100,7 @@ impl Operator {
             }
             ensure!(
                 elapsed() - began < RECOVERY_MAX,
-                "check 5: it never gets well: {}",
+                "check health: it never gets well: {}",
                 status.text
             );
             sleep(2 * SECOND + (elapsed() - began) / 4).await;
@@ -134,7 +142,7 @@ impl Operator {
                 sleep(SECOND).await;
                 ensure!(
                     !cluster.stores().await?.contains(shown),
-                    "check 5: replicas are missing: {shown}"
+                    "check health: replicas are missing: {shown}"
                 );
             }
         }
@@ -152,7 +160,7 @@ impl Operator {
             let revision = revision_of(&said, said.json[0]["name"].as_str().unwrap_or_default());
             let revision = revision
                 .filter(|_| said.is_ok())
-                .with_context(|| format!("check 5: {}", said.text))?;
+                .with_context(|| format!("check health: {}", said.text))?;
             self.check_archived(index, archived_until, revision)?;
         }
         Ok(Some(archived_until))
@@ -166,7 +174,10 @@ impl Operator {
     ) -> Result<()> {
         let writes = self.stores[index].data.lock().confirmed_before(until);
         let missing = writes.iter().find(|(_, own)| *own > revision);
-        ensure!(missing.is_none(), "check 5: the archive lacks {missing:?}, from before {until:?}");
+        ensure!(
+            missing.is_none(),
+            "check health: the archive lacks {missing:?}, from before {until:?}"
+        );
         Ok(())
     }
 
@@ -174,11 +185,11 @@ impl Operator {
         let (client, asked, store) = (self.client(index)?, elapsed(), &self.stores[index]);
         let found = read_all(&client)
             .await
-            .with_context(|| format!("check 5: {} does not serve", store.name))?;
+            .with_context(|| format!("check health: {} does not serve", store.name))?;
         if store.source.is_some() {
             ensure!(
                 client.put("key", "").await.is_err(),
-                "check 2: the standby {} is open",
+                "check commands: the standby {} is open",
                 store.name
             );
             self.allow_copies();
@@ -212,7 +223,7 @@ impl Operator {
             for (client, name, opens) in cases {
                 let read =
                     if opens { client } else { client.with_timeout(SECOND / 10) }.get("key").await;
-                ensure!(read.is_ok() == opens, "check 3: {path:?} in {name}: {read:?}");
+                ensure!(read.is_ok() == opens, "check access: {path:?} in {name}: {read:?}");
             }
         }
         Ok(())
@@ -221,7 +232,8 @@ impl Operator {
     /// Counts what the nodes use while no client is connected.
     pub(crate) async fn resources(&self) -> Result<Resources> {
         let mut used = Resources::new();
-        for cluster in &self.clusters {
+        let clusters = || self.running.iter().map(|at| &self.clusters[*at]);
+        for cluster in clusters() {
             // A node starts its threads for watches and its tunnels to other members at their first
             // use.
             for endpoint in cluster.endpoints() {
@@ -234,13 +246,13 @@ impl Operator {
         // both counts.
         for _ in 0..2 {
             sleep(2 * SECOND).await;
-            for node in self.clusters.iter().flat_map(|cluster| &cluster.nodes) {
+            for node in clusters().flat_map(|cluster| &cluster.nodes) {
                 let least =
                     used.entry(format!("tasks of {}", node.machine())).or_insert(usize::MAX);
                 *least = node.tasks().min(*least);
             }
         }
-        for cluster in &self.clusters {
+        for cluster in clusters() {
             for (node, ports) in cluster.nodes.iter().zip(&cluster.ports) {
                 let name = node.machine();
                 used.insert(format!("connections of {name}"), testbed::connections(name));
@@ -256,17 +268,18 @@ impl Operator {
 
     /// Purges all stores, and waits until the nodes have freed what these have used.
     pub(crate) async fn check_end(&mut self, at_start: &Resources) -> Result<()> {
-        self.check_cluster(0).await?;
-        self.check_cluster(1).await?;
+        for at in self.running.clone() {
+            self.check_cluster(at).await?;
+        }
         (0..self.stores.len()).for_each(|index| self.stop_user(index));
-        for at in 0..2 {
+        for &at in &self.running {
             for index in self.stores_in(at, State::Active) {
                 self.clusters[at].run(&format!("store delete {}", self.stores[index].name)).await;
             }
             for shown in self.clusters[at].stores().await? {
                 let purge = format!("store purge {}", shown["id"]);
                 let is_purged = async || self.clusters[at].run(&purge).await.is_ok();
-                testbed::until("check 2: a deleted store is purged", is_purged).await;
+                testbed::until("check commands: a deleted store is purged", is_purged).await;
             }
         }
         let mut more = Resources::new();
@@ -278,6 +291,6 @@ impl Operator {
                 return Ok(());
             }
         }
-        bail!("check 6: the nodes keep {more:?}; they began with {at_start:?}")
+        bail!("check leaks: the nodes keep {more:?}; they began with {at_start:?}")
     }
 }

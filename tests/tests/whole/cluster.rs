@@ -17,7 +17,7 @@ use conclave_tests::{
     processes::OPERATOR,
 };
 use serde_json::Value;
-use testbed::{Process, until};
+use testbed::{Process, Speed, Work, set_speed, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use xtask::server::Ports;
 
@@ -153,10 +153,10 @@ impl Cluster {
     pub(crate) async fn wait_ready(&self) -> Result<()> {
         for node in &self.nodes {
             let is_ready = async || node.has_ended() || node.errors().contains("ready to serve");
-            until("check 5: a node becomes ready", is_ready).await;
+            until("check health: a node becomes ready", is_ready).await;
             ensure!(
                 !node.has_ended(),
-                "check 5: {node:?} ends: {:?}",
+                "check health: {node:?} ends: {:?}",
                 node.errors().lines().last()
             );
         }
@@ -229,6 +229,11 @@ impl Cluster {
         Said::by(&self.begin(words)).await
     }
 
+    /// Repeats a command until it succeeds.
+    pub(crate) async fn repeat(&self, words: &str) {
+        until(&format!("check commands: {words}"), async || self.run(words).await.is_ok()).await;
+    }
+
     pub(crate) async fn run_as_viewer(&self, words: &str) -> Said {
         let access = self.access("--").replace("/root.", &format!("/{VIEWER}."));
         let words = format!("{words} --json {access} --endpoints={}", self.endpoints().join(","));
@@ -257,16 +262,44 @@ impl Cluster {
         Ok(())
     }
 
+    /// A node's answer to an HTTP request, with its head.
+    async fn page(&self, ports: &Ports, path: &str) -> Result<String> {
+        let mut stream = self.certificates.connect(ROOT, ports.client).await?;
+        stream.write_all(format!("GET /{path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await?;
+        Ok(text)
+    }
+
+    pub(crate) async fn passes_readyz(&self, node: usize) -> bool {
+        let page = self.page(&self.ports[node], "readyz").await;
+        page.is_ok_and(|text| text.starts_with("HTTP/1.0 200"))
+    }
+
+    /// Lets each sync on each node take this time.
+    pub(crate) fn delay_syncs(&self, delay: Duration) {
+        for node in &self.nodes {
+            set_speed(node.machine(), Work::Log, Speed::delay(delay));
+            // A checkpoint syncs several files.
+            set_speed(node.machine(), Work::State, Speed::delay(4 * delay));
+        }
+    }
+
+    /// The sending and the receiving machine of each link between the nodes.
+    pub(crate) fn links(&self) -> impl Iterator<Item = (&str, &str)> {
+        let machines = || self.nodes.iter().map(Process::machine);
+        machines()
+            .flat_map(move |from| machines().map(move |to| (from, to)))
+            .filter(|(from, to)| from != to)
+    }
+
     /// The sum of the metrics of a node whose lines begin with each of these texts.
     pub(crate) async fn metrics<const N: usize>(
         &self,
         ports: &Ports,
         starts: [&str; N],
     ) -> Result<[usize; N]> {
-        let (mut stream, mut text) =
-            (self.certificates.connect(ROOT, ports.client).await?, String::new());
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-        stream.read_to_string(&mut text).await?;
+        let text = self.page(ports, "metrics").await?;
         ensure!(text.contains(starts[0]), "no metric: {text}");
         Ok(starts.map(|start| {
             let lines = text.lines().filter(|line| line.starts_with(start));

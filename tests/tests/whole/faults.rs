@@ -36,27 +36,29 @@ pub(crate) enum Fault {
     BucketAway,
     BucketEmptied,
     LostObject,
+    /// Each sync on each node takes 700 ms.
+    SlowDisks,
 }
 
 use Fault::*;
 
-const ALL: [Fault; 16] = [
-    Crash,
-    LateCrash,
-    LateCrash,
-    Stop,
-    Pause,
-    PowerCut,
-    Isolation,
-    OneWayLink,
-    OperatorsLink,
-    WrongClock,
-    DamagedFile,
-    LostDisk,
-    BucketAway,
-    BucketEmptied,
-    LostObject,
-    DamagedFile,
+/// All faults, each with its relative frequency.
+pub(crate) const WEIGHTS: &[(Fault, usize)] = &[
+    (Crash, 1),
+    (LateCrash, 2),
+    (Stop, 1),
+    (Pause, 1),
+    (PowerCut, 1),
+    (Isolation, 1),
+    (OneWayLink, 1),
+    (OperatorsLink, 1),
+    (WrongClock, 1),
+    (DamagedFile, 2),
+    (LostDisk, 1),
+    (BucketAway, 1),
+    (BucketEmptied, 1),
+    (LostObject, 1),
+    (SlowDisks, 1),
 ];
 
 /// All files below a directory, sorted.
@@ -70,7 +72,8 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 
 impl Operator {
     pub(crate) async fn begin_fault(&mut self, at: usize) -> Result<()> {
-        let (fault, store) = (ALL[self.choose(ALL.len() as u64) as usize], self.pick(at, |_| true));
+        let fault = *self.random.pick(&self.faults);
+        let store = self.pick(at, |_| true);
         let (cluster, random) = (&mut self.clusters[at], &mut self.random);
         let index = if matches!(fault, DamagedFile | LostDisk) {
             FRAIL
@@ -95,6 +98,7 @@ impl Operator {
                 }
             }
             OneWayLink => cut(node.machine(), cluster.nodes[(index + 1) % 3].machine()),
+            SlowDisks => cluster.delay_syncs(SECOND * 7 / 10),
             OperatorsLink => cut(node.machine(), OPERATOR),
             WrongClock => set_clock_error(node.machine(), *random.pick(&[-600, -5, 5, 600])),
             DamagedFile => {
@@ -164,7 +168,7 @@ impl Operator {
                 }
             }
             Pause => node.resume(),
-            Isolation | OneWayLink | OperatorsLink => testbed::heal(),
+            Isolation | OneWayLink | OperatorsLink | SlowDisks => testbed::heal(),
             WrongClock => set_clock_error(node.machine(), 0),
             BucketAway => {
                 fs::remove_file(&bucket)?;

@@ -66,21 +66,14 @@ impl Operator {
     pub(crate) async fn admit_greedy_tenant(&mut self, at: usize) -> Result<()> {
         self.done.insert(GREEDY.to_owned(), 1);
         let (kind, cluster) = (self.random.below(KINDS), &self.clusters[at]);
-        let change = async |verb| {
-            let words = format!("store {verb} {GREEDY}");
-            testbed::until(&format!("check 2: {words}"), async || {
-                cluster.run(&words).await.is_ok()
-            })
-            .await;
-        };
-        change("create").await;
+        cluster.repeat(&format!("store create {GREEDY}")).await;
         let greedy = cluster.client(None)?.in_store(GREEDY)?.with_timeout(2 * SECOND);
         // Copies add no lasting state, so nothing ends them.
         for step in 0..if kind == 2 { 3 } else { STEPS_MAX } {
             let taken = join_all((0..6).map(|at| take(&greedy, kind, step * 6 + at))).await;
             for ports in &cluster.ports {
                 let [used] = cluster.metrics(ports, ["conclave_memory_used_bytes "]).await?;
-                ensure!(used < MEMORY_BYTES, "check 7: a node uses {used} bytes");
+                ensure!(used < MEMORY_BYTES, "check isolation: a node uses {used} bytes");
             }
             for index in self.stores_in(at, State::Active) {
                 if self.stores[index].source.is_none() {
@@ -88,18 +81,19 @@ impl Operator {
                     data.lock().begin(&key);
                     let written =
                         self.client(index)?.write(Put::new(key.clone(), key.clone())).await;
-                    let revision = written.context("check 7: a neighbour cannot write")?.revision;
+                    let revision =
+                        written.context("check isolation: a neighbour cannot write")?.revision;
                     data.lock().confirm(&key, revision.0);
                 }
             }
             if taken.iter().all(Result::is_err) {
-                ensure!(step > 1, "check 7: the tenant gets no room: {taken:?}");
+                ensure!(step > 1, "check isolation: the tenant gets no room: {taken:?}");
                 break;
             }
             sleep(SECOND / 4).await;
         }
-        change("delete").await;
-        change("purge").await;
+        cluster.repeat(&format!("store delete {GREEDY}")).await;
+        cluster.repeat(&format!("store purge {GREEDY}")).await;
         Ok(())
     }
 }

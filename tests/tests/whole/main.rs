@@ -1,33 +1,43 @@
-//! The *random operator*: runs two whole clusters in the testbed, and does random things to them.
+//! The *random operator*: runs whole clusters in the testbed, and does random things to them.
 //!
 //! The clusters have TLS, users and an archive. Tenants write, watch and hold leases through the
 //! real client. A run consists of *rounds*. Each round can begin with a fault. The operator then
 //! runs some real commands, with right or wrong arguments, and is sometimes interrupted. At the end
 //! of the round, the fault ends, and the clusters are compared with a model.
 //!
+//! Some actions are *drills*: the operator keeps a fault in place or restarts the nodes, and checks
+//! meanwhile that clients are served. Each run uses a random subset of the actions and the faults.
+//!
 //! Each failure names one of these checks:
 //!
-//! 1. An acknowledged write stays, unless a command has said that it discards it.
-//! 2. A command that exits with 0 has done what it says. A command that fails has changed nothing,
-//!    or finishes when it is repeated.
-//! 3. A credential opens exactly the stores that the model lists.
-//! 4. Under one `cluster_id`, revisions and terms never fall. No watch skips an event.
-//! 5. "All is well" means that each store serves, has its replicas, and can be restored to within
-//!    the stated lag. After the faults and the printed remedies, all is well.
-//! 6. When all stores are purged, tasks, connections and memory accounts are back where they began.
-//! 7. Beside a greedy tenant, the other stores accept writes, and each node stays within its memory
-//!    limit.
+//! - `durability`: An acknowledged write stays, unless a command has said that it discards it.
+//! - `commands`: A command that exits with 0 has done what it says. A command that fails has
+//!   changed nothing, or finishes when it is repeated.
+//! - `access`: A credential opens exactly the stores that the model lists, also after a start.
+//! - `order`: Under one `cluster_id`, revisions and terms never fall. No watch skips an event.
+//! - `monotonic`: No member shows less than it has shown, except to a read that asks for `stale`.
+//! - `service`: Five seconds after a fault has begun, etcd's Go client is served as usual. It keeps
+//!   its lease, and its watch is not silent. Planned work and slow nodes cause no error at all.
+//! - `health`: "All is well" means that each store serves, has its replicas, and can be restored to
+//!   within the stated lag. After the faults and the printed remedies, all is well.
+//! - `leaks`: When all stores are purged, tasks, connections and memory accounts are back where
+//!   they began.
+//! - `isolation`: Beside a greedy tenant, the other stores accept writes, and each node stays
+//!   within its memory limit.
 //!
 //! `cargo xtask sim --whole` runs any seeds.
 
 mod actions;
 mod checks;
 mod cluster;
+mod drills;
 mod faults;
+mod go_client;
 mod greed;
 mod model;
 mod operator;
 mod restores;
+mod service;
 mod tenants;
 
 use std::{env, process::Command, time::Duration};
@@ -38,8 +48,9 @@ use testbed::Run;
 
 use self::operator::Operator;
 
-/// The default number of rounds in a run.
-const ROUNDS: u32 = 16;
+/// The default number of rounds in a run. A run has few kinds of actions, so another seed tries
+/// more new sequences than further rounds would.
+const ROUNDS: u32 = 8;
 /// The build of the gate has no optimisation, so its runs are shorter.
 const GATE_ROUNDS: u32 = 6;
 
@@ -47,6 +58,7 @@ fn run(seed: u64, rounds: u32) -> Result<()> {
     let command = format!("cargo xtask sim --whole --seeds {seed} --rounds {rounds}");
     Run { seed, limit: Duration::from_secs(600) * (rounds + 2), command }.execute(async move || {
         let mut operator = Operator::start(seed).await?;
+        operator.end_unneeded_cluster();
         let at_start = operator.resources().await?;
         for _ in 0..rounds {
             operator.round().await?;
@@ -58,15 +70,20 @@ fn run(seed: u64, rounds: u32) -> Result<()> {
     })
 }
 
-#[test]
-#[ignore = "no check: `cargo xtask sim --whole` starts it for each seed"]
-fn one_seed() -> Result<()> {
+fn choose_mutant() -> Result<()> {
     if let Ok(name) = env::var("CONCLAVE_MUTANT") {
         let of_node = NodeMutant::named(&name).map(NodeMutant::choose_everywhere);
         of_node
             .or_else(|| Mutant::named(&name).map(Mutant::choose_everywhere))
             .context("no such mutant")?;
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "no check: `cargo xtask sim --whole` starts it for each seed"]
+fn one_seed() -> Result<()> {
+    choose_mutant()?;
     run(testbed::seed(), env::var("CONCLAVE_ROUNDS").map_or(Ok(ROUNDS), |text| text.parse())?)
 }
 

@@ -88,12 +88,12 @@ impl Data {
         for (key, revision) in self.confirmed_before(asked) {
             ensure!(
                 found.get(&key) == Some(&revision),
-                "check 1: {key} of revision {revision} is lost"
+                "check durability: {key} of revision {revision} is lost"
             );
         }
         for (key, revision) in found {
             let Some(write) = self.writes.get_mut(key) else {
-                anyhow::bail!("check 2: {key} was discarded, or belongs to another store");
+                anyhow::bail!("check commands: {key} was discarded, or belongs to another store");
             };
             write.confirmed.get_or_insert((elapsed(), *revision));
         }
@@ -129,7 +129,7 @@ impl Data {
             let term = terms.insert((header.cluster_id, header.member_id), header.raft_term);
             ensure!(
                 revision <= Some(header.revision) && term <= Some(header.raft_term),
-                "check 4: {header:?} follows the revision {revision:?} and the term {term:?}"
+                "check order: {header:?} follows the revision {revision:?} and the term {term:?}"
             );
         }
         Ok(())

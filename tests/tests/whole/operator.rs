@@ -5,13 +5,16 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use conclave_client::Client;
 use conclave_sim::rng::Rng;
+use conclave_tests::access::ROOT;
 use tempfile::TempDir;
 use testbed::{Process, elapsed};
 use tokio::time::{sleep, timeout};
 
 use crate::{
+    actions::{self, Action},
     cluster::{Cluster, SECOND, Said},
-    faults::Fault,
+    faults::{self, Fault},
+    go_client::GoClient,
     model::{State, Store},
     tenants,
 };
@@ -19,6 +22,8 @@ use crate::{
 pub(crate) struct Operator {
     pub(crate) random: Rng,
     pub(crate) clusters: [Cluster; 2],
+    /// The indexes of the clusters that run.
+    pub(crate) running: Vec<usize>,
     /// All stores that have ever existed.
     pub(crate) stores: Vec<Store>,
     /// The present fault, with the indexes of its cluster and its node.
@@ -27,10 +32,22 @@ pub(crate) struct Operator {
     pub(crate) doomed: Option<Process>,
     /// How often each command has succeeded.
     pub(crate) done: BTreeMap<String, u32>,
-    /// Each run prefers a few actions and faults. With equal chances in all runs, a sequence of
-    /// three particular steps would be very rare.
-    favourites: [u64; 4],
+    /// The actions of this run. If each run had all of them, a sequence of three particular steps
+    /// would be very rare.
+    pub(crate) actions: Vec<Action>,
+    /// The faults of this run.
+    pub(crate) faults: Vec<Fault>,
     directory: TempDir,
+}
+
+/// Between a quarter and a half of the choices. Each appears as often as its weight says.
+fn subset<T: Copy>(random: &mut Rng, all: &[(T, usize)]) -> Vec<T> {
+    let mut chosen = all.to_vec();
+    let count = all.len() / 4 + random.index(all.len() / 4 + 1);
+    while chosen.len() > count {
+        chosen.remove(random.index(chosen.len()));
+    }
+    chosen.into_iter().flat_map(|(choice, weight)| vec![choice; weight]).collect()
 }
 
 impl Operator {
@@ -43,12 +60,38 @@ impl Operator {
         // In the larger cluster, one node forwards the calls of each store.
         let clusters = tokio::try_join!(start('a', 4), start('b', 3))?.into();
         let (stores, fault, doomed, done) = Default::default();
-        let favourites = [(); 4].map(|()| random.bits());
-        Ok(Self { random, clusters, stores, fault, doomed, done, favourites, directory })
+        let mut actions = subset(&mut random, actions::WEIGHTS);
+        // Several actions need a second store.
+        actions.extend([Action::Create; 2]);
+        let faults = subset(&mut random, faults::WEIGHTS);
+        tracing::info!("actions: {actions:?}, faults: {faults:?}");
+        Ok(Self {
+            random,
+            clusters,
+            running: vec![0, 1],
+            stores,
+            fault,
+            doomed,
+            done,
+            actions,
+            faults,
+            directory,
+        })
+    }
+
+    /// Ends one cluster, unless an action of this run needs two. The run then takes less time, and
+    /// the other cluster gets a longer sequence of actions.
+    pub(crate) fn end_unneeded_cluster(&mut self) {
+        let needs_two =
+            |action: &Action| matches!(action, Action::FollowOrPromote | Action::MakeMistake);
+        if !self.actions.iter().any(needs_two) {
+            let unneeded = self.running.remove(self.random.index(2));
+            self.clusters[unneeded].nodes.iter().for_each(Process::kill);
+        }
     }
 
     pub(crate) async fn round(&mut self) -> Result<()> {
-        let at = usize::from(self.one_in(3));
+        let at = *self.random.pick(&self.running);
         if self.one_in(2) {
             self.begin_fault(at).await?;
         }
@@ -58,15 +101,6 @@ impl Operator {
         }
         self.heal().await?;
         self.check_cluster(at).await
-    }
-
-    /// A number below `count`. Half of the results are favourites of this run.
-    pub(crate) fn choose(&mut self, count: u64) -> u64 {
-        if self.one_in(2) {
-            self.random.pick(&self.favourites) % count
-        } else {
-            self.random.below(count)
-        }
     }
 
     pub(crate) fn one_in(&mut self, count: u64) -> bool {
@@ -152,7 +186,8 @@ impl Operator {
         let show = format!("store show {}", self.stores[index].name);
         let said = self.insist(self.stores[index].cluster, &show).await?;
         let id = said.json["id"].as_u64().filter(|_| said.json["state"] == "active");
-        let id = id.with_context(|| format!("check 2: a store is missing: {}", said.text))?;
+        let id =
+            id.with_context(|| format!("check commands: a store is missing: {}", said.text))?;
         if std::mem::replace(&mut self.stores[index].id, id) != id {
             self.stores[index].since = elapsed();
         }
@@ -166,6 +201,16 @@ impl Operator {
         Ok(client.in_store(name)?)
     }
 
+    /// Like [`client`](Self::client), with the rules of etcd's Go client.
+    pub(crate) fn go_client(&self, index: usize) -> Result<GoClient> {
+        let Store { cluster, credentials, name, .. } = &self.stores[index];
+        let cluster = &self.clusters[*cluster];
+        let Some(directory) = credentials.last() else { return GoClient::new(cluster, name, ROOT) };
+        let certificate = directory.file_name().context("no name")?.to_string_lossy();
+        cluster.certificates.adopt(&certificate, directory)?;
+        GoClient::new(cluster, name, &certificate)
+    }
+
     pub(crate) fn stop_user(&mut self, index: usize) {
         self.stores[index].user.take().inspect(Process::kill);
     }
@@ -176,6 +221,9 @@ impl Operator {
             return;
         }
         self.stop_user(index);
+        let mut member =
+            self.go_client(index).expect("check commands: the credentials are complete");
+        member = member.only_at(self.random.index(member.endpoints()));
         let store = &mut self.stores[index];
         let credentials = store.credentials.last().map(PathBuf::as_path);
         let (mut config, tls) = self.clusters[store.cluster].connection(credentials);
@@ -185,10 +233,13 @@ impl Operator {
             (credentials.is_none().then(|| store.name.clone()), Arc::clone(&store.data));
         let label = format!("{}-{index}", store.name);
         store.user.insert(Process::new("tenant")).run(async move || {
-            let client =
-                Client::secured(config, &tls).expect("check 2: the credentials are complete");
+            let client = Client::secured(config, &tls)
+                .expect("check commands: the credentials are complete");
             let named = name.map(|name| client.in_store(&name).expect("the name is valid"));
-            tenants::run(named.unwrap_or(client), label, data).await;
+            tokio::join!(
+                tenants::run(named.unwrap_or(client), label, Arc::clone(&data)),
+                tenants::read_at(member, data)
+            );
         });
     }
 }

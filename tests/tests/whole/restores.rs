@@ -38,7 +38,7 @@ impl Operator {
             let Some((confirmed, own)) = write.confirmed else { continue };
             ensure!(
                 own > revision || write.began <= moment,
-                "check 2: {key} is after {moment:?}, but stays"
+                "check commands: {key} is after {moment:?}, but stays"
             );
             // A fault can leave a gap, or a period without exact times.
             let is_archived =
@@ -46,7 +46,7 @@ impl Operator {
             let is_good = is_archived && confirmed + SECOND * 3 / 2 < moment;
             ensure!(
                 own <= revision || !is_good,
-                "check 1: {key} is before {moment:?}, but is discarded"
+                "check durability: {key} is before {moment:?}, but is discarded"
             );
         }
         Ok(())
@@ -68,7 +68,7 @@ impl Operator {
             data.replaced_until = elapsed();
             ensure!(
                 !is_new || !is_calm || has_replicas(&shown),
-                "check 2: replicas are missing: {shown}"
+                "check commands: replicas are missing: {shown}"
             );
             // While a member is down, the store can keep its `cluster_id`.
             if !is_calm {
@@ -77,7 +77,7 @@ impl Operator {
         }
         ensure!(
             replaced == stores.len() || replaced == 0 && !said.is_ok(),
-            "check 2: {replaced} stores are replaced: {said:?}"
+            "check commands: {replaced} stores are replaced: {said:?}"
         );
         Ok((said, replaced > 0))
     }
@@ -108,7 +108,10 @@ impl Operator {
             let kept = data.lock().confirmed_before(Duration::MAX);
             let torn = kept.iter().find(|(key, _)| key.contains("both") && discarded.contains(key));
             let can_be_partner = *since < moment || stores.contains(&other);
-            ensure!(torn.is_none() || !can_be_partner, "check 2: {name} keeps half of {torn:?}");
+            ensure!(
+                torn.is_none() || !can_be_partner,
+                "check commands: {name} keeps half of {torn:?}"
+            );
         }
         Ok(())
     }
@@ -150,12 +153,13 @@ impl Operator {
             (self.stores[index].cluster, self.stores[index].name.clone(), self.new_path());
         self.insist(at, &format!("snapshot save {} --store={name}", file.display())).await?;
         let saved = self.clusters[at].run(&format!("snapshot status {}", file.display())).await;
-        let revision =
-            saved.json["revision"].as_i64().with_context(|| format!("check 2: {saved:?}"))?;
+        let revision = saved.json["revision"]
+            .as_i64()
+            .with_context(|| format!("check commands: {saved:?}"))?;
         sleep(3 * SECOND).await;
         let words = format!("store replace {name} {}", file.display());
         let (said, is_replaced) = self.replace(&[index], &words).await?;
-        ensure!(is_replaced == self.stores[index].source.is_none(), "check 2: {said:?}");
+        ensure!(is_replaced == self.stores[index].source.is_none(), "check commands: {said:?}");
         if is_replaced {
             self.stores[index].data.lock().cut(revision);
         }
@@ -208,7 +212,7 @@ impl Operator {
         let Some(source) = self.stores[index].source else { return Ok(()) };
         let wanted = read_all(&self.client(source)?).await?;
         let standby = self.client(index)?.with_timeout(2 * SECOND);
-        until("check 5: a standby catches up", async || {
+        until("check health: a standby catches up", async || {
             sleep(SECOND).await;
             let command = self.stores[index].user.clone();
             if command.as_ref().is_none_or(testbed::Process::has_ended) {
@@ -251,7 +255,7 @@ impl Operator {
             }
             said = self.insist(at, &format!("archive restore {url}")).await?;
         }
-        ensure!(said.is_ok(), "check 5: the cluster cannot be restored: {}", said.text);
+        ensure!(said.is_ok(), "check health: the cluster cannot be restored: {}", said.text);
         self.allow_copies();
         for index in self.stores_in(at, State::Deleted) {
             self.stores[index].state = State::Purged;
@@ -267,7 +271,7 @@ impl Operator {
                 None => data.lock().doubt(),
             }
             let shown = self.learn_id(index).await?;
-            ensure!(has_replicas(&shown), "check 2: replicas are missing: {shown}");
+            ensure!(has_replicas(&shown), "check commands: replicas are missing: {shown}");
             self.start_tenant(index);
         }
         Ok(())

@@ -4,11 +4,16 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_api::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use conclave_client::{Client, Error, Get, Keys, Put, Watch};
+use conclave_tests::access::is_answer;
 use parking_lot::Mutex;
 use testbed::elapsed;
 use tokio::time::sleep;
 
-use crate::{cluster::SECOND, model::Data};
+use crate::{
+    cluster::SECOND,
+    go_client::{GoClient, Read, STALE},
+    model::Data,
+};
 
 const PREFIX: &str = "write/";
 
@@ -20,7 +25,8 @@ pub(crate) fn new_key(writer: &str) -> String {
 /// The keys of all writes in a store, with their revisions.
 pub(crate) async fn read_all(client: &Client) -> Result<BTreeMap<String, i64>, Error> {
     let found = client.read(Get::new(Keys::prefix(PREFIX))).await?.kvs.into_iter();
-    let pairs = found.inspect(|kv| assert_eq!(kv.key, kv.value, "check 1: a value has changed"));
+    let pairs =
+        found.inspect(|kv| assert_eq!(kv.key, kv.value, "check durability: a value has changed"));
     Ok(pairs.map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv.mod_revision.0)).collect())
 }
 
@@ -46,6 +52,46 @@ async fn write(client: &Client, name: &str, data: &Mutex<Data>) {
     }
 }
 
+/// Reads from one member in each way, and checks that the member never goes back.
+pub(crate) async fn read_at(member: GoClient, data: Arc<Mutex<Data>>) {
+    use Read::{Level, Serializable, Status};
+    let reads = [
+        Serializable,
+        Status,
+        Level("session=1"),
+        Level("bounded=5s"),
+        Level("linearizable"),
+        STALE,
+    ];
+    let (mut revisions, mut terms) = (BTreeMap::new(), BTreeMap::new());
+    for read in reads.into_iter().cycle() {
+        let began = elapsed();
+        let header = loop {
+            match member.read_once(read).await {
+                Ok(header) => break header,
+                // The first answers after a start matter most.
+                Err(status) if !is_answer(&status) => sleep(SECOND / 20).await,
+                Err(_) => sleep(SECOND / 2).await,
+            }
+        };
+        // The check `order` judges the step from a store to its replacement.
+        if data.lock().replaced_until > began.saturating_sub(2 * SECOND) {
+            revisions.clear();
+            terms.clear();
+        } else if read != STALE {
+            let revision = revisions.insert(header.cluster_id, header.revision);
+            let term = terms.insert((header.cluster_id, header.member_id), header.raft_term);
+            assert!(
+                revision <= Some(header.revision) && term <= Some(header.raft_term),
+                "check monotonic: in {}, {read:?} gives {header:?} after the revision {revision:?} \
+                 and the term {term:?}",
+                member.store
+            );
+        }
+        sleep(SECOND).await;
+    }
+}
+
 /// Each revision changes a key, so the events of all keys have consecutive revisions.
 async fn watch(client: &Client, name: &str) {
     loop {
@@ -55,7 +101,10 @@ async fn watch(client: &Client, name: &str) {
                 // Leases that expire together share a revision.
                 for events in batch.events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
                     let next = events[0].kv.mod_revision;
-                    assert!(next.0 == last.0 + 1, "check 4: in {name}, {batch:?} follows {last}");
+                    assert!(
+                        next.0 == last.0 + 1,
+                        "check order: in {name}, {batch:?} follows {last}"
+                    );
                     last = next;
                 }
             }
@@ -74,7 +123,7 @@ async fn hold(client: &Client, name: &str, data: &Mutex<Data>) {
             sleep(15 * SECOND).await;
             let is_gone = matches!(client.get(key).await, Ok(None));
             let may_be_gone = lease.loss().is_some() || data.lock().replaced_until >= began;
-            assert!(!is_gone || may_be_gone, "check 1: a lease in {name} has ended early");
+            assert!(!is_gone || may_be_gone, "check durability: a lease in {name} has ended early");
         }
     }
 }
