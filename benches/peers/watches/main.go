@@ -40,6 +40,8 @@ var (
 	key     = flag.String("key", "", "the key of this certificate")
 	pause   = flag.Duration("pause", 200*time.Millisecond, "the time between a client's writes")
 	reopen  = flag.Duration("reopen", time.Second, "the time between a client's short watches")
+	pinned  = flag.Bool("pinned", true, "whether each member has a client that uses no other member")
+	ttl     = flag.Int64("lease", 0, "the seconds of a lease that each client keeps; 0 for none")
 )
 
 // tally counts what has happened since the last report.
@@ -121,7 +123,7 @@ func main() {
 		for i := range *clients {
 			// Each member has one client that uses no other member. Further clients use them all.
 			own := endpoints
-			if i < len(endpoints) {
+			if *pinned && i < len(endpoints) {
 				own = endpoints[i : i+1]
 			}
 			tenants = append(tenants, start(store, len(tenants), own))

@@ -61,6 +61,25 @@ func (t *tenant) run(endpoints []string) {
 	go repeat(time.Second, t.watch, "ended watches")
 	go repeat(*reopen, t.watchBriefly, "refused watches")
 	go repeat(*reopen, t.list, "failed lists")
+	if *ttl > 0 {
+		go repeat(time.Second, t.keepLease, "lost leases")
+	}
+}
+
+// keepLease returns only when the library gives up.
+func (t *tenant) keepLease() error {
+	lease, err := t.Grant(context.Background(), *ttl)
+	if err != nil {
+		return err
+	}
+	renewals, err := t.KeepAlive(context.Background(), lease.ID)
+	if err != nil {
+		return err
+	}
+	for range renewals {
+		count("renewals", 1)
+	}
+	return errors.New("the lease has ended")
 }
 
 func (t *tenant) write() error {

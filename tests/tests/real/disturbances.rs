@@ -42,6 +42,18 @@ pub(crate) async fn cluster(stores: &[&str]) -> Result<Trial> {
     Ok(trial)
 }
 
+/// Stops these nodes cleanly and at the same time.
+pub(crate) fn stop(trial: &mut Trial, nodes: &[usize]) -> Result<()> {
+    let servers = trial.cluster.servers_mut();
+    nodes.iter().for_each(|node| servers[*node].terminate());
+    for node in nodes {
+        let server = &mut servers[*node];
+        let status = eventually("the node ends", || server.ended().context("it runs"))?;
+        ensure!(status.success(), "{status}: {}", server.last_log_lines());
+    }
+    Ok(())
+}
+
 /// Runs all disturbances, prints the counts of each, and fails if the program had a problem.
 pub(crate) async fn disturb(
     trial: &mut Trial,
@@ -69,10 +81,7 @@ pub(crate) async fn disturb(
     judge("leader kill", program.report(), WHEN_A_MEMBER_STOPS)?;
 
     for node in trial.nodes() {
-        let server = &mut trial.cluster.servers_mut()[node];
-        server.terminate();
-        let status = eventually("the node ends", || server.ended().context("it runs"))?;
-        ensure!(status.success(), "{status}: {}", server.last_log_lines());
+        stop(trial, &[node])?;
         trial.restart_ended()?;
     }
     judge("rolling restart", program.report(), WHEN_A_MEMBER_STOPS)?;

@@ -20,6 +20,16 @@ pub(crate) fn block(page: &str, language: &str) -> Result<String> {
 /// Runs the commands of a page in `dir`, and returns their output. The page, its store and the
 /// directory of the credentials have the same name. The store then also gets users.
 pub(crate) async fn create_store(trial: &Trial, name: &str, dir: &Path) -> Result<String> {
+    let printed = create_store_without_users(trial, name, dir).await?;
+    trial.require_users(name).await?;
+    Ok(printed)
+}
+
+pub(crate) async fn create_store_without_users(
+    trial: &Trial,
+    name: &str,
+    dir: &Path,
+) -> Result<String> {
     let (mut shell, certificates) = (Command::new("sh"), trial.certificates()?);
     let script = format!("conclave() {{ \"$0\" \"$@\"; }}{}", block(name, "sh")?);
     shell.args(["-ec", &script]).arg(program()?).current_dir(dir);
@@ -28,7 +38,10 @@ pub(crate) async fn create_store(trial: &Trial, name: &str, dir: &Path) -> Resul
     }
     let printed = output(shell.env("ETCDCTL_ENDPOINTS", &trial.endpoints()[0]))?;
     certificates.adopt(name, &dir.join(name))?;
-    trial.require_users(name).await?;
+    // The other members learn the store's authority a moment after the first one.
+    for node in trial.nodes() {
+        testbed::retry("the credentials work", async || trial.status_of(node, name).await).await;
+    }
     trial.wait_for_moves().await?;
     Ok(printed)
 }

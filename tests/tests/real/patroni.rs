@@ -7,6 +7,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::access::{DEFAULT, PASSWORD, ROOT, USER};
@@ -15,9 +16,9 @@ use conclave_tests::trial::{Setup, Trial};
 use serde_json::{Value as Json, json};
 use xtask::{postgres, server::Ports};
 
-use crate::disturbances::{Counts, Program, Writer, cluster, disturb};
+use crate::disturbances::{Counts, Program, Writer, cluster, disturb, stop};
 use crate::sandbox::{Process, for_store};
-use crate::{directory, output, pages, programs, yaml};
+use crate::{directory, eventually, output, pages, programs, yaml};
 
 const STORE: &str = "patroni";
 /// A replica that moves away closes its watch streams with this error. etcd's Go client opens such
@@ -37,6 +38,11 @@ fn request(port: u16, path: &str) -> Result<Command> {
     let mut curl = programs::curl()?;
     curl.args(["--max-time", "60"]).arg(format!("http://127.0.0.1:{port}/{path}"));
     Ok(curl)
+}
+
+/// Changes the settings that all databases share.
+fn configure(port: u16, change: &Json) -> Result<String> {
+    output(request(port, "config")?.args(["--request", "PATCH", "--data", &change.to_string()]))
 }
 
 impl Database {
@@ -93,6 +99,18 @@ struct Pair {
     standby: Database,
 }
 
+impl Pair {
+    fn start(trial: &Trial, dir: &Path) -> Result<Self> {
+        let mut primary = Database::start(trial, dir, "a")?;
+        primary.wait_for("primary")?;
+        let mut standby = Database::start(trial, dir, "b")?;
+        standby.wait_for("replica")?;
+        let port = primary.port;
+        let writer = Writer::start(move |number| configure(port, &json!({ "number": number })));
+        Ok(Self { writer, primary, standby })
+    }
+}
+
 impl Program for Pair {
     fn report(&mut self) -> Result<Counts> {
         let (mut counts, written) = self.writer.take()?;
@@ -129,16 +147,7 @@ async fn the_primary_keeps_its_role_and_planned_work_fails_no_request() -> Resul
     print!("{}", output(Command::new(programs::patroni()?).arg("--version"))?);
     let (mut trial, dir) = (cluster(&[]).await?, directory()?);
     pages::create_store(&trial, STORE, dir.path()).await?;
-    let mut primary = Database::start(&trial, dir.path(), "a")?;
-    primary.wait_for("primary")?;
-    let mut standby = Database::start(&trial, dir.path(), "b")?;
-    standby.wait_for("replica")?;
-    let port = primary.port;
-    let writer = Writer::start(move |number| {
-        let change = json!({ "number": number }).to_string();
-        output(request(port, "config")?.args(["--request", "PATCH", "--data", &change]))
-    });
-    let mut pair = Pair { writer, primary, standby };
+    let mut pair = Pair::start(&trial, dir.path())?;
     disturb(&mut trial, STORE, &mut pair).await?;
 
     // After a crash of the primary, its lease expires, and the standby takes over.
@@ -173,10 +182,7 @@ async fn the_pair_goes_on_after_a_rewind_without_a_restart() -> Result<()> {
     let mut standby = Database::start(&trial, dir.path(), "b")?;
     standby.wait_for("replica")?;
     let port = primary.port;
-    let set = |number: u64| {
-        let change = json!({ "number": number }).to_string();
-        output(request(port, "config")?.args(["--request", "PATCH", "--data", &change]))
-    };
+    let set = |number: u64| configure(port, &json!({ "number": number }));
     let sees = |database: &mut Database, number: u64| {
         let port = database.port;
         database.process.wait_until("it has the right settings", |_| {
@@ -205,5 +211,38 @@ async fn the_pair_goes_on_after_a_rewind_without_a_restart() -> Result<()> {
     let log = primary.process.log();
     ensure!(!log.to_lowercase().contains("demot"), "{log}");
     println!("the term fell from {term} to {new_term}, and Patroni went on");
+    Ok(())
+}
+
+/// With `failsafe_mode`, a primary keeps its role while the cluster does not answer. But Patroni
+/// reads with `serializable`, and demotes the primary if an old answer lacks the leader's key.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failsafe_primary_keeps_its_role_through_ten_restarts_of_all_members() -> Result<()> {
+    let (mut trial, dir) = (cluster(&[]).await?, directory()?);
+    // With users, Patroni would log in first, and a login waits for the leader.
+    pages::create_store_without_users(&trial, STORE, dir.path()).await?;
+    let mut pair = Pair::start(&trial, dir.path())?;
+    let port = pair.primary.port;
+    eventually("Patroni knows both databases", || {
+        configure(port, &json!({ "failsafe_mode": true }))?;
+        let known: Json = serde_json::from_str(&output(&mut request(port, "failsafe")?)?)?;
+        known.get("b").map(drop).context("the standby is missing")
+    })?;
+    let nodes = Vec::from_iter(trial.nodes());
+    for restart in 1..=10 {
+        if restart % 2 == 0 {
+            stop(&mut trial, &nodes)?;
+        } else {
+            trial.cluster.servers_mut().iter_mut().try_for_each(|server| server.kill())?;
+        }
+        // Sometimes one member runs without a quorum, for longer than Patroni repeats a request.
+        if restart % 3 == 0 {
+            trial.cluster.servers_mut()[restart % nodes.len()].restart()?;
+            tokio::time::sleep(Duration::from_secs(12)).await;
+        }
+        trial.restart_ended()?;
+        pair.report().with_context(|| format!("restart {restart}"))?;
+        println!("restart {restart}: the primary has kept its role");
+    }
     Ok(())
 }
