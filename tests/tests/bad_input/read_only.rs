@@ -107,7 +107,8 @@ async fn a_disk_that_becomes_read_only_ends_the_node_and_loses_nothing() -> Resu
     ensure!(refused.is_some(), "a write was acknowledged");
     let refusal = solo.ended(from)?;
     ensure!(refusal.line.starts_with("log "), "{refusal:?}");
-    check(&refusal)?;
+    // After this exit code, systemd leaves the node down.
+    ensure!(refusal.code == 3 && refusal.line.ends_with(REASON), "{refusal:?}");
     check(&solo.restart_refused()?)?;
 
     drop(disk);

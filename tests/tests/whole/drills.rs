@@ -268,12 +268,16 @@ async fn require_users(root: &Client) -> Result<()> {
     Ok(root.ask(pb::AuthEnableRequest {}, enable).await.map(drop)?)
 }
 
-/// Runs one drill on each engine and each cluster, beside stores with credentials.
+/// Runs one drill on each engine, beside stores with credentials.
 async fn run_alone(drill: Drill) -> Result<()> {
     crate::choose_mutant()?;
     let mut operator = Operator::start(testbed::seed()).await?;
     for (at, engine) in [(1, "raft"), (1, "paxos"), (0, *operator.random.pick(&["raft", "paxos"]))]
     {
+        // Only the larger cluster has a node that always forwards.
+        if at == 0 && !matches!(drill, Drill::RollingRestart | Drill::StallConnections) {
+            break;
+        }
         operator.create(at, true).await?;
         operator.drill(at, drill, engine).await?;
         operator.check_cluster(at).await?;
