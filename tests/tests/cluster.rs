@@ -40,7 +40,8 @@ use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{
         MemberAddRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest, PutRequest,
-        RangeRequest, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
+        RangeRequest, StatusRequest, StatusResponse, cluster_client::ClusterClient,
+        maintenance_client::MaintenanceClient,
     },
 };
 use conclave_tests::{
@@ -345,12 +346,22 @@ async fn sizes_of_quorums_are_kept_and_bind_changes_of_members() -> Result<()> {
     }
     pause(5.0 * ELECTION.as_secs_f64()).await;
     for node in others {
-        ensure!(trial.status(node).await?.leader == 0, "two of three members elected a leader");
+        ensure!(
+            stale_status(&trial, node).await?.leader == 0,
+            "two of three members elected a leader"
+        );
     }
     trial.restart_ended()?;
     load.next_write(10 * ELECTION).await?;
     pause(1.0).await;
     trial.check(load).await
+}
+
+/// After a crash, a member without a quorum tells its status only if the caller accepts an old one.
+async fn stale_status(trial: &Trial, node: usize) -> Result<StatusResponse> {
+    let mut request = tonic::Request::new(StatusRequest {});
+    request.metadata_mut().insert("conclave-consistency", "stale".parse()?);
+    Ok(MaintenanceClient::new(administer(trial, node)?).status(request).await?.into_inner())
 }
 
 /// Checks that no write has failed and no watch has ended.
