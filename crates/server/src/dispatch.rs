@@ -453,10 +453,9 @@ impl Dispatch {
                 if self.shared.others.must_wait(&request, self.client.as_deref()) =>
             {
                 let dispatch = self.clone();
-                let is_list =
-                    methods::find(request.uri().path()).is_some_and(|it| METHODS[it].is_list());
+                let method = methods::find(request.uri().path()).map(|it| &METHODS[it]);
                 let tries_others =
-                    self.from_member || (retries::is_go_client(request.headers()) && !is_list);
+                    self.from_member || retries::client_tries_others(method, request.headers());
                 Answer::other(async move {
                     match dispatch.shared.others.know_domain(tries_others).await {
                         Ok(()) => dispatch.answer(request).await,

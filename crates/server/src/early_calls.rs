@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::last_answers::age_max;
 use super::leaderless::requires_leader;
-use super::retries::{STARTING, WAIT_MAX, is_go_client};
+use super::retries::{STARTING, WAIT_MAX, client_tries_others, is_go_client};
 
 /// Pause between two checks while a barrier runs. A refusal also takes this long, so that a client
 /// with one endpoint does not use up its attempts at once.
@@ -131,10 +131,10 @@ impl Arrival<'_> {
         Demand::of(self.method, self.headers)
     }
 
-    /// `routing` repeats calls only in a named store, and no client repeats a list.
+    /// `routing` repeats calls only in a named store.
     fn is_repeated(&self) -> bool {
         self.backend().store_id() != DEFAULT.0
-            || is_go_client(self.headers) && !self.method.is_list()
+            || client_tries_others(Some(self.method), self.headers)
     }
 
     fn lacks_role(&self) -> bool {

@@ -101,7 +101,7 @@ impl OtherStores {
         // An old catalog can give the name to a store that was deleted or replaced.
         if demand > Demand::Rescue && self.stores.is_catalog_undecided() {
             let tries_others =
-                retries::is_go_client(request.headers()) && !METHODS[method].is_list();
+                retries::client_tries_others(Some(&METHODS[method]), request.headers());
             Box::pin(self.know_domain(tries_others)).await?;
         }
         let mut target = self.target(store, access, can_move).await?;
