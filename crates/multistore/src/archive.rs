@@ -22,6 +22,7 @@ use conclave_datadir::identity::new_incarnation;
 use conclave_fair::{Budget, Resource};
 use conclave_kv::feature::Feature;
 use conclave_membership::calls::{self, Call, Field};
+use conclave_metrics::{ArchiveFacts, ArchiveMetrics, StoreFacts};
 use conclave_platform::task::spawn;
 use conclave_runtime::{limiter::Limiter, utc};
 use conclave_storage::{LogStore as _, StateStore};
@@ -43,12 +44,11 @@ const CATALOG_LIMIT: Duration = Duration::from_secs(2);
 
 /// The archive of a node.
 pub struct Archive {
-    #[doc(hidden)]
-    pub archiver: Arc<Archiver>,
-    pub(crate) bucket: Arc<dyn Bucket>,
-    pub(crate) probe: Probe,
+    archiver: Arc<Archiver>,
+    bucket: Arc<dyn Bucket>,
+    probe: Probe,
     /// Why the cluster has no history yet.
-    pub(crate) start_error: Mutex<Option<String>>,
+    start_error: Mutex<Option<String>>,
     limiter: Limiter,
     /// Whether the catalog has been up to date since the start of the node.
     is_current: AtomicBool,
@@ -82,6 +82,188 @@ impl Archive {
         let logged = boot.entries.last().map_or(boot.state.slot, |entry| entry.slot);
         archive.archiver.tap(group, machine, state).replaying(logged)
     }
+
+    /// The id under which the archive keeps this cluster.
+    pub(crate) fn history(&self, stores: &NodeStores) -> Option<u64> {
+        if !self.is_current.load(Ordering::Acquire) {
+            return None;
+        }
+        let random = Some(stores.catalog.get()?.reader.history()).filter(|id| *id != 0)?;
+        // `--force-new-cluster` keeps the catalog, but chooses a random id for the cluster.
+        Some(random ^ stores.node.members.identity().cluster_id)
+    }
+
+    /// Runs the uploads until the task is aborted.
+    pub(super) async fn run(&self, stores: &Arc<NodeStores>) {
+        stores.peer_router.route(stores, |stores, Request { from, notice }, respond| {
+            spawn(async move {
+                let Some(Archive { archiver, .. }) = stores.archive.as_deref() else { return };
+                calls::reply(respond, &archiver.answer(&*stores, NodeId(from), notice).await);
+            });
+        });
+        let stores = &**stores;
+        let begin = async {
+            let mut pause = crate::PAUSE;
+            while let Err(error) = begin_history(stores).await {
+                if self.start_error.lock().replace(error.to_string()).is_none() {
+                    tracing::warn!(
+                        %error,
+                        "the archive cannot begin yet: start and upgrade all members"
+                    );
+                }
+                sleep(pause).await;
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+            *self.start_error.lock() = None;
+            self.archiver.compare_clocks(stores).await;
+            self.is_current.store(true, Ordering::Release);
+        };
+        let (bucket, cluster) = (&*self.bucket, stores.node.members.identity().cluster_id);
+        let probe = self.probe.run(bucket, cluster, stores.place.node, || stores.reachable());
+        let clocks = self.archiver.watch_clocks(stores);
+        futures::join!(begin, probe, clocks, self.archiver.run(stores, bucket));
+    }
+
+    /// Uploads the last entries before the node stops, because their times are only in memory.
+    pub(super) async fn flush(&self) {
+        self.archiver.flush(FLUSH_LIMIT).await;
+    }
+
+    /// See [`Stores::upload`](conclave_backend::Stores::upload).
+    pub(super) async fn upload_now(
+        &self,
+        stores: &NodeStores,
+        ids: Vec<u64>,
+        awaits_keys: bool,
+    ) -> Vec<(u64, String)> {
+        let _ = timeout(CATALOG_LIMIT, stores.current_catalog()).await;
+        let catalog = stores.catalog.get().map(|catalog| &catalog.reader);
+        let is_archived = |group: &GroupId| upload::Node::policy(stores, *group).is_some();
+        let mut groups: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
+        if groups.is_empty() {
+            let stores = catalog.map(|catalog| catalog.stores()).unwrap_or_default();
+            let filled = stores.iter().filter(|store| !store.awaits_snapshot);
+            groups.extend(filled.map(|store| GroupId(store.group)).filter(is_archived));
+        }
+        groups.retain(|group| ![DEFAULT, CATALOG].contains(group));
+        let (mut groups, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_archived);
+        groups.extend([DEFAULT, CATALOG]);
+        let mut failed = self.archiver.upload_now(stores, groups, DEMAND_LIMIT, awaits_keys).await;
+        if let Some(error) = &*self.start_error.lock() {
+            failed.values_mut().for_each(|why| *why = format!("the archive cannot begin: {error}"));
+        }
+        for group in others {
+            let why = match catalog.map(|catalog| (catalog.listing(group), catalog.store(group))) {
+                // A purged store has no changes that wait.
+                Some((Listing::Purged { .. }, _)) => continue,
+                Some((_, Some(_))) => "its archive is off",
+                _ => "the cluster has no such store",
+            };
+            failed.insert(group, why.to_owned());
+        }
+        failed.into_iter().map(|(group, why)| (group.0, why)).collect()
+    }
+
+    async fn work<T: Send + 'static>(
+        &self,
+        stores: &NodeStores,
+        group: GroupId,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let limiter =
+            self.limiter.of_store(&stores.node.budget.account(group.0), Resource::Archive);
+        limiter.next().await.run(work).await.ok()
+    }
+
+    pub(crate) fn facts(&self, group: GroupId) -> Option<ArchiveFacts> {
+        let progress = self.archiver.progress(group)?;
+        let mut facts = ArchiveFacts::default();
+        facts.lag_seconds = Some(progress.lag.as_secs());
+        facts.is_lag_guessed = progress.is_lag_guessed;
+        facts.interval_seconds = progress.interval.as_secs();
+        facts.gap_age_seconds = progress.gap_age.map(|age| age.as_secs());
+        facts.error = progress.error;
+        Some(facts)
+    }
+
+    pub(super) fn metrics(&self, stores: &[StoreFacts]) -> ArchiveMetrics {
+        let archiver = &self.archiver;
+        let (counts, mut metrics) = (archiver.counts(), ArchiveMetrics::default());
+        (metrics.requests, metrics.failures) = (counts.requests, counts.failures);
+        metrics.uploaded_bytes = counts.bytes;
+        let all = stores.iter().filter_map(|store| archiver.progress(GroupId(store.id)));
+        metrics.kept_bytes = all.map(|progress| progress.kept_bytes).sum();
+        metrics
+    }
+
+    /// Adds the problems that concern the whole archive to the facts of `default`.
+    pub(crate) fn add_problems(&self, facts: &mut ArchiveFacts) {
+        facts.unseen_members = self.probe.unseen();
+        facts.probe_error = self.probe.error();
+        facts.error = self.start_error.lock().clone().or(facts.error.take());
+    }
+
+    /// The time that the archive gives to new entries.
+    pub(crate) fn time_ms(&self) -> u64 {
+        self.archiver.now().0
+    }
+
+    /// See [`Archiver::finish`].
+    pub(crate) async fn finish(&self, stores: &NodeStores, group: GroupId) -> bool {
+        self.archiver.finish(stores, group).await
+    }
+}
+
+/// Brings this node's catalog up to date, and makes sure that it has a history. If the cluster
+/// has no recipients, it first gets those of this node.
+async fn begin_history(stores: &NodeStores) -> Result<(), StoreError> {
+    stores.node.features.require(Feature::Tenants).await?;
+    let catalog = &stores.catalog_barrier().await?.reader;
+    let recipients = &stores.node.config.archive_recipients;
+    if !recipients.is_empty() && catalog.encryption(CATALOG).recipients.is_empty() {
+        let mut change = ClusterChange::default();
+        change.archive_recipients.clone_from(recipients);
+        stores.set_cluster(change).await?;
+    }
+    if catalog.history() == 0 {
+        change_history(stores, 0).await?;
+    }
+    Ok(())
+}
+
+async fn change_history(stores: &NodeStores, old: u64) -> Result<(), StoreError> {
+    let new = new_incarnation().max(1);
+    stores.propose_change(Amendment::History { old, new }.encode()).await.map(drop)
+}
+
+fn periods(stores: &NodeStores, group: GroupId) -> Option<Policy> {
+    let flags = stores.node.config.archive.as_ref()?;
+    if group == DEFAULT {
+        return Some(Policy::new(DEFAULT_NAME, flags.interval, flags.keep));
+    }
+    let catalog = &stores.catalog.get()?.reader;
+    let or = |seconds: u32, flag| {
+        if seconds == 0 { flag } else { Duration::from_secs(seconds.into()) }
+    };
+    if group == CATALOG {
+        // The restore of a store needs the catalog of the same moment.
+        let settings =
+            catalog.stores().into_iter().filter_map(|store| catalog.settings(GroupId(store.group)));
+        let (interval, keep) =
+            settings.fold((flags.interval, flags.keep), |(interval, keep), of| {
+                (
+                    interval.min(or(of.archive_interval_seconds, interval)),
+                    keep.max(or(of.archive_keep_seconds, keep)),
+                )
+            });
+        return Some(Policy::new("(catalog)", interval, keep));
+    }
+    let (store, own) = (catalog.store(group)?, catalog.settings(group).unwrap_or_default());
+    let (interval, keep) = (
+        or(own.archive_interval_seconds, flags.interval),
+        or(own.archive_keep_seconds, flags.keep),
+    );
+    (!own.archive_off).then(|| Policy::new(&store.name, interval, keep))
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -95,160 +277,6 @@ struct Request {
 impl Call for Request {
     const FIELD: Field = Field::Archive;
     type Answer = Answer;
-}
-
-impl NodeStores {
-    /// The archive, if this node has one.
-    #[doc(hidden)]
-    pub fn archive(&self) -> Option<&Archive> {
-        self.archive.as_deref()
-    }
-
-    /// The id under which the archive keeps this cluster.
-    #[doc(hidden)]
-    pub fn archive_history(&self) -> Option<u64> {
-        self.archive().filter(|archive| archive.is_current.load(Ordering::Acquire))?;
-        let random = Some(self.catalog.get()?.reader.history()).filter(|id| *id != 0)?;
-        // `--force-new-cluster` keeps the catalog, but chooses a random id for the cluster.
-        Some(random ^ self.node.members.identity().cluster_id)
-    }
-
-    /// Runs the uploads until the task is aborted.
-    pub(super) async fn run_archive(self: Arc<Self>) {
-        let Some(archive) = self.archive() else { return };
-        self.peer_router.route(&self, |stores, Request { from, notice }, respond| {
-            spawn(async move {
-                let Some(Archive { archiver, .. }) = stores.archive() else { return };
-                calls::reply(respond, &archiver.answer(&*stores, NodeId(from), notice).await);
-            });
-        });
-        let begin = async {
-            let mut pause = crate::PAUSE;
-            while let Err(error) = self.begin_history().await {
-                if archive.start_error.lock().replace(error.to_string()).is_none() {
-                    tracing::warn!(
-                        %error,
-                        "the archive cannot begin yet: start and upgrade all members"
-                    );
-                }
-                sleep(pause).await;
-                pause = PAUSE_MAX.min(2 * pause);
-            }
-            *archive.start_error.lock() = None;
-            archive.archiver.compare_clocks(&*self).await;
-            archive.is_current.store(true, Ordering::Release);
-        };
-        let (bucket, cluster) = (&*archive.bucket, self.node.members.identity().cluster_id);
-        let probe = archive.probe.run(bucket, cluster, self.place.node, || self.reachable());
-        let clocks = archive.archiver.watch_clocks(&*self);
-        futures::join!(begin, probe, clocks, archive.archiver.run(&*self, bucket));
-    }
-
-    /// Brings this node's catalog up to date, and makes sure that it has a history. If the cluster
-    /// has no recipients, it first gets those of this node.
-    async fn begin_history(&self) -> Result<(), StoreError> {
-        self.node.features.require(Feature::Tenants).await?;
-        let catalog = &self.catalog_barrier().await?.reader;
-        let recipients = &self.node.config.archive_recipients;
-        if !recipients.is_empty() && catalog.encryption(CATALOG).recipients.is_empty() {
-            let mut change = ClusterChange::default();
-            change.archive_recipients.clone_from(recipients);
-            self.set_cluster(change).await?;
-        }
-        if catalog.history() == 0 {
-            self.change_history(0).await?;
-        }
-        Ok(())
-    }
-
-    async fn change_history(&self, old: u64) -> Result<(), StoreError> {
-        let new = new_incarnation().max(1);
-        self.propose_change(Amendment::History { old, new }.encode()).await.map(drop)
-    }
-
-    /// Uploads the last entries before the node stops, because their times are only in memory.
-    pub(super) async fn flush_archive(&self) {
-        if let Some(archive) = self.archive() {
-            archive.archiver.flush(FLUSH_LIMIT).await;
-        }
-    }
-
-    /// See [`Stores::upload`](conclave_backend::Stores::upload).
-    pub(super) async fn upload_now(
-        &self,
-        ids: Vec<u64>,
-        awaits_keys: bool,
-    ) -> Option<Vec<(u64, String)>> {
-        let archive = self.archive()?;
-        let _ = timeout(CATALOG_LIMIT, self.current_catalog()).await;
-        let catalog = self.catalog.get().map(|catalog| &catalog.reader);
-        let is_archived = |group: &GroupId| upload::Node::policy(self, *group).is_some();
-        let mut groups: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
-        if groups.is_empty() {
-            let stores = catalog.map(|catalog| catalog.stores()).unwrap_or_default();
-            let filled = stores.iter().filter(|store| !store.awaits_snapshot);
-            groups.extend(filled.map(|store| GroupId(store.group)).filter(is_archived));
-        }
-        groups.retain(|group| ![DEFAULT, CATALOG].contains(group));
-        let (mut groups, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_archived);
-        groups.extend([DEFAULT, CATALOG]);
-        let mut failed = archive.archiver.upload_now(self, groups, DEMAND_LIMIT, awaits_keys).await;
-        if let Some(error) = &*archive.start_error.lock() {
-            failed.values_mut().for_each(|why| *why = format!("the archive cannot begin: {error}"));
-        }
-        for group in others {
-            let why = match catalog.map(|catalog| (catalog.listing(group), catalog.store(group))) {
-                // A purged store has no changes that wait.
-                Some((Listing::Purged { .. }, _)) => continue,
-                Some((_, Some(_))) => "its archive is off",
-                _ => "the cluster has no such store",
-            };
-            failed.insert(group, why.to_owned());
-        }
-        Some(failed.into_iter().map(|(group, why)| (group.0, why)).collect())
-    }
-
-    fn archive_periods(&self, group: GroupId) -> Option<Policy> {
-        let flags = self.node.config.archive.as_ref()?;
-        if group == DEFAULT {
-            return Some(Policy::new(DEFAULT_NAME, flags.interval, flags.keep));
-        }
-        let catalog = &self.catalog.get()?.reader;
-        let or = |seconds: u32, flag| {
-            if seconds == 0 { flag } else { Duration::from_secs(seconds.into()) }
-        };
-        if group == CATALOG {
-            // The restore of a store needs the catalog of the same moment.
-            let settings = catalog
-                .stores()
-                .into_iter()
-                .filter_map(|store| catalog.settings(GroupId(store.group)));
-            let (interval, keep) =
-                settings.fold((flags.interval, flags.keep), |(interval, keep), of| {
-                    (
-                        interval.min(or(of.archive_interval_seconds, interval)),
-                        keep.max(or(of.archive_keep_seconds, keep)),
-                    )
-                });
-            return Some(Policy::new("(catalog)", interval, keep));
-        }
-        let (store, own) = (catalog.store(group)?, catalog.settings(group).unwrap_or_default());
-        let (interval, keep) = (
-            or(own.archive_interval_seconds, flags.interval),
-            or(own.archive_keep_seconds, flags.keep),
-        );
-        (!own.archive_off).then(|| Policy::new(&store.name, interval, keep))
-    }
-
-    async fn archive_work<T: Send + 'static>(
-        &self,
-        group: GroupId,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        let limiter =
-            self.archive()?.limiter.of_store(&self.node.budget.account(group.0), Resource::Archive);
-        limiter.next().await.run(work).await.ok()
-    }
 }
 
 impl upload::Node for NodeStores {
@@ -267,11 +295,11 @@ impl upload::Node for NodeStores {
     fn replace_history(&self, old: HistoryId) -> BoxFuture<'_, ()> {
         // After a failure, the next upload finds the reason again.
         let old = old.0 ^ self.node.members.identity().cluster_id;
-        Box::pin(async move { drop(self.change_history(old).await) })
+        Box::pin(async move { drop(change_history(self, old).await) })
     }
 
     fn policy(&self, group: GroupId) -> Option<Policy> {
-        let mut policy = self.archive_periods(group)?;
+        let mut policy = periods(self, group)?;
         policy.keys_version = self.encryption(group).map_or(0, |keys| keys.version);
         Some(policy)
     }
@@ -316,7 +344,8 @@ impl upload::Node for NodeStores {
     ) -> BoxFuture<'_, Vec<Entry>> {
         let log = Arc::clone(&self.node.storage.wal);
         Box::pin(async move {
-            match self.archive_work(group, move || log.read(group, range, bytes_max)).await {
+            let Some(archive) = &self.archive else { return Vec::new() };
+            match archive.work(self, group, move || log.read(group, range, bytes_max)).await {
                 Some(Ok(LogSlice::Entries(entries))) => entries,
                 _ => Vec::new(),
             }
@@ -324,6 +353,10 @@ impl upload::Node for NodeStores {
     }
 
     fn work(&self, group: GroupId, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.archive_work(group, work).await.unwrap_or_default() })
+        Box::pin(async move {
+            if let Some(archive) = &self.archive {
+                archive.work(self, group, work).await;
+            }
+        })
     }
 }

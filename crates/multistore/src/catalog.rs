@@ -30,7 +30,7 @@ use conclave_store::{
     replicated::NodeParts,
     storage::{Mark, OpenError},
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
     Archive, NodeStores, PAUSE, ReplicaError,
@@ -154,7 +154,7 @@ impl NodeStores {
             Ok::<_, OpenError>((data.setup(boot, machine, engine, settings)?, reader, tail_end))
         });
         let (setup, reader, tail_end) =
-            opening.await?.inspect_err(|error| self.report_catalog(error))?;
+            opening.await?.inspect_err(|error| self.repairs.report_catalog(error))?;
         self.catalog_tail_end.store(tail_end, Ordering::Release);
         let is_outdated = self.node.storage.damage.has(CATALOG, Mark::Outdated);
         self.is_catalog_outdated.store(is_outdated, Ordering::Release);
@@ -188,6 +188,22 @@ impl NodeStores {
         Ok(read_amendment_reply(&reply)?)
     }
 
+    /// Waits for a read barrier in the store `default`, so that this node's replica of that store
+    /// is up to date. That store holds the list of the cluster's members. After the call, this node
+    /// knows every member that an earlier leader of the catalog knew. Without the barrier, the
+    /// catalog's leader could have an old list, and could remove a new member from the catalog.
+    ///
+    /// To compare the catalog with the list of members, read the catalog first, and then call this
+    /// function. If you read the catalog after the call, it could contain a member that joined
+    /// after the barrier. That member could still be missing from this node's list.
+    pub(super) async fn default_barrier(&self) -> Result<(), EtcdError> {
+        let barrier = self.default.store.group.read_barrier();
+        match timeout(self.node.config.request_timeout(), barrier).await {
+            Ok(outcome) => outcome.map_err(|_| EtcdError::Stopped),
+            Err(_) => Err(EtcdError::Timeout),
+        }
+    }
+
     /// Waits until this node's catalog shows every change that was acknowledged before the call.
     pub(crate) async fn catalog_barrier(&self) -> Result<&CatalogGroup, EtcdError> {
         let barrier = async {
@@ -195,7 +211,7 @@ impl NodeStores {
             if catch_up(catalog).await { Ok(catalog) } else { Err(EtcdError::Stopped) }
         };
         let patience = self.node.config.request_timeout();
-        tokio::time::timeout(patience, barrier).await.unwrap_or(Err(EtcdError::Timeout))
+        timeout(patience, barrier).await.unwrap_or(Err(EtcdError::Timeout))
     }
 }
 

@@ -34,6 +34,8 @@ use conclave_runtime::utc;
 use parking_lot::Mutex;
 use prost::Message as _;
 
+pub(crate) use self::replacing::Replacement;
+use self::replicating::add_replicas;
 use super::NodeStores;
 
 /// The name of the snapshot in error messages.
@@ -68,11 +70,10 @@ impl Imports {
     pub(super) fn owns(&self, group: GroupId) -> bool {
         self.groups.lock().contains(&group)
     }
-}
 
-impl NodeStores {
     pub(super) async fn create_from_snapshot(
         &self,
+        stores: &NodeStores,
         request: NewStore,
         snapshot: File,
         revision_bump: u64,
@@ -88,156 +89,118 @@ impl NodeStores {
         let snapshot = spawn_blocking(check).await.map_err(unusable)?.map_err(unusable)?;
         let source = Some(request.source).filter(|source| !source.is_empty());
         let source = source.map(Source::decode).transpose().map_err(unusable)?;
-        self.node.features.require(first_feature(source.as_ref())).await?;
+        stores.node.features.require(first_feature(source.as_ref())).await?;
         // The store gets all replicas but the first one by a move.
-        let replicas = self.possible_replicas(replica_count).await?;
-        if replicas > 1 && self.catalog().await.reader.moves_are_stopped() {
+        let replicas = stores.possible_replicas(replica_count).await?;
+        if replicas > 1 && stores.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
         }
         // Only a new standby under a new name is known to continue no other past.
-        let catalog = &self.catalog().await.reader;
+        let catalog = &stores.catalog().await.reader;
         let is_restored = source.is_none() || request.settings.origin.is_some();
         if is_restored || catalog.stores().iter().any(|store| store.name == name) {
             // If a member is down or old, the store gets the `cluster_id` of the cluster.
-            let _ = self.begin_timelines().await;
+            let _ = stores.begin_timelines().await;
         }
-        self.confirm_timelines().await?;
+        stores.confirm_timelines().await?;
+        let replacement = Replacement::new(stores);
         let old = match request.settings.origin.as_ref().map_or(0, |origin| origin.replaces) {
             0 => None,
-            id => Some(self.to_replace(id, &name).await?),
+            id => Some(replacement.to_replace(id, &name).await?),
         };
         if old.is_some() {
-            self.node.features.require(Feature::Tenants).await?;
+            stores.node.features.require(Feature::Tenants).await?;
         }
         let is_forced = revision_bump > 0;
         let (bump, snapshot) = match &old {
             Some(old) if source.is_none() => {
-                self.bump_above(old, snapshot, is_forced || request.is_held).await?
+                replacement.bump_above(old, snapshot, is_forced || request.is_held).await?
             }
             _ => (0, snapshot),
         };
         let create = Command::Create {
             name,
-            engine: engine.unwrap_or(self.node.config.engine.into()),
-            places: vec![self.place],
+            engine: engine.unwrap_or(stores.node.config.engine.into()),
+            places: vec![stores.place],
             quota_bytes,
             client_names,
             replica_count,
-            snapshot_until: conclave_tasks::purge_time(self),
+            snapshot_until: conclave_tasks::purge_time(stores),
         };
-        let store = self.begin_import_with(create, request.settings, old.as_deref()).await?;
+        let store = self.begin(stores, create, request.settings, old.as_deref()).await?;
         let group = GroupId(store.group);
         let created = async {
-            let imported = self.import(&store, snapshot, bump.max(revision_bump), source).await;
-            self.end_import(group);
+            let imported = import(stores, &store, snapshot, bump.max(revision_bump), source).await;
+            self.end(stores, group);
             imported?;
-            self.add_replicas(&store, size_bytes).await;
+            add_replicas(stores, &store, size_bytes).await;
             match old {
-                None => self.confirm_active(self.take_name(&store).await?, "created").await,
+                None => stores.confirm_active(take_name(stores, &store).await?, "created").await,
                 Some(_) if request.is_held => {
                     catalog.store(group).map(Arc::unwrap_or_clone).ok_or_else(purged)
                 }
-                Some(_) => {
-                    self.hand_over_names(&[group.0], is_forced).await?.pop().ok_or_else(purged)
-                }
+                Some(_) => replacement
+                    .hand_over_names(&[group.0], is_forced)
+                    .await?
+                    .pop()
+                    .ok_or_else(purged),
             }
         };
         let created = created.await;
         // This has no effect on an active store. It fails if the catalog has no quorum.
         // `discard_interrupted` then tries again.
         if created.as_ref().is_err_and(|error| !matches!(error, StoreError::Unconfirmed { .. }))
-            && self.discard(group).await.is_err()
+            && discard(stores, group).await.is_err()
         {
-            self.imports.failed.lock().insert(group);
-            self.changes.add(&[group]);
+            self.failed.lock().insert(group);
+            stores.changes.add(&[group]);
         }
         created
     }
 
-    /// Makes an imported store active.
-    async fn take_name(&self, store: &Store) -> Result<Store, StoreError> {
-        match self.activate(store, &store.name).await {
-            Err(StoreError::NotFound(_)) => Err(purged()),
-            outcome => outcome,
-        }
-    }
-
     /// Adds an incomplete store to the catalog. The caller owns the store's group until it calls
-    /// [`end_import`](Self::end_import).
-    #[doc(hidden)]
-    pub async fn begin_import(&self, create: Command) -> Result<Store, StoreError> {
-        self.begin_import_with(create, SettingsChange::default(), None).await
-    }
-
-    async fn begin_import_with(
+    /// [`end`](Self::end).
+    pub(crate) async fn begin(
         &self,
+        stores: &NodeStores,
         create: Command,
         settings: SettingsChange,
         old: Option<&Store>,
     ) -> Result<Store, StoreError> {
-        let _adding = self.imports.adding.lock().await;
+        let _adding = self.adding.lock().await;
         let store = match old {
-            Some(old) => self.add_successor(old, create, settings).await?,
-            None => self.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?,
+            Some(old) => Replacement::new(stores).add_successor(old, create, settings).await?,
+            None => stores.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?,
         };
-        self.imports.groups.lock().insert(GroupId(store.group));
+        self.groups.lock().insert(GroupId(store.group));
         Ok(store)
     }
 
     /// Lets this node start or destroy its replica of the group.
-    #[doc(hidden)]
-    pub fn end_import(&self, group: GroupId) {
-        self.imports.groups.lock().remove(&group);
-        self.changes.add(&[group]);
-    }
-
-    /// Writes a snapshot to the log and the state of this node's replica, and starts the replica.
-    async fn import(
-        &self,
-        store: &Store,
-        mut snapshot: SnapshotFile,
-        revision_bump: u64,
-        source: Option<Source>,
-    ) -> Result<(), StoreError> {
-        let group = GroupId(store.group);
-        let meta = SnapshotMeta {
-            slot: Slot(1),
-            ballot: Ballot::term(1),
-            config: store.first_membership(),
-            ..SnapshotMeta::default()
-        };
-        self.handle.begin_log(group, meta.clone()).await.map_err(unusable)?;
-        let node = Arc::clone(&self.node);
-        let importing = spawn_blocking(move || {
-            let state = node.storage.group(group).map_err(unusable)?.state;
-            let (database, level) =
-                (&mut snapshot.database, first_feature(source.as_ref()).level());
-            import_at_level(database, &state, meta, revision_bump, level).map_err(unusable)?;
-            let follow = |source| following::begin(&*state, source, utc::now().as_secs());
-            source.map(follow).transpose().map_err(unusable)
-        });
-        importing.await.map_err(unusable)??;
-        let replica = *store.replicas.first().ok_or(Refusal::Invalid)?;
-        self.start_replica(&Arc::new(store.clone()), replica, true).await.map_err(unusable)
+    pub(crate) fn end(&self, stores: &NodeStores, group: GroupId) {
+        self.groups.lock().remove(&group);
+        stores.changes.add(&[group]);
     }
 
     /// Removes a store from the catalog if the store waits for a snapshot on this node, but its
     /// import no longer runs. Such a store can never get its snapshot.
-    #[doc(hidden)]
-    pub async fn discard_interrupted(&self, group: GroupId) -> Result<(), StoreError> {
-        let entry = self.catalog().await.reader.store(group);
+    pub(crate) async fn discard_interrupted(
+        &self,
+        stores: &NodeStores,
+        group: GroupId,
+    ) -> Result<(), StoreError> {
+        let entry = stores.catalog().await.reader.store(group);
         let is_own = |store: &Store| {
-            store.first_replicas().iter().any(|replica| replica.place() == self.place)
+            store.first_replicas().iter().any(|replica| replica.place() == stores.place)
         };
         let Some(store) = entry.filter(|store| store.awaits_snapshot && is_own(store)) else {
-            self.imports.failed.lock().remove(&group);
+            self.failed.lock().remove(&group);
             return Ok(());
         };
-        drop(self.imports.adding.lock().await);
-        let goes_on = self.imports.owns(group)
-            || self.hosted.read().contains_key(&group)
-                && !self.imports.failed.lock().contains(&group);
-        if !goes_on && self.discard(group).await? {
+        drop(self.adding.lock().await);
+        let goes_on = self.owns(group)
+            || stores.hosted.read().contains_key(&group) && !self.failed.lock().contains(&group);
+        if !goes_on && discard(stores, group).await? {
             tracing::warn!(
                 store = store.name,
                 "the import of a store was interrupted: create the store again"
@@ -245,20 +208,56 @@ impl NodeStores {
         }
         Ok(())
     }
+}
 
-    /// Removes an incomplete store from the catalog, and returns whether this call has removed it.
-    /// Has no effect if the store has been active, because clients may have used it.
-    #[doc(hidden)]
-    pub async fn discard(&self, group: GroupId) -> Result<bool, StoreError> {
-        loop {
-            let entry = self.catalog().await.reader.store(group);
-            let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return Ok(false) };
-            match self.change(Command::Purge { group: group.0, version: store.version }).await {
-                // The entry has changed in the meantime. This node has applied the refused command,
-                // so its catalog now shows that change.
-                Err(StoreError::Refused(Refusal::Outdated | Refusal::NotFound)) => {}
-                outcome => return outcome.map(|_| true),
-            }
+/// Makes an imported store active.
+async fn take_name(stores: &NodeStores, store: &Store) -> Result<Store, StoreError> {
+    match stores.activate(store, &store.name).await {
+        Err(StoreError::NotFound(_)) => Err(purged()),
+        outcome => outcome,
+    }
+}
+
+/// Writes a snapshot to the log and the state of this node's replica, and starts the replica.
+async fn import(
+    stores: &NodeStores,
+    store: &Store,
+    mut snapshot: SnapshotFile,
+    revision_bump: u64,
+    source: Option<Source>,
+) -> Result<(), StoreError> {
+    let group = GroupId(store.group);
+    let meta = SnapshotMeta {
+        slot: Slot(1),
+        ballot: Ballot::term(1),
+        config: store.first_membership(),
+        ..SnapshotMeta::default()
+    };
+    stores.handle.begin_log(group, meta.clone()).await.map_err(unusable)?;
+    let node = Arc::clone(&stores.node);
+    let importing = spawn_blocking(move || {
+        let state = node.storage.group(group).map_err(unusable)?.state;
+        let (database, level) = (&mut snapshot.database, first_feature(source.as_ref()).level());
+        import_at_level(database, &state, meta, revision_bump, level).map_err(unusable)?;
+        let follow = |source| following::begin(&*state, source, utc::now().as_secs());
+        source.map(follow).transpose().map_err(unusable)
+    });
+    importing.await.map_err(unusable)??;
+    let replica = *store.replicas.first().ok_or(Refusal::Invalid)?;
+    stores.start_replica(&Arc::new(store.clone()), replica, true).await.map_err(unusable)
+}
+
+/// Removes an incomplete store from the catalog, and returns whether this call has removed it.
+/// Has no effect if the store has been active, because clients may have used it.
+pub(crate) async fn discard(stores: &NodeStores, group: GroupId) -> Result<bool, StoreError> {
+    loop {
+        let entry = stores.catalog().await.reader.store(group);
+        let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return Ok(false) };
+        match stores.change(Command::Purge { group: group.0, version: store.version }).await {
+            // The entry has changed in the meantime. This node has applied the refused command,
+            // so its catalog now shows that change.
+            Err(StoreError::Refused(Refusal::Outdated | Refusal::NotFound)) => {}
+            outcome => return outcome.map(|_| true),
         }
     }
 }

@@ -12,6 +12,8 @@
 //! - Transactions across stores find the replicas of a store by its id (`across`).
 //! - Each node saves, compares and compacts its stores regularly (`duties`).
 //! - Each node uploads the changes of the groups that it leads (`archive`).
+//! - A node creates stores from snapshots (`importing`), and has its damaged replicas rebuilt
+//!   (`replicas::repair`).
 //!
 //! # Invariants
 //! 1. A node starts a replica only if the store's entry in the catalog lists the node's data
@@ -55,9 +57,10 @@ use std::{
 };
 
 use conclave_across::InTransactions;
-use conclave_catalog::{Place, Steward};
+use conclave_catalog::{Command, Place, SettingsChange, Steward, Store};
 use conclave_consensus::{GroupId, NodeId, ReplicaId};
 use conclave_replica::{AddError, DestroyError, Handle};
+use conclave_storage::StateError;
 use futures::{FutureExt as _, future::join_all};
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
@@ -85,6 +88,7 @@ use self::{
     changes::Changes,
     duties::{Backups, HashChecks, Local},
     importing::Imports,
+    members::CatalogLeader,
     readiness::Readiness,
     replicas::HostedReplica,
 };
@@ -230,12 +234,15 @@ impl NodeStores {
             handle.spawn_vital("readiness", Arc::clone(&stores).become_ready()),
             handle.spawn_vital("catalog", Arc::clone(&stores).open_catalog()),
             handle.spawn_vital("duties", duties::run(Arc::clone(&stores), local)),
-            handle.spawn_vital("catalog-leader", Arc::clone(&stores).lead_catalog()),
+            handle.spawn_vital("catalog-leader", CatalogLeader::run(Arc::clone(&stores))),
             handle.spawn_vital("zone", Arc::clone(&stores).set_own_zone()),
-            handle.spawn_vital("repair", Arc::clone(&stores).repair_stores()),
+            handle.spawn_vital("repair", Arc::clone(&stores.repairs).run(Arc::clone(&stores))),
             handle.spawn_vital("accounts", Arc::clone(&stores).update_accounts()),
-            handle.spawn_vital("archive", Arc::clone(&stores).run_archive()),
         ];
+        if let Some(archive) = stores.archive.clone() {
+            let stores = Arc::clone(&stores);
+            tasks.push(handle.spawn_vital("archive", async move { archive.run(&stores).await }));
+        }
         tasks.extend(
             stores
                 .backups
@@ -278,7 +285,9 @@ impl NodeStores {
 
     /// Transfers the leadership of all groups that this node leads, before the node stops.
     pub async fn hand_over(&self) {
-        self.flush_archive().await;
+        if let Some(archive) = &self.archive {
+            archive.flush().await;
+        }
         let own = NodeId(self.place.node);
         let hosted: Vec<Arc<HostedReplica>> = self.hosted.read().values().cloned().collect();
         let stores = hosted.iter().map(|hosted| leadership::hand_over(&hosted.group, own));
@@ -297,5 +306,37 @@ impl NodeStores {
     /// Stops serving all stores. The caller must first abort the tasks from [`begin`](Self::begin).
     pub fn close(&self) {
         self.hosted.write().drain().for_each(|(_, hosted)| hosted.close());
+    }
+}
+
+// `conclave-node` and its tests reach the private parts through these methods.
+#[doc(hidden)]
+impl NodeStores {
+    pub fn damage(&self, group: GroupId) -> Option<String> {
+        self.repairs.damage(self, group)
+    }
+
+    pub async fn restart_for_repair(&self) -> StateError {
+        self.repairs.restart_for_repair(self).await
+    }
+
+    pub fn archive_history(&self) -> Option<u64> {
+        self.archive.as_ref()?.history(self)
+    }
+
+    pub async fn begin_import(&self, create: Command) -> Result<Store, StoreError> {
+        self.imports.begin(self, create, SettingsChange::default(), None).await
+    }
+
+    pub fn end_import(&self, group: GroupId) {
+        self.imports.end(self, group);
+    }
+
+    pub async fn discard_interrupted(&self, group: GroupId) -> Result<(), StoreError> {
+        self.imports.discard_interrupted(self, group).await
+    }
+
+    pub async fn discard(&self, group: GroupId) -> Result<bool, StoreError> {
+        importing::discard(self, group).await
     }
 }

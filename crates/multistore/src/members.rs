@@ -8,6 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     sync::Arc,
     time::Duration,
 };
@@ -63,58 +64,63 @@ fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
     stores_on(catalog, node).find(|store| store.state() == State::Active)
 }
 
-impl NodeStores {
+/// This node as the leader of the catalog. The value lives as long as one leadership.
+pub(crate) struct CatalogLeader<'a> {
+    stores: &'a NodeStores,
+    catalog: &'a CatalogGroup,
+    /// The nodes that are being removed, each with the start time of its removal.
+    departures: BTreeMap<u64, Instant>,
+    deletions: Deletions,
+    moves: Moves,
+}
+
+impl<'a> CatalogLeader<'a> {
     /// Does the work of the catalog's leader, each time that this node becomes the leader of the
     /// catalog. Runs until the task is aborted.
-    pub(super) async fn lead_catalog(self: Arc<Self>) {
-        let catalog = self.catalog().await;
-        while catalog.lead_once(|_| self.keep_catalog(catalog)).await {}
+    pub(crate) async fn run(stores: Arc<NodeStores>) {
+        let catalog = stores.catalog().await;
+        while catalog.lead_once(|_| CatalogLeader::new(&stores, catalog).keep_catalog()).await {}
     }
 
-    async fn keep_catalog(&self, catalog: &CatalogGroup) {
-        let mut changes = self.node.members.changes();
-        let (mut departures, mut deletions) = (BTreeMap::new(), Deletions::default());
-        let mut moves = Moves::new(self.node.config.election_timeout);
+    fn new(stores: &'a NodeStores, catalog: &'a CatalogGroup) -> Self {
+        let moves = Moves::new(stores.node.config.election_timeout);
+        Self {
+            stores,
+            catalog,
+            departures: BTreeMap::new(),
+            deletions: Deletions::default(),
+            moves,
+        }
+    }
+
+    async fn keep_catalog(mut self) {
+        let Self { stores, catalog, .. } = self;
+        let mut changes = stores.node.members.changes();
         let ids = || catalog.reader.nodes().iter().map(|node| node.id).collect();
         loop {
             // Ignore errors, because the next pass of the loop repeats this step.
-            let _ = timeout(self.node.config.request_timeout(), self.keep_members(catalog)).await;
-            if let Err(error) = self.keep_entries(catalog, &mut deletions).await {
+            let _ = timeout(stores.node.config.request_timeout(), self.keep_members()).await;
+            if let Err(error) = self.keep_entries().await {
                 tracing::debug!(%error, "the catalog is not up to date yet");
             }
-            if let Err(error) = moves.begin_due(self, &catalog.reader).await {
+            if let Err(error) = self.moves.begin_due(stores, &catalog.reader).await {
                 tracing::debug!(%error, "not all due moves have begun");
             }
-            self.end_departures(catalog, &mut departures, Instant::now()).await;
+            self.end_departures(Instant::now()).await;
             let short = ReportRequest { is_short: true, awaited: Vec::new() };
             let pause = timeout(TICK, changes.changed());
-            let (_, reports) = futures::join!(pause, self.ask_nodes(ids(), short));
-            moves.update(
+            let (_, reports) = futures::join!(pause, stores.ask_nodes(ids(), short));
+            self.moves.update(
                 reports.iter().map(|(node, report)| (*node, report.receiving)),
                 Instant::now(),
             );
         }
     }
 
-    /// Waits for a read barrier in the store `default`, so that this node's replica of that store
-    /// is up to date. That store holds the list of the cluster's members. After the call, this node
-    /// knows every member that an earlier leader of the catalog knew. Without the barrier, the
-    /// catalog's leader could have an old list, and could remove a new member from the catalog.
-    ///
-    /// To compare the catalog with the list of members, read the catalog first, and then call this
-    /// function. If you read the catalog after the call, it could contain a member that joined
-    /// after the barrier. That member could still be missing from this node's list.
-    pub(super) async fn default_barrier(&self) -> Result<(), EtcdError> {
-        let barrier = self.default.store.group.read_barrier();
-        match timeout(self.node.config.request_timeout(), barrier).await {
-            Ok(outcome) => outcome.map_err(|_| EtcdError::Stopped),
-            Err(_) => Err(EtcdError::Timeout),
-        }
-    }
-
-    async fn keep_members(&self, catalog: &CatalogGroup) {
+    async fn keep_members(&self) {
+        let Self { stores, catalog, .. } = *self;
         let Some(status) = catalog.status().await.filter(|status| status.serving) else { return };
-        if !catalog.knows_replicas(self.node.config.election_timeout) {
+        if !catalog.knows_replicas(stores.node.config.election_timeout) {
             return;
         }
         // A node that leaves the cluster keeps its replica of the catalog as long as it has
@@ -124,12 +130,12 @@ impl NodeStores {
         let leaving: Vec<u64> =
             leaving.filter(|node| store_that_needs(catalog, *node).is_none()).collect();
         let next_step = || {
-            let default = self.default.store.group.membership.borrow().clone();
+            let default = stores.default.store.group.membership.borrow().clone();
             let is_settled =
                 !default.is_joint() && !default.nodes.is_empty() && !status.config.is_joint();
             if is_settled { member_step(&default, &leaving, &status) } else { None }
         };
-        if next_step().is_none() || self.default_barrier().await.is_err() {
+        if next_step().is_none() || stores.default_barrier().await.is_err() {
             return;
         }
         let outcome = match next_step() {
@@ -144,48 +150,21 @@ impl NodeStores {
 
     /// Updates the catalog's list of nodes, purges the deleted stores whose retention time has
     /// passed, and deletes the stores that have lost all replicas.
-    #[doc(hidden)]
-    pub async fn keep_entries(
-        &self,
-        catalog: &CatalogGroup,
-        deletions: &mut Deletions,
-    ) -> Result<(), tasks::Error> {
+    async fn keep_entries(&mut self) -> Result<(), tasks::Error> {
+        let Self { stores, catalog, .. } = *self;
         let mut nodes = catalog.reader.nodes();
         let next_change = |nodes: &[Node]| {
-            let directory = |member| self.node.members.incarnation(member);
-            node_change(nodes, &self.node.members.list(), directory)
+            let directory = |member| stores.node.members.incarnation(member);
+            node_change(nodes, &stores.node.members.list(), directory)
         };
         while next_change(&nodes).is_some() {
-            self.default_barrier().await?;
+            stores.default_barrier().await?;
             if let Some(change) = next_change(&nodes) {
-                tasks::Node::change(self, change).await?;
+                tasks::Node::change(stores, change).await?;
             }
             nodes = catalog.reader.nodes();
         }
-        deletions.purge_due(self, &catalog.reader).await
-    }
-}
-
-impl NodeStores {
-    /// Changes a node's entry in the catalog, or creates the entry.
-    async fn mark(
-        &self,
-        catalog: &CatalogGroup,
-        id: u64,
-        change: impl Fn(Node) -> Node,
-    ) -> Result<(), EtcdError> {
-        loop {
-            let known = catalog.reader.nodes().into_iter().find(|node| node.id == id);
-            let wanted = change(known.clone().unwrap_or(Node { id, ..Node::default() }));
-            if known.as_ref() == Some(&wanted) {
-                return Ok(());
-            }
-            match self.change(Command::SetNode(wanted)).await {
-                Ok(_) | Err(StoreError::Refused(Refusal::Outdated)) => {}
-                Err(StoreError::Etcd(error)) => return Err(error),
-                Err(_) => return Err(EtcdError::Unhealthy),
-            }
-        }
+        self.deletions.purge_due(stores, &catalog.reader).await
     }
 
     /// Completes or cancels the removal of a member if the removal has taken longer than
@@ -193,23 +172,16 @@ impl NodeStores {
     ///
     /// - If the node has already lost its replica of the catalog, completes the removal.
     /// - If the node still has this replica, cancels the removal.
-    ///
-    /// `began` maps each node that is being removed to the start time of its removal.
-    #[doc(hidden)]
-    pub async fn end_departures(
-        &self,
-        catalog: &CatalogGroup,
-        began: &mut BTreeMap<u64, Instant>,
-        now: Instant,
-    ) {
+    async fn end_departures(&mut self, now: Instant) {
+        let Self { stores, catalog, .. } = *self;
         // A *drain* moves all replicas away from a node. Skip a node if an operator has started its
         // drain, because only the operator can end such a drain.
         let is_departing = |node: &Node| node.leaving || node.draining && !node.drained;
         let nodes = catalog.reader.nodes().into_iter().filter(is_departing);
         let nodes: BTreeMap<u64, Node> = nodes.map(|node| (node.id, node)).collect();
-        began.retain(|id, _| nodes.contains_key(id));
+        self.departures.retain(|id, _| nodes.contains_key(id));
         for (id, node) in nodes {
-            let began = began.entry(id).or_insert(now);
+            let began = self.departures.entry(id).or_insert(now);
             if now.duration_since(*began) < DEPARTURE_MAX {
                 continue;
             }
@@ -217,13 +189,62 @@ impl NodeStores {
             let outcome = if node.leaving {
                 // Complete the removal. The node has already lost its replica of the catalog, so it
                 // cannot stay in the cluster.
-                self.node.members.change(Change::Remove(id)).await.map(drop)
+                stores.node.members.change(Change::Remove(id)).await.map(drop)
             } else {
                 let stays = |node| Node { draining: false, ..node };
-                self.mark(catalog, id, stays).await
+                mark(stores, catalog, id, stays).await
             };
             tracing::warn!(member = format_args!("{id:x}"), ?outcome, "ended an old departure");
         }
+    }
+}
+
+/// Changes a node's entry in the catalog, or creates the entry.
+async fn mark(
+    stores: &NodeStores,
+    catalog: &CatalogGroup,
+    id: u64,
+    change: impl Fn(Node) -> Node,
+) -> Result<(), EtcdError> {
+    loop {
+        let known = catalog.reader.nodes().into_iter().find(|node| node.id == id);
+        let wanted = change(known.clone().unwrap_or(Node { id, ..Node::default() }));
+        if known.as_ref() == Some(&wanted) {
+            return Ok(());
+        }
+        match stores.change(Command::SetNode(wanted)).await {
+            Ok(_) | Err(StoreError::Refused(Refusal::Outdated)) => {}
+            Err(StoreError::Etcd(error)) => return Err(error),
+            Err(_) => return Err(EtcdError::Unhealthy),
+        }
+    }
+}
+
+// The tests of `conclave-node` run single steps of a leader, and keep its state between the steps.
+#[doc(hidden)]
+impl NodeStores {
+    pub async fn keep_entries(
+        &self,
+        catalog: &CatalogGroup,
+        deletions: &mut Deletions,
+    ) -> Result<(), tasks::Error> {
+        let mut leader = CatalogLeader::new(self, catalog);
+        leader.deletions = mem::take(deletions);
+        let outcome = leader.keep_entries().await;
+        *deletions = leader.deletions;
+        outcome
+    }
+
+    pub async fn end_departures(
+        &self,
+        catalog: &CatalogGroup,
+        began: &mut BTreeMap<u64, Instant>,
+        now: Instant,
+    ) {
+        let mut leader = CatalogLeader::new(self, catalog);
+        leader.departures = mem::take(began);
+        leader.end_departures(now).await;
+        *began = leader.departures;
     }
 }
 
@@ -250,7 +271,7 @@ impl Departures for NodeStores {
                 return Ok(());
             }
             let patience = self.node.config.request_timeout() / 2;
-            self.mark(catalog, node, |entry| Node { draining: true, ..entry }).await?;
+            mark(self, catalog, node, |entry| Node { draining: true, ..entry }).await?;
             let free = || stores_on(catalog, node).next().is_none().then_some(());
             let _ = timeout(patience, self.changes.wait_for(free)).await;
             if let Some(store) = store_that_needs(catalog, node) {
@@ -261,7 +282,7 @@ impl Departures for NodeStores {
                 );
                 return Err(EtcdError::Timeout);
             }
-            self.mark(catalog, node, |entry| Node { draining: true, leaving: true, ..entry })
+            mark(self, catalog, node, |entry| Node { draining: true, leaving: true, ..entry })
                 .await?;
             let mut membership = catalog.membership.clone();
             let is_gone = |membership: &Membership| {

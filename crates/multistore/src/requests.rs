@@ -24,7 +24,7 @@ use conclave_tasks::{purge_time, seal};
 use conclave_transport::Stream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{NodeStores, PAUSE, catalog::CatalogGroup};
+use super::{NodeStores, PAUSE, catalog::CatalogGroup, importing::Replacement};
 
 /// What an operator wants to do with a deleted store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -400,11 +400,13 @@ impl Stores for NodeStores {
         ids: Vec<u64>,
         awaits_keys: bool,
     ) -> BoxFuture<'_, Option<Vec<(u64, String)>>> {
-        Box::pin(self.upload_now(ids, awaits_keys))
+        Box::pin(
+            async move { Some(self.archive.as_ref()?.upload_now(self, ids, awaits_keys).await) },
+        )
     }
 
     fn archive_time_ms(&self) -> Option<u64> {
-        Some(self.archive()?.archiver.now().0)
+        Some(self.archive.as_ref()?.time_ms())
     }
 
     fn is_catalog_undecided(&self) -> bool {
@@ -475,11 +477,11 @@ impl Stores for NodeStores {
         snapshot: File,
         revision_bump: u64,
     ) -> BoxFuture<'_, Result<Store, StoreError>> {
-        Box::pin(self.create_from_snapshot(request, snapshot, revision_bump))
+        Box::pin(self.imports.create_from_snapshot(self, request, snapshot, revision_bump))
     }
 
     fn replace(&self, ids: Vec<u64>, force: bool) -> BoxFuture<'_, Result<Vec<Store>, StoreError>> {
-        Box::pin(async move { self.hand_over_names(&ids, force).await })
+        Box::pin(async move { Replacement::new(self).hand_over_names(&ids, force).await })
     }
 
     fn set(&self, name: &str, change: StoreChange) -> BoxFuture<'_, Result<Store, StoreError>> {

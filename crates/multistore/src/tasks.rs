@@ -131,15 +131,15 @@ impl tasks::Node for NodeStores {
 
     fn archive_end(&self, group: GroupId) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            match self.archive() {
-                Some(archive) => archive.archiver.finish(self, group).await,
+            match &self.archive {
+                Some(archive) => archive.finish(self, group).await,
                 None => true,
             }
         })
     }
 
     fn is_healthy_at(&self, group: GroupId, replica: catalog::Replica) -> BoxFuture<'_, bool> {
-        Box::pin(self.ask_for_health(group, replica))
+        Box::pin(self.repairs.ask_for_health(self, group, replica))
     }
 
     fn prepare_removal_at(&self, member: NodeId, group: GroupId) -> BoxFuture<'_, ()> {

@@ -63,7 +63,7 @@ impl NodeStores {
             // `confirm_catalog` asks for another visit.
             return true;
         }
-        if let Err(error) = self.discard_interrupted(group).await {
+        if let Err(error) = self.imports.discard_interrupted(self, group).await {
             tracing::debug!(group = group.0, %error, "cannot remove an incomplete store yet");
             return false;
         }

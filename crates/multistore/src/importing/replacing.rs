@@ -21,7 +21,7 @@ use futures::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::unusable;
+use super::{take_name, unusable};
 use crate::{NodeStores, PAUSE, peer_calls::Position};
 
 /// The new store begins so far above the present revision of the old store.
@@ -58,9 +58,18 @@ fn silent(store: &Store) -> StoreError {
     ))
 }
 
-impl NodeStores {
+/// The steps with which restored stores take the place of old ones.
+pub(crate) struct Replacement<'a> {
+    stores: &'a NodeStores,
+}
+
+impl<'a> Replacement<'a> {
+    pub(crate) fn new(stores: &'a NodeStores) -> Self {
+        Self { stores }
+    }
+
     pub(super) async fn to_replace(&self, id: u64, name: &str) -> Result<Arc<Store>, StoreError> {
-        let (catalog, group) = (self.current_catalog().await?, GroupId(id));
+        let (catalog, group) = (self.stores.current_catalog().await?, GroupId(id));
         let entry = catalog.and_then(|all| {
             let is_replaced = all.reader.settings(group).is_some_and(|own| own.replaced_by != 0);
             let store = all.reader.store(group).filter(|_| !is_replaced)?;
@@ -79,7 +88,7 @@ impl NodeStores {
         let (own, snapshot) = read_revision(snapshot).await?;
         let Some(present) = self.old_position(old, is_forced).await? else {
             // Each earlier replacement can have skipped as many revisions since the snapshot.
-            let settings = self.catalog().await.reader.settings(GroupId(old.group));
+            let settings = self.stores.catalog().await.reader.settings(GroupId(old.group));
             let earlier = settings.and_then(|it| Some(it.origin.as_ref()?.ancestors.len()));
             return Ok((DISTANCE.unsigned_abs() * (1 + earlier.unwrap_or(0) as u64), snapshot));
         };
@@ -105,14 +114,18 @@ impl NodeStores {
         create: Command,
         settings: SettingsChange,
     ) -> Result<Store, StoreError> {
-        let adding = async { Ok(self.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?) };
-        if old.state() == State::Deleted || self.catalog().await.reader.has_timelines() {
+        let adding =
+            async { Ok(self.stores.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?) };
+        if old.state() == State::Deleted || self.stores.catalog().await.reader.has_timelines() {
             return adding.await;
         }
         // A catalog without timelines accepts a successor only for a deleted store. The three
         // commands go out together, so the members usually apply them in one step.
-        let delete = self.change(Command::Delete { group: old.group, purge_at: purge_time(self) });
-        let undelete = self.change(Command::Undelete { group: old.group, name: old.name.clone() });
+        let delete = self
+            .stores
+            .change(Command::Delete { group: old.group, purge_at: purge_time(self.stores) });
+        let undelete =
+            self.stores.change(Command::Undelete { group: old.group, name: old.name.clone() });
         let (_, added, _) = join3(delete, adding, undelete).await;
         self.put_back(old).await;
         added
@@ -131,7 +144,7 @@ impl NodeStores {
         let ended = join_all(pairs.iter().map(|pair| self.end_store(pair, is_forced))).await;
         let activated = match ended.into_iter().find_map(Result::err) {
             Some(error) => vec![Err(error)],
-            None => join_all(pairs.iter().map(|pair| self.take_name(&pair.new))).await,
+            None => join_all(pairs.iter().map(|pair| take_name(self.stores, &pair.new))).await,
         };
         // The other failures leave it open whether the catalog has made the change.
         let has_no_effect = |result: &Result<Store, StoreError>| match result {
@@ -141,12 +154,13 @@ impl NodeStores {
         if activated.iter().all(has_no_effect) {
             join_all(pairs.iter().map(|pair| self.put_back(&pair.old))).await;
         }
-        let confirm = |store: Result<_, _>| async { self.confirm_active(store?, "created").await };
+        let confirm =
+            |store: Result<_, _>| async { self.stores.confirm_active(store?, "created").await };
         join_all(activated.into_iter().map(confirm)).await.into_iter().collect()
     }
 
     async fn pair(&self, id: u64, is_forced: bool) -> Result<Pair, StoreError> {
-        let (catalog, group) = (self.current_catalog().await?, GroupId(id));
+        let (catalog, group) = (self.stores.current_catalog().await?, GroupId(id));
         let found = catalog.and_then(|all| {
             let replaces = all.reader.settings(group)?.origin.as_ref()?.replaces;
             Some((all.reader.store(group).filter(|new| new.awaits_snapshot)?, replaces))
@@ -164,8 +178,8 @@ impl NodeStores {
     async fn end_store(&self, pair: &Pair, is_forced: bool) -> Result<(), StoreError> {
         let mut old = Store::clone(&pair.old);
         if old.state() == State::Active {
-            let delete = Command::Delete { group: old.group, purge_at: purge_time(self) };
-            old = self.change(delete).await?.ok_or(Refusal::NotFound)?;
+            let delete = Command::Delete { group: old.group, purge_at: purge_time(self.stores) };
+            old = self.stores.change(delete).await?.ok_or(Refusal::NotFound)?;
         }
         if !pair.answers {
             return Ok(());
@@ -186,10 +200,10 @@ impl NodeStores {
     /// taken the name.
     async fn put_back(&self, store: &Store) {
         if store.state() == State::Active
-            && let Ok(store) = self.activate(store, &store.name).await
+            && let Ok(store) = self.stores.activate(store, &store.name).await
         {
             // Without this confirmation, the store's leader lifts the seal.
-            let _ = self.confirm_active(store, "restored").await;
+            let _ = self.stores.confirm_active(store, "restored").await;
         }
     }
 
@@ -200,7 +214,7 @@ impl NodeStores {
         old: &Store,
         is_forced: bool,
     ) -> Result<Option<Position>, StoreError> {
-        if is_lost(old, &self.catalog().await.reader.nodes()) {
+        if is_lost(old, &self.stores.catalog().await.reader.nodes()) {
             return Ok(None);
         }
         match self.position(old).await {
@@ -213,7 +227,10 @@ impl NodeStores {
     async fn position(&self, store: &Store) -> Option<Position> {
         let seal = Seal { version: store.version, deleted: store.state() == State::Deleted };
         let ask = |member| {
-            timeout(ATTEMPT_MAX, self.position_after(NodeId(member), GroupId(store.group), seal))
+            timeout(
+                ATTEMPT_MAX,
+                self.stores.position_after(NodeId(member), GroupId(store.group), seal),
+            )
         };
         let asking = async {
             loop {
@@ -229,6 +246,6 @@ impl NodeStores {
                 sleep(PAUSE).await;
             }
         };
-        timeout(self.node.config.request_timeout(), asking).await.ok()
+        timeout(self.stores.node.config.request_timeout(), asking).await.ok()
     }
 }

@@ -43,37 +43,35 @@ fn places(
     places
 }
 
-impl NodeStores {
-    /// Waits until an incomplete store has voting replicas on all nodes that it can get, but only
-    /// for a limited time. The catalog's leader adds the rest when the store is active.
-    pub(super) async fn add_replicas(&self, store: &Store, size_bytes: u64) {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::RewoundWithOneReplica.is_on() {
+/// Waits until an incomplete store has voting replicas on all nodes that it can get, but only
+/// for a limited time. The catalog's leader adds the rest when the store is active.
+pub(super) async fn add_replicas(stores: &NodeStores, store: &Store, size_bytes: u64) {
+    #[cfg(feature = "mutants")]
+    if conclave_consensus::NodeMutant::RewoundWithOneReplica.is_on() {
+        return;
+    }
+    if store.wanted_replicas() == 1 {
+        return;
+    }
+    // An older member would take the store for an interrupted import of its own, and purge it.
+    let able = stores.node.features.supporters(Feature::Timelines).await;
+    let catalog = &stores.catalog().await.reader;
+    let mut places = places(catalog, store, stores.place, |node| able.contains(&NodeId(node)));
+    let patience = WAIT_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
+    let deadline = Instant::now() + patience;
+    while let Some(store) = catalog.store(GroupId(store.group))
+        && Instant::now() < deadline
+    {
+        // The group promotes all new replicas together, so a silent one would block the others.
+        let reachable = stores.reachable();
+        places.retain(|place| reachable.contains(&place.node));
+        if !store.replicas.iter().map(Replica::place).eq(places.iter().copied()) {
+            let (group, version, places) = (store.group, store.version, places.clone());
+            // After a failure, the next round tries again.
+            let _ = stores.change(Command::Move { group, version, places }).await;
+        } else if !store.is_moving() {
             return;
         }
-        if store.wanted_replicas() == 1 {
-            return;
-        }
-        // An older member would take the store for an interrupted import of its own, and purge it.
-        let able = self.node.features.supporters(Feature::Timelines).await;
-        let catalog = &self.catalog().await.reader;
-        let mut places = places(catalog, store, self.place, |node| able.contains(&NodeId(node)));
-        let patience = WAIT_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
-        let deadline = Instant::now() + patience;
-        while let Some(store) = catalog.store(GroupId(store.group))
-            && Instant::now() < deadline
-        {
-            // The group promotes all new replicas together, so a silent one would block the others.
-            let reachable = self.reachable();
-            places.retain(|place| reachable.contains(&place.node));
-            if !store.replicas.iter().map(Replica::place).eq(places.iter().copied()) {
-                let (group, version, places) = (store.group, store.version, places.clone());
-                // After a failure, the next round tries again.
-                let _ = self.change(Command::Move { group, version, places }).await;
-            } else if !store.is_moving() {
-                return;
-            }
-            sleep(PAUSE).await;
-        }
+        sleep(PAUSE).await;
     }
 }

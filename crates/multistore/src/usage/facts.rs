@@ -9,7 +9,7 @@ use conclave_config::Quota;
 use conclave_consensus::GroupId;
 use conclave_kv::following::{Following, Source};
 use conclave_membership::group::Group;
-use conclave_metrics::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts};
+use conclave_metrics::{ReplicaFacts, StoreFacts};
 use tokio::time::Instant;
 
 use crate::{NodeStores, replicas::HostedReplica};
@@ -27,27 +27,6 @@ pub(super) struct Survey<'a> {
 }
 
 impl NodeStores {
-    fn archive_facts(&self, group: GroupId) -> Option<ArchiveFacts> {
-        let progress = self.archive()?.archiver.progress(group)?;
-        let mut facts = ArchiveFacts::default();
-        facts.lag_seconds = Some(progress.lag.as_secs());
-        facts.is_lag_guessed = progress.is_lag_guessed;
-        facts.interval_seconds = progress.interval.as_secs();
-        facts.gap_age_seconds = progress.gap_age.map(|age| age.as_secs());
-        facts.error = progress.error;
-        Some(facts)
-    }
-
-    pub(super) fn archive_metrics(&self, stores: &[StoreFacts]) -> Option<ArchiveMetrics> {
-        let archiver = &self.archive()?.archiver;
-        let (counts, mut metrics) = (archiver.counts(), ArchiveMetrics::default());
-        (metrics.requests, metrics.failures) = (counts.requests, counts.failures);
-        metrics.uploaded_bytes = counts.bytes;
-        let all = stores.iter().filter_map(|store| archiver.progress(GroupId(store.id)));
-        metrics.kept_bytes = all.map(|progress| progress.kept_bytes).sum();
-        Some(metrics)
-    }
-
     /// This node, and the connected nodes that answer.
     pub(crate) fn reachable(&self) -> BTreeSet<u64> {
         let peers = self.node.transport.stats().peers;
@@ -92,10 +71,9 @@ impl<'a> Survey<'a> {
             !default.is_learner() && self.is_catching_up(Some(default.standing()));
         add_data(&mut facts, &store.group, self.stores.node.config.quota, wanted);
         facts.backup_error = store.backup_error();
-        if let Some(archive) = self.stores.archive() {
+        if let Some(archive) = &self.stores.archive {
             let of = facts.archive.get_or_insert_default();
-            (of.unseen_members, of.probe_error) = (archive.probe.unseen(), archive.probe.error());
-            of.error = archive.start_error.lock().clone().or(of.error.take());
+            archive.add_problems(of);
             let keys = self.stores.catalog.get().map(|catalog| catalog.reader.encryption(CATALOG));
             let (used, own) =
                 (keys.unwrap_or_default().recipients, &self.stores.node.config.archive_recipients);
@@ -162,7 +140,7 @@ impl<'a> Survey<'a> {
         let mut facts = StoreFacts::default();
         (facts.id, facts.name) = (id.0, name.to_owned());
         facts.damage = self.stores.damage(id);
-        facts.damage_age_seconds = self.stores.damage_age(id).map(|age| age.as_secs());
+        facts.damage_age_seconds = self.stores.repairs.damage_age(id).map(|age| age.as_secs());
         facts.backup_error =
             self.stores.backups.as_ref().and_then(|all| all.counts.errors.lock().get(&id).cloned());
         if let Some(group) = group {
@@ -170,7 +148,7 @@ impl<'a> Survey<'a> {
             replica.leader = group.role().leader.map(|node| node.0);
             replica.disk_stall_seconds = self.disk_stall_seconds;
             facts.replica = Some(replica);
-            facts.archive = self.stores.archive_facts(id);
+            facts.archive = self.stores.archive.as_ref().and_then(|archive| archive.facts(id));
             let membership = group.membership.borrow();
             for node in membership.voters.iter().filter_map(|voter| membership.nodes.get(voter)) {
                 facts.voters += 1;
