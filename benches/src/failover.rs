@@ -113,7 +113,7 @@ async fn round(subject: &Subject, count: usize, failure: Failure, idle: Duration
 }
 
 /// The index of the node that leads.
-async fn leader(nodes: &mut [Connection]) -> Result<usize> {
+pub(crate) async fn leader(nodes: &mut [Connection]) -> Result<usize> {
     let began = Instant::now();
     while began.elapsed() < PATIENCE {
         for (index, node) in nodes.iter_mut().enumerate() {

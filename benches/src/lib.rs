@@ -9,6 +9,7 @@
 //! - [`watching`] and [`expiry`] contain workloads that need more than the simple request loop of
 //!   [`load`]. An [`audience`] opens ten thousand streams with very little CPU time on the client.
 //! - [`failover`] measures the time without a write after a leader fails.
+//! - [`sick`] measures what clients notice while one node half works.
 //! - [`growth`] measures writes while a store grows, and can draw a [`chart`].
 //! - [`arrivals`] measures writes while many clients connect.
 //! - [`stores`] measures the cost of many stores in one cluster.
@@ -33,6 +34,7 @@ pub mod load;
 pub mod neighbours;
 pub mod process;
 pub mod report;
+pub mod sick;
 pub mod side_by_side;
 pub mod stores;
 pub mod subject;

@@ -17,7 +17,7 @@ use conclave_benches::side_by_side::{self, Course};
 use conclave_benches::stores::{self, Figure, Sizes};
 use conclave_benches::subject::Programs;
 use conclave_benches::workload::Workload;
-use conclave_benches::{arrivals, console, failover, fleet, report};
+use conclave_benches::{arrivals, console, failover, fleet, report, sick};
 use tokio::runtime::Builder;
 
 #[derive(Parser)]
@@ -36,6 +36,7 @@ struct Cli {
     clients: Vec<usize>,
     /// Duration of each measurement. Default: 4, or 660 with `--only fleet,giant`, or 60 with
     /// `--search`. With `--only failover`: the idle time before each failure, by default 10.
+    /// With `--only sick`: the duration of each fault, by default 20.
     #[arg(long)]
     seconds: Option<f64>,
     /// Duration of the warm-up before each measurement.
@@ -97,6 +98,8 @@ struct Cli {
     giant: giant::Giant,
     #[command(flatten)]
     upkeep: upkeep::Upkeep,
+    #[command(flatten)]
+    sick: sick::Sick,
 }
 
 /// The values of `--only`.
@@ -106,6 +109,7 @@ enum Only {
     Giant,
     Upkeep,
     Failover,
+    Sick,
     Workload(Workload),
     Figure(Figure),
 }
@@ -115,7 +119,7 @@ impl ValueEnum for Only {
         static ALL: LazyLock<Vec<Only>> = LazyLock::new(|| {
             let workloads = Workload::value_variants().iter().copied().map(Only::Workload);
             let figures = Figure::value_variants().iter().copied().map(Only::Figure);
-            let runs = [Only::Fleet, Only::Giant, Only::Upkeep, Only::Failover];
+            let runs = [Only::Fleet, Only::Giant, Only::Upkeep, Only::Failover, Only::Sick];
             runs.into_iter().chain(workloads).chain(figures).collect()
         });
         &ALL
@@ -135,6 +139,7 @@ impl ValueEnum for Only {
             Only::Failover => {
                 Some(PossibleValue::new("failover").help("Kills or stops the leader during writes"))
             }
+            Only::Sick => Some(PossibleValue::new("sick").help("Lets one node half work")),
             Only::Workload(workload) => workload.to_possible_value(),
             Only::Figure(figure) => figure.to_possible_value(),
         }
@@ -188,6 +193,7 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Only::Giant => cli.giant.run(&subjects, &cli.fleet, cli.seconds).await?,
             Only::Upkeep => cli.upkeep.run(&subjects).await?,
+            Only::Sick => cli.sick.run(&subjects, cli.seconds).await?,
             Only::Failover => {
                 let idle = Duration::try_from_secs_f64(cli.seconds.unwrap_or(failover::SECONDS))?;
                 let stores = cli.stores.unwrap_or(failover::STORES);

@@ -63,6 +63,17 @@ fn the_failover_is_measured_for_both_failures_with_one_and_with_many_stores() {
 }
 
 #[test]
+fn clients_of_the_go_library_are_measured_beside_a_sick_node() {
+    if xtask::workspace::on_path("go").is_none() {
+        return xtask::skipped::record("the benchmark with a sick node needs Go");
+    }
+    let text = run(&["--only", "sick", "--faults", "healthy,cut-link", "--seconds", "4"]);
+    let rows = rows(&text, "| conclave |");
+    assert_eq!(rows[0][1..3], ["it is healthy", "0 (0.0 %)"], "{text}");
+    assert!(rows[1][4].parse::<f64>().unwrap() > 0.0, "{text}");
+}
+
+#[test]
 fn a_small_store_grows_and_comes_back() {
     let directory = tempfile::tempdir().unwrap();
     let plot = directory.path().join("growth.svg");
