@@ -97,6 +97,7 @@ const OF_THE_DRILLS: &[(&str, &str)] = &[
     ("slow-leader-resigns", "slow_disks_cause_no_error"),
     ("silent-connection-kept", "forgotten_connections"),
     ("silent-connection-kept", "stalled_connections"),
+    ("sick-node-serves", "a_log_that_hangs"),
 ];
 
 /// A violation that a checker has reported for a mutant.

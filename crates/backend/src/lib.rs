@@ -11,6 +11,8 @@
 pub mod awaited;
 mod change;
 mod feature;
+#[doc(hidden)]
+pub mod fitness;
 mod replicas;
 mod standing;
 mod stores;

@@ -183,6 +183,18 @@ pub trait Stores: Send + Sync + fmt::Debug {
         false
     }
 
+    /// The grades of all replicas. With `None`, the default, each replica serves its own clients.
+    #[doc(hidden)]
+    fn verdicts(&self) -> Option<&tokio::sync::watch::Sender<crate::fitness::Verdicts>> {
+        None
+    }
+
+    /// Why this node cannot be part of any quorum, although it runs.
+    #[doc(hidden)]
+    fn outage(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Whether this node may report that it is ready. After a start, the node waits until its
     /// replicas have caught up and every store has all its replicas, but only for a limited time.
     /// Once the result is true, it stays true, even if replicas move later. By default, the result

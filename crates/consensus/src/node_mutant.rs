@@ -41,4 +41,6 @@ mutants! {
     SlowLeaderResigns = "slow-leader-resigns",
     /// A node keeps a silent connection to a peer until TCP gives up.
     SilentConnectionKept = "silent-connection-kept",
+    /// A sick node keeps its clients and its leaderships.
+    SickNodeServes = "sick-node-serves",
 }

@@ -35,6 +35,10 @@ pub enum Field {
 pub trait Call: Message + Default {
     /// The field that carries the request.
     const FIELD: Field;
+    /// The number of that field. [`Field`] is released and cannot grow, so a newer kind of request
+    /// sets its own number: 31 is the report about fitness.
+    #[doc(hidden)]
+    const NUMBER: u32 = Self::FIELD as u32;
     /// False if the request declares this field itself, because the field is not a message.
     const IS_NESTED: bool = true;
     /// The answer to the request.
@@ -46,7 +50,7 @@ fn encode<C: Call>(request: &C) -> Bytes {
         return request.encode_to_vec().into();
     }
     let mut bytes = Vec::new();
-    encoding::message::encode(C::FIELD as u32, request, &mut bytes);
+    encoding::message::encode(C::NUMBER, request, &mut bytes);
     bytes.into()
 }
 
@@ -54,7 +58,7 @@ fn encode<C: Call>(request: &C) -> Bytes {
 pub fn decode<C: Call>(bytes: &Bytes) -> Option<C> {
     let mut value = bytes.clone();
     match encoding::decode_key(&mut value).ok()? {
-        (field, _) if field != C::FIELD as u32 => None,
+        (field, _) if field != C::NUMBER => None,
         _ if !C::IS_NESTED => C::decode(bytes.clone()).ok(),
         (_, encoding::WireType::LengthDelimited) => C::decode_length_delimited(value).ok(),
         _ => None,

@@ -46,6 +46,10 @@ pub struct StoreFacts {
     #[doc(hidden)]
     #[prost(bool, tag = "31")]
     pub is_catching_up: bool,
+    /// Why the replica on this member has been unfit for some seconds.
+    #[doc(hidden)]
+    #[prost(string, optional, tag = "40")]
+    pub sickness: Option<String>,
 }
 
 /// The state of a running replica.

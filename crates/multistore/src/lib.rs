@@ -11,6 +11,7 @@
 //! - The client-facing server uses the stores through the trait [`Stores`] (`requests`).
 //! - Transactions across stores find the replicas of a store by its id (`across`).
 //! - Each node saves, compares and compacts its stores regularly (`duties`).
+//! - Each node judges whether its replicas can serve as well as others (`fitness`).
 //! - Each node uploads the changes of the groups that it leads (`archive`).
 //! - A node creates stores from snapshots (`importing`), and has its damaged replicas rebuilt
 //!   (`replicas::repair`).
@@ -33,6 +34,7 @@ mod archive;
 mod catalog;
 mod changes;
 mod duties;
+mod fitness;
 mod importing;
 mod members;
 mod nodes;
@@ -87,6 +89,7 @@ use self::{
     catalog::CatalogGroup,
     changes::Changes,
     duties::{Backups, HashChecks, Local},
+    fitness::Fitness,
     importing::Imports,
     members::CatalogLeader,
     readiness::Readiness,
@@ -133,6 +136,7 @@ pub struct NodeStores {
     /// The replicas that may still wait for their first data.
     unfilled: Mutex<BTreeSet<GroupId>>,
     readiness: Mutex<Readiness>,
+    fitness: Arc<Fitness>,
     usage: Mutex<usage::Usage>,
     hash_checks: Arc<HashChecks>,
     repairs: Arc<replicas::Repairs>,
@@ -193,7 +197,10 @@ impl NodeStores {
         let place =
             Place { node: bootstrap.identity.member_id, incarnation: bootstrap.incarnation };
         let changes = Arc::new(Changes::new(in_transactions));
+        let fitness =
+            Fitness::new(place.node, handle.clone(), &peer_router, node.config.election_timeout);
         let local = Local {
+            fitness: Arc::clone(&fitness),
             node,
             place,
             default,
@@ -218,6 +225,7 @@ impl NodeStores {
             hosted,
             unfilled: Mutex::default(),
             readiness: Mutex::new(Readiness::new(Instant::now())),
+            fitness: Arc::clone(&fitness),
             usage: Mutex::default(),
             hash_checks: Arc::new(HashChecks::new(local.clone())),
             repairs: Arc::default(),
@@ -230,7 +238,9 @@ impl NodeStores {
         stores.node.members.set_departures(departures);
         stores.add_routes();
         let handle = &stores.handle;
+        let judged = Arc::clone(&stores);
         let mut tasks = vec![
+            handle.spawn_vital("fitness", fitness.run(move || judged.was_ready())),
             handle.spawn_vital("readiness", Arc::clone(&stores).become_ready()),
             handle.spawn_vital("catalog", Arc::clone(&stores).open_catalog()),
             handle.spawn_vital("duties", duties::run(Arc::clone(&stores), local)),

@@ -11,6 +11,7 @@ use std::{
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_backend::{
     Backend, BoxFuture, NewStore, NodeChange, NodeList, Replicas, StoreChange, StoreError, Stores,
+    fitness::Verdicts,
 };
 use conclave_catalog::{
     ClusterChange, Command, DEFAULT_NAME, Node, PlaceError, REPLICAS_DEFAULT, Reader, Refusal,
@@ -22,6 +23,7 @@ use conclave_metrics::StoresMetrics;
 use conclave_store::replicated::ReplicatedBackend;
 use conclave_tasks::{purge_time, seal};
 use conclave_transport::Stream;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{NodeStores, PAUSE, catalog::CatalogGroup, importing::Replacement};
@@ -52,8 +54,11 @@ impl NodeStores {
     /// The other members that may serve a store, in the order in which this node asks them.
     pub(super) fn other_servers(&self, store: &Store) -> Vec<u64> {
         let mut members = store.served_elsewhere(self.place.node);
-        // A member answers only after its own disk has the entry, even if it does not lead.
-        members.sort_by_cached_key(|member| self.handle.is_yielding(NodeId(*member)));
+        // An older member has no grade, but reports a slow disk.
+        members.sort_by_cached_key(|member| {
+            let grade = self.fitness.verdicts.borrow().of(*member, store.group);
+            (grade, self.handle.is_yielding(NodeId(*member)))
+        });
         // New replicas serve before the catalog shows this. If they are a quorum, they can be the
         // only ones that serve.
         let arriving = store.replicas.iter().filter(|replica| store.arriving.contains(&replica.id));
@@ -422,6 +427,14 @@ impl Stores for NodeStores {
 
     fn is_behind(&self) -> bool {
         !self.was_ready() && self.has_replica_behind()
+    }
+
+    fn verdicts(&self) -> Option<&watch::Sender<Verdicts>> {
+        Some(&self.fitness.verdicts)
+    }
+
+    fn outage(&self) -> Option<&'static str> {
+        self.fitness.outage()
     }
 
     fn is_ready(&self) -> bool {

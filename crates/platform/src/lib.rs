@@ -60,6 +60,11 @@ pub trait Platform: Send + Sync + fmt::Debug {
     /// See [`thread::charge`].
     fn charge(&self, _work: thread::Work, _bytes: usize) {}
 
+    /// Whether the disk has only its reserve left, whatever the real disk has.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
     /// Looks up a host name.
     fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>>;
 

@@ -112,7 +112,10 @@ impl Check {
                 }
             }
             Self::SerializableRead => read_of_node(context, stores, true).await.map_err(text),
-            Self::LinearizableRead => read_of_node(context, stores, false).await.map_err(text),
+            Self::LinearizableRead => match stores.outage() {
+                Some(reason) => Err(format!("this member is sick: {reason}")),
+                None => read_of_node(context, stores, false).await.map_err(text),
+            },
             Self::NonLearner if context.backend.is_learner() => {
                 Err(EtcdError::NotSupportedForLearner.to_string())
             }

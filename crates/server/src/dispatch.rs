@@ -143,8 +143,8 @@ impl Dispatch {
             calls.clone(),
             Arc::clone(&transactions),
         );
-        let default = Arc::new(Servers::new(config, context.clone(), node.clone()));
-        let others = OtherStores::new(stores, config, context, node, stopping);
+        let default = Arc::new(Servers::new(config, context, node.clone()));
+        let others = OtherStores::new(stores, config, Arc::clone(&default), node, stopping);
         router.set_stores(&others);
         let endpoints = endpoints.with_fleet(Arc::clone(&console), Arc::clone(&others));
         let shared = Shared {

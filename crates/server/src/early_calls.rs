@@ -19,9 +19,12 @@ use super::last_answers::age_max;
 use super::leaderless::requires_leader;
 use super::retries::{STARTING, WAIT_MAX, client_tries_others, is_go_client};
 
+/// The metadata with which a client chooses the consistency of a read.
+pub(super) const CONSISTENCY: &str = "conclave-consistency";
+
 /// Pause between two checks while a barrier runs. A refusal also takes this long, so that a client
 /// with one endpoint does not use up its attempts at once.
-const CHECK_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const CHECK_PAUSE: Duration = Duration::from_millis(100);
 /// Pause between two barriers.
 const BARRIER_PAUSE: Duration = Duration::from_millis(10);
 
@@ -42,7 +45,7 @@ pub(super) enum Demand {
 
 impl Demand {
     pub(super) fn of(method: &Method, headers: &HeaderMap) -> Self {
-        let is_stale = || headers.get("conclave-consistency").is_some_and(|level| level == "stale");
+        let is_stale = || headers.get(CONSISTENCY).is_some_and(|level| level == "stale");
         let name = method.path.rsplit_once('/').unwrap_or_default().1;
         match (method.server, name) {
             (Server::Health, _) => Self::Nothing,

@@ -158,7 +158,8 @@ impl Endpoints {
     /// - There is no alarm that blocks all clients. The parameter `exclude` names alarms to ignore.
     /// - A leader exists. With `serializable=true`, no leader is needed.
     /// - A read succeeds. With `serializable=true`, a local read is enough.
-    /// - This member is not far behind after its start. `serializable=true` skips this check.
+    /// - This member is not far behind after its start, and its log does not hang.
+    ///   `serializable=true` skips these checks.
     async fn health(&self, uri: &Uri) -> Response<Body> {
         let serializable = parameters(uri, "serializable").next() == Some("true");
         let is_excluded = |alarm: &str| parameters(uri, "exclude").any(|name| name == alarm);
@@ -170,6 +171,8 @@ impl Endpoints {
             Some("RAFT NO LEADER".to_owned())
         } else if !serializable && self.stores.is_behind() {
             Some("CATCHING UP".to_owned())
+        } else if !serializable && let Some(reason) = self.stores.outage() {
+            Some(format!("SICK: {reason}"))
         } else {
             read_of_node(&self.context, &*self.stores, serializable)
                 .await

@@ -8,24 +8,29 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
-use conclave_backend::{Backend, Stage};
+use conclave_backend::{Backend, Stage, fitness::Route};
 use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
 use conclave_services::methods::{METHODS, Method, Need, Server};
 use conclave_services::{FollowingService, PartStores, ServiceContext};
-use http::header::{AUTHORIZATION, HeaderName};
+use http::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::clients::Client;
-use super::identity::denied;
+use super::detours::{is_lasting, uses_store};
+use super::identity::{Identity, denied};
 use super::leaderless::ResponseFuture;
+use super::retries::NO_CATALOG;
+use super::revocable::Revocable;
 use super::servers::{CallBody, Servers};
-use super::store_access::StoreAccess;
 use super::stores::{self, NamedByHost, OtherStores, STORE, check_access, refused};
 
 /// The metadata with which a client asks to enter a store as an administrator of the cluster.
 pub(super) const AS_ADMINISTRATOR: HeaderName = HeaderName::from_static("conclave-administrator");
+
+/// The metadata of a forwarded call whose sender knows that `default` is closed.
+pub(super) const DEFAULT_CLOSED: HeaderName = HeaderName::from_static("conclave-default-closed");
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
@@ -166,7 +171,7 @@ impl OtherStores {
                 request.extensions_mut().insert(PartStores { chosen, check });
                 default.answer(method, request)
             }
-            (None, _) => self.enter_default(default, method, request, is_named, access),
+            (None, _) => self.enter_default(default, method, request, is_named, client),
             (Some(store), Some(client))
                 if request.headers().get(AS_ADMINISTRATOR).is_some_and(|it| it == "true") =>
             {
@@ -207,26 +212,94 @@ impl OtherStores {
     }
 
     fn enter_default(
-        &self,
+        self: &Arc<Self>,
         default: &Arc<Servers>,
+        method: usize,
+        mut request: Request<CallBody>,
+        is_named: bool,
+        client: Option<&Arc<Client>>,
+    ) -> ResponseFuture {
+        let called = &METHODS[method];
+        let Some((client, access)) = client.and_then(|client| Some((client, client.access()?)))
+        else {
+            return self.answer_member_in_default(method, request, is_named);
+        };
+        if let Err(status) = access.check(DEFAULT_NAME) {
+            return refused(status);
+        }
+        if called.server != Server::Kv && uses_data(called) && !self.stores.is_default_closed() {
+            access.needs_open_default.store(true, Relaxed);
+        }
+        if uses_store(called) && self.stores.verdicts().is_some() {
+            let own = &*default.context.backend;
+            // Other calls need no copy of their request, and no look at later verdicts.
+            if is_lasting(called) || self.route(DEFAULT_NAME, own) != Route::Here {
+                if is_named {
+                    request.headers_mut().insert(STORE, HeaderValue::from_static(DEFAULT_NAME));
+                }
+                let all = Arc::clone(self);
+                let client = Arc::clone(client);
+                return boxed(async move {
+                    all.answer_client(DEFAULT_NAME, method, request, &client).await
+                });
+            }
+            self.forwarding.last_answers.mark_local(
+                DEFAULT_NAME,
+                own,
+                called,
+                request.headers_mut(),
+            );
+        }
+        self.answer_in_default(method, request, is_named)
+    }
+
+    /// Checks the client again, because the catalog of the forwarding member can be old.
+    fn answer_member_in_default(
+        &self,
         method: usize,
         request: Request<CallBody>,
         is_named: bool,
-        access: Option<&StoreAccess>,
     ) -> ResponseFuture {
-        if let Some(Err(status)) = access.map(|access| access.check(DEFAULT_NAME)) {
-            return refused(status);
+        let misses_closing =
+            request.headers().contains_key(DEFAULT_CLOSED) && !self.stores.is_default_closed();
+        if misses_closing || !self.stores.knows_domain() {
+            return refused(Status::unavailable(NO_CATALOG));
+        }
+        let identity = Identity::read(request.headers());
+        if !identity.is_admitted(&*self.stores, DEFAULT_NAME) {
+            return refused(identity.refusal(DEFAULT_NAME));
+        }
+        // The certificate leads to a store that the forwarding member does not know yet.
+        if !is_named && !matches!(identity.choice(&*self.stores), Choice::Free) {
+            return refused(Status::unavailable(NO_CATALOG));
+        }
+        let stores = Arc::clone(&self.stores);
+        let needs_open_default = !stores.is_default_closed();
+        let answer = self.answer_in_default(method, request, is_named);
+        if !METHODS[method].is_stream() {
+            return answer;
+        }
+        boxed(async move {
+            let Ok(answer) = answer.await;
+            let store = DEFAULT_NAME.to_owned();
+            Ok(answer.map(|body| {
+                Body::new(Revocable { body, stores, store, identity, needs_open_default })
+            }))
+        })
+    }
+
+    /// Answers with this member's replica. `is_named` says whether the client has named `default`.
+    pub(super) fn answer_in_default(
+        &self,
+        method: usize,
+        request: Request<CallBody>,
+        is_named: bool,
+    ) -> ResponseFuture {
+        if !self.stores.is_default_closed() {
+            return self.default_servers.answer(method, request);
         }
         let called = &METHODS[method];
-        if !self.stores.is_default_closed() {
-            if let Some(access) =
-                access.filter(|_| called.server != Server::Kv && uses_data(called))
-            {
-                access.needs_open_default.store(true, Relaxed);
-            }
-            return default.answer(method, request);
-        }
-        let default = Arc::clone(default);
+        let default = Arc::clone(&self.default_servers);
         boxed(async move {
             let context = &default.context;
             if context.backend.standing().stage == Stage::UsersUndecided {

@@ -1,4 +1,4 @@
-//! Forwards a call to another member if this member has no replica of the call's store.
+//! Forwards a call to another member if this member has no fit replica of the call's store.
 //!
 //! The whole call is forwarded, with its metadata and streams. All forwarded calls to a member
 //! share one HTTP/2 connection, over a [tunnel](conclave_transport::TcpTransport::tunnel). The
@@ -44,6 +44,7 @@ use tonic::{Code, Status};
 
 use super::clients::tenants::head_bytes;
 use super::connection::{HEADERS_BYTES_MAX, STREAM_WINDOW_BYTES};
+use super::detours::Holder;
 use super::entrance::Administrator;
 use super::last_answers::{LastAnswers, can_go_back};
 use super::servers::CallBody;
@@ -171,6 +172,7 @@ impl Forwarding {
         store: &str,
         mut members: Vec<u64>,
         mut request: Request<CallBody>,
+        holder: &Holder,
     ) -> Option<Response<Body>> {
         address_to_member(&mut request);
         let uri = request.uri();
@@ -183,6 +185,7 @@ impl Forwarding {
         let method = methods::find(request.uri().path());
         let is_read = method.is_some_and(|method| can_go_back(&METHODS[method], request.headers()));
         for member in members {
+            holder.set(member);
             let connection = Arc::clone(self.connections.lock().entry(member).or_default());
             // The open connection may have just ended. In this case, the first attempt fails
             // without sending the request, and the second attempt opens a new connection.
@@ -495,11 +498,15 @@ mod tests {
     async fn a_call_passes_over_a_member_that_does_not_serve_tunnels_yet() {
         let tunnels = Arc::<SlowTunnels>::default();
         let forwarding = Forwarding::new(Arc::clone(&tunnels) as _, &Config::default());
-        let answer = forwarding.forward("a", vec![STARTING, 7], forwarded("/a.B/C", &[])).await;
+        let answer = forwarding
+            .forward("a", vec![STARTING, 7], forwarded("/a.B/C", &[]), &Holder::default())
+            .await;
         assert!(Status::from_header_map(answer.unwrap().headers()).is_none());
         assert_eq!(*tunnels.0.lock(), [STARTING, 7]);
         sleep(Duration::from_millis(300)).await;
-        let answer = forwarding.forward("a", vec![STARTING], forwarded("/a.B/C", &[])).await;
+        let answer = forwarding
+            .forward("a", vec![STARTING], forwarded("/a.B/C", &[]), &Holder::default())
+            .await;
         assert!(answer.is_some(), "the pause ends when the member answers");
     }
 

@@ -24,6 +24,7 @@ mod checks;
 mod clients;
 mod connection;
 mod console;
+mod detours;
 mod dispatch;
 mod early_calls;
 mod endpoints;

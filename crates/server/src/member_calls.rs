@@ -18,6 +18,7 @@ use tonic::server::UnaryService;
 use tonic::{Request, Response, Status, client, server};
 use tower_service::Service;
 
+use super::detours::Holder;
 use super::servers::CallBody;
 use super::stores::OtherStores;
 
@@ -44,7 +45,8 @@ impl Service<HttpRequest<Body>> for Way {
         let (all, path, member) = (Arc::clone(&self.all), self.path, self.member);
         Box::pin(async move {
             let request = request.map(CallBody::Gateway);
-            let answer = all.forwarding.forward(path, vec![member], request).await;
+            let answer =
+                all.forwarding.forward(path, vec![member], request, &Holder::default()).await;
             Ok(answer.unwrap_or_else(|| Status::unavailable(UNREACHABLE).into_http()))
         })
     }

@@ -27,6 +27,8 @@ pub(super) const STARTING: &str =
 /// The error of a member whose catalog has not been up to date since the start.
 pub(super) const NO_CATALOG: &str =
     "etcdserver: this member does not know yet which store the request may use";
+/// The error of a member that reaches no replica with a quorum.
+pub(super) const CUT_OFF: &str = "etcdserver: this member does not reach a quorum";
 
 /// The error of a member that cannot read its catalog.
 pub(super) const DAMAGED_CATALOG: &str = "etcdserver: the catalog of this member is damaged: start a member that has an intact one, or \
@@ -38,9 +40,9 @@ const REASON: &str = "conclave-reason";
 /// The metadata that names the limit which has refused a call.
 const LIMIT: &str = "conclave-limit";
 
-/// Whether a member has refused a call because it is starting. Such a call has no effect.
-pub(super) fn is_starting(status: &Status) -> bool {
-    [STARTING, NO_CATALOG, DAMAGED_CATALOG].contains(&status.message())
+/// Whether a member has refused a call because it is starting or cut off. Such a call has no effect.
+pub(super) fn had_no_effect(status: &Status) -> bool {
+    [STARTING, NO_CATALOG, DAMAGED_CATALOG, CUT_OFF].contains(&status.message())
 }
 
 /// Whether a call comes from etcd's Go client.
@@ -64,7 +66,7 @@ pub(super) fn for_go_client(method: &Method, response: Response<Body>) -> Respon
         Some(EtcdError::TooManyRequests) => true,
         _ => status.code() == Code::Unavailable,
     };
-    if !(is_starting(&status) || opens_watch && is_temporary) {
+    if !(had_no_effect(&status) || opens_watch && is_temporary) {
         return response;
     }
     let mut repeatable = Status::unavailable(NO_CONNECTION);

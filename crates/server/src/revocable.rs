@@ -20,6 +20,15 @@ pub(super) struct Revocable {
     pub(super) stores: Arc<dyn Stores>,
     pub(super) store: String,
     pub(super) identity: Identity,
+    /// Whether the stream began in `default` while that store was open to everybody.
+    pub(super) needs_open_default: bool,
+}
+
+impl Revocable {
+    fn is_revoked(&self) -> bool {
+        self.needs_open_default && self.stores.is_default_closed()
+            || !self.identity.is_admitted(&*self.stores, &self.store)
+    }
 }
 
 impl hyper::body::Body for Revocable {
@@ -31,9 +40,7 @@ impl hyper::body::Body for Revocable {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match Pin::new(&mut self.body).poll_frame(cx) {
-            Poll::Ready(Some(Ok(frame)))
-                if frame.is_data() && !self.identity.is_admitted(&*self.stores, &self.store) =>
-            {
+            Poll::Ready(Some(Ok(frame))) if frame.is_data() && self.is_revoked() => {
                 self.body = Body::empty();
                 let refusal = self.identity.refusal(&self.store);
                 Poll::Ready(Some(Ok(Frame::trailers(trailers(&refusal)))))

@@ -13,10 +13,12 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use conclave_api::errors::EtcdError;
-use conclave_backend::{Backend, StoreError};
+use conclave_backend::{Backend, StoreError, fitness::Route};
+use conclave_catalog::DEFAULT_NAME;
 use conclave_runtime::body_limits::PREFIX_BYTES;
 use conclave_services::StoreCertificate;
 use conclave_services::methods::{METHODS, Need, Server};
+use futures::FutureExt as _;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
@@ -28,11 +30,11 @@ use tonic::body::Body;
 
 use super::clients::Client;
 use super::connection::{NO_STORE, stopped};
-use super::early_calls::Demand;
-use super::entrance::Administrator;
+use super::detours::{self, Holder, awaits_turn, is_lasting, is_range, stays_without_quorum};
+use super::early_calls::{CHECK_PAUSE, Demand};
+use super::entrance::{Administrator, DEFAULT_CLOSED};
 use super::identity::Identity;
-use super::last_answers::can_go_back;
-use super::leaderless::ResponseFuture;
+use super::leaderless::{ResponseFuture, requires_leader};
 use super::retries::{self, WAIT_MAX};
 use super::revocable::Revocable;
 use super::servers::CallBody;
@@ -48,10 +50,34 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("conclave-request-id");
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// If the fit replicas have not taken a call within this time, the unfit ones get it too.
+const LAST_RESORT_AFTER: Duration = Duration::from_secs(1);
+
 /// Where a call goes next.
 enum Target {
     Here(Arc<dyn Backend>),
-    Elsewhere { id: Option<u64>, members: Vec<u64> },
+    Elsewhere {
+        id: Option<u64>,
+        members: Vec<u64>,
+    },
+    /// This member reaches no quorum of the store. A call that needs none goes to the inner target.
+    CutOff(Box<Target>),
+}
+
+impl Target {
+    fn is_empty(&self) -> bool {
+        matches!(self, Self::Elsewhere { members, .. } if members.is_empty())
+    }
+}
+
+/// Which replicas can get a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Choice {
+    /// This member's replica if it has one, and otherwise the fittest.
+    Own,
+    Fittest,
+    /// Also an unfit one, because no other has taken the call.
+    Any,
 }
 
 impl OtherStores {
@@ -96,18 +122,21 @@ impl OtherStores {
         let identity = &access.identity;
         let access = (!Administrator::exempts(&request)).then_some(access);
         let demand = Demand::of(&METHODS[method], request.headers());
-        let can_move =
-            demand == Demand::Service || can_go_back(&METHODS[method], request.headers());
+        let mut choice = if detours::can_move(&METHODS[method], request.headers()) {
+            Choice::Fittest
+        } else {
+            Choice::Own
+        };
         // An old catalog can give the name to a store that was deleted or replaced.
-        if demand > Demand::Rescue && self.stores.is_catalog_undecided() {
+        if demand > Demand::Rescue && store != DEFAULT_NAME && self.stores.is_catalog_undecided() {
             let tries_others =
                 retries::client_tries_others(Some(&METHODS[method]), request.headers());
             Box::pin(self.know_domain(tries_others)).await?;
         }
-        let mut target = self.target(store, access, can_move).await?;
+        let mut target = self.target(store, access, choice).await?;
         // The call may have arrived before this member knew the store. Only an admitted client can
         // use the share of the store.
-        if client.store() == NO_STORE && access.is_some() {
+        if client.store() == NO_STORE && access.is_some() && store != DEFAULT_NAME {
             self.tenants.enter(self.stores.id(store), Some(&METHODS[method]), Some(client))?;
         }
         let is_starting = || self.stores.is_starting(store) && !self.is_stopping();
@@ -115,17 +144,19 @@ impl OtherStores {
         if matches!(target, Target::Elsewhere { .. }) && !is_renewal && is_starting() {
             let wait = timeout(self.config.request_timeout(), self.starting.wait(is_starting));
             permit = Box::pin(wait).await.map_err(|_| Status::unavailable(retries::STARTING))?;
-            target = Box::pin(self.target(store, access, can_move)).await?;
+            target = Box::pin(self.target(store, access, choice)).await?;
         }
         if !METHODS[method].takes_one_message() {
-            return self.attempt(target, store, method, request, identity).await;
+            let answer =
+                self.attempt_while_fit(target, store, method, request, &[], identity).await?;
+            return self.unless_outdated(answer, store);
         }
         let (mut head, body) = request.into_parts();
         let message = read_message(body, self.config.message_bytes_max()).await?;
         let (mut pause, mut waited) = (PAUSE_MIN, Duration::ZERO);
         let is_list = METHODS[method].is_list();
-        let can_wait = ["/Lock", "/Campaign"].iter().any(|end| METHODS[method].path.ends_with(end));
-        if can_wait && !head.headers.contains_key(REQUEST_ID) {
+        let can_wait = awaits_turn(&METHODS[method]);
+        if can_wait && store != DEFAULT_NAME && !head.headers.contains_key(REQUEST_ID) {
             // If the server grants the lease for this call, all attempts must share that lease.
             head.headers.extend(new_request_id().map(|id| (REQUEST_ID, id)));
         }
@@ -134,11 +165,22 @@ impl OtherStores {
             let began = Instant::now();
             let body = CallBody::Gateway(Body::new(Full::new(message.clone())));
             let request = Request::from_parts(head.clone(), body);
-            let answer = match self.attempt(target, store, method, request, identity).await {
+            let is_final = match target {
+                Target::Here(_) => store == DEFAULT_NAME,
+                Target::Elsewhere { .. } => false,
+                Target::CutOff(_) => !is_list,
+            };
+            let answer = match self
+                .attempt_while_fit(target, store, method, request, &message, identity)
+                .await
+            {
+                answer if is_final => return answer,
                 // Give up early if no replica is reachable, because this member may be cut off.
                 Err(unreachable) if waited >= WAIT_MAX && !is_list => return Err(unreachable),
                 answer => answer.unwrap_or_else(Status::into_http),
             };
+            // No client repeats a list.
+            let answer = if is_list { answer } else { self.unless_outdated(answer, store)? };
             // A wait for a lock can be long, and can outlast several moves. An attempt that no
             // replica has served is shorter.
             waited = match began.elapsed() {
@@ -153,18 +195,35 @@ impl OtherStores {
             }
             sleep(pause).await;
             pause = PAUSE_MAX.min(2 * pause);
-            target = self.target(store, access, can_move).await?;
+            if waited >= LAST_RESORT_AFTER
+                && choice == Choice::Fittest
+                && began.elapsed() < LAST_RESORT_AFTER
+            {
+                choice = Choice::Any;
+            }
+            target = self.target(store, access, choice).await?;
         }
     }
 
+    /// Sends the client to another member if only a newer catalog knows where its store is.
+    fn unless_outdated(
+        &self,
+        answer: Response<Body>,
+        store: &str,
+    ) -> Result<Response<Body>, Status> {
+        if is_unserved(&answer, store) && self.is_catalog_stuck() {
+            return Err(Status::unavailable(retries::NO_CATALOG));
+        }
+        Ok(answer)
+    }
+
     /// Finds the replicas of a store, and checks that the client can use this store. `access` is
-    /// `None` for an administrator. `can_move` says whether another replica serves the call while
-    /// this member's own one is behind.
+    /// `None` for an administrator.
     async fn target(
         &self,
         store: &str,
         access: Option<&StoreAccess>,
-        can_move: bool,
+        choice: Choice,
     ) -> Result<Target, Status> {
         // Looking for a store takes a time that shows whether it exists, and can wake the store.
         if let Some(access) = access
@@ -173,29 +232,46 @@ impl OtherStores {
             return Err(access.identity.refusal(store));
         }
         let conceal = |error| access.and_then(|it| it.check_unknown(store).err()).unwrap_or(error);
-        self.find_target(store, access, can_move).await.map_err(conceal)
+        self.find_target(store, access, choice).await.map_err(conceal)
     }
 
     async fn find_target(
         &self,
         store: &str,
         access: Option<&StoreAccess>,
-        can_move: bool,
+        choice: Choice,
     ) -> Result<Target, Status> {
         let deadline = Instant::now() + self.config.request_timeout();
         let late = |_| EtcdError::Timeout;
         while Instant::now() < deadline {
             let id = self.stores.id(store);
             let target = match self.stores.running(store) {
-                Some(backend) if can_move && backend.standing().is_behind => {
-                    match self.stores.elsewhere(store) {
-                        members if members.is_empty() => Target::Here(backend),
-                        members => Target::Elsewhere { id, members },
+                Some(own) if choice == Choice::Own => Target::Here(own),
+                Some(own) => match self.route(store, &*own) {
+                    Route::Elsewhere(members)
+                        if choice == Choice::Fittest || own.standing().is_behind =>
+                    {
+                        Target::Elsewhere { id: Some(own.store_id()), members }
                     }
-                }
-                Some(backend) => Target::Here(backend),
+                    Route::Here | Route::Elsewhere(_) => Target::Here(own),
+                    Route::Nowhere => Target::CutOff(Box::new(Target::Here(own))),
+                },
                 None => match self.stores.elsewhere(store) {
-                    members if !members.is_empty() => Target::Elsewhere { id, members },
+                    members if !members.is_empty() => {
+                        match self.route_to_any(id, members.clone()) {
+                            Route::Elsewhere(members) if choice != Choice::Any => {
+                                Target::Elsewhere { id, members }
+                            }
+                            Route::Nowhere => {
+                                let members = self.reachable_of(members);
+                                Target::CutOff(Box::new(Target::Elsewhere { id, members }))
+                            }
+                            _ => Target::Elsewhere { id, members },
+                        }
+                    }
+                    _ if self.is_catalog_stuck() => {
+                        return Err(Status::unavailable(retries::NO_CATALOG));
+                    }
                     _ => match timeout_at(deadline, self.wait_for(store)).await.map_err(late)?? {
                         Some(backend) => Target::Here(backend),
                         None => continue,
@@ -223,6 +299,75 @@ impl OtherStores {
         self.stores.open(store).await.map(Some)
     }
 
+    /// Like [`attempt`](Self::attempt). If the replica becomes unfit, a read or a wait fails, and a
+    /// stream ends. `message` is the request, or empty for a stream of requests.
+    async fn attempt_while_fit(
+        self: &Arc<Self>,
+        target: Target,
+        store: &str,
+        method: usize,
+        mut request: Request<CallBody>,
+        message: &[u8],
+        identity: &Identity,
+    ) -> Result<Response<Body>, Status> {
+        let called = &METHODS[method];
+        let is_cut_off = matches!(target, Target::CutOff(_));
+        let target = match target {
+            Target::CutOff(place)
+                if stays_without_quorum(called, request.headers(), message)
+                    && !place.is_empty() =>
+            {
+                *place
+            }
+            target => target,
+        };
+        let id = match &target {
+            Target::Here(own) => own.store_id(),
+            Target::Elsewhere { id, .. } => id.unwrap_or_default(),
+            Target::CutOff(_) => 0,
+        };
+        if !is_lasting(called) {
+            let holder = Holder::default();
+            return tokio::select! {
+                biased;
+                answer = self.attempt(target, store, method, request, identity, &holder) => answer,
+                () = self.until_unfit(store, id, called, &holder, is_cut_off), if is_range(called) => {
+                    Ok(not_served(store).into_http())
+                }
+            };
+        }
+        let holder = Arc::default();
+        let unfit =
+            self.stream_until_unfit(store, id, called, &holder, requires_leader(request.headers()));
+        let is_forwarded = matches!(target, Target::Elsewhere { .. });
+        // A call of the gateway usually has one renewal, which should get its answer.
+        let is_endless = called.is_stream()
+            && (called.server != Server::Lease
+                || matches!(request.body(), CallBody::LimitedClient(..)));
+        let mut stopping = self.stopping.clone();
+        let end = async move {
+            tokio::select! {
+                () = unfit => {}
+                // The serving member knows nothing of this member's stop.
+                () = stopped(&mut stopping), if is_forwarded && is_endless => {}
+            }
+        };
+        let end = end.shared();
+        let until_end = |body| Until::wrap(body, Box::pin(end.clone()), EtcdError::Stopped);
+        if is_forwarded && is_endless && !called.takes_one_message() {
+            // The client's stream stays open as long as its requests are relayed.
+            request = request.map(|body| CallBody::Gateway(until_end(Body::new(body))));
+        }
+        let answer = tokio::select! {
+            biased;
+            answer = Box::pin(self.attempt(target, store, method, request, identity, &holder)) => answer?,
+            () = end.clone() => Status::from(EtcdError::Stopped).into_http(),
+        };
+        // An answer without a body has its status in the headers.
+        let has_stream = called.is_stream() && Status::from_header_map(answer.headers()).is_none();
+        Ok(if has_stream { answer.map(until_end) } else { answer })
+    }
+
     /// Sends a call once. Fails if no member with a replica is reachable.
     async fn attempt(
         self: &Arc<Self>,
@@ -231,6 +376,7 @@ impl OtherStores {
         method: usize,
         mut request: Request<CallBody>,
         identity: &Identity,
+        holder: &Holder,
     ) -> Result<Response<Body>, Status> {
         match target {
             Target::Here(backend) => {
@@ -241,36 +387,32 @@ impl OtherStores {
                     &METHODS[method],
                     headers,
                 );
+                if store == DEFAULT_NAME {
+                    let is_named = headers.contains_key(STORE);
+                    let Ok(answer) = self.answer_in_default(method, request, is_named).await;
+                    return Ok(answer);
+                }
                 Ok(self.answer_here(backend, store, method, request, identity).await)
             }
             Target::Elsewhere { id, members } => {
                 identity.write(request.headers_mut());
-                address_to_store(request.headers_mut(), store, id);
-                let called = &METHODS[method];
-                let is_endless = match called.server {
-                    Server::Watch | Server::Election => called.is_stream(),
-                    // A call of the gateway usually has one renewal, which should get its answer.
-                    Server::Lease => {
-                        called.is_stream() && matches!(request.body(), CallBody::LimitedClient(..))
-                    }
-                    _ => false,
-                };
-                // The serving member knows nothing of this member's stop.
-                let until_stop = |body| {
-                    let mut stopping = self.stopping.clone();
-                    let stop = async move { stopped(&mut stopping).await };
-                    Until::wrap(body, Box::pin(stop), EtcdError::Stopped)
-                };
-                if is_endless && !called.takes_one_message() {
-                    // The client's stream stays open as long as its requests are relayed.
-                    request = request.map(|body| CallBody::Gateway(until_stop(Body::new(body))));
+                // A closed `default` can admit a client only because the client has named it.
+                if store != DEFAULT_NAME {
+                    address_to_store(request.headers_mut(), store, id);
+                } else if self.stores.is_default_closed() {
+                    request.headers_mut().insert(DEFAULT_CLOSED, HeaderValue::from_static("true"));
                 }
                 // Most calls are not forwarded, so their futures should not contain this one.
-                let answer = Box::pin(self.forwarding.forward(store, members, request)).await;
-                let answer = answer.ok_or_else(|| not_served(store))?;
-                // An answer without a body has its status in the headers.
-                let has_body = || Status::from_header_map(answer.headers()).is_none();
-                Ok(if is_endless && has_body() { answer.map(until_stop) } else { answer })
+                let answer =
+                    Box::pin(self.forwarding.forward(store, members, request, holder)).await;
+                answer.ok_or_else(|| not_served(store))
+            }
+            Target::CutOff(_) => {
+                // The Go client makes its own pauses.
+                if !retries::is_go_client(request.headers()) {
+                    sleep(CHECK_PAUSE).await;
+                }
+                Err(Status::unavailable(retries::CUT_OFF))
             }
         }
     }
@@ -311,7 +453,9 @@ impl OtherStores {
             return Ok(answer);
         }
         let (stores, store) = (Arc::clone(&self.stores), store.to_owned());
-        Ok(answer.map(|body| Body::new(Revocable { body, stores, store, identity })))
+        Ok(answer.map(|body| {
+            Body::new(Revocable { body, stores, store, identity, needs_open_default: false })
+        }))
     }
 
     async fn answer_here(
@@ -355,7 +499,7 @@ fn not_served(store: &str) -> Status {
 /// Whether the answer says that the call had no effect, and that another replica may serve it.
 fn is_unserved(answer: &Response<Body>, store: &str) -> bool {
     Status::from_header_map(answer.headers()).is_some_and(|status| {
-        retries::is_starting(&status) || status.message() == not_served(store).message()
+        retries::had_no_effect(&status) || status.message() == not_served(store).message()
     })
 }
 

@@ -66,6 +66,7 @@ pub(super) struct OtherStores {
     /// The state of the store `default`. It includes limits that all stores share, for example the
     /// limit on long reads.
     pub(super) default: Arc<ServiceContext>,
+    pub(super) default_servers: Arc<Servers>,
     node: NodeServers,
     pub(super) forwarding: Forwarding,
     pub(super) starting: Starting,
@@ -89,10 +90,11 @@ impl OtherStores {
     pub(super) fn new(
         stores: Arc<dyn Stores>,
         config: &Config,
-        default: Arc<ServiceContext>,
+        default_servers: Arc<Servers>,
         node: NodeServers,
         stopping: watch::Receiver<bool>,
     ) -> Arc<Self> {
+        let default = Arc::clone(&default_servers.context);
         let (config, started) = (config.clone(), ServerCache::default());
         let forwarding = Forwarding::new(Arc::clone(&stores), &config);
         let (authorities, amending) = (StoreAuthorities::new(&stores), Mutex::default());
@@ -101,6 +103,7 @@ impl OtherStores {
             stores,
             config,
             default,
+            default_servers,
             node,
             forwarding,
             starting: Starting::new(),

@@ -166,6 +166,9 @@ impl Node for TransactionRouter {
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
             let (all, user) = (self.stores().map_err(call_error)?, Credentials::from(sender));
+            if all.better_replicas(store).is_some() {
+                return Err(CallError::Unreachable);
+            }
             match all.apply_here(store, &user, command).await {
                 Some(outcome) => outcome.map_err(call_error),
                 None if all.stores.replicas().is_some() => Err(CallError::Unreachable),
@@ -205,6 +208,9 @@ impl Node for TransactionRouter {
     }
 
     fn elsewhere(&self, store: u64) -> Vec<u64> {
+        if let Some(members) = self.stores().ok().and_then(|all| all.better_replicas(store)) {
+            return members;
+        }
         let members = || Some(self.stores.upgrade()?.replicas()?.elsewhere(store));
         members().unwrap_or_default()
     }

@@ -485,7 +485,7 @@ impl Backend for ReplicatedBackend {
             proposals_failed: counters.proposals_failed,
             read_barriers_failed: self.barriers_failed.value(),
             wal_fsync: self.node.observer.log_sync.snapshot(),
-            wal_written_bytes: self.node.storage.wal.stats().bytes,
+            wal_written_bytes: self.node.storage.wal.written_bytes(),
             backend_commit: self.node.observer.checkpoint.snapshot(),
             peers: peers.collect(),
             snapshots: SnapshotMetrics {

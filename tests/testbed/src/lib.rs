@@ -42,7 +42,7 @@ pub use testbed_macros::test;
 pub use self::{
     log::has_logged,
     network::{Stall, connections, cut, heal, listen, set_link_speed, stall},
-    process::{Main, Process, set_clock_error},
+    process::{Main, Process, fill_disk, set_clock_error},
     speed::{Speed, set_speed},
     waiting::{LIMIT, Ready, eventually, retry, until, within},
     world::{Outcome, Run, elapsed, now, run_test, seed, trace},

@@ -107,10 +107,11 @@ pub fn cut(from: &str, to: &str) {
     world().network.lock().cuts.insert([from, to].map(str::to_owned));
 }
 
-/// Repairs all links, gives all work its full speed, and resets the stalled connections.
+/// Repairs all links and disks, gives all work its full speed, and resets the stalled connections.
 pub fn heal() {
     let world = world();
     world.speeds.lock().clear();
+    world.full_disks.lock().clear();
     let mut network = world.network.lock();
     network.cuts.clear();
     network.slow_links.clear();

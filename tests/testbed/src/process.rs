@@ -40,6 +40,11 @@ pub fn set_clock_error(machine: &str, seconds: i64) {
     world().clock_errors.lock().insert(machine.to_owned(), seconds);
 }
 
+/// Leaves only the reserve on the disk of a machine, until the next [`heal`](crate::heal).
+pub fn fill_disk(machine: &str) {
+    world().full_disks.lock().push(machine.to_owned());
+}
+
 /// The main function of a program. It gets the arguments and the environment variables.
 pub type Main = fn(&[OsString], &[(OsString, OsString)]) -> ExitCode;
 
@@ -262,6 +267,10 @@ impl Platform for Process {
 
     fn charge(&self, work: Work, bytes: usize) {
         speed::wait_for(self.machine(), work, bytes);
+    }
+
+    fn is_disk_full(&self) -> bool {
+        world().full_disks.lock().contains(&self.0.machine)
     }
 
     fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {

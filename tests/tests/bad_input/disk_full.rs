@@ -226,23 +226,22 @@ async fn a_cluster_with_full_disks_on_most_members_waits_for_space() -> Result<(
     for disk in &disks {
         disk.occupy()?;
     }
-    // The last node can forward its calls to any replica.
-    let causes = ["the disks of other members", "the member's disk", "the member's disk", ""];
     for (clients, written) in &mut stores {
-        for (node, disks) in causes.into_iter().enumerate() {
+        for (node, kv) in clients.iter_mut().enumerate() {
             let until = Instant::now() + PATIENCE;
-            let refused = loop {
-                match put(&mut clients[node], "filler").await {
-                    Ok(()) => ensure!(Instant::now() < until, "node {node} still accepts data"),
-                    Err(refused) => break refused,
+            // After a moment, a member with a full disk forwards its calls to one that has space.
+            loop {
+                let outcome = put(kv, "filler").await;
+                if let Err(refused) = &outcome {
+                    ensure!(is_refusal(refused), "{node}: {refused:?}");
+                    if refused.message().ends_with("the disks of other members") {
+                        break;
+                    }
                 }
+                ensure!(Instant::now() < until, "node {node} still answers {outcome:?}");
                 tokio::time::sleep(Duration::from_millis(10)).await;
-            };
-            ensure!(
-                is_refusal(&refused) && refused.message().ends_with(disks),
-                "{node}: {refused:?}"
-            );
-            written.check(&mut clients[node]).await?;
+            }
+            written.check(kv).await?;
         }
         let deletion = DeleteRangeRequest { key: "before".into(), ..DeleteRangeRequest::default() };
         ensure!(clients[0].delete_range(deletion).await?.into_inner().deleted == 1);

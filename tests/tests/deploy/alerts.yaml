@@ -4,6 +4,8 @@ rule_files:
 tests:
   - interval: 1m
     input_series:
+      - series: 'conclave_unfit_replicas{instance="a",reason="its disk is full"}'
+        values: 7+0x60
       - series: 'conclave_store_problem{instance="a",store="t-catching-up",problem="catching-up"}'
         values: 1+0x60
       - series: 'conclave_store_problem{instance="a",store="t-no-quorum",problem="no-quorum"}'
@@ -101,6 +103,13 @@ tests:
             exp_annotations:
               summary: A member has not caught up since its start.
               description: "Replicas on a are behind. Stop no other member, and check the network and the disks."
+      - alertname: ConclaveMemberSick
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, reason: its disk is full}
+            exp_annotations:
+              summary: A member is sick.
+              description: "a is sick: its disk is full. Fit members serve its clients. Stop no other member, and run `conclave status`."
       - alertname: ConclaveStoresAlarm
         eval_time: 0m
         exp_alerts:

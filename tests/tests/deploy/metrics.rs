@@ -17,7 +17,8 @@ use super::helm::{file, folder};
 /// The prefixes in the names of a node's metrics.
 const PREFIXES: [&str; 5] = ["conclave_", "etcd_", "grpc_server_", "os_", "process_"];
 /// Metrics that have samples only while something is wrong, or only with an archive.
-const RARE: [&str; 4] = [
+const RARE: [&str; 5] = [
+    "conclave_unfit_replicas",
     "etcd_debugging_server_alarms",
     "conclave_store_problem",
     "conclave_store_damage_age_seconds",

@@ -33,6 +33,8 @@ pub(crate) enum Action {
     LoseAndRestore,
     AdmitGreedyTenant,
     CheckStatus,
+    /// Runs a drill with one or two sicknesses.
+    Sicken,
     Run(Drill),
 }
 
@@ -57,6 +59,7 @@ pub(crate) const WEIGHTS: &[(Action, usize)] = &[
     (LoseAndRestore, 2),
     (AdmitGreedyTenant, 1),
     (CheckStatus, 2),
+    (Sicken, 2),
     (Run(Drill::RestartAll), 1),
     (Run(Drill::RollingRestart), 1),
     (Run(Drill::ReturnFarBehind), 1),
@@ -100,13 +103,23 @@ impl Operator {
                 self.admit_greedy_tenant(at).await
             }
             AdmitGreedyTenant | CheckStatus => self.check_status(at).await.map(drop),
-            Run(drill) => {
-                // A drill takes as long as several rounds, so a run has each drill only once.
-                self.actions.retain(|other| *other != action);
-                let engine = self.random.pick(&["raft", "paxos"]);
-                self.drill(at, drill, engine).await
+            Sicken => {
+                let drills =
+                    [Drill::SickTwice, Drill::Sick(*self.random.pick(&crate::sickness::ALL))];
+                let drill = *self.random.pick(&drills);
+                self.run_once(at, action, drill).await
             }
+            Run(drill) => self.run_once(at, action, drill).await,
         }
+    }
+
+    /// A drill takes as long as several rounds, so each run of it lowers its weight.
+    async fn run_once(&mut self, at: usize, action: Action, drill: Drill) -> Result<()> {
+        if let Some(index) = self.actions.iter().position(|other| *other == action) {
+            self.actions.remove(index);
+        }
+        let engine = self.random.pick(&["raft", "paxos"]);
+        self.drill(at, drill, engine).await
     }
 
     pub(crate) async fn create(&mut self, at: usize, is_protected: bool) -> Result<()> {

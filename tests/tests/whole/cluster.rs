@@ -13,7 +13,7 @@ use conclave_api::etcdserverpb::{self as pb, auth_client::AuthClient};
 use conclave_catalog::VIEWER;
 use conclave_client::{Client, Config, Tls};
 use conclave_tests::{
-    access::{Certificates, PASSWORD, ROOT},
+    access::{Certificates, NAMELESS, PASSWORD, ROOT},
     processes::OPERATOR,
 };
 use serde_json::Value;
@@ -37,7 +37,7 @@ pub(crate) struct Cluster {
     /// The members need until this time to notice that the archive has lost objects.
     pub(crate) archive_doubtful_until: Duration,
     directory: PathBuf,
-    engine: &'static str,
+    pub(crate) engine: &'static str,
     /// Counts the losses of the whole cluster.
     generation: u32,
 }
@@ -269,6 +269,26 @@ impl Cluster {
         let mut text = String::new();
         stream.read_to_string(&mut text).await?;
         Ok(text)
+    }
+
+    /// Calls the JSON gateway of a node, with one further header.
+    pub(crate) async fn post(
+        &self,
+        node: usize,
+        path: &str,
+        header: &str,
+        body: &Value,
+    ) -> Result<Value> {
+        let mut stream = self.certificates.connect(NAMELESS, self.ports[node].client).await?;
+        let length = body.to_string().len();
+        let request = format!(
+            "POST /v3/{path} HTTP/1.0\r\n{header}\r\nContent-Length: {length}\r\n\r\n{body}"
+        );
+        stream.write_all(request.as_bytes()).await?;
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await?;
+        ensure!(text.starts_with("HTTP/1.0 200"), "check service: {path} fails: {text}");
+        Ok(serde_json::from_str(text.split_once("\r\n\r\n").context("no body")?.1)?)
     }
 
     pub(crate) async fn passes_readyz(&self, node: usize) -> bool {

@@ -17,11 +17,12 @@ use crate::{
     model::State,
     operator::Operator,
     service::Promise,
+    sickness::{self, Sickness},
     tenants::read_at,
 };
 
 /// A store that exists only during a drill. The model does not have it.
-const STORE: &str = "drill";
+pub(crate) const STORE: &str = "drill";
 /// With the last calls, a fault lasts longer than a lease.
 const FAULT_LASTS: Duration = Duration::from_secs(15);
 /// A node that returns far behind needs ten seconds for the values that it has missed.
@@ -30,6 +31,10 @@ const VALUE_BYTES: u32 = 512 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Drill {
+    /// One node half works.
+    Sick(Sickness),
+    /// One node has two random sicknesses.
+    SickTwice,
     /// All nodes stop or crash, just after a store has got users.
     RestartAll,
     /// Each node restarts as soon as the previous one passes `/readyz`.
@@ -87,6 +92,11 @@ impl Operator {
     async fn disturb(&mut self, at: usize, drill: Drill, clients: &[GoClient]) -> Result<()> {
         use Drill::*;
         match drill {
+            Sick(sickness) => self.sicken(at, &[sickness], clients).await,
+            SickTwice => {
+                let both = [(); 2].map(|()| *self.random.pick(&sickness::ALL));
+                self.sicken(at, &both, clients).await
+            }
             RestartAll => self.restart_all(at, &clients[0]).await,
             RollingRestart => {
                 Promise::PLANNED.check(clients, self.roll(at, &clients[0], false)).await
@@ -201,7 +211,7 @@ impl Operator {
         let cluster = &self.clusters[at];
         let delay = Duration::from_millis(*self.random.pick(&[700, 700, 1_500]));
         cluster.delay_syncs(delay);
-        sleep(FAULT_LASTS).await;
+        sickness::check_all_fit(cluster, FAULT_LASTS).await?;
         // A transaction across stores needs several syncs in turn, within the time of one call.
         if delay < SECOND {
             let root = cluster.client(None)?;
@@ -219,8 +229,7 @@ impl Operator {
         for node in &cluster.nodes {
             set_speed(node.machine(), Work::Apply, Speed::delay(SECOND / 10));
         }
-        sleep(FAULT_LASTS).await;
-        Ok(())
+        sickness::check_all_fit(cluster, FAULT_LASTS).await
     }
 
     async fn elect_slowly(&mut self, at: usize, clients: &[GoClient]) -> Result<()> {

@@ -13,7 +13,7 @@ use conclave_tests::processes::OPERATOR;
 use testbed::{Process, cut, elapsed, set_clock_error};
 use tokio::time::sleep;
 
-use crate::{cluster::SECOND, operator::Operator};
+use crate::{cluster::SECOND, operator::Operator, sickness};
 
 /// Only this node gets damaged files or loses its disk. Damage can stay unnoticed for long, and
 /// damage on two nodes would be the loss of a quorum.
@@ -38,6 +38,9 @@ pub(crate) enum Fault {
     LostObject,
     /// Each sync on each node takes 700 ms.
     SlowDisks,
+    SickNode,
+    /// Two sicknesses, often of two nodes. The stores may then have no quorum.
+    TwoSicknesses,
 }
 
 use Fault::*;
@@ -59,6 +62,8 @@ pub(crate) const WEIGHTS: &[(Fault, usize)] = &[
     (BucketEmptied, 1),
     (LostObject, 1),
     (SlowDisks, 1),
+    (SickNode, 3),
+    (TwoSicknesses, 2),
 ];
 
 /// All files below a directory, sorted.
@@ -99,6 +104,13 @@ impl Operator {
             }
             OneWayLink => cut(node.machine(), cluster.nodes[(index + 1) % 3].machine()),
             SlowDisks => cluster.delay_syncs(SECOND * 7 / 10),
+            SickNode | TwoSicknesses => {
+                let cause = self.sickness.insert(Process::new("sickness"));
+                let second = (fault == TwoSicknesses).then(|| random.index(cluster.nodes.len()));
+                for node in [index].into_iter().chain(second) {
+                    random.pick(&sickness::ALL).begin(cluster, node, (node + 1) % 3, cause);
+                }
+            }
             OperatorsLink => cut(node.machine(), OPERATOR),
             WrongClock => set_clock_error(node.machine(), *random.pick(&[-600, -5, 5, 600])),
             DamagedFile => {
@@ -169,6 +181,10 @@ impl Operator {
             }
             Pause => node.resume(),
             Isolation | OneWayLink | OperatorsLink | SlowDisks => testbed::heal(),
+            SickNode | TwoSicknesses => {
+                self.sickness.take().inspect(Process::kill);
+                testbed::heal();
+            }
             WrongClock => set_clock_error(node.machine(), 0),
             BucketAway => {
                 fs::remove_file(&bucket)?;

@@ -104,9 +104,24 @@ impl GoClient {
         send(self.channel()).await.map(Response::into_inner)
     }
 
-    /// Returns the revision of the write.
+    /// The index of the endpoint that leads `default`.
+    pub(crate) async fn leader(&self) -> Result<usize> {
+        for (node, channel) in self.channels.iter().enumerate() {
+            let request = self.request(pb::StatusRequest {});
+            let status =
+                MaintenanceClient::new(channel.clone()).status(request).await?.into_inner();
+            if status.header.is_some_and(|header| header.member_id == status.leader) {
+                return Ok(node);
+            }
+        }
+        anyhow::bail!("check service: no member leads")
+    }
+
+    /// Writes a value that no other write of this client has. Returns the revision of the write.
     pub(crate) async fn put(&self) -> Result<i64, Status> {
-        let put = || self.request(pb::PutRequest { key: KEY.into(), ..Default::default() });
+        let value = format!("{:?}/{}", testbed::elapsed(), self.turn.load(Relaxed));
+        let put = pb::PutRequest { key: KEY.into(), value: value.into(), ..Default::default() };
+        let put = || self.request(put.clone());
         let answer = self.call(async |to| KvClient::new(to).put(put()).await).await?;
         Ok(answer.header.unwrap_or_default().revision)
     }

@@ -18,6 +18,7 @@
 //! - `monotonic`: No member shows less than it has shown, except to a read that asks for `stale`.
 //! - `service`: Five seconds after a fault has begun, etcd's Go client is served as usual. It keeps
 //!   its lease, and its watch is not silent. Planned work and slow nodes cause no error at all.
+//!   No write takes effect twice.
 //! - `health`: "All is well" means that each store serves, has its replicas, and can be restored to
 //!   within the stated lag. After the faults and the printed remedies, all is well.
 //! - `leaks`: When all stores are purged, tasks, connections and memory accounts are back where
@@ -38,6 +39,7 @@ mod model;
 mod operator;
 mod restores;
 mod service;
+mod sickness;
 mod tenants;
 
 use std::{env, process::Command, time::Duration};

@@ -30,6 +30,8 @@ pub(crate) struct Operator {
     pub(crate) fault: Option<(Fault, usize, usize)>,
     /// A node that crashes during the next command.
     pub(crate) doomed: Option<Process>,
+    /// The process that keeps a node sick.
+    pub(crate) sickness: Option<Process>,
     /// How often each command has succeeded.
     pub(crate) done: BTreeMap<String, u32>,
     /// The actions of this run. If each run had all of them, a sequence of three particular steps
@@ -72,6 +74,7 @@ impl Operator {
             stores,
             fault,
             doomed,
+            sickness: None,
             done,
             actions,
             faults,

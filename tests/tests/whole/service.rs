@@ -1,6 +1,6 @@
 //! Checks the promise of service: uses stores like etcd's Go client while a fault lasts.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::etcdserverpb::{
@@ -131,6 +131,7 @@ async fn keep_lease(client: &GoClient) -> Result<()> {
 
 /// Keeps the revision of the last event in `seen`. Returns only if the watch ends for good.
 async fn watch(client: &GoClient, seen: &Cell<i64>) -> Result<()> {
+    let mut values = BTreeSet::new();
     loop {
         let start_revision = seen.get() + 1;
         let create =
@@ -142,11 +143,10 @@ async fn watch(client: &GoClient, seen: &Cell<i64>) -> Result<()> {
             let mut answers =
                 WatchClient::new(client.channel()).watch(requests).await?.into_inner();
             while let Some(answer) = answers.message().await? {
-                answer
-                    .events
-                    .into_iter()
-                    .filter_map(|event| event.kv)
-                    .for_each(|kv| seen.set(kv.mod_revision));
+                for kv in answer.events.into_iter().filter_map(|event| event.kv) {
+                    seen.set(kv.mod_revision);
+                    assert!(values.insert(kv.value), "check service: a write takes effect twice");
+                }
             }
             Ok::<_, Status>(())
         };

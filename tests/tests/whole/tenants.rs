@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_api::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use conclave_client::{Client, Error, Get, Keys, Put, Watch};
-use conclave_tests::access::is_answer;
+use conclave_tests::access::{DEFAULT, is_answer};
 use parking_lot::Mutex;
 use testbed::elapsed;
 use tokio::time::sleep;
@@ -79,7 +79,15 @@ pub(crate) async fn read_at(member: GoClient, data: Arc<Mutex<Data>>) {
             revisions.clear();
             terms.clear();
         } else if read != STALE {
-            let revision = revisions.insert(header.cluster_id, header.revision);
+            let of_replica =
+                revisions.insert((header.cluster_id, Some(header.member_id)), header.revision);
+            // In `default`, `Status` describes the member's own replica, even while another replica
+            // serves the member's reads.
+            let revision = if read == Status && member.store == DEFAULT {
+                of_replica
+            } else {
+                revisions.insert((header.cluster_id, None), header.revision).max(of_replica)
+            };
             let term = terms.insert((header.cluster_id, header.member_id), header.raft_term);
             assert!(
                 revision <= Some(header.revision) && term <= Some(header.raft_term),

@@ -57,6 +57,7 @@ pub(super) enum Kind {
     Full,
     CredentialsExpired,
     DamagedReplica,
+    SickMember,
     Refusals,
     BackupFails,
     ArchiveDiffers,
@@ -81,6 +82,7 @@ impl Kind {
             Self::Full => "full",
             Self::CredentialsExpired => "credentials-expired",
             Self::DamagedReplica => "damaged-replica",
+            Self::SickMember => "sick-member",
             Self::Refusals => "refusals",
             Self::BackupFails => "backup-fails",
             Self::ArchiveDiffers => "archive-differs",
@@ -232,8 +234,8 @@ impl Case<'_> {
             Some(absent) => self.add(
                 Kind::MissingReplicas,
                 format!("The replicas on {} do not answer.", self.names.of(absent.to_vec())),
-                "Start the members that are down. If a member is lost, remove it, and the \
-                 cluster replaces its replicas.",
+                "Start the members that are down. If they run, repair their network. If a member \
+                 is lost, remove it, and the cluster replaces its replicas.",
             ),
         }
     }
@@ -292,6 +294,16 @@ impl Case<'_> {
                 format!("The disk of member {} hangs: a write has taken {stall} s.", member()),
                 "Check the disk and the kernel's log. If the other members have a quorum, stop \
                  this member until its disk works.",
+            );
+        }
+        if let Some(reason) = &facts.sickness
+            && !facts.is_catching_up
+        {
+            self.add(
+                Kind::SickMember,
+                format!("Member {} is sick: {reason}.", member()),
+                "Fit members serve its clients. Repair or replace its machine, and stop no other \
+                 member meanwhile. See docs/operations/sick-member.md.",
             );
         }
         if let Some(damage) = &facts.damage {

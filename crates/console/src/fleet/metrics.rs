@@ -1,7 +1,7 @@
 //! Writes the few metrics that cover every store. Problems and refusals have samples only where
 //! they occur, so a healthy store costs at most ten series.
 
-use std::slice;
+use std::{collections::BTreeMap, slice};
 
 use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_fair::Limit;
@@ -94,6 +94,7 @@ impl Console {
                 out.sample(name, &[("store", &view.facts.name), ("problem", &kind.name())], 1);
             }
         }
+        expose_sickness(out, stores);
         expose_archive(out, stores);
         // A rebuild often ends between two scrapes.
         let name = "conclave_store_damage_age_seconds";
@@ -110,6 +111,20 @@ impl Console {
                 out.sample(name, &[("store", &view.facts.name), ("limit", &limit.name())], count);
             }
         }
+    }
+}
+
+fn expose_sickness(out: &mut Exposition, stores: &StoresMetrics) {
+    let name = "conclave_unfit_replicas";
+    out.family(name, "gauge", "The number of this member's replicas that are unfit, by reason.");
+    let mut counts = BTreeMap::<&str, u64>::new();
+    for store in stores.facts.iter().filter(|store| !store.is_catching_up) {
+        if let Some(reason) = &store.sickness {
+            *counts.entry(reason).or_default() += 1;
+        }
+    }
+    for (reason, count) in counts {
+        out.sample(name, &[("reason", &reason)], count);
     }
 }
 

@@ -77,6 +77,11 @@ fn each_problem_has_its_kind_cause_and_remedy() {
         (|all| stop(all, &[1, 2]), "critical no-quorum", "replicas on n1, n2,"),
         (|all| stop(all, &[1, 2, 3]), "critical no-quorum", "replicas on n1, n2, n3,"),
         (|all| stop(all, &[1]), "critical no-quorum", "not elected"),
+        (
+            |all| all[1].facts.sickness = Some("its disk is full".into()),
+            "warning sick-member",
+            "is sick: its disk is full",
+        ),
         (|all| all[1].facts.is_catching_up = true, "warning catching-up", "not caught up"),
         (|all| replica(&mut all[0]).missing_replicas = 1, "warning missing-replicas", "too few"),
         (|all| damage(&mut all[1]), "warning damaged-replica", "by itself"),

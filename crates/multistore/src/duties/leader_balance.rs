@@ -2,8 +2,8 @@
 //!
 //! The catalog names a preferred leader for each store. If another replica becomes the leader, for
 //! example after a restart of a node, it transfers the leadership to the preferred replica. Each
-//! node does this for a few stores at a time. A node whose disk is slow or almost full gets no
-//! leadership, because its engines would pass it on again.
+//! node does this for a few stores at a time. An unfit replica gets no leadership, because it would
+//! pass it on again.
 //!
 //! All nodes use the same catalog, so the leadership never moves back and forth between healthy
 //! replicas.
@@ -110,7 +110,7 @@ impl LeaderBalance {
         let is_quick =
             hosted.group.handle.time_for_writes(1) < self.local.node.config.election_timeout / 2;
         let has_tried = is_quick
-            && !hosted.group.handle.is_yielding(node)
+            && self.local.fitness.can_lead(node, id)
             && hand_over(&hosted, heir, node).await;
         drop(hosted);
         let pause =

@@ -29,11 +29,14 @@ use self::{
     backups::DefaultBackups, compaction::Compaction, hash_checks::DefaultHashChecks,
     leader_balance::LeaderBalance, queue::Queue, reconcile::Reconciliation,
 };
-use crate::{NodeStores, catalog::CatalogGroup, changes::Changes, replicas::HostedReplica};
+use crate::{
+    NodeStores, catalog::CatalogGroup, changes::Changes, fitness::Fitness, replicas::HostedReplica,
+};
 
 /// What a duty sees of its node.
 #[derive(Clone)]
 pub(crate) struct Local {
+    pub(crate) fitness: Arc<Fitness>,
     pub(crate) node: Arc<NodeParts>,
     pub(crate) place: Place,
     pub(crate) default: Arc<ReplicatedBackend>,

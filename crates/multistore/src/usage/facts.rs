@@ -144,6 +144,7 @@ impl<'a> Survey<'a> {
         facts.backup_error =
             self.stores.backups.as_ref().and_then(|all| all.counts.errors.lock().get(&id).cloned());
         if let Some(group) = group {
+            facts.sickness = self.stores.fitness.sickness(id).map(str::to_owned);
             let mut replica = ReplicaFacts::default();
             replica.leader = group.role().leader.map(|node| node.0);
             replica.disk_stall_seconds = self.disk_stall_seconds;

@@ -39,7 +39,11 @@ pub(super) fn add(
 
 pub(super) fn run(shared: &Shared, thread: usize) {
     scheduling::run_at_low_priority();
-    shared.checkpoints.run(thread, |turn, of, _| of.write(shared, turn), |of| of.report(shared));
+    shared.checkpoints.run(
+        thread,
+        |turn, of, _| shared.vitals.time_checkpoint(thread, || of.write(shared, turn)),
+        |of| of.report(shared),
+    );
 }
 
 impl Checkpoint {

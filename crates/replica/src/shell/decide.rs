@@ -127,6 +127,7 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                     host.deliver_early(now, group.id);
                     host.share_memory(group.id, shared.entries_share(&group));
                     apply::add(shared, Arc::clone(&group), applier);
+                    shared.vitals.note_activity(&group);
                     groups.insert(group.id, group);
                     let _ = answer.send(());
                 }
@@ -226,6 +227,7 @@ fn dispatch(
             HostEffect::Apply { group, entries } => {
                 if let (Some(known), Some(last)) = (groups.get(group), entries.last()) {
                     known.commits(last.slot);
+                    shared.vitals.note_activity(known);
                 }
                 if let Some(observer) = &shared.observer {
                     observer.chosen(group, &entries);
@@ -261,6 +263,7 @@ fn dispatch(
             HostEffect::Role { group, ballot, leader, serving } => {
                 if let Some(known) = groups.get(group) {
                     known.publish_role(Role { ballot, leader, serving });
+                    shared.vitals.note_activity(known);
                 }
             }
             HostEffect::Membership { group, config, committed } => {

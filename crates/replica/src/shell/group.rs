@@ -35,6 +35,8 @@ pub(super) struct Group {
     pub(super) window: Window,
     /// Whether a checkpoint can become due without new work.
     pub(super) is_watched: AtomicBool,
+    /// Whether the next `Handle::take_active` returns this group.
+    pub(super) is_active: AtomicBool,
     /// False while the state machine has unloaded its data.
     pub(super) is_loaded: Option<Arc<AtomicBool>>,
     replica: ReplicaId,
@@ -73,6 +75,7 @@ impl Group {
             account,
             window,
             is_watched: AtomicBool::new(false),
+            is_active: AtomicBool::new(false),
             is_loaded: setup.machine.loaded_flag(),
             replica: setup.core.replica(),
             gate,

@@ -40,6 +40,7 @@ mod start;
 #[cfg(test)]
 mod tests;
 mod upkeep;
+mod vitals;
 mod waiters;
 mod window;
 

@@ -29,6 +29,7 @@ use super::{
     pool::Pool,
     reads::{ROUNDS_MAX, ReadGate},
     upkeep::UpkeepInput,
+    vitals::Vitals,
     waiters::Waiters,
     window::Window,
 };
@@ -101,6 +102,7 @@ pub(super) struct Shared {
     pub(super) counters: Mutex<HostCounters>,
     pub(super) observer: Option<Arc<dyn ShellObserver>>,
     pub(super) calls: Calls,
+    pub(super) vitals: Vitals,
     pub(super) log: OnceLock<Arc<dyn LogStore>>,
     pub(super) transport: OnceLock<Arc<dyn Transport>>,
     pub(super) fatal: watch::Sender<Option<Fatal>>,
@@ -211,6 +213,7 @@ impl Shared {
             counters: Mutex::default(),
             observer: config.observer.clone(),
             calls: Calls::new(answerer),
+            vitals: Vitals::default(),
             log: OnceLock::new(),
             transport: OnceLock::new(),
             fatal: watch::Sender::new(None),
@@ -282,7 +285,9 @@ impl Shared {
     /// place of `Room::Enough`. Only the log thread calls this.
     pub(super) fn publish_room(&self, of_log: Room) {
         let is_postponed = self.checkpoints_postponed.load(Ordering::Relaxed) > 0;
-        let room = of_log.with_checkpoint(is_postponed);
+        let is_filled =
+            conclave_platform::current().is_some_and(|simulated| simulated.is_disk_full());
+        let room = of_log.with_checkpoint(is_postponed || is_filled);
         let before = *self.room.borrow();
         if room == before {
             return;

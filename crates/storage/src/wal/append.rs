@@ -100,6 +100,7 @@ impl Shared {
         let mut state = self.state.lock();
         state.check()?;
         let result = append(&mut state, &mut buffer);
+        self.written_bytes.store(state.stats.bytes, std::sync::atomic::Ordering::Relaxed);
         buffer.clear();
         if buffer.capacity() > BUFFER_BYTES_KEPT {
             buffer.shrink_to(BUFFER_BYTES_KEPT);

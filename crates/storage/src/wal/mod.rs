@@ -87,7 +87,10 @@ mod tests;
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -194,6 +197,8 @@ struct Shared {
     /// Locked during a whole append, so appends run one at a time.
     buffer: Mutex<Vec<u8>>,
     state: Mutex<State>,
+    /// A copy of [`WalStats::bytes`] after the last append.
+    written_bytes: AtomicU64,
     /// Signalled when the worker has new work, and when it has completed a job.
     changed: Condvar,
 }
@@ -312,6 +317,7 @@ impl Wal {
             options,
             log_id,
             buffer: Mutex::new(Vec::new()),
+            written_bytes: AtomicU64::new(0),
             state: Mutex::new(state),
             changed: Condvar::new(),
         });
@@ -332,6 +338,13 @@ impl Wal {
     #[must_use]
     pub fn stats(&self) -> WalStats {
         self.shared.state.lock().stats
+    }
+
+    /// Like [`WalStats::bytes`], but the call also returns while a write hangs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.shared.written_bytes.load(Ordering::Relaxed)
     }
 
     /// The log's id.

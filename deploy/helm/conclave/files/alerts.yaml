@@ -105,6 +105,13 @@ groups:
         annotations:
           summary: A member has not caught up since its start.
           description: "Replicas on {{ $labels.instance }} are behind. Stop no other member, and check the network and the disks."
+      - alert: ConclaveMemberSick
+        expr: count by (cluster, namespace, job, instance, reason) (conclave_unfit_replicas)
+        labels:
+          severity: warning
+        annotations:
+          summary: A member is sick.
+          description: "{{ $labels.instance }} is sick: {{ $labels.reason }}. Fit members serve its clients. Stop no other member, and run `conclave status`."
       - alert: ConclaveStoresAlarm
         expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="full",store!="default"})
         labels:

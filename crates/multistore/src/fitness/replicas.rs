@@ -1,0 +1,201 @@
+//! Looks at the replicas that are active or in trouble. An idle replica costs nothing.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use conclave_backend::fitness::{Grade, Route, Verdicts};
+use conclave_consensus::{GroupId, NodeId};
+use conclave_membership::group::Group;
+use conclave_replica::Handle;
+use tokio::time::Instant;
+
+use super::{
+    peers::{Peers, Report, SILENCE_BEATS},
+    verdict::{Course, Reason, ReplicaSigns},
+};
+
+/// A replica reports its position for this long after a change, because a report can be lost.
+const ACTIVE_BEATS: u32 = 6;
+/// Pause between two attempts to hand a leadership over. An attempt blocks the store's writes.
+const HAND_OVER_BEATS: u32 = 12;
+/// Maximum number of positions of peers that a replica remembers. Further ones replace the last.
+const GOALS_MAX: usize = 8;
+
+#[derive(Debug, Default)]
+struct Replica {
+    course: Course,
+    applied: u64,
+    /// The number of looks since the last activity.
+    idle_looks: u32,
+    /// The number of looks since the replica has applied an entry. `None` if no look has seen one.
+    still_looks: Option<u32>,
+    /// The slots that peers have applied and this replica has not, with the times of the reports.
+    goals: VecDeque<(u64, Instant)>,
+    /// The other voters, if this replica leads.
+    heirs: Vec<u64>,
+    next_hand_over: Option<Instant>,
+    hand_overs: usize,
+}
+
+/// The replicas that need a look, by store.
+#[derive(Debug, Default)]
+pub(super) struct Replicas(BTreeMap<u64, Replica>);
+
+impl Replicas {
+    pub(super) fn add(&mut self, groups: Vec<GroupId>) {
+        for group in groups {
+            self.0.entry(group.0).or_default().idle_looks = 0;
+        }
+    }
+
+    /// Records the positions of a peer's replicas.
+    pub(super) fn reported(&mut self, now: Instant, handle: &Handle, applied: BTreeMap<u64, u64>) {
+        for (store, slot) in applied {
+            let id = GroupId(store);
+            if handle.applied(id).0 < slot && handle.role(id).is_some() {
+                let goals = &mut self.0.entry(store).or_default().goals;
+                if goals.back().is_none_or(|(last, _)| *last < slot) {
+                    goals.truncate(GOALS_MAX - 1);
+                    goals.push_back((slot, now));
+                }
+            }
+        }
+    }
+
+    /// Looks at each replica, and adds the results to `report`. With `keeps_leaders`, idle leaders
+    /// stay in the list.
+    pub(super) fn update(
+        &mut self,
+        handle: &Handle,
+        peers: &Peers,
+        report: &mut Report,
+        keeps_leaders: bool,
+        beat: Duration,
+    ) {
+        let now = Instant::now();
+        let usual = peers.usual_delays();
+        self.0.retain(|&store, replica| {
+            let Some(group) = Group::of(GroupId(store), handle.clone(), ()) else { return false };
+            let signs = replica.signs(now, &group, peers, report, beat);
+            replica.course.update(now, signs.and_then(|signs| signs.symptom(usual, beat)), beat);
+            let is_leaderless = signs.is_none_or(|signs| signs.is_leaderless);
+            if is_leaderless {
+                report.leaderless.push(store);
+            }
+            if replica.idle_looks <= ACTIVE_BEATS {
+                report.applied.insert(store, replica.applied);
+            }
+            if replica.course.grade() != Grade::Fit {
+                report.replicas.insert(store, replica.course.grade().into());
+            }
+            replica.idle_looks <= ACTIVE_BEATS
+                || replica.is_busy()
+                || is_leaderless
+                || replica.applied < group.committed().0
+                || !replica.course.is_blank()
+                || keeps_leaders && !replica.heirs.is_empty()
+        });
+    }
+
+    pub(super) fn course(&self, store: u64) -> Option<&Course> {
+        Some(&self.0.get(&store)?.course)
+    }
+
+    pub(super) fn busy(&self) -> usize {
+        self.0.values().filter(|replica| replica.is_busy()).count()
+    }
+
+    /// The number of replicas that are behind and stand still. Under a high load, they would move.
+    pub(super) fn stuck(&self) -> usize {
+        let behind =
+            self.0.values().filter(|replica| replica.course.verdict() == Some(Reason::Behind));
+        behind.filter(|replica| !replica.advances()).count()
+    }
+
+    /// Passes each leadership of an unfit replica to a better one. `of_node` is the node's verdict.
+    pub(super) fn hand_over(
+        &mut self,
+        handle: &Handle,
+        verdicts: &Verdicts,
+        of_node: Option<Reason>,
+        beat: Duration,
+    ) {
+        let now = Instant::now();
+        for (&store, replica) in &mut self.0 {
+            if of_node.into_iter().chain(replica.course.verdict()).any(Reason::needs_hand_over)
+                && replica.next_hand_over.is_none_or(|next| next <= now)
+                && let Route::Elsewhere(heirs) =
+                    verdicts.route(store, verdicts.own.of(store), replica.heirs.clone())
+            {
+                replica.next_hand_over = Some(now + HAND_OVER_BEATS * beat);
+                // An heir can fail, for example because its replica is damaged.
+                replica.hand_overs += 1;
+                let heir = heirs[(store as usize + replica.hand_overs) % heirs.len()];
+                handle.transfer(GroupId(store), NodeId(heir));
+            }
+        }
+    }
+}
+
+impl Replica {
+    fn advances(&self) -> bool {
+        self.still_looks.is_some_and(|looks| looks <= ACTIVE_BEATS)
+    }
+
+    fn is_busy(&self) -> bool {
+        self.advances() || !self.goals.is_empty()
+    }
+
+    /// `None` for a replica without a vote. It serves nobody, and is often far behind.
+    fn signs(
+        &mut self,
+        now: Instant,
+        group: &Group<()>,
+        peers: &Peers,
+        own: &Report,
+        beat: Duration,
+    ) -> Option<ReplicaSigns> {
+        let applied = group.applied().0;
+        self.idle_looks = self.idle_looks.saturating_add(1);
+        self.still_looks = self.still_looks.map(|looks| looks.saturating_add(1));
+        // Before the first look, `self.applied` is 0.
+        if (1..applied).contains(&self.applied) {
+            self.idle_looks = 0;
+            self.still_looks = Some(0);
+        }
+        self.applied = applied;
+        self.goals.retain(|(slot, _)| applied < *slot);
+        self.heirs.clear();
+
+        let mut others: Vec<u64> = {
+            let membership = group.membership.borrow();
+            membership
+                .voters
+                .iter()
+                .filter_map(|voter| Some(membership.nodes.get(voter)?.0))
+                .collect()
+        };
+        let voters = others.len();
+        others.remove(others.iter().position(|member| *member == own.member)?);
+        let silent = others.iter().filter(|member| peers.is_silent(**member)).count();
+        let reaches_quorum = 2 * silent < voters;
+        // An election proves the contact, before the next report gets its answer.
+        let is_new = |since| group.handle.now().since(since) < SILENCE_BEATS * beat / 2;
+        // The replica of an idle store can still name a leader that it no longer reaches.
+        let leader = group.role().leader.map(|node| node.0);
+        let is_leaderless = match leader {
+            None => true,
+            Some(_) if !reaches_quorum && group.led_since().is_some_and(is_new) => false,
+            Some(leader) if leader == own.member => !reaches_quorum,
+            Some(leader) => own.distant.contains(&leader),
+        };
+        let is_led_elsewhere = others.iter().any(|member| peers.has_leader(*member, group.id().0));
+        if leader == Some(own.member) {
+            self.heirs = others;
+        }
+        let lag = self.goals.front().map_or(Duration::ZERO, |(_, reported)| now - *reported);
+        Some(ReplicaSigns { is_leaderless, reaches_quorum, is_led_elsewhere, lag })
+    }
+}
