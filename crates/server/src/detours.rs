@@ -173,7 +173,7 @@ impl OtherStores {
             let must_leave = match route {
                 Route::Elsewhere(_) => true,
                 Route::Nowhere => {
-                    // The error "no leader" would never end a stream at a replica that names a leader.
+                    // While a replica names a leader, the error "no leader" ends no stream.
                     let names_leader =
                         self.stores.running(store).is_some_and(|own| own.raft().leader.is_some());
                     !stays || names_leader || holder.other_member().is_some()

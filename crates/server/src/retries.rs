@@ -40,7 +40,7 @@ const REASON: &str = "conclave-reason";
 /// The metadata that names the limit which has refused a call.
 const LIMIT: &str = "conclave-limit";
 
-/// Whether a member has refused a call because it is starting or cut off. Such a call has no effect.
+/// Whether a member has refused a call because it is starting or cut off.
 pub(super) fn had_no_effect(status: &Status) -> bool {
     [STARTING, NO_CATALOG, DAMAGED_CATALOG, CUT_OFF].contains(&status.message())
 }

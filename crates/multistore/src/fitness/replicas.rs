@@ -169,18 +169,14 @@ impl Replica {
         self.goals.retain(|(slot, _)| applied < *slot);
         self.heirs.clear();
 
-        let mut others: Vec<u64> = {
-            let membership = group.membership.borrow();
-            membership
-                .voters
-                .iter()
-                .filter_map(|voter| Some(membership.nodes.get(voter)?.0))
-                .collect()
-        };
-        let voters = others.len();
+        let membership = group.membership.borrow();
+        let node_of = |replica| membership.nodes.get(&replica).map(|node| node.0);
+        let mut others = Vec::from_iter(membership.voters.iter().copied().filter_map(node_of));
         others.remove(others.iter().position(|member| *member == own.member)?);
-        let silent = others.iter().filter(|member| peers.is_silent(**member)).count();
-        let reaches_quorum = 2 * silent < voters;
+        // Under Multi-Paxos, a quorum need not be a majority.
+        let reaches_quorum = membership
+            .is_commit_quorum(|voter| node_of(voter).is_some_and(|node| !peers.is_silent(node)));
+        drop(membership);
         // An election proves the contact, before the next report gets its answer.
         let is_new = |since| group.handle.now().since(since) < SILENCE_BEATS * beat / 2;
         // The replica of an idle store can still name a leader that it no longer reaches.
