@@ -100,6 +100,14 @@ fn trace_of(seed: u64, rounds: u32) -> Result<String> {
     Ok(said.lines().find(|line| line.starts_with("trace: ")).context("no trace")?.to_owned())
 }
 
+/// Runs two seeds at the same time, because each takes long.
+fn have_equal_traces(first: u64, second: u64) -> Result<bool> {
+    let other = std::thread::spawn(move || trace_of(second, GATE_ROUNDS));
+    let own = trace_of(first, GATE_ROUNDS);
+    let other = other.join().expect("the thread does not panic");
+    Ok(own? == other?)
+}
+
 #[testbed::test]
 async fn homes_and_viewers_survive_a_rewind_and_the_loss_of_the_cluster() -> Result<()> {
     let mut operator = Operator::start(testbed::seed()).await?;
@@ -117,13 +125,13 @@ async fn homes_and_viewers_survive_a_rewind_and_the_loss_of_the_cluster() -> Res
 
 #[test]
 fn some_seeds_pass_with_different_traces() -> Result<()> {
-    ensure!(trace_of(1, GATE_ROUNDS)? != trace_of(2, GATE_ROUNDS)?);
+    ensure!(!have_equal_traces(1, 2)?);
     Ok(())
 }
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[test]
 fn a_seed_gives_the_same_trace_twice() -> Result<()> {
-    ensure!(trace_of(3, GATE_ROUNDS)? == trace_of(3, GATE_ROUNDS)?);
+    ensure!(have_equal_traces(3, 3)?);
     Ok(())
 }
