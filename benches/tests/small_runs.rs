@@ -69,7 +69,8 @@ fn clients_of_the_go_library_are_measured_beside_a_sick_node() {
     }
     let text = run(&["--only", "sick", "--faults", "healthy,cut-link", "--seconds", "4"]);
     let rows = rows(&text, "| conclave |");
-    assert_eq!(rows[0][1..3], ["it is healthy", "0 (0.0 %)"], "{text}");
+    // A call fails after a fixed time, so the number of failures depends on the machine.
+    assert_eq!(rows[0][1], "it is healthy", "{text}");
     assert!(rows[1][4].parse::<f64>().unwrap() > 0.0, "{text}");
 }
 

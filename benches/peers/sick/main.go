@@ -50,7 +50,8 @@ func must(err error) {
 // tenant is one client. It writes, reads and watches its own key, and keeps a lease.
 type tenant struct {
 	*clientv3.Client
-	key string
+	key   string
+	lease clientv3.LeaseID
 
 	sync.Mutex
 	history
@@ -130,12 +131,16 @@ func (t *tenant) watch() {
 	}
 }
 
-func (t *tenant) keepLease() {
-	ctx, cancel := context.WithTimeout(context.Background(), healthyTime)
+func (t *tenant) grantLease() {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	lease, err := t.Grant(ctx, leaseSeconds)
 	must(err)
-	renewals, err := t.KeepAlive(context.Background(), lease.ID)
+	t.lease = lease.ID
+}
+
+func (t *tenant) keepLease() {
+	renewals, err := t.KeepAlive(context.Background(), t.lease)
 	must(err)
 	for range renewals {
 	}
@@ -150,7 +155,11 @@ func main() {
 	var loads sync.WaitGroup
 	for number := range clients {
 		t := connect(names[number%len(names)], number)
+		// The load does not wait for answers, so on a busy machine it could keep a grant out.
+		t.grantLease()
 		tenants = append(tenants, t)
+	}
+	for _, t := range tenants {
 		loads.Go(func() { t.load(running) })
 		// Streams spread over the nodes only after the client has connected to all of them.
 		time.AfterFunc(warmUp/2, t.watch)
