@@ -90,14 +90,14 @@ impl TryFrom<KeyspaceForm> for Keyspace {
 }
 
 /// A copy of a large id as a text. JavaScript rounds numbers above 2⁵³, but keeps texts. Readers
-/// that do not know the copy ignore it. Binary formats have no copy.
+/// that do not know the copy ignore it. Binary formats and CSV have no copy.
 #[derive(Default, Serialize)]
 #[serde(transparent)]
 struct ExactId(Option<String>);
 
 impl ExactId {
     fn of(id: Option<NodeId>, serializer: &impl Serializer) -> Self {
-        let large = id.filter(|id| id.0 > 1 << 53 && serializer.is_human_readable());
+        let large = id.filter(|id| id.0 > 1 << 53 && takes_optional_fields(serializer));
         Self(large.map(|id| id.to_string()))
     }
 
@@ -108,6 +108,13 @@ impl ExactId {
     fn id(&self) -> Option<NodeId> {
         self.0.as_ref()?.parse().ok().map(NodeId)
     }
+}
+
+/// Whether the values of one type can have different fields in this format. All rows of a CSV file
+/// need the same columns. Serde cannot ask a format about this, so the name of its crate decides.
+/// Writing each field in all formats would change the stored forms of both JSON and CSV.
+fn takes_optional_fields<S: Serializer>(serializer: &S) -> bool {
+    serializer.is_human_readable() && !std::any::type_name::<S::Error>().starts_with("csv")
 }
 
 impl<'de> Deserialize<'de> for ExactId {

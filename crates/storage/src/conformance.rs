@@ -3,8 +3,7 @@
 //!
 //! A suite panics at the first violation and reports the expected result.
 
-mod log_store;
 mod state_store;
 
-pub use log_store::{LogBoot, LogContents, log_contents, log_store};
+pub use conclave_wal::conformance::{LogBoot, LogContents, log_contents, log_store};
 pub use state_store::state_store;

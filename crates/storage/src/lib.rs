@@ -1,51 +1,38 @@
 #![doc = include_str!("../README.md")]
 // On docs.rs, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
-#![cfg_attr(not(feature = "lsm"), allow(dead_code, reason = "helpers of the state engine"))]
 
 pub mod conformance;
-mod descriptors;
-mod destruction;
-mod disk;
-mod disk_real;
-mod disk_space;
-#[cfg(any(test, feature = "testing"))]
-mod disk_volatile;
-mod log_store;
 mod machine;
-mod memory_log;
+mod map;
 mod pieces;
 pub mod scheduling;
-mod simulation;
-#[cfg(feature = "lsm")]
 mod state_lsm;
 mod state_memory;
 mod state_record;
 mod state_store;
-pub mod wal;
 
-pub use destruction::{destruction, is_destroyed};
-pub use disk::{Disk, DiskFile};
-pub use disk_real::{DirectoryLock, RealDisk};
-pub use disk_space::DiskSpace;
-#[cfg(any(test, feature = "testing"))]
-pub use disk_volatile::VolatileDisk;
-pub use log_store::{Appended, HOST_GROUP, LogError, LogStore};
+use conclave_wal::{descriptors, simulation};
+
+#[cfg(feature = "testing")]
+pub use conclave_wal::VolatileDisk;
+pub use conclave_wal::{
+    Appended, DirectoryLock, Disk, DiskFile, DiskSpace, HOST_GROUP, LogError, LogStore, MemoryLog,
+    Preparation, RealDisk, Wal, WalObserver, WalOptions, WalStats, destruction, is_destroyed, wal,
+};
 pub use machine::{
     Job, LateReplies, PartLimits, Replies, SnapshotSink, SnapshotSource, StateMachine,
 };
-pub use memory_log::MemoryLog;
+pub use map::{Map, MapMachine, MapReader};
 pub use pieces::{HeaderCheck, PieceSink, PieceSource};
 #[doc(hidden)]
 pub use simulation::Simulation;
-#[cfg(feature = "lsm")]
 pub use state_lsm::{LsmEngine, LsmOptions};
 pub use state_memory::{MemoryEngine, MemoryState};
 pub use state_store::{
     Checkpoint, Pair, STATE_KEY_BYTES_MAX, Scan, StateBuilder, StateEngine, StateError, StateStore,
-    StateView,
+    StateView, open_state,
 };
-pub use wal::{Preparation, Wal, WalObserver, WalOptions, WalStats};
 
 /// Deprecated names of functions of [`scheduling`].
 #[deprecated(since = "0.1.1", note = "moved to `scheduling`")]

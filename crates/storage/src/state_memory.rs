@@ -103,7 +103,7 @@ impl StateEngine for MemoryEngine {
     fn store(&self, group: GroupId, generation: u64) -> Result<Arc<dyn StateStore>, StateError> {
         let mut disk = self.disk.lock();
         let generations = disk.groups.entry(group).or_default();
-        if generation == 0 {
+        if generation == 0 && generations.is_empty() {
             generations.entry(0).or_default();
         }
         if !generations.contains_key(&generation) {

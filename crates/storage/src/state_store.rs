@@ -15,6 +15,8 @@ use std::{fmt, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use conclave_consensus::{GroupId, SnapshotMeta};
 
+use crate::LogStore;
+
 /// Maximum length of a key, in bytes.
 pub const STATE_KEY_BYTES_MAX: usize = 65_000;
 
@@ -35,18 +37,20 @@ pub type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, StateError>> + Send + '
 
 /// Stores the state of all groups of a process.
 pub trait StateEngine: Send + Sync + fmt::Debug {
-    /// Opens one generation of a group. Deletes all other generations of the group, even those that
-    /// were completely built.
+    /// Opens one generation of a group. If this succeeds, discards all other generations of the
+    /// group, even those that were completely built.
     ///
     /// `generation` must be the number in the group's last durable
     /// [`LogOp::Reset`](conclave_consensus::LogOp::Reset), or zero if the log has no `Reset`.
+    /// [`open_state`] reads this number for you.
     ///
     /// If generation zero does not exist, the engine creates an empty one. The engine cannot
     /// distinguish a new group from a group that has lost its checkpoint. So if the log no longer
     /// starts at the first slot, the caller must check that the store has a checkpoint.
     ///
     /// # Errors
-    /// [`StateError::NoGeneration`] if a generation above zero was never finished,
+    /// [`StateError::NoGeneration`] if a generation above zero was never finished, or if the store
+    /// has switched from generation zero to another one. Nothing is deleted then.
     /// [`StateError::InUse`] if the group is already open, and errors of the engine.
     fn store(&self, group: GroupId, generation: u64) -> Result<Arc<dyn StateStore>, StateError>;
 
@@ -61,6 +65,18 @@ pub trait StateEngine: Send + Sync + fmt::Debug {
     fn remove(&self, _group: GroupId) -> Result<(), StateError> {
         Ok(())
     }
+}
+
+/// Opens the state of a group, in the generation that the group's log names.
+///
+/// # Errors
+/// The errors of [`StateEngine::store`].
+pub fn open_state(
+    engine: &dyn StateEngine,
+    log: &dyn LogStore,
+    group: GroupId,
+) -> Result<Arc<dyn StateStore>, StateError> {
+    engine.store(group, log.state(group).reset.map_or(0, |reset| reset.generation))
 }
 
 /// An ordered map of byte strings for one group. The map changes only at checkpoints.
@@ -191,14 +207,14 @@ pub enum StateError {
     /// A key is longer than [`STATE_KEY_BYTES_MAX`].
     #[error("a key of {0} bytes is longer than the {STATE_KEY_BYTES_MAX} that can be stored")]
     KeyTooLong(usize),
-    /// The requested generation does not exist.
-    #[error("state generation {0} does not exist")]
+    /// The requested generation does not exist, or a snapshot has replaced it.
+    #[error("state generation {0} does not exist{hint}", hint = remedy(*.0))]
     NoGeneration(u64),
     /// The requested generation is already open or under construction.
     #[error("state generation {0} is in use")]
     InUse(u64),
-    /// The store is closed, because the group was opened again or a crash was simulated. Only the
-    /// engine in memory returns this error.
+    /// The store is closed, because the group was opened again or a crash was simulated. The engine
+    /// on disk never returns this error.
     #[error("state store was closed")]
     Closed,
     /// The directory contains files that do not belong to a state directory.
@@ -221,4 +237,12 @@ pub enum StateError {
     /// The engine failed.
     #[error("state engine failed: {0}")]
     Engine(Arc<dyn std::error::Error + Send + Sync>),
+}
+
+fn remedy(generation: u64) -> &'static str {
+    if generation > 0 {
+        return "";
+    }
+    ", because a snapshot has replaced it; open the generation that the log names, as \
+     `conclave_storage::open_state` does"
 }

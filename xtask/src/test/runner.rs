@@ -72,7 +72,8 @@ impl Queue<'_> {
             let mut command = program.command();
             command.args(["--include-ignored", "--nocapture", "--quiet", "--exact", test]);
             // The zeros in new segments only make the log faster. The other tiers keep them.
-            if *tier == Tier::Test && program.package != "conclave-storage" {
+            let tests_storage = ["conclave-storage", "conclave-wal"].contains(&&*program.package);
+            if *tier == Tier::Test && !tests_storage {
                 command.env("CONCLAVE_TEST_NO_ZEROS", "1");
             }
             let stage = Stage::new(&format!("{} {test}", program.name()), command).within(limit);

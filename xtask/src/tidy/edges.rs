@@ -21,9 +21,9 @@ enum Rule {
 
 const RULES: [(&str, &str, Rule); 10] = [
     // The protocols never wait for I/O.
-    ("consensus twopc hashring fair", WITH_TESTS, Rule::Never("tokio storage transport")),
-    ("raft", WITH_TESTS, Rule::Never("tokio storage transport paxos")),
-    ("paxos", WITH_TESTS, Rule::Never("tokio storage transport raft")),
+    ("consensus twopc hashring fair", WITH_TESTS, Rule::Never("tokio wal storage transport")),
+    ("raft", WITH_TESTS, Rule::Never("tokio wal storage transport paxos")),
+    ("paxos", WITH_TESTS, Rule::Never("tokio wal storage transport raft")),
     ("kv catalog", WITH_TESTS, Rule::Never("replica")),
     ("kv catalog", WITHOUT_TESTS, Rule::Never("tokio")),
     // These crates can serve any backend.
@@ -35,11 +35,11 @@ const RULES: [(&str, &str, Rule); 10] = [
     // Other programs use these crates without the server.
     ("client", WITH_TESTS, Rule::Only("api platform")),
     ("commit", WITHOUT_TESTS, Rule::Never("lsm-tree")),
-    ("commit", WITH_TESTS, Rule::Only("twopc storage fair consensus client api platform")),
+    ("commit", WITH_TESTS, Rule::Only("twopc wal consensus client api platform")),
     (
         "embed",
         WITH_TESTS,
-        Rule::Only("consensus fair paxos raft replica storage transport tls ports platform"),
+        Rule::Only("consensus fair paxos raft replica wal storage transport tls ports platform"),
     ),
 ];
 

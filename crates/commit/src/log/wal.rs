@@ -1,4 +1,4 @@
-//! A decision log on the write-ahead log of `conclave-storage`.
+//! A decision log on the write-ahead log of `conclave-wal`.
 //!
 //! The current state is in memory ([`Decisions`]). After a restart, the state is rebuilt from the
 //! log on disk. A request takes three steps:
@@ -33,11 +33,11 @@ use std::{
 use conclave_consensus::{
     Ballot, Entry, GroupId, Kind, LogOp, LogSlice, NodeId, ProposalId, Slot, SlotRange,
 };
-use conclave_storage::{LogStore, RealDisk, Wal, WalOptions};
 use conclave_twopc::{
     BoxFuture, Decision, DecisionLog, DecisionRecord, Decisions, DecisionsConfig, Epoch, LogError,
     LogRefusal, Outcome, Proposal, Recorded, TxnId, Unfinished, Verdict,
 };
+use conclave_wal::{LogStore, RealDisk, Wal, WalOptions};
 use parking_lot::{Condvar, Mutex};
 use prost::Message;
 use tokio::sync::watch;
@@ -82,7 +82,7 @@ pub enum WalLogError {
     Directory(Arc<io::Error>),
     /// The write-ahead log failed.
     #[error(transparent)]
-    Log(#[from] conclave_storage::LogError),
+    Log(#[from] conclave_wal::LogError),
     /// The log holds an entry that this version cannot read.
     #[error("this version cannot read entry {0} of the decision log")]
     Foreign(Slot),
@@ -345,7 +345,7 @@ impl Shared {
         next: &mut Slot,
         chunks: Vec<Vec<u8>>,
         is_copy: bool,
-    ) -> Result<(), conclave_storage::LogError> {
+    ) -> Result<(), conclave_wal::LogError> {
         let first = *next;
         let mut batch = Vec::with_capacity(chunks.len());
         for payload in chunks {

@@ -11,7 +11,7 @@ use conclave_commit::{
     },
 };
 use conclave_consensus::GroupId;
-use conclave_storage::{LogStore, MemoryLog as MemoryStore};
+use conclave_wal::{LogStore, MemoryLog as MemoryStore};
 
 #[tokio::test]
 async fn the_log_in_memory_conforms() {

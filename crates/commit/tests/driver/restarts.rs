@@ -11,7 +11,7 @@ use conclave_commit::{
     },
 };
 use conclave_consensus::{Ballot, Entry, GroupId, Kind, LogOp, ProposalId, Slot};
-use conclave_storage::{LogStore, MemoryLog};
+use conclave_wal::{LogStore, MemoryLog};
 use tokio::time::timeout;
 
 use crate::store::{Fault, Setup, Store, transaction};

@@ -116,3 +116,28 @@ fn stored_members_keep_their_form_and_their_ids() {
         assert_eq!(rmp_serde::from_slice::<Member>(&binary).unwrap(), member);
     }
 }
+
+#[test]
+fn all_rows_of_a_csv_file_have_the_same_columns() {
+    fn check<T: Serialize + DeserializeOwned + PartialEq>(rows: &[T], columns: &str) {
+        for has_headers in [true, false] {
+            let mut writer = csv::WriterBuilder::new().has_headers(has_headers).from_writer(vec![]);
+            rows.iter().for_each(|row| writer.serialize(row).unwrap());
+            let text = String::from_utf8(writer.into_inner().unwrap()).unwrap();
+            assert_eq!(text.lines().next() == Some(columns), has_headers, "{text}");
+            let reader =
+                csv::ReaderBuilder::new().has_headers(has_headers).from_reader(text.as_bytes());
+            let read: Vec<T> = reader.into_deserialize().map(Result::unwrap).collect();
+            assert!(read == rows, "{text}");
+        }
+    }
+    let ids = [NodeId(7), NodeId(1 << 60), NodeId::named("a")];
+    let members = ids.map(|id| Member { id, ..Member::new(&id.to_string()) });
+    let cluster = Cluster { members: members.to_vec(), ..Cluster::default() };
+    let plan = Plan::new(&Table::vacant(6, 1).unwrap(), &cluster, &[], &Throttle::NONE).unwrap();
+    let mut moves: Vec<_> = plan.moves().copied().collect();
+    moves[1].from = Some(ids[1]);
+    check(&moves, "slot,from,to,reason,bytes");
+    check(&members, "name,id,weight,zone,draining");
+    check(&ids.map(Node::new), "id,weight");
+}

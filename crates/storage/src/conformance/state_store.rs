@@ -331,8 +331,13 @@ fn opening_keeps_only_the_named_generation(boot: &mut dyn FnMut() -> Arc<dyn Sta
         assert_eq!(store.checkpoint(), Some(checkpoint(30, 1)));
         assert_same(&store, &newer);
     }
-    let store = open(&boot(), 11, 0);
-    assert_eq!(store.checkpoint(), None, "the old one was deleted");
+    // An engine should refuse the replaced generation. It must never return the old data.
+    let found = boot().store(GroupId(11), 0).map(|store| store.checkpoint());
+    if matches!(found, Err(StateError::NoGeneration(0))) {
+        assert_same(&open(&boot(), 11, 1), &newer);
+    } else {
+        assert_eq!(found.expect("open"), None, "the old one was deleted");
+    }
 }
 
 fn many_overlapping_runs_agree_with_a_map(boot: &mut dyn FnMut() -> Arc<dyn StateEngine>) {

@@ -2,22 +2,23 @@
 //! identifies it as a state directory.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
 };
 
 use conclave_consensus::GroupId;
+use conclave_wal::{LOCK_NAME, create_directory};
 
 use super::from_io;
-use crate::{
-    DirectoryLock, DiskSpace, StateError,
-    disk_real::{LOCK_NAME, create_directory},
-};
+use crate::{DirectoryLock, DiskSpace, StateError};
 
 const MARKER: &str = "CONCLAVE-STATE";
 const MARKER_NEW: &str = "CONCLAVE-STATE.new";
 const MARKER_TEXT: &str = "conclave state directory, format 1\n";
+/// An empty file in each generation above zero to which its group has switched.
+const USED: &str = "USED";
 
 /// A locked state directory. The lock is released when the value is dropped.
 #[derive(Debug)]
@@ -89,14 +90,6 @@ impl Directory {
         self.group(group).join(generation_name(generation))
     }
 
-    pub(super) fn has_generation(
-        &self,
-        group: GroupId,
-        generation: u64,
-    ) -> Result<bool, StateError> {
-        self.generation(group, generation).try_exists().map_err(from_io)
-    }
-
     /// Creates the directory of a group if necessary, and makes its name durable.
     pub(super) fn create_group(&self, group: GroupId) -> Result<(), StateError> {
         match fs::create_dir(self.group(group)) {
@@ -143,31 +136,31 @@ impl Directory {
         }
     }
 
-    /// Deletes the directories of all generations of a group except one.
-    pub(super) fn retain_generation(
-        &self,
-        group: GroupId,
-        generation: u64,
-    ) -> Result<(), StateError> {
-        let group = self.group(group);
-        let entries = match fs::read_dir(&group) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(from_io(error)),
+    /// The numbers of a group's generations that have a directory.
+    pub(super) fn generations(&self, group: GroupId) -> Result<BTreeSet<u64>, StateError> {
+        let mut found = BTreeSet::new();
+        let entries = match fs::read_dir(self.group(group)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
+            entries => entries.map_err(from_io)?,
         };
         for entry in entries {
-            let entry = entry.map_err(from_io)?;
-            let name = entry.file_name();
-            let name = name.to_string_lossy();
-            if name.starts_with("generation-") && name != generation_name(generation) {
-                tracing::info!(
-                    path = %entry.path().display(),
-                    "deleting a state generation that the log does not name"
-                );
-                fs::remove_dir_all(entry.path()).map_err(from_io)?;
-            }
+            let name = entry.map_err(from_io)?.file_name();
+            let number = name.to_str().and_then(|name| name.strip_prefix("generation-"));
+            found.extend(number.and_then(|number| number.parse::<u64>().ok()));
         }
-        Ok(())
+        Ok(found)
+    }
+
+    /// Records that a generation has replaced generation zero. The mark only reveals a caller's
+    /// mistake, so it needs no sync, and a full disk is no reason to fail.
+    pub(super) fn mark_used(&self, group: GroupId, generation: u64) {
+        if generation > 0 && !self.is_used(group, generation) {
+            let _ = File::create(self.generation(group, generation).join(USED));
+        }
+    }
+
+    pub(super) fn is_used(&self, group: GroupId, generation: u64) -> bool {
+        self.generation(group, generation).join(USED).exists()
     }
 }
 

@@ -15,6 +15,7 @@
 //! <directory>/CONCLAVE-STATE             what this directory is, and its format version
 //! <directory>/LOCK                       locked while the engine, a store or a view of it exists
 //! <directory>/group-<g>/generation-<n>/  a tree: `current`, `v<i>` (manifests), `tables/<id>`
+//! <directory>/group-<g>/generation-<n>/USED  the group has switched to this generation
 //! ```
 //! In a tree, the key `00` (hexadecimal) belongs to the checkpoint record. The user's key `k` is
 //! stored with the prefix `01`.
@@ -243,9 +244,21 @@ impl StateEngine for LsmEngine {
         let mut open = self.shared.open.lock();
         self.shared.check_closed(&open, group)?;
         let directory = self.shared.directory.clone();
-        directory.retain_generation(group, generation)?;
+        let mut others = directory.generations(group)?;
+        let exists = others.remove(&generation);
+        let is_wrong = match generation {
+            0 => others.iter().any(|other| directory.is_used(group, *other)),
+            _ => !exists,
+        };
+        if is_wrong {
+            return Err(StateError::NoGeneration(generation));
+        }
         let handle = OpenGroup::new(group, directory);
-        let present = if generation == 0 && !handle.directory.has_generation(group, 0)? {
+        let present = if !exists {
+            // A complete generation can be the real state, although it has no mark: earlier
+            // versions wrote none. It stays until the group is opened with another state on disk.
+            let load = |other| Generation::open(&self.shared, Claim::new(&handle, other)?);
+            others.retain(|other| !load(*other).is_ok_and(|tree| tree.checkpoint().is_some()));
             Present::new()
         } else {
             // The last process may have died just after it replaced the pointer to the manifest.
@@ -259,6 +272,14 @@ impl StateEngine for LsmEngine {
             self.shared.compactor.request(&present);
             Present::Loaded(present)
         };
+        handle.directory.mark_used(group, generation);
+        for other in others {
+            tracing::info!(
+                path = %handle.directory.generation(group, other).display(),
+                "deleting a state generation that the log does not name"
+            );
+            handle.directory.remove_generation(group, other)?;
+        }
         open.insert(group, Arc::downgrade(&handle));
         Ok(Arc::new(LsmState::new(self.shared.clone(), handle, present)))
     }

@@ -206,6 +206,7 @@ impl StateStore for LsmState {
         for (_, passed_over) in std::mem::take(&mut *finished) {
             passed_over.delete_after_use();
         }
+        self.group.directory.mark_used(self.group.id, generation);
         let _opening = self.opening.lock();
         let last = std::mem::replace(&mut *self.present.write(), Present::Loaded(next.clone()));
         match last {

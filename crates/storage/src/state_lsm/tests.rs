@@ -475,3 +475,37 @@ fn a_merge_that_lacked_space_runs_when_there_is_room_even_if_the_store_is_idle()
     wait(&|| store.size_bytes() < before / 50);
     assert_eq!(slots_of(&store), [1; 100]);
 }
+
+fn install_generation_two(engine: &dyn StateEngine) {
+    let store = engine.store(GROUP, 0).unwrap();
+    store.build(2).unwrap().finish(checkpoint(9)).unwrap();
+    store.switch(2).unwrap();
+}
+
+#[test]
+fn a_wrong_generation_is_refused_before_anything_is_deleted() {
+    let directory = TempDir::new().unwrap();
+    for engine in [&engine(directory.path()).unwrap() as &dyn StateEngine, &MemoryEngine::new()] {
+        install_generation_two(engine);
+        for wrong in [0, 1, 3] {
+            let error = engine.store(GROUP, wrong).unwrap_err();
+            assert!(
+                matches!(error, StateError::NoGeneration(number) if number == wrong),
+                "{error}"
+            );
+            assert_eq!(error.to_string().contains("open_state"), wrong == 0);
+        }
+        assert_eq!(engine.store(GROUP, 2).unwrap().checkpoint().unwrap().meta.slot, Slot(9));
+    }
+}
+
+#[test]
+fn the_only_state_survives_a_wrong_generation_even_without_a_mark() {
+    let directory = TempDir::new().unwrap();
+    let engine = engine(directory.path()).unwrap();
+    install_generation_two(&engine);
+    fs::remove_file(directory.path().join("group-1/generation-2/USED")).unwrap();
+    // A crash just before the `Reset` of a first snapshot leaves the same files.
+    assert_eq!(engine.store(GROUP, 0).unwrap().checkpoint(), None);
+    assert_eq!(engine.store(GROUP, 2).unwrap().checkpoint().unwrap().meta.slot, Slot(9));
+}

@@ -25,12 +25,12 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const FILES_OF_A_CHANGE: usize = 16;
 
 /// Maximum number of tables that the state engine keeps open for all groups together.
-pub(crate) fn tables_max() -> usize {
+pub fn tables_max() -> usize {
     (getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 8).clamp(128, 8192) as usize
 }
 
 /// Whether the error reports a shortage of descriptors.
-pub(crate) fn is_shortage(error: &io::Error) -> bool {
+pub fn is_shortage(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
 /// # Errors
 /// Fails if no descriptor becomes free in time. The error then says how to raise the limit of open
 /// files. Any other error of `attempt` is returned without waiting.
-pub(crate) fn open<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn open<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     wait(&mut attempt, is_shortage).map_err(|error| {
         if is_shortage(&error) {
             io::Error::other(format!(
@@ -54,7 +54,7 @@ pub(crate) fn open<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<
 /// Waits until there are enough free descriptors for an *ingestion*, which adds a checkpoint to the
 /// state engine. Call this before the ingestion, because an ingestion cannot be resumed if it runs
 /// out of descriptors.
-pub(crate) fn await_room() {
+pub fn await_room() {
     let room =
         || (0..FILES_OF_A_CHANGE).map(|_| File::open("/dev/null")).collect::<io::Result<Vec<_>>>();
     // Ignore errors here. If files still cannot be opened, the following ingestion returns the
@@ -63,7 +63,7 @@ pub(crate) fn await_room() {
 }
 
 /// Repeats an attempt while it fails for lack of a file descriptor, for at most [`PATIENCE`].
-pub(crate) fn wait<T, E>(
+pub fn wait<T, E>(
     mut attempt: impl FnMut() -> Result<T, E>,
     is_shortage: impl Fn(&E) -> bool,
 ) -> Result<T, E> {

@@ -24,7 +24,8 @@ const ZEROS_TURN_BYTES: u64 = 64 << 10;
 /// Maximum number of zero bytes that are written between two syncs. Without these intermediate
 /// syncs, a whole segment of zeros could pile up and delay the next sync of the log.
 const ZEROS_UNSYNCED_BYTES_MAX: u64 = 1 << 20;
-pub(crate) const LOCK_NAME: &str = "LOCK";
+/// The name of the file that a [`DirectoryLock`] locks.
+pub const LOCK_NAME: &str = "LOCK";
 
 /// A lock that this process holds on a directory. Dropping this value releases the lock. When the
 /// process ends for any reason, the operating system releases the lock, although the lock file
@@ -70,7 +71,7 @@ impl DirectoryLock {
 }
 
 /// Creates a directory and its parents, and makes each name durable.
-pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
+pub fn create_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
     }

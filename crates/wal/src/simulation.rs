@@ -33,6 +33,6 @@ impl Simulation {
     }
 }
 
-pub(crate) fn is_simulated() -> bool {
+pub fn is_simulated() -> bool {
     CURRENT.get().is_some()
 }
