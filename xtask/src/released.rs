@@ -12,6 +12,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use xtask::{command, workspace};
 
+use self::api::Features;
 use crate::metadata::list;
 
 /// The commits of the released versions, oldest first.
@@ -28,22 +29,31 @@ const ACCEPTED: [&str; 2] = [
 /// module [`api`] ensures that an item which has moved to another crate is compared too.
 pub(crate) fn semver() -> Result<()> {
     ensure!(command::cargo_has("semver-checks"), "run `cargo install cargo-semver-checks` first");
+    let count = count_breaks(Features::All)? + count_breaks(Features::None)?;
+    ensure!(count == 0, "the API has {count} breaks");
+    Ok(())
+}
+
+/// Prints and counts the breaks for programs that use these features.
+fn count_breaks(features: Features) -> Result<usize> {
+    println!("= features: {features:?}");
     let current = folder().join("current.json");
-    api::describe(&workspace::root(), &current)?;
+    api::describe(&workspace::root(), &current, features)?;
     let [.., newest] = COMMITS;
     let mut count = 0;
     for commit in COMMITS {
         // Where two released versions differ, the current one can follow only the newer.
-        let released = breaks(&described(commit)?, &described(newest)?)?;
-        let all = breaks(&described(commit)?, &current)?;
+        // An item that has only moved behind a feature has no such excuse.
+        let with_all = |commit| described(commit, Features::All);
+        let released = breaks(&with_all(commit)?, &with_all(newest)?)?;
+        let all = breaks(&described(commit, features)?, &current)?;
         let new: Vec<&String> =
             all.difference(&released).filter(|line| !ACCEPTED.contains(&line.as_str())).collect();
         println!("== {commit}: {} breaks, besides {} in {newest}", new.len(), released.len());
         new.iter().for_each(|line| println!("{line}"));
         count += new.len();
     }
-    ensure!(count == 0, "the API has {count} breaks");
-    Ok(())
+    Ok(count)
 }
 
 /// The failures that cargo-semver-checks reports, without their places in the source.
@@ -82,13 +92,16 @@ pub(crate) fn source(commit: &str) -> Result<PathBuf> {
 }
 
 /// The file with the API of a released version. The first call writes it.
-fn described(commit: &str) -> Result<PathBuf> {
-    let file = folder().join(format!("{commit}.json"));
+fn described(commit: &str, features: Features) -> Result<PathBuf> {
+    let file = folder().join(match features {
+        Features::All => format!("{commit}.json"),
+        Features::None => format!("{commit}-no-features.json"),
+    });
     if !file.exists() {
         let (source, draft) = (source(commit)?, file.with_extension("draft"));
         // Cargo would mistake the builds of another commit with the same version for this one's.
         command::run(&mut cargo(&source, &["clean", "--workspace"]))?;
-        api::describe(&source, &draft)?;
+        api::describe(&source, &draft, features)?;
         fs::rename(draft, &file)?;
     }
     Ok(file)

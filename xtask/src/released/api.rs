@@ -21,17 +21,41 @@ const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --cap-lints
 const IDS: [&str; 8] =
     ["id", "items", "impls", "implementations", "fields", "variants", "tuple", "parent"];
 
+/// The Cargo features with which a program uses a crate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Features {
+    All,
+    /// `default-features = false`.
+    None,
+}
+
 /// Writes the API of the published crates in `source` to a file.
-pub(super) fn describe(source: &Path, file: &Path) -> Result<()> {
-    let mut doc = cargo(source, &["doc", "--locked", "--no-deps", "--lib"]);
+pub(super) fn describe(source: &Path, file: &Path, wanted: Features) -> Result<()> {
+    let doc = || {
+        let mut doc = cargo(source, &["doc", "--locked", "--no-deps", "--lib"]);
+        doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS);
+        doc
+    };
+    let mut runs = vec![doc()];
     let mut names = Vec::new();
     for package in packages(source)?.iter().filter(|package| is_shipped(package)) {
         let name = text(&package["name"]);
-        doc.arg(format!("--package={name}"));
-        doc.args(features(package).map(|feature| format!("--features={name}/{feature}")));
         names.push(name.replace('-', "_"));
+        // The file can come from a run with other features.
+        let _ =
+            fs::remove_file(folder().join(format!("target/doc/{}.json", name.replace('-', "_"))));
+        let has_features = features(package).next().is_some();
+        if wanted == Features::None && has_features {
+            // In a common run, the other packages would switch features of this package on.
+            let mut alone = doc();
+            alone.args(["--no-default-features", "--package", name]);
+            runs.push(alone);
+        } else {
+            runs[0].arg(format!("--package={name}"));
+            runs[0].args(features(package).map(|feature| format!("--features={name}/{feature}")));
+        }
     }
-    command::run(doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS))?;
+    runs.iter_mut().try_for_each(command::run)?;
     let (mut all, mut ids, mut modules) = (Value::Null, Ids::default(), Vec::new());
     for name in &names {
         let json = fs::read(folder().join(format!("target/doc/{name}.json")))?;

@@ -64,7 +64,7 @@ fn check_paths(mut check: Command) -> Result<()> {
 
 /// A program that names each public path of a released `conclave_node` in a function of its own.
 fn paths(commit: &str) -> Result<String> {
-    let api = serde_json::from_slice(&fs::read(described(commit)?)?)?;
+    let api = serde_json::from_slice(&fs::read(described(commit, api::Features::All)?)?)?;
     let statements = api::statements(&api, "conclave_node");
     ensure!(statements.len() > 1, "no paths found; has rustdoc's format changed?");
     println!("conclave_node of {commit} has {} public paths", statements.len());
