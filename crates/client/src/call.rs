@@ -7,7 +7,10 @@
 //! - [`Repeat`] says whether an attempt with an unknown outcome can be repeated.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -27,9 +30,9 @@ use tonic::{Request, Response, Status, metadata::AsciiMetadataValue, transport::
 
 use crate::{
     backoff::random_bits,
-    config::{Config, RequestIds},
+    config::{Config, RequestIds, SECURE},
     endpoint::Endpoints,
-    error::{ConfigError, Error, reason_of},
+    error::{ConfigError, Error, reason_of, suggest_tls},
     login::{Login, RENEWALS_MAX, TOKEN, Token, User},
     moment::Moment,
     outcome::{Verdict, is_disk_full, judge},
@@ -58,6 +61,8 @@ pub(crate) struct Shared {
     ways: Vec<Channel>,
     endpoints: Mutex<Endpoints>,
     contact: Mutex<Contact>,
+    /// Whether any server has ever answered.
+    has_answer: AtomicBool,
     numbering: Numbering,
     /// Whether the servers deduplicate requests by their id, as detected by
     /// [`honours_ids`](Self::honours_ids). All users and stores share this result.
@@ -114,6 +119,7 @@ impl Shared {
         let state = Self::over(self.ways.clone(), self.config.clone(), login, ids_are_honoured);
         state.endpoints.lock().prefer(self.endpoints.lock().current());
         *state.contact.lock() = self.contact.lock().clone();
+        state.has_answer.store(self.has_answer.load(Ordering::Relaxed), Ordering::Relaxed);
         state
     }
 
@@ -131,6 +137,7 @@ impl Shared {
             ways,
             endpoints: Mutex::new(endpoints),
             contact: Mutex::new(Contact::Untried),
+            has_answer: AtomicBool::new(false),
             numbering,
             ids_are_honoured,
             asking: OnceCell::new(),
@@ -186,6 +193,7 @@ impl Shared {
     pub(crate) fn answered(&self, attempt: &Attempt) {
         self.endpoints.lock().answered(attempt.endpoint);
         *self.contact.lock() = Contact::Answered;
+        self.has_answer.store(true, Ordering::Relaxed);
     }
 
     /// The error for a wait that has timed out, if the client reaches no server.
@@ -198,8 +206,14 @@ impl Shared {
         Some(Error::Unavailable { waited, last: Some(Box::new(Status::unavailable(why))) })
     }
 
-    pub(crate) fn failed(&self, attempt: &Attempt, status: &Status) {
-        let (endpoint, why) = (&self.config.endpoints[attempt.endpoint], reason_of(status));
+    /// Records a failure. Returns the status to report to the caller.
+    pub(crate) fn failed(&self, attempt: &Attempt, status: &Status) -> Status {
+        let endpoint = &self.config.endpoints[attempt.endpoint];
+        let mut reported = status.clone();
+        if !endpoint.starts_with(SECURE) && !self.has_answer.load(Ordering::Relaxed) {
+            suggest_tls(&mut reported);
+        }
+        let why = reason_of(&reported);
         tracing::debug!(endpoint, %why, "an attempt failed");
         let mut contact = self.contact.lock();
         // One slow request does not show that a server which has answered before is gone.
@@ -208,6 +222,7 @@ impl Shared {
         }
         drop(contact);
         self.endpoints.lock().failed(attempt.endpoint, attempt.asked, Moment::now());
+        reported
     }
 
     /// Sends a request, and retries it until one of these things happens:
@@ -348,8 +363,7 @@ impl Shared {
                     if let Verdict::Final(error) = judge(&status) {
                         return Err(progress.refuse_unseen(error, status, began.elapsed()));
                     }
-                    self.failed(&attempt, &status);
-                    progress.last = Some(Box::new(status));
+                    progress.last = Some(Box::new(self.failed(&attempt, &status)));
                     continue;
                 }
             };
@@ -382,8 +396,7 @@ impl Shared {
                 Verdict::NoEffect => {}
                 Verdict::Unknown => progress.unknown = true,
             }
-            self.failed(&attempt, &status);
-            progress.last = Some(Box::new(status));
+            progress.last = Some(Box::new(self.failed(&attempt, &status)));
             if progress.unknown && !may_repeat {
                 return Err(progress.give_up(began.elapsed()));
             }

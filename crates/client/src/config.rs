@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The prefix of each endpoint that uses TLS.
-const SECURE: &str = "https://";
+pub(crate) const SECURE: &str = "https://";
 
 /// Interval of HTTP/2 pings. The client sends pings only while a request or stream is active. etcd
 /// closes a connection if pings are less than five seconds apart, or if a ping arrives while no

@@ -1,10 +1,11 @@
 //! The errors of this crate, and how callers should react to them.
 
 use std::error::Error as _;
+use std::io;
 use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::AsciiMetadataValue};
 
 /// Why a request failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -97,11 +98,30 @@ fn because(last: &Option<Box<Status>>) -> String {
     last.as_deref().map_or_else(String::new, |last| format!(": {}", reason_of(last)))
 }
 
+/// The metadata key with which [`suggest_tls`] marks a status. It is never sent.
+const MAY_NEED_TLS: &str = "conclave-may-need-tls";
+
+/// Adds a hint to the reason of the status, if the server has accepted the connection and then
+/// broken it. A server with TLS does this to a client without TLS.
+pub(crate) fn suggest_tls(status: &mut Status) {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    let causes = std::iter::successors(status.source(), |&cause| cause.source());
+    let Some(first) = causes.last() else { return };
+    let kind = first.downcast_ref().map(io::Error::kind);
+    if matches!(kind, None | Some(BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof))
+    {
+        status.metadata_mut().insert(MAY_NEED_TLS, AsciiMetadataValue::from_static("true"));
+    }
+}
+
 /// Returns the server's message. If there was no answer, returns the root cause of the failure. The
 /// outer errors in the chain of causes are omitted, because they contain only internal names.
 pub(crate) fn reason_of(status: &Status) -> String {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     match causes.last() {
+        Some(first) if status.metadata().contains_key(MAY_NEED_TLS) => {
+            format!("{first}; if the server uses TLS, begin the endpoint with https://")
+        }
         Some(first) => first.to_string(),
         None if status.message().is_empty() => status.code().to_string(),
         None => status.message().to_owned(),

@@ -60,9 +60,11 @@ pub enum ChangeError {
     #[error("the group would have no voter")]
     NoVoters,
     /// No valid id is available for the new replica. Either the current ballot has used all its
-    /// ids, or the caller has assigned an id that is not above all earlier ids.
+    /// ids, or the caller has assigned an id that is too low. See [`Membership::with_learner`].
     #[error(
-        "the id of the new replica is not above all earlier ids, or no id is left in this ballot"
+        "no valid id for the new replica: an id that you assign must be at least 2^63 \
+         (`ReplicaId::ASSIGNED_MIN`) and above all earlier ids; with \
+         `MembershipChange::AddLearner`, the engine assigns the id, unless its ballot has none left"
     )]
     IdsExhausted,
     /// The group would have more than [`MEMBERS_MAX`] members. Members that are being removed count

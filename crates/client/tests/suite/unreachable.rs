@@ -5,7 +5,11 @@ use std::time::Duration;
 use conclave_client::{
     Client, Error, LockError, Mutex, RwLock, Semaphore, Watch, WatchError, lock_all_within,
 };
-use tokio::{net::TcpSocket, time::timeout};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpSocket},
+    time::timeout,
+};
 
 const LIMIT: Duration = Duration::from_millis(50);
 
@@ -38,10 +42,36 @@ async fn the_error_names_a_closed_port_and_a_silent_server() {
         let is_named = |error: &Error| {
             let text = error.to_string();
             assert!(error.is_transient() && text.contains(&endpoint), "{text}");
+            assert!(!text.contains("TLS"), "{text}");
             text.contains(why)
         };
         // On a busy machine, the limit can pass before the system refuses the connection.
         let named = async { while !errors(&client).await.iter().all(is_named) {} };
         timeout(Duration::from_secs(60), named).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_error_suggests_tls_if_the_server_breaks_each_connection() {
+    // A server with TLS closes a plain connection, with or without an alert.
+    for alert in [&[][..], &[0x15, 3, 3, 0, 2, 2, 0x32]] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::connect([listener.local_addr().unwrap().to_string()]).unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let _ = stream.read_u8().await;
+                let _ = stream.write_all(alert).await;
+            }
+        });
+        loop {
+            let mut errors = errors(&client).await;
+            errors.push(client.with_timeout(LIMIT).get("a").await.unwrap_err());
+            let texts: Vec<_> = errors.iter().map(Error::reason).collect();
+            // On a busy machine, the limit can pass before the server closes the connection.
+            if !texts.iter().any(|text| text.contains("no answer") || text.contains("within")) {
+                assert!(texts.iter().all(|text| text.contains("https://")), "{texts:?}");
+                break;
+            }
+        }
     }
 }

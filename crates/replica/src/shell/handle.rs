@@ -173,7 +173,8 @@ impl Handle {
     }
 
     /// Like [`reconfigure`](Self::reconfigure), but adds a learner whose id the caller has
-    /// assigned. See [`Membership::with_learner`].
+    /// assigned. All ids of such a group must be at least [`ReplicaId::ASSIGNED_MIN`], which is
+    /// 2⁶³. See [`Membership::with_learner`].
     ///
     /// # Errors
     /// See [`ReconfigureError`].

@@ -137,3 +137,11 @@ async fn a_leader_that_removes_itself_answers_first() {
     })
     .await;
 }
+
+#[test]
+fn the_refusal_of_a_small_id_names_the_minimum() {
+    let members = Membership::of_voters((1..=3).map(|n| (ReplicaId(n), NodeId(n))));
+    let why = members.with_learner(ReplicaId(4), NodeId(4)).unwrap_err().to_string();
+    assert!(why.contains("at least 2^63") && why.contains("AddLearner"), "{why}");
+    assert_eq!(ReplicaId::ASSIGNED_MIN, ReplicaId(1 << 63));
+}
