@@ -1,11 +1,13 @@
 //! Reads the durable data with which a node and its groups start.
 
 use conclave_consensus::{
-    Boot, Consensus, Effect, Epoch, GroupId, LogOp, LogSlice, Membership, NodeId, ReplicaId, Slot,
+    Boot, Consensus, Effect, Epoch, GroupId, LogSlice, Membership, NodeId, ReplicaId, Slot,
     SlotRange, SnapshotMeta, Time,
 };
 use conclave_storage::{HOST_GROUP, LogError, LogStore, is_destroyed};
 use prost::Message as _;
+
+use crate::known_logs::KnownLogs;
 
 /// The durable record of the node itself. The log stores this record as the `Meta` of
 /// [`HOST_GROUP`].
@@ -101,7 +103,8 @@ pub fn begin_epoch(log: &dyn LogStore, cluster: u64, node: NodeId) -> Result<Epo
         });
     }
     record.epoch += 1;
-    log.append(&[(HOST_GROUP, vec![LogOp::Meta(record.encode_to_vec().into())])])?;
+    let known = KnownLogs::decode(log.state(HOST_GROUP).meta)?;
+    log.append(&[(HOST_GROUP, known.write_with(&record))])?;
     log.sync()?;
     Ok(Epoch(record.epoch))
 }

@@ -20,6 +20,7 @@ mod freshness;
 mod groups;
 mod host;
 mod isolation;
+mod known_logs;
 mod log_batch;
 mod room;
 mod schedule;

@@ -90,6 +90,12 @@ pub trait Transport: Send + Sync + fmt::Debug {
     fn send_fairly(&self, to: NodeId, packets: &mut Vec<Packet>, _budget: &Budget) {
         self.send(to, packets);
     }
+
+    /// Whether the transport itself refuses a node that returns with another data directory.
+    #[doc(hidden)]
+    fn checks_incarnations(&self) -> bool {
+        false
+    }
 }
 
 /// Receives packets from other nodes. The transport's tasks call the receiver, so the receiver must

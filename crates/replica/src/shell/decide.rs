@@ -267,6 +267,9 @@ fn dispatch(
                 }
             }
             HostEffect::Membership { group, config, committed } => {
+                if let Some(greetings) = shared.greetings.get() {
+                    greetings.add_members(&config);
+                }
                 if let Some(known) = groups.get(group) {
                     if committed && known.is_removed_by(&config) {
                         out.applies.push((group, ApplyJob::Released));

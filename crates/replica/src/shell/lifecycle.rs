@@ -73,6 +73,9 @@ impl Handle {
             return Err(AddError::Destroyed(group.id));
         }
         let GroupSetup { core, machine, state, .. } = setup;
+        if let Some(greetings) = shared.greetings.get() {
+            greetings.add_replica(&*core);
+        }
         let generation = state.generation;
         let applier = Applier::new(machine, state, shared.checkpoint).spread(group.id);
         let (answer, is_added) = oneshot::channel();

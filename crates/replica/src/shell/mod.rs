@@ -25,6 +25,7 @@ mod config;
 mod decide;
 mod ending;
 mod fatal;
+mod greetings;
 mod group;
 mod handle;
 mod known_groups;

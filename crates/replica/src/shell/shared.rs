@@ -22,6 +22,7 @@ use super::{
     calls::Calls,
     catchup::CatchupJob,
     checkpoint::{self, Checkpoint},
+    greetings::Greetings,
     group::Group,
     known_groups::KnownGroups,
     log::LogJob,
@@ -103,6 +104,8 @@ pub(super) struct Shared {
     pub(super) observer: Option<Arc<dyn ShellObserver>>,
     pub(super) calls: Calls,
     pub(super) vitals: Vitals,
+    /// Empty if this node does not check the logs of other nodes.
+    pub(super) greetings: OnceLock<Greetings>,
     pub(super) log: OnceLock<Arc<dyn LogStore>>,
     pub(super) transport: OnceLock<Arc<dyn Transport>>,
     pub(super) fatal: watch::Sender<Option<Fatal>>,
@@ -214,6 +217,7 @@ impl Shared {
             observer: config.observer.clone(),
             calls: Calls::new(answerer),
             vitals: Vitals::default(),
+            greetings: OnceLock::new(),
             log: OnceLock::new(),
             transport: OnceLock::new(),
             fatal: watch::Sender::new(None),
@@ -255,6 +259,9 @@ impl Shared {
     }
 
     pub(super) fn send(&self, to: NodeId, packets: &mut Vec<Packet>) {
+        if let Some(greetings) = self.greetings.get() {
+            greetings.precede(to, packets);
+        }
         self.transport().send_fairly(to, packets, &self.budget);
     }
 
@@ -350,6 +357,9 @@ impl Inbound for Inlet {
     fn receive(&self, from: NodeId, mut packets: Vec<Packet>) {
         let shared = &self.0;
         let Some(transport) = shared.transport.get() else { return };
+        if let Some(greetings) = shared.greetings.get() {
+            greetings.receive(shared, from, &mut packets);
+        }
         shared.calls.receive(from, &mut packets, transport);
         if packets.is_empty() {
             return;

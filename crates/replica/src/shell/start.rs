@@ -11,7 +11,9 @@ use conclave_transport::{Inbound, Transport};
 use futures::FutureExt as _;
 
 use super::{
-    Answerer, GroupSetup, Handle, ShellConfig, apply, catchup, checkpoint, decide, log, setup,
+    Answerer, GroupSetup, Handle, ShellConfig, apply, catchup, checkpoint, decide,
+    greetings::{self, Greetings},
+    log, setup,
     shared::{Inlet, Shared},
     upkeep,
 };
@@ -50,8 +52,9 @@ impl Prepared {
     /// The tasks of this runtime must not block, because that would delay heartbeats.
     ///
     /// # Errors
-    /// If the operating system cannot start a thread, or if the data of the groups is inconsistent.
-    /// In the second case, the error contains a [`SetupError`](super::SetupError).
+    /// If the operating system cannot start a thread, if the log cannot be written, or if the data
+    /// of the groups is inconsistent. In the last case, the error contains a
+    /// [`SetupError`](super::SetupError).
     pub fn start(
         self,
         log: Arc<dyn LogStore>,
@@ -60,6 +63,12 @@ impl Prepared {
     ) -> std::io::Result<Shell> {
         let Self { shared, config, groups } = self;
         setup::check(config.host.node, &groups)?;
+        if !transport.checks_incarnations()
+            && let Some(greetings) = Greetings::open(&*log).map_err(std::io::Error::other)?
+        {
+            groups.iter().for_each(|setup| greetings.add_replica(&*setup.core));
+            let _ = shared.greetings.set(greetings);
+        }
         // `set` cannot fail here, because only this method sets these values, and it runs only
         // once.
         let _ = shared.transport.set(transport);
@@ -102,7 +111,14 @@ impl Prepared {
                 return Err(error);
             }
         }
-        let deciding = decide::run(Arc::clone(&shared), host, known);
+        let of_task = Arc::clone(&shared);
+        let deciding = async move {
+            tokio::select! {
+                biased;
+                () = greetings::run(&of_task) => {}
+                () = decide::run(Arc::clone(&of_task), host, known) => {}
+            }
+        };
         let deciding = std::panic::AssertUnwindSafe(deciding).catch_unwind();
         let of_host = Arc::clone(&shared);
         spawn_on(runtime, async move {

@@ -13,6 +13,7 @@ mod fixture;
 mod groups;
 mod isolation;
 mod lifecycle;
+mod lost_logs;
 mod membership;
 mod neighbours;
 mod room;

@@ -525,6 +525,10 @@ impl Transport for TcpTransport {
     fn send_fairly(&self, to: NodeId, packets: &mut Vec<Packet>, budget: &Budget) {
         self.queue(to, packets, Some(budget));
     }
+
+    fn checks_incarnations(&self) -> bool {
+        self.shared.options.incarnation != 0
+    }
 }
 
 impl TcpTransport {
