@@ -132,7 +132,11 @@ impl Builder {
 
     /// Starts the node. If the directory has a saved state, the node continues with that state. If
     /// not, the node applies all commands to `machine`, which is the state before the first
-    /// command. So `machine` must be the same on all nodes and at every start.
+    /// command. It must be the same on all nodes. To begin with existing data, use
+    /// [`found`](Self::found).
+    ///
+    /// The node stores this first state. If `machine` differs from it at a later start, or on a
+    /// node that joins, the node logs a warning, and uses the stored state.
     ///
     /// At its first start, a node waits for answers from all its listed peers before it creates a
     /// group. So a node that has lost its directory does not create a second group. The node finds
@@ -142,9 +146,27 @@ impl Builder {
     /// # Errors
     /// See [`StartError`].
     pub async fn start<M: Machine>(self, machine: M) -> Result<Node<M>, StartError> {
+        self.run(machine, false).await
+    }
+
+    /// Starts the node, and creates a new group that begins with `state`. Use this to
+    /// [restore a back-up, or after a lost quorum](crate::operations).
+    ///
+    /// All nodes need empty directories. Call `found` on one node, and [`start`](Self::start) on
+    /// the others. They fetch the state, and store it before they vote. Later, all nodes use
+    /// `start`.
+    ///
+    /// # Errors
+    /// [`StartError::Founding`] if this node or a peer already belongs to a group, or if the state
+    /// cannot be saved. See also [`StartError`].
+    pub async fn found<M: Machine>(self, state: M) -> Result<Node<M>, StartError> {
+        self.run(state, true).await
+    }
+
+    async fn run<M: Machine>(self, machine: M, founds: bool) -> Result<Node<M>, StartError> {
         self.check()?;
         let network = Network::new().map_err(StartError::Threads)?;
-        let starting = network.handle().spawn(launch(self, machine));
+        let starting = network.handle().spawn(launch(self, machine, founds));
         // If the caller drops this future, `network` is dropped too, which ends the task.
         let launched = starting.await.map_err(|why| StartError::Threads(why.into()))??;
         Ok(launched.into_node(network))

@@ -10,8 +10,8 @@ use std::{
 use conclave_consensus::{Epoch, NodeId};
 use conclave_replica::begin_epoch;
 use conclave_storage::{
-    DirectoryLock, HOST_GROUP, LogStore, LsmEngine, LsmOptions, RealDisk, StateEngine, StateError,
-    StateStore, Wal, WalOptions,
+    DirectoryLock, HOST_GROUP, LogStore, LsmEngine, LsmOptions, RealDisk, StateError, StateStore,
+    Wal, WalOptions, open_state,
 };
 use tokio::time::{Instant, sleep};
 
@@ -101,8 +101,8 @@ impl Disk {
             return Err(StartError::LogMissing(directory.to_owned()));
         }
         let epoch = begin_epoch(log.as_ref(), assignment.group, NodeId(identity.node))?;
-        let generation = log.state(GROUP).reset.map_or(0, |reset| reset.generation);
-        let state = engine.store(GROUP, generation)?;
+        let state = open_state(&engine, &*log, GROUP)?;
+        let generation = state.generation();
         let files = Files([directory.join(LOG), directory.join(STATE)]);
         Ok(Self { log, state, epoch, generation, files })
     }

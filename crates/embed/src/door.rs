@@ -1,23 +1,27 @@
-//! Tells other nodes, on request, which group this node belongs to.
+//! Tells other nodes, on request, which group this node belongs to. Also answers the questions of
+//! members.
 
 use std::{
     collections::BTreeSet,
     io,
+    path::PathBuf,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use bytes::Bytes;
 use conclave_consensus::{Membership, NodeId, ReplicaId};
-use conclave_transport::{Connector, Doorkeeper, Enquiry, enquire};
+use conclave_transport::{AnswerFuture, ClusterId, Connector, Doorkeeper, Enquiry, enquire};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::{sync::watch, task::spawn_blocking};
 
 use crate::{
     Engine,
     digests::{Digests, Samples},
+    first_state,
     identity::Assignment,
     machine::{decode, encode},
+    progress::Reports,
     roster::Roster,
 };
 
@@ -32,6 +36,25 @@ pub(crate) struct About {
     pub(crate) peers: BTreeSet<String>,
     /// `None` if the node does not belong to a group yet.
     pub(crate) group: Option<GroupInfo>,
+    /// `None` if the node runs a version without `Builder::found`.
+    #[serde(default)]
+    pub(crate) first_state: Option<FirstState>,
+}
+
+/// What a node tells about its first state.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct FirstState {
+    /// `None` if the node has no first state to offer.
+    pub(crate) fingerprint: Option<u64>,
+    /// Whether the node wants to found a group from this state.
+    pub(crate) founds: bool,
+}
+
+/// A request to a member. Earlier versions answer each of them with [`About`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Question {
+    FirstState { offset: u64 },
+    Progress,
 }
 
 /// What a member tells about its group.
@@ -53,12 +76,14 @@ pub(crate) struct GroupInfo {
 impl GroupInfo {
     /// The [`Assignment`] of a node in this group, if the node is a member.
     pub(crate) fn assignment_of(&self, node: u64) -> Option<Assignment> {
-        let Assignment { group, engine, founders, .. } = self.assignment.clone();
+        let Assignment { group, engine, founders, founded_from, .. } = self.assignment.clone();
         if founders.has_node(NodeId(node)) {
-            return Some(Assignment::of_founder(group, engine, founders, node));
+            let founder = Assignment::of_founder(group, engine, founders, node);
+            return Some(Assignment { founded_from, ..founder });
         }
         let (replica, _) = *self.replicas.iter().find(|(_, at)| *at == node)?;
-        Some(Assignment { group, engine, replica, founders, members: self.roster.clone() })
+        let members = self.roster.clone();
+        Some(Assignment { group, engine, replica, founders, members, founded_from })
     }
 
     /// Whether the group has removed this replica.
@@ -85,6 +110,19 @@ pub(crate) async fn ask(connector: &dyn Connector, address: &str) -> Result<Answ
     Ok(Answer { node: answer.node, about })
 }
 
+/// Sends a question to a member of a group. The answer is empty if the member has none.
+pub(crate) async fn ask_member(
+    connector: &dyn Connector,
+    address: &str,
+    group: u64,
+    question: &Question,
+) -> Result<Bytes, String> {
+    let question = encode(question).map_err(|why| why.to_string())?.into();
+    let enquiry = Enquiry { cluster: ClusterId(group), question, ..Enquiry::default() };
+    let answer = enquire(connector, address, &enquiry, ANSWER_TIMEOUT).await;
+    answer.map(|answer| answer.about).map_err(|why| why.to_string())
+}
+
 /// The current state of a running member. The member answers enquiries from other nodes with this
 /// data.
 #[derive(Debug)]
@@ -93,12 +131,27 @@ pub(crate) struct Live {
     pub(crate) roster: watch::Receiver<Roster>,
     pub(crate) membership: watch::Receiver<Membership>,
     pub(crate) digests: Arc<Digests>,
+    pub(crate) directory: PathBuf,
+    pub(crate) reports: Reports,
+}
+
+impl Live {
+    async fn answer(&self, question: &[u8]) -> Option<Vec<u8>> {
+        match decode(question).ok()? {
+            Question::FirstState { offset } => {
+                let path = first_state::path(&self.directory);
+                spawn_blocking(move || first_state::piece(&path, offset)).await.ok()?.ok()
+            }
+            Question::Progress => encode(&self.reports.current().await?).ok(),
+        }
+    }
 }
 
 #[derive(Debug)]
 pub(crate) struct Door {
     pub(crate) engine: Engine,
     pub(crate) peers: BTreeSet<String>,
+    pub(crate) first_state: FirstState,
     /// Empty until the node runs its replica.
     pub(crate) live: OnceLock<Live>,
 }
@@ -115,6 +168,13 @@ impl Doorkeeper for Door {
         false
     }
 
+    fn answer(&self, question: Bytes) -> AnswerFuture<'_> {
+        Box::pin(async move {
+            let Some(live) = self.live.get() else { return Bytes::new() };
+            live.answer(&question).await.unwrap_or_default().into()
+        })
+    }
+
     fn about(&self) -> Bytes {
         let group = self.live.get().map(|live| {
             let membership = live.membership.borrow();
@@ -127,7 +187,8 @@ impl Doorkeeper for Door {
                 digests: live.digests.samples().clone(),
             }
         });
-        let about = About { engine: self.engine, peers: self.peers.clone(), group };
+        let first_state = Some(self.first_state);
+        let about = About { engine: self.engine, peers: self.peers.clone(), group, first_state };
         // The encoding cannot fail: it only writes numbers and texts to memory.
         encode(&about).unwrap_or_default().into()
     }

@@ -158,6 +158,36 @@ pub enum StartError {
     /// The operating system refuses to start a thread.
     #[error("cannot start a thread: {0}")]
     Threads(io::Error),
+    /// [`Builder::found`](crate::Builder::found) cannot create a group with the given state. The
+    /// text has the reason and the remedy.
+    #[error("cannot found a group from this state: {0}")]
+    Founding(String),
+    /// The file with the group's first state cannot be written or read.
+    #[error(transparent)]
+    FirstState(BackupError),
+}
+
+/// The reason why a back-up was not written or read.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The file cannot be written or read.
+    #[error("cannot use the file {}: {why}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        why: io::Error,
+    },
+    /// The file is damaged, or another program has written it.
+    #[error("{} is damaged, or is no state of conclave-embed; use another copy", .0.display())]
+    Damaged(PathBuf),
+    /// The state cannot be converted to bytes, or from bytes.
+    #[error("this program cannot save or restore the state: {0}")]
+    State(SaveError),
+    /// The node cannot read the current state.
+    #[error(transparent)]
+    Request(#[from] RequestError),
 }
 
 /// Implements `Debug` so that it prints the error's `Display` text. When `main` returns an error,
@@ -172,7 +202,7 @@ macro_rules! debug_as_text {
     };
 }
 
-debug_as_text!(StartError, RequestError, MemberError);
+debug_as_text!(StartError, RequestError, MemberError, BackupError);
 
 fn list(addresses: &BTreeSet<String>) -> String {
     addresses.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
@@ -205,6 +235,9 @@ pub enum RequestError {
     /// The node has stopped. The request had no effect.
     #[error("the node has stopped: {0}")]
     Stopped(Failure),
+    /// This node does not lead in the given term. The command had no effect.
+    #[error("this node does not lead in that term, so the command had no effect")]
+    NotLeader,
 }
 
 /// The reason why a member was not added or removed.

@@ -58,6 +58,9 @@ pub(crate) struct Assignment {
     pub(crate) founders: Roster,
     /// The members at the time when this node became a member.
     pub(crate) members: Roster,
+    /// The fingerprint of the first state, if the group comes from `Builder::found`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) founded_from: Option<u64>,
 }
 
 impl Assignment {
@@ -67,7 +70,14 @@ impl Assignment {
         let assignment =
             founders.listed.values().position(|listed| *listed == node).unwrap_or_default();
         let members = founders.clone();
-        Self { group, engine, replica: assignment as u64 + 1, founders, members }
+        Self {
+            group,
+            engine,
+            replica: assignment as u64 + 1,
+            founders,
+            members,
+            founded_from: None,
+        }
     }
 
     /// The membership with which the replica on `node` starts. A replica that joins later gets the
@@ -82,6 +92,10 @@ impl Assignment {
 }
 
 impl Identity {
+    pub(crate) fn exists(directory: &Path) -> bool {
+        directory.join(NODE).exists()
+    }
+
     /// Reads the identity of a directory. An empty directory gets a new identity.
     pub(crate) fn open(directory: &Path, address: &str) -> Result<Self, StartError> {
         let failed = |why| StartError::Directory { directory: directory.to_owned(), why };

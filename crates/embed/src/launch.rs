@@ -19,12 +19,15 @@ use tokio::sync::watch;
 
 use crate::{
     Builder, Failure, Machine, Node, StartError,
+    backup::Image,
     digests::compare,
     disk::{Disk, unusable},
-    door::{Door, Live},
+    door::{Door, FirstState, Live},
+    first_state,
     identity::{Assignment, Identity},
-    meeting::find_place,
+    meeting::{Place, find_place},
     node::Inner,
+    progress::{Contacts, Reports},
     replicated::{Replicated, Shared},
     running::{Network, Running},
     upkeep::{GROUP, Upkeep},
@@ -36,33 +39,50 @@ pub(crate) struct Launched<M: Machine> {
     shared: Arc<Shared<M>>,
     builder: Builder,
     group: u64,
+    reports: Reports,
     failure: watch::Sender<Option<Failure>>,
 }
 
 impl<M: Machine> Launched<M> {
     pub(crate) fn into_node(self, network: Network) -> Node<M> {
-        let Self { mut running, shared, builder, group, failure } = self;
+        let Self { mut running, shared, builder, group, failure, reports } = self;
         running.network = Some(network);
         let (limits, running) = (builder.limits(), Mutex::new(Some(running)));
-        Node::new(Inner { shared, address: builder.address, group, limits, failure, running })
+        Node::new(Inner {
+            shared,
+            address: builder.address,
+            group,
+            limits,
+            failure,
+            reports,
+            running,
+        })
     }
 }
 
 /// Starts all parts of a node on the current tokio runtime.
 pub(crate) async fn launch<M: Machine>(
     builder: Builder,
-    machine: M,
+    mut machine: M,
+    founds: bool,
 ) -> Result<Launched<M>, StartError> {
     let directory = &builder.directory;
     let lock = lock(directory)?;
-    let (identity, assignment, disk) = open(&builder).await?;
+    let (identity, assignment, disk) = open(&builder, &machine, founds).await?;
+    if disk.state.checkpoint().is_none() {
+        machine = first_state::choose(directory, machine)?;
+    }
+    // A node with a checkpoint needs the file only for other nodes, so damage must not stop it.
+    let fingerprint =
+        assignment.founded_from.or_else(|| Some(first_state::read(directory).ok()??.fingerprint()));
+    let first_state = FirstState { fingerprint, founds: false };
     let own = NodeId(identity.node);
     let (replicated, shared) =
         Replicated::open(Arc::clone(&disk.state), machine, &assignment.founders)?;
     let setup = boot(&builder, own, &assignment, &disk, replicated)?;
 
     let (engine, peers) = (builder.engine, builder.peers.clone());
-    let door = Arc::new(Door { engine, peers, live: Default::default() });
+    let door = Arc::new(Door { engine, peers, first_state, live: Default::default() });
     let options =
         builder.transport_options(own, ClusterId(assignment.group), Arc::clone(&door) as _);
     let transport = Arc::new(TcpTransport::bind(options).await?);
@@ -76,9 +96,18 @@ pub(crate) async fn launch<M: Machine>(
     let (handle, roster) = (shell.handle(), shared.roster.subscribe());
     let membership = handle.membership(GROUP).expect("the shell has this group");
     let digests = Arc::clone(&shared.digests);
-    let live = Live { assignment: assignment.clone(), roster: roster.clone(), membership, digests };
+    let contacts = Arc::new(Contacts::new(inbound));
+    let (reports, reporting) = Reports::new(own, handle.clone(), Arc::clone(&contacts));
+    let live = Live {
+        assignment: assignment.clone(),
+        roster: roster.clone(),
+        membership,
+        digests,
+        directory: directory.clone(),
+        reports: reports.clone(),
+    };
     door.live.set(live).expect("the value is set only here");
-    transport.start(inbound);
+    transport.start(contacts);
     let failure = watch::Sender::new(None);
     let group = assignment.group;
     let upkeep = Upkeep {
@@ -92,12 +121,17 @@ pub(crate) async fn launch<M: Machine>(
     let watching = watch_for_failure(handle, Arc::clone(&shared), failure.clone());
     let connector = Arc::clone(&builder.connector);
     let comparing = compare(Arc::clone(&shared), own, connector, failure.clone());
-    let tasks = vec![tokio::spawn(upkeep.run()), tokio::spawn(watching), tokio::spawn(comparing)];
+    let tasks = vec![
+        tokio::spawn(upkeep.run()),
+        tokio::spawn(watching),
+        tokio::spawn(comparing),
+        tokio::spawn(reporting),
+    ];
     let running = Running { shell, transport, tasks, files, lock, network: None };
-    Ok(Launched { running, shared, builder, group, failure })
+    Ok(Launched { running, shared, builder, group, failure, reports })
 }
 
-fn lock(directory: &Path) -> Result<DirectoryLock, StartError> {
+pub(crate) fn lock(directory: &Path) -> Result<DirectoryLock, StartError> {
     DirectoryLock::acquire(directory).map_err(|why| match why.kind() {
         io::ErrorKind::ResourceBusy => StartError::InUse(directory.to_owned()),
         _ => unusable(directory, why),
@@ -105,16 +139,44 @@ fn lock(directory: &Path) -> Result<DirectoryLock, StartError> {
 }
 
 /// Opens the directory. If the node does not belong to a group yet, first finds a group for it.
-async fn open(builder: &Builder) -> Result<(Identity, Assignment, Disk), StartError> {
+async fn open<M: Machine>(
+    builder: &Builder,
+    machine: &M,
+    founds: bool,
+) -> Result<(Identity, Assignment, Disk), StartError> {
     let directory = &builder.directory;
     let mut identity = Identity::open(directory, &builder.address)?;
     identity.check(directory, &builder.address, builder.engine)?;
     if let Some(assignment) = identity.assignment.clone() {
+        if founds {
+            return Err(StartError::Founding(format!(
+                "{} already belongs to a group; call `start` to continue with this group, or use \
+                 an empty directory",
+                directory.display()
+            )));
+        }
         let disk = Disk::open(directory, &identity, &assignment, false).await?;
         return Ok((identity, assignment, disk));
     }
-    let assignment = find_place(&identity, builder).await?;
+    let own = NodeId(identity.node);
+    let given = match Image::of(machine) {
+        Err(why) if founds => return Err(StartError::Founding(why.to_string())),
+        // With `start`, a state that cannot be saved stops the node only at its first save.
+        given => given.ok(),
+    };
+    let first_state = FirstState { fingerprint: given.as_ref().map(Image::fingerprint), founds };
+    let Place { assignment, fetched } = find_place(&identity, builder, first_state).await?;
     let disk = Disk::open(directory, &identity, &assignment, true).await?;
+    let is_planted = assignment.founded_from.is_some() && assignment.founders.has_node(own);
+    // A later member of a group from `found` gets a snapshot, and has no first state to offer.
+    if let Some(image) = fetched.or(given)
+        && (is_planted || assignment.founded_from.is_none())
+    {
+        image.write(&first_state::path(directory)).map_err(StartError::FirstState)?;
+        if is_planted {
+            first_state::plant::<M>(&image, own, &assignment, &disk)?;
+        }
+    }
     // Write the assignment to the file `NODE` only after the log exists. With this order, an
     // assignment without a log always means that the log was lost.
     identity.assignment = Some(assignment.clone());

@@ -3,27 +3,35 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
+mod backup;
 mod builder;
 mod digests;
 mod disk;
 mod door;
 mod engine;
 mod error;
+mod first_state;
 mod identity;
 mod launch;
+mod leaders;
 mod lossless;
 mod machine;
 mod meeting;
 mod members;
 mod node;
+mod progress;
 mod replicated;
 mod replies;
+mod rescue;
 mod roster;
 mod running;
 mod saved;
 #[cfg(feature = "tls")]
 mod tls;
 mod upkeep;
+
+#[doc = include_str!("../OPERATIONS.md")]
+pub mod operations {}
 
 #[doc = include_str!("../UPGRADES.md")]
 pub mod upgrades {}
@@ -34,6 +42,7 @@ pub use {
     conclave_transport as transport,
 };
 
+pub use backup::{read_backup, write_backup};
 pub use builder::Builder;
 pub use conclave_consensus::{Settings, Timing};
 pub use conclave_replica::CheckpointPolicy;
@@ -41,10 +50,13 @@ pub use conclave_replica::CheckpointPolicy;
 pub use conclave_tls::TlsError;
 pub use digests::digest_of;
 pub use engine::Engine;
-pub use error::{Failure, MemberError, RequestError, StartError};
+pub use error::{BackupError, Failure, MemberError, RequestError, StartError};
+pub use leaders::{Leader, Leaders, Term};
 pub use machine::{Machine, Save, SaveError};
 pub use members::Member;
 pub use node::Node;
+pub use progress::Progress;
+pub use rescue::Rescued;
 
 #[cfg(test)]
 mod tests {

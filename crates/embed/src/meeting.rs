@@ -8,10 +8,14 @@
 //!    the first group exists.
 //! 2. Only the node with the lowest address creates the group. It chooses the group's random id and
 //!    first members. The other nodes get the id and the members from the node that created the
-//!    group.
+//!    group. If some nodes bring a state for [`Builder::found`], the lowest of these creates it.
 //! 3. A node that is not a member waits until a member [adds](crate::Node::add) it.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use conclave_consensus::NodeId;
 use conclave_transport::{ClusterId, Connector, Inbound, Packet, TcpTransport};
@@ -19,7 +23,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Builder, Engine, StartError,
-    door::{Answer, Door, ask},
+    backup::Image,
+    door::{Answer, Door, FirstState, ask},
+    first_state,
     identity::{Assignment, Identity, random_id},
     roster::Roster,
 };
@@ -40,6 +46,13 @@ impl Inbound for Ignore {
     fn receive(&self, _: NodeId, _: Vec<Packet>) {}
 }
 
+/// The place of a new node in its group.
+pub(crate) struct Place {
+    pub(crate) assignment: Assignment,
+    /// The group's first state, if it replaces the node's own.
+    pub(crate) fetched: Option<Image>,
+}
+
 /// Finds the [`Assignment`] of a node that does not belong to a group yet. Meanwhile, this node
 /// answers when other nodes ask which group it belongs to.
 ///
@@ -48,9 +61,10 @@ impl Inbound for Ignore {
 pub(crate) async fn find_place(
     identity: &Identity,
     builder: &Builder,
-) -> Result<Assignment, StartError> {
+    first_state: FirstState,
+) -> Result<Place, StartError> {
     let (engine, peers) = (builder.engine, &builder.peers);
-    let door = Door { engine, peers: peers.clone(), live: Default::default() };
+    let door = Door { engine, peers: peers.clone(), first_state, live: Default::default() };
     let node = NodeId(identity.node);
     let options = builder.transport_options(node, ClusterId(0), Arc::new(door));
     let transport = TcpTransport::bind(options).await?;
@@ -58,8 +72,8 @@ pub(crate) async fn find_place(
     let until = Instant::now() + builder.start_timeout;
     let mut log_at = Instant::now() + LOG_INTERVAL;
     let found = loop {
-        match meet(identity, peers, engine, transport.connector()).await {
-            Ok(assignment) => break Ok(assignment),
+        match meet(identity, peers, engine, first_state, transport.connector()).await {
+            Ok(place) => break Ok(place),
             Err(Obstacle::Final(why)) => break Err(why),
             Err(Obstacle::Wait(why)) if Instant::now() >= until => break Err(why),
             Err(Obstacle::Wait(why)) => {
@@ -71,7 +85,7 @@ pub(crate) async fn find_place(
             }
         }
     };
-    if matches!(found, Err(StartError::Disagree { .. })) {
+    if matches!(found, Err(StartError::Disagree { .. } | StartError::Founding(_))) {
         sleep(FAREWELL).await;
     }
     transport.shutdown().await;
@@ -90,11 +104,13 @@ async fn meet(
     identity: &Identity,
     peers: &BTreeSet<String>,
     engine: Engine,
+    first_state: FirstState,
     connector: &dyn Connector,
-) -> Result<Assignment, Obstacle> {
+) -> Result<Place, Obstacle> {
     let own = &identity.address;
     let mut nodes = Roster::of([(own.clone(), identity.node)]);
     let (mut silent, mut group, mut disagreement) = (None, None, None);
+    let mut states = BTreeMap::from([(own, Some(first_state))]);
     for address in peers.iter().filter(|address| *address != own) {
         match ask(connector, address).await {
             Ok(Answer { node, about }) => {
@@ -102,10 +118,31 @@ async fn meet(
                     let found = about.engine;
                     return Err(Obstacle::Final(StartError::OtherEngine { found, engine }));
                 }
+                states.insert(address, about.first_state);
+                if let Some(group) = &about.group
+                    && first_state.founds
+                    && !(group.assignment.founders.has_node(NodeId(identity.node))
+                        && group.assignment.founded_from == first_state.fingerprint)
+                {
+                    return Err(refusal(format!(
+                        "{address} already belongs to a group; stop all nodes, and give each of \
+                         them an empty directory"
+                    )));
+                }
                 if let Some(assignment) =
                     about.group.as_ref().and_then(|g| g.assignment_of(identity.node))
                 {
-                    return Ok(assignment);
+                    let theirs = about.first_state.unwrap_or_default();
+                    if !needs_first_state(identity, &assignment, first_state, theirs) {
+                        return Ok(Place { assignment, fetched: None });
+                    }
+                    match first_state::fetch(connector, address, assignment.group).await {
+                        Ok(image) => return Ok(Place { assignment, fetched: Some(image) }),
+                        Err(why) => {
+                            silent = Some(StartError::Absent { address: address.clone(), why })
+                        }
+                    }
+                    continue;
                 }
                 if about.group.is_none()
                     && let Some(first) = nodes.address_of(node)
@@ -138,10 +175,56 @@ async fn meet(
     if let Some(silent) = silent {
         return Err(Obstacle::Wait(silent));
     }
-    let first = peers.iter().next().unwrap_or(own);
+    let first = bringer(&states)?.or(peers.first()).unwrap_or(own);
     if first != own {
         let why = "it has not founded the group yet".to_owned();
         return Err(Obstacle::Wait(StartError::Absent { address: first.clone(), why }));
     }
-    Ok(Assignment::of_founder(random_id(), engine, nodes, identity.node))
+    let mut assignment = Assignment::of_founder(random_id(), engine, nodes, identity.node);
+    if first_state.founds {
+        assignment.founded_from = first_state.fingerprint;
+    }
+    Ok(Place { assignment, fetched: None })
+}
+
+/// Whether a new member must fetch the first state from the member that has described `theirs`.
+fn needs_first_state(
+    identity: &Identity,
+    assignment: &Assignment,
+    own: FirstState,
+    theirs: FirstState,
+) -> bool {
+    let is_founder = assignment.founders.has_node(NodeId(identity.node));
+    if assignment.founded_from.is_some() {
+        return is_founder;
+    }
+    if is_founder && theirs.fingerprint.is_some() && theirs.fingerprint != own.fingerprint {
+        tracing::error!(
+            "the nodes have different first states; to give the state of one node to all, create \
+             the group with `Builder::found`"
+        );
+    }
+    !is_founder && theirs.fingerprint.is_some()
+}
+
+/// The lowest address whose node brings a state for the group.
+fn bringer<'a>(
+    states: &BTreeMap<&'a String, Option<FirstState>>,
+) -> Result<Option<&'a String>, Obstacle> {
+    let known = states.iter().filter_map(|(address, state)| Some((*address, (*state)?)));
+    let mut bringers = known.filter(|(_, state)| state.founds);
+    let Some((first, state)) = bringers.next() else { return Ok(None) };
+    if let Some((other, _)) = bringers.find(|(_, other)| other.fingerprint != state.fingerprint) {
+        return Err(refusal(format!(
+            "{first} and {other} have different states; call `found` on only one node"
+        )));
+    }
+    if let Some((older, _)) = states.iter().find(|(_, state)| state.is_none()) {
+        return Err(refusal(format!("{older} has an older version of conclave-embed; upgrade it")));
+    }
+    Ok(Some(first))
+}
+
+fn refusal(why: String) -> Obstacle {
+    Obstacle::Final(StartError::Founding(why))
 }

@@ -48,7 +48,8 @@ impl<M: Machine> Node<M> {
         members.collect()
     }
 
-    /// The address of the leader, as far as this node knows.
+    /// The address of the leader, as far as this node knows. After a pause, this can be a former
+    /// leader. For work that only one node may do, use [`leaders`](Self::leaders).
     #[must_use]
     pub fn leader(&self) -> Option<String> {
         self.members().into_iter().find(|member| member.leads).map(|member| member.address)
@@ -137,7 +138,7 @@ impl<M: Machine> Node<M> {
     /// adapts the membership to the roster.
     async fn change(&self, change: &RosterChange) -> Result<(), MemberError> {
         let command = encode_members(change).map_err(RequestError::from)?;
-        Ok(self.replicate(command).await.map(drop)?)
+        Ok(self.replicate(command, None).await.map(drop)?)
     }
 
     /// Waits until `outcome` returns the outcome of a change, or until the time limit expires.
@@ -172,7 +173,7 @@ impl<M: Machine> Node<M> {
         self.known_members()
     }
 
-    fn known_members(&self) -> Result<(Roster, Membership), RequestError> {
+    pub(crate) fn known_members(&self) -> Result<(Roster, Membership), RequestError> {
         // Read the membership first and the roster second. A new node enters the roster before it
         // enters the membership. So the roster has the address of every node in the membership that
         // we read.
@@ -183,7 +184,7 @@ impl<M: Machine> Node<M> {
 
 /// Maps each address to its node. While a new node replaces an old one, the address maps to the new
 /// node.
-fn by_address(roster: &Roster, membership: &Membership) -> BTreeMap<String, NodeId> {
+pub(crate) fn by_address(roster: &Roster, membership: &Membership) -> BTreeMap<String, NodeId> {
     let mut members = BTreeMap::new();
     members.extend(roster.members(membership));
     members

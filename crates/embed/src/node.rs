@@ -15,8 +15,8 @@ use tokio::{
 };
 
 use crate::{
-    Failure, Machine, RequestError, machine::encode_command, replicated::Shared, running::Running,
-    upkeep::GROUP,
+    Failure, Machine, RequestError, Term, machine::encode_command, progress::Reports,
+    replicated::Shared, running::Running, upkeep::GROUP,
 };
 
 /// Pause before the node retries a request that had no effect.
@@ -34,6 +34,7 @@ pub(crate) struct Inner<M: Machine> {
     /// The id of the group.
     pub(crate) group: u64,
     pub(crate) limits: Limits,
+    pub(crate) reports: Reports,
     pub(crate) failure: watch::Sender<Option<Failure>>,
     /// `None` after the shutdown.
     pub(crate) running: Mutex<Option<Running>>,
@@ -73,13 +74,34 @@ impl<M: Machine> Node<M> {
     /// After [`RequestError::Unknown`], the command may have taken effect, or may take effect
     /// later. After every other error, the command has no effect, now or later.
     pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
-        let reply = self.replicate(encode_command(&command)?).await?;
+        self.submit(encode_command(&command)?, None).await
+    }
+
+    /// Like [`propose`](Self::propose), but only if this node leads in `term`. The command of a
+    /// replaced leader fails, even if that leader does not know yet that it was replaced.
+    ///
+    /// # Errors
+    /// [`RequestError::NotLeader`], and the errors of `propose`.
+    pub async fn propose_as_leader(
+        &self,
+        term: Term,
+        command: M::Command,
+    ) -> Result<M::Reply, RequestError> {
+        self.submit(encode_command(&command)?, Some(term)).await
+    }
+
+    async fn submit(&self, payload: Bytes, term: Option<Term>) -> Result<M::Reply, RequestError> {
+        let reply = self.replicate(payload, term).await?;
         // This node may have installed a snapshot that includes the command, instead of applying
         // the command itself. Then there is no reply.
         self.inner.shared.replies.take(&reply).ok_or(RequestError::Unknown)
     }
 
-    pub(crate) async fn replicate(&self, payload: Bytes) -> Result<Bytes, RequestError> {
+    pub(crate) async fn replicate(
+        &self,
+        payload: Bytes,
+        term: Option<Term>,
+    ) -> Result<Bytes, RequestError> {
         let limits = self.inner.limits;
         let (bytes, bytes_max) = (payload.len(), limits.command_bytes_max);
         if bytes > bytes_max {
@@ -88,7 +110,15 @@ impl<M: Machine> Node<M> {
         let until = Instant::now() + limits.request_timeout;
         loop {
             let handle = self.handle()?;
-            match timeout_at(until, handle.propose(GROUP, payload.clone())).await {
+            let payload = payload.clone();
+            let outcome = match term {
+                Some(term) => timeout_at(until, handle.propose_in(GROUP, term.0, payload)).await,
+                None => timeout_at(until, handle.propose(GROUP, payload)).await,
+            };
+            match outcome {
+                Ok(Err(ProposeError::NoLeader | ProposeError::LeaderChanged)) if term.is_some() => {
+                    return Err(RequestError::NotLeader);
+                }
                 Ok(Ok(reply)) => return Ok(reply),
                 Ok(Err(ProposeError::TooLarge)) => {
                     return Err(RequestError::TooLarge { bytes, bytes_max });
@@ -146,6 +176,29 @@ impl<M: Machine> Node<M> {
         match self.inner.shared.machine.read() {
             Ok(machine) => Ok(read(&machine)),
             Err(_) => Err(RequestError::Stopped(self.inner.shared.machine_failure())),
+        }
+    }
+
+    /// Waits until `check` returns a value. The node calls `check` at once, and again after its
+    /// state has changed. Several commands can pass between two calls. As with
+    /// [`read_local`](Self::read_local), the state can be stale. There is no time limit.
+    ///
+    /// # Errors
+    /// [`RequestError::Stopped`] if the node stops.
+    pub async fn wait_until<T>(
+        &self,
+        mut check: impl FnMut(&M) -> Option<T>,
+    ) -> Result<T, RequestError> {
+        let mut changes = self.inner.shared.changes.subscribe();
+        loop {
+            self.handle()?;
+            if let Some(found) = self.read_local(&mut check)? {
+                return Ok(found);
+            }
+            tokio::select! {
+                _ = self.failed() => {}
+                _ = changes.changed() => {}
+            }
         }
     }
 

@@ -43,6 +43,8 @@ pub(crate) struct Shared<M: Machine> {
     pub(crate) machine: RwLock<M>,
     pub(crate) replies: Replies<M::Reply>,
     pub(crate) roster: watch::Sender<Roster>,
+    /// Signals that the state may have changed.
+    pub(crate) changes: watch::Sender<()>,
     pub(crate) digests: Arc<Digests>,
     /// Why this node can no longer apply commands.
     pub(crate) failure: Arc<OnceLock<String>>,
@@ -109,6 +111,7 @@ impl<M: Machine> Replicated<M> {
             machine: RwLock::new(machine),
             replies: Replies::default(),
             roster: watch::Sender::new(record.roster.clone()),
+            changes: watch::Sender::new(()),
             failure: Arc::default(),
         });
         let replicated = Self {
@@ -205,6 +208,8 @@ impl<M: Machine> StateMachine for Replicated<M> {
         for slice in entries.chunks(SLICE_ENTRIES) {
             self.apply_slice(slice, waits, replies);
         }
+        // This fails cheaply if no caller waits.
+        let _ = self.shared.changes.send(());
     }
 
     fn last_applied(&self) -> Option<Slot> {
@@ -267,6 +272,7 @@ impl<M: Machine> StateMachine for Replicated<M> {
         self.applied = meta.slot;
         self.saved_bytes.store(record.bytes as usize, Ordering::Relaxed);
         (self.pending_bytes, self.saving_bytes) = (0, None);
+        let _ = self.shared.changes.send(());
         Ok(())
     }
 }

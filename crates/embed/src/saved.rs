@@ -78,6 +78,12 @@ pub(crate) struct Saved {
 }
 
 impl Saved {
+    /// A state without a group.
+    pub(crate) fn detached(version: u32, bytes: Vec<u8>) -> Self {
+        let record = Record { roster: Roster::default(), bytes: bytes.len() as u64, version };
+        Self { record, bytes }
+    }
+
     /// Creates the state, and migrates it if it is older than the program.
     pub(crate) fn restore<M: Machine>(&self) -> Result<M, SaveError> {
         let (saved, own) = (self.record.version, M::STATE_VERSION);

@@ -4,7 +4,9 @@
 
 mod digests;
 mod fixture;
+mod founding;
 mod members;
+mod observing;
 mod peers;
 mod removals;
 mod requests;

@@ -26,8 +26,9 @@ impl Machine for Sum {
 
 impl Save for Sum {
     fn save(&self) -> Result<Vec<u8>, SaveError> {
-        IS_SAVING.store(true, Relaxed);
-        while !MAY_END.load(Relaxed) {
+        // `start` itself saves the first state, which is 100.
+        while self.0 > 100 && !MAY_END.load(Relaxed) {
+            IS_SAVING.store(true, Relaxed);
             std::thread::yield_now();
         }
         Ok(self.0.to_be_bytes().to_vec())

@@ -1,0 +1,131 @@
+//! Tests groups that begin with data: first states, back-ups, and the rescue after a lost quorum.
+
+use std::fs;
+
+use conclave_embed::{BackupError, Engine, Node, StartError, read_backup, write_backup};
+
+use crate::fixture::{Group, Words, free_address, get, put, shut_down, start_each, within};
+
+/// A state that needs two pieces.
+fn jobs() -> Words {
+    Words((0..100).map(|job| (job.to_string(), "x".repeat(3_000))).collect())
+}
+
+async fn found(group: &Group, state: Words) -> Vec<Node<Words>> {
+    let last = group.addresses.len() - 1;
+    let others = start_each((0..last).map(|nth| (group.builder(nth), Words::default())));
+    let (mut nodes, founder) = tokio::join!(others, within(group.builder(last).found(state)));
+    nodes.push(founder.unwrap());
+    nodes
+}
+
+/// Adds a job, restarts all nodes with an empty first state, and adds a node.
+async fn all_jobs_survive(group: &Group, nodes: Vec<Node<Words>>) {
+    put(&nodes[0], "one more", "job").await;
+    shut_down(nodes).await;
+    let mut nodes = group.start_all().await;
+    let peers = [free_address(), group.addresses[0].clone()];
+    let joining = tokio::spawn(group.builder_at("new", &peers[0], &peers).start(Words::default()));
+    within(async { while nodes[0].add(&peers[0]).await.is_err() {} }).await;
+    nodes.push(within(joining).await.unwrap().unwrap());
+    for node in &nodes {
+        assert_eq!(node.read(|jobs| jobs.0.len()).await.unwrap(), 101);
+    }
+    shut_down(nodes).await;
+}
+
+#[tokio::test]
+async fn the_first_state_of_start_survives_a_restart_and_reaches_a_new_member() {
+    let group = Group::new(1, Engine::Raft);
+    let node = group.builder(0).start(jobs()).await.unwrap();
+    all_jobs_survive(&group, vec![node]).await;
+}
+
+#[tokio::test]
+async fn the_state_of_one_founder_is_stored_on_all_nodes() {
+    for engine in [Engine::Raft, Engine::Paxos] {
+        let group = Group::new(3, engine);
+        let nodes = found(&group, jobs()).await;
+        for nth in 0..3 {
+            fs::remove_file(group.directory.path().join(format!("{nth}/FIRST_STATE"))).unwrap();
+        }
+        all_jobs_survive(&group, nodes).await;
+    }
+}
+
+#[tokio::test]
+async fn a_state_that_founds_no_group_is_reported() {
+    let group = Group::new(2, Engine::Raft);
+    let refused = async |nth, state, told: &str| {
+        let error = within(group.builder(nth).found::<Words>(state)).await.unwrap_err();
+        assert!(matches!(&error, StartError::Founding(why) if why.contains(told)), "{error}");
+    };
+    tokio::select! {
+        () = refused(0, jobs(), "different states") => {}
+        () = refused(1, Words::default(), "different states") => {}
+    }
+    let (group, mut nodes) = Group::start(2, Engine::Raft).await;
+    nodes.remove(1).shutdown().await;
+    for told in ["call `start`", "stop all nodes"] {
+        let why = within(group.builder(1).found(jobs())).await.unwrap_err().to_string();
+        assert!(why.contains(told), "{why}");
+        fs::remove_dir_all(group.directory.path().join("1")).unwrap();
+    }
+    shut_down(nodes).await;
+}
+
+#[tokio::test]
+async fn a_backup_restores_a_group_of_another_size_and_engine() {
+    let (group, nodes) = Group::start(2, Engine::Raft).await;
+    let path = group.directory.path().join("backup");
+    for meaning in ["old", "new"] {
+        put(&nodes[0], "a", meaning).await;
+        nodes[1].back_up(&path).await.unwrap();
+    }
+    shut_down(nodes).await;
+    let restored = Group::new(1, Engine::Paxos);
+    let nodes = found(&restored, read_backup(&path).unwrap()).await;
+    assert_eq!(get(&nodes[0], "a").await.unwrap(), "new");
+    shut_down(nodes).await;
+}
+
+#[test]
+fn each_damage_of_a_backup_is_noticed() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("backup");
+    write_backup(&path, &Words([("a".into(), "b".into())].into())).unwrap();
+    let file = fs::read(&path).unwrap();
+    assert_eq!(file[..file.len() - 8], *b"conclave-embed state, format 1\n\0\0\0\0\x81\xa1a\xa1b");
+    for offset in 0..file.len() {
+        let mut flipped = file.clone();
+        flipped[offset] ^= 1;
+        for damaged in [&flipped, &file[..offset]] {
+            fs::write(&path, damaged).unwrap();
+            assert!(matches!(read_backup::<Words>(&path), Err(BackupError::Damaged(_))));
+        }
+    }
+}
+
+#[tokio::test]
+async fn after_a_lost_quorum_a_new_group_has_all_commands_of_the_survivor() {
+    for engine in [Engine::Raft, Engine::Paxos] {
+        let (group, nodes) = Group::start(3, engine).await;
+        let rescue = |nth| group.builder(nth).rescue(Words::default());
+        for word in 0..70 {
+            put(&nodes[0], &word.to_string(), "x").await;
+        }
+        nodes[2].shutdown().await;
+        put(&nodes[0], "last", "x").await;
+        assert!(matches!(rescue(0).await, Err(StartError::InUse(_))));
+        shut_down(nodes).await;
+        fs::remove_dir_all(group.directory.path().join("1")).unwrap();
+        assert!(rescue(1).await.unwrap_err().to_string().contains("no state"));
+
+        let rescued = rescue(0).await.unwrap();
+        assert!(rescued.position > rescue(2).await.unwrap().position);
+        let next = Group::new(2, engine);
+        let nodes = found(&next, rescued.state).await;
+        assert_eq!(nodes[0].read(|words| words.0.len()).await.unwrap(), 71);
+        shut_down(nodes).await;
+    }
+}
