@@ -175,6 +175,7 @@ pub struct Unfinished {
 
 /// Why a log refuses a request. A refused request never has an effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum LogRefusal {
     /// The epoch has ended, and the log has no decision for the transaction. This does not prove an
     /// abort, because the log removes a commit once all participants have carried it out.
