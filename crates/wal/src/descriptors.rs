@@ -62,7 +62,7 @@ pub fn await_room() {
     let _ = wait(room, is_shortage);
 }
 
-/// Repeats an attempt while it fails for lack of a file descriptor, for at most [`PATIENCE`].
+/// Repeats an attempt while it fails for lack of a file descriptor, for at most `PATIENCE`.
 pub fn wait<T, E>(
     mut attempt: impl FnMut() -> Result<T, E>,
     is_shortage: impl Fn(&E) -> bool,

@@ -77,7 +77,7 @@ pub trait LogStore: Send + Sync + fmt::Debug {
         (0, None)
     }
 
-    /// Forgets a [destroyed](crate::destruction) log, so that no trace of the group remains.
+    /// Forgets a [destroyed](crate::destruction()) log, so that no trace of the group remains.
     /// Returns false if the group has a log that is not destroyed. If the node restarts soon after
     /// this call, the destroyed log can reappear. In that case, repeat the call. The default
     /// implementation deletes nothing.
