@@ -45,10 +45,10 @@ pub enum Revision {
 /// command.
 pub(crate) mod field {
     pub(super) const REVISION: u32 = 1;
-    pub(super) const PUT: u32 = 2;
-    pub(super) const DELETE_RANGE: u32 = 3;
-    pub(super) const TXN: u32 = 4;
-    pub(super) const LEASE_GRANT: u32 = 9;
+    pub(crate) const PUT: u32 = 2;
+    pub(crate) const DELETE_RANGE: u32 = 3;
+    pub(crate) const TXN: u32 = 4;
+    pub(crate) const LEASE_GRANT: u32 = 9;
     pub(super) const LEASE_REVOKE: u32 = 10;
     pub(crate) const TRANSACTION_STEP: u32 = 26;
 }

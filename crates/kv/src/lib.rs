@@ -98,6 +98,7 @@ mod checkpoint;
 pub mod command;
 mod cost;
 mod effect;
+mod endangered;
 mod execution;
 pub mod feature;
 pub mod following;
@@ -135,6 +136,8 @@ mod unloading;
 pub mod validate;
 pub mod watch;
 
+#[doc(hidden)]
+pub use self::endangered::Endangered;
 pub use awaited::KeyObserver;
 pub use changes::{Changes, HistoryError, RevisionObserver};
 pub use command::{KvError, Reply};

@@ -22,6 +22,7 @@ mod host;
 mod isolation;
 mod known_logs;
 mod log_batch;
+mod pace;
 mod room;
 mod schedule;
 mod share;

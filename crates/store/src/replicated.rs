@@ -22,7 +22,7 @@ use conclave_config::Config;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_datadir::identity::Identity;
 use conclave_fair::Budget;
-use conclave_kv::{Reader, feature::Feature};
+use conclave_kv::{Reader, command::is_ordinary_write, feature::Feature};
 use conclave_membership::{Members, features::Features, leadership};
 use conclave_metrics::{
     BackendMetrics, ConnectionMetrics, Counter, Histogram, NewerMetrics, PeerMetrics,
@@ -204,7 +204,13 @@ impl ReplicatedBackend {
         if !group.load().await {
             return Err(ProposeError::Stopped);
         }
-        group.propose(command).await.map_err(|error| match error {
+        // An overload must not hold back a compaction, or the step that ends a transaction.
+        let outcome = if is_ordinary_write(&command) {
+            group.handle.propose_paced(group.id(), command).await
+        } else {
+            Box::pin(group.propose(command)).await
+        };
+        outcome.map_err(|error| match error {
             Failure::Busy => ProposeError::Overloaded,
             Failure::NoLeader => ProposeError::NoLeader,
             Failure::LeaderChanged => ProposeError::Dropped,

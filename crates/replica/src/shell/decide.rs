@@ -215,6 +215,7 @@ fn dispatch(
     effects: &mut Vec<HostEffect>,
     out: &mut Outgoing,
 ) -> bool {
+    let mut failed = Vec::new();
     for effect in effects.drain(..) {
         match effect {
             HostEffect::Send { to, packet } => out.packets.entry(to).or_default().push(packet),
@@ -228,6 +229,7 @@ fn dispatch(
                 if let (Some(known), Some(last)) = (groups.get(group), entries.last()) {
                     known.commits(last.slot);
                     shared.vitals.note_activity(known);
+                    known.unapplied.add(entries.clone());
                 }
                 if let Some(observer) = &shared.observer {
                     observer.chosen(group, &entries);
@@ -248,11 +250,17 @@ fn dispatch(
                 // request.
                 let _ = shared.catchups.offer(CatchupJob::Serve { to, group, request });
             }
-            HostEffect::Failed { id, why } => shared.waiters.fail(id, why),
+            HostEffect::Failed { id, why } => {
+                if shared.waiters.is_ours(id) {
+                    failed.push(id);
+                }
+                shared.waiters.fail(id, why);
+            }
             HostEffect::ChangeRefused { id, why } => shared.waiters.refuse(id, why),
             HostEffect::ReadReady { group, id, at } => {
                 if let Some(known) = groups.get(group) {
                     known.gate.confirmed(id, at);
+                    known.unapplied.confirmed(id, at);
                 }
             }
             HostEffect::ReadFailed { group, id, why } => {
@@ -290,6 +298,10 @@ fn dispatch(
                 }
             },
         }
+    }
+    if !failed.is_empty() {
+        // A failure does not name its group, and its caller may have left.
+        groups.iter().for_each(|(_, known)| known.backlog.failed(&failed));
     }
     shared.logs.push_all(&mut out.logs);
     shared.applies.push_all(out.applies.drain(..));

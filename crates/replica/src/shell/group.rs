@@ -10,7 +10,10 @@ use conclave_fair::Account;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{GroupEnd, GroupSetup, clock, reads::ReadGate, window::Window};
+use super::{
+    GroupEnd, GroupSetup, backlog::Backlog, clock, reach::Reaches, reads::ReadGate,
+    unapplied::Unapplied, window::Window,
+};
 
 /// The leader of a group, as far as this node knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,6 +36,9 @@ pub(super) struct Group {
     pub(super) is_urgent: bool,
     pub(super) account: Account,
     pub(super) window: Window,
+    pub(super) backlog: Backlog,
+    pub(super) reaches: Mutex<Reaches>,
+    pub(super) unapplied: Unapplied,
     /// Whether a checkpoint can become due without new work.
     pub(super) is_watched: AtomicBool,
     /// Whether the next `Handle::take_active` returns this group.
@@ -74,6 +80,9 @@ impl Group {
             is_urgent,
             account,
             window,
+            backlog: Backlog::new(setup.state.slot),
+            reaches: Mutex::default(),
+            unapplied: Unapplied::new(setup.state.slot),
             is_watched: AtomicBool::new(false),
             is_active: AtomicBool::new(false),
             is_loaded: setup.machine.loaded_flag(),
@@ -93,6 +102,7 @@ impl Group {
     /// reads, and publishes that this node knows no leader.
     pub(super) fn close(&self) {
         self.gate.fail_all();
+        self.unapplied.clear();
         self.role.send_modify(|role| (role.leader, role.serving) = (None, false));
     }
 

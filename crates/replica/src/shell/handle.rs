@@ -120,7 +120,7 @@ impl Handle {
     }
 
     /// Counts a proposal of a group until the returned guard is dropped.
-    fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, Others) {
+    pub(super) fn count_proposal(&self, group: GroupId) -> (Option<Arc<()>>, Others) {
         let count = |group: &Arc<Group>| {
             // The group itself holds one reference.
             let count = Arc::strong_count(&group.proposals) - 1;

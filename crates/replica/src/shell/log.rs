@@ -20,16 +20,16 @@ use super::{
     ending::Ending,
     shared::{Shared, ShellInput},
 };
-use crate::{HostInput, LogBatch, Logged, Room, log_batch::size_bytes};
+use crate::{HostInput, LogBatch, Logged, Room, log_batch::size_bytes, pace::LogPace};
 
 /// Pause before the next attempt to write to a full disk.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 /// Interval at which the thread checks the free space on the disk while the thread is idle.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Approximate number of bytes that the thread writes before it syncs the log and takes new jobs.
-/// The limit applies only if the node has several groups. With this limit, a group that writes a
-/// lot cannot delay the other groups for long.
-const TURN_BYTES: usize = 4 << 20;
+/// If the node has several groups, the thread syncs the log and takes new jobs after each *turn*.
+/// A group that writes a lot thus cannot delay the others for long. [`LogPace`] limits the time of a
+/// turn. On a fast disk, a turn ends earlier, at about this size.
+const TURN_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
 pub(super) enum LogJob {
@@ -122,6 +122,8 @@ struct Writer<'a> {
     inputs: Vec<ShellInput>,
     /// The group and the size of each element of the current write.
     sizes: Vec<(GroupId, usize)>,
+    pace: LogPace,
+    idle_since: Time,
 }
 
 impl<'a> Writer<'a> {
@@ -135,18 +137,22 @@ impl<'a> Writer<'a> {
             departures: Vec::new(),
             inputs: Vec::new(),
             sizes: Vec::new(),
+            pace: LogPace::default(),
+            idle_since: clock::now(),
         }
     }
 
     /// Writes waiting operations, as far as the disk has room. If the node has several groups, this
-    /// method stops after about [`TURN_BYTES`]. Returns how much room is left.
+    /// method stops after one turn. Returns how much room is left.
     fn write(&mut self, began: Time) -> Result<Room, LogError> {
         // If the disk was full, the operations of the last call may not be synced yet. So sync them
         // first.
         if !self.sync()? {
             return Ok(Room::None);
         }
-        let bytes_max = if self.shared.has_one_group() { usize::MAX } else { TURN_BYTES };
+        self.pace.idled(began.since(self.idle_since));
+        let turn_bytes = self.pace.turn_bytes().min(TURN_BYTES_MAX);
+        let bytes_max = if self.shared.has_one_group() { usize::MAX } else { turn_bytes };
         let weight = |group| self.shared.groups.read(group, |of| of.account.weight());
         let turn =
             self.waiting.begin_weighted_turn(bytes_max, |group| weight(group).unwrap_or_default());
@@ -155,19 +161,23 @@ impl<'a> Writer<'a> {
         self.appended = self.waiting.split_to(elements);
         self.sizes.extend(self.appended.operations().iter().map(|of| (of.0, size_bytes(of))));
         let is_complete = self.sync()? && elements == turn;
-        self.record(clock::now().since(began));
+        self.idle_since = clock::now();
+        self.record(self.idle_since.since(began));
         Ok(Room::after_write(is_complete, has_reserve))
     }
 
     /// Divides the time of a write between its groups, by bytes. The remaining groups have waited.
     fn record(&mut self, took: Duration) {
-        if self.sizes.iter().any(|(_, bytes)| *bytes > 0) {
+        let total: usize = self.sizes.iter().map(|(_, bytes)| bytes).sum();
+        if total > 0 {
+            self.pace.wrote(total, took);
             self.shared.last_sync_ms.store(took.as_millis() as u64, Ordering::Relaxed);
         }
+        self.shared.turn_bytes.store(self.pace.turn_bytes(), Ordering::Relaxed);
+        self.shared.log_latency_ms.store(self.pace.latency().as_millis() as u64, Ordering::Relaxed);
         let groups = &self.shared.groups;
-        let total = self.sizes.iter().map(|(_, bytes)| bytes).sum::<usize>().max(1);
         for (group, bytes) in self.sizes.drain(..) {
-            let part = took.mul_f64(bytes as f64 / total as f64);
+            let part = took.mul_f64(bytes as f64 / total.max(1) as f64);
             groups.read(group, |of| of.account.add_work(Resource::Log, part));
         }
         for (group, _) in self.waiting.operations() {

@@ -17,6 +17,7 @@
 //! consensus engines limit all other work.
 
 mod apply;
+mod backlog;
 mod calls;
 mod catchup;
 mod checkpoint;
@@ -34,12 +35,14 @@ mod log;
 mod mailbox;
 mod pool;
 mod proposals;
+mod reach;
 mod reads;
 mod setup;
 mod shared;
 mod start;
 #[cfg(test)]
 mod tests;
+mod unapplied;
 mod upkeep;
 mod vitals;
 mod waiters;

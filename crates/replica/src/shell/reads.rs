@@ -251,6 +251,11 @@ impl ReadGate {
         }
     }
 
+    /// Each barrier that begins after this call gets a higher id than the result.
+    pub(crate) fn last_begun(&self) -> ReadId {
+        ReadId(self.state.lock().last_id)
+    }
+
     pub(crate) fn applied_slot(&self) -> Slot {
         self.state.lock().applied
     }

@@ -28,6 +28,7 @@ use super::{
     log::LogJob,
     mailbox::Mailbox,
     pool::Pool,
+    reach,
     reads::{ROUNDS_MAX, ReadGate},
     upkeep::UpkeepInput,
     vitals::Vitals,
@@ -36,6 +37,7 @@ use super::{
 };
 use crate::{
     Applier, CheckpointPolicy, HostCounters, HostInput, ProposeError, Room,
+    pace::LogPace,
     share::{Share, Space},
 };
 
@@ -88,6 +90,10 @@ pub(super) struct Shared {
     pub(super) writes_since: AtomicU64,
     /// The duration of the last write and sync of the log, in milliseconds.
     pub(super) last_sync_ms: AtomicU64,
+    /// The number of bytes that the log can write in one turn.
+    pub(super) turn_bytes: AtomicUsize,
+    /// The duration of a sync without the time for its bytes.
+    pub(super) log_latency_ms: AtomicU64,
     /// The number of received batches in the inbox.
     pub(super) packets: AtomicUsize,
     /// The number of groups whose checkpoint waits for free space.
@@ -205,6 +211,8 @@ impl Shared {
             log_space: Space::new(256 * MIB, 2 * MIB),
             writes_since: AtomicU64::new(0),
             last_sync_ms: AtomicU64::new(0),
+            turn_bytes: AtomicUsize::new(LogPace::default().turn_bytes()),
+            log_latency_ms: AtomicU64::new(0),
             packets: AtomicUsize::new(0),
             checkpoints_postponed: AtomicUsize::new(0),
             room: watch::Sender::default(),
@@ -360,6 +368,7 @@ impl Inbound for Inlet {
         if let Some(greetings) = shared.greetings.get() {
             greetings.receive(shared, from, &mut packets);
         }
+        reach::receive(shared, from, &mut packets);
         shared.calls.receive(from, &mut packets, transport);
         if packets.is_empty() {
             return;

@@ -7,6 +7,7 @@
 #[path = "../support/machines.rs"]
 mod machines;
 
+mod backlog;
 mod calls;
 mod checkpoints;
 mod fixture;

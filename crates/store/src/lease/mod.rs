@@ -10,6 +10,7 @@
 //! 1. A quorum must confirm the leader's ballot before the leader answers a renewal or declares a
 //!    lease expired. The leader waits for a read barrier, and then checks that its ballot has not
 //!    changed. The barrier must begin after the renewal arrived, or after the deadline passed.
+//!    Most renewals need only its confirmation, and not its entries: see [`answers`].
 //! 2. The leader proposes commands that end a lease or record its remaining time. In this module, a
 //!    *checkpoint* is the recorded remaining time of a lease. The leader proposes these commands
 //!    one at a time, and only in the confirmed ballot.
@@ -19,6 +20,7 @@
 //! 4. A renewal normally writes nothing to the log. The exception is a lease with a checkpoint: the
 //!    leader must first clear the checkpoint with a command.
 
+mod answers;
 mod keeper;
 mod renewals;
 mod restart_grace;
@@ -27,7 +29,7 @@ mod wire;
 use std::{fmt, sync::Arc, time::Duration};
 
 use conclave_consensus::{Ballot, NodeId};
-use conclave_kv::{Keeper, LeaseChange, LeaseObserver, Renewal};
+use conclave_kv::{Keeper, LeaseChange, LeaseObserver};
 use conclave_replica::{Responder, boot_time};
 use parking_lot::Mutex;
 use tokio::{
@@ -41,10 +43,7 @@ use conclave_config::Config;
 use conclave_membership::{calls, group::Group};
 use conclave_metrics::{Counter, LeaseMetrics, TtlHistogram};
 
-use self::{
-    renewals::PendingRenewal,
-    wire::{GONE, LATER, LeaseAnswer},
-};
+use self::{renewals::PendingRenewal, wire::LeaseAnswer};
 
 /// Maximum number of leases in one request to the leader.
 const QUESTION_LEASES_MAX: usize = 1_024;
@@ -130,47 +129,6 @@ impl Leases {
             renewed: self.deadlines.counts.renewed.value(),
             ttl: self.deadlines.counts.ttl.snapshot(),
         }
-    }
-
-    /// Answers a request about leases if this member is the leader. Otherwise, the answer is empty.
-    async fn answer_as_leader(&self, peer_request: &PeerRequest) -> LeaseAnswer {
-        let asked = boot_time();
-        let mut answer = LeaseAnswer::default();
-        if let Some(leadership) = &mut *self.deadlines.leadership.lock() {
-            peer_request.renew.iter().for_each(|id| leadership.keeper.renewal_arrived(asked, *id));
-        }
-        if !self.confirm().await {
-            return answer;
-        }
-        let mut leadership = self.deadlines.leadership.lock();
-        let now = boot_time();
-        let current = leadership.as_mut().filter(|leadership| self.leads_in(leadership.ballot));
-        let Some(lessor) = current.and_then(|leadership| leadership.keeper.answering(asked, now))
-        else {
-            return answer;
-        };
-        let mut renewed = 0;
-        for id in &peer_request.renew {
-            answer.renewed.push(match lessor.renew(now, *id) {
-                Renewal::Renewed { ttl_seconds } => {
-                    renewed += 1;
-                    ttl_seconds
-                }
-                Renewal::Unknown => GONE,
-                Renewal::Later => LATER,
-            });
-        }
-        answer.left.extend(
-            peer_request.left.iter().map(|id| lessor.left_seconds(now, *id).unwrap_or(GONE)),
-        );
-        drop(leadership);
-        self.deadlines.counts.renewed.add(renewed);
-        if answer.renewed.contains(&LATER) {
-            // Wake the keeper's task. The renewal may have to wait until that task has cleared the
-            // lease's checkpoint (its recorded remaining time).
-            self.deadlines.wake_up.notify_one();
-        }
-        answer
     }
 
     pub(crate) async fn answer(self: Arc<Self>, peer_request: PeerRequest, respond: Responder) {

@@ -1,6 +1,7 @@
 //! Runs the `apply` threads. In its turn, a group handles its jobs and applies some entries.
 
 mod large;
+mod progress;
 mod snapshots;
 mod space;
 
@@ -27,6 +28,7 @@ use super::{
 };
 use crate::{
     Applier, ApplyWork, ArrivedPiece, CheckpointOutcome, HostInput, Length, Turn, isolation,
+    pace::ApplyPace,
 };
 
 pub(super) const THREADS: usize = 8;
@@ -96,6 +98,9 @@ pub(super) struct Applying {
     arriving: Arriving,
     applier: Box<Applier>,
     usage: Usage,
+    pace: ApplyPace,
+    /// Whether the other nodes have a [report](super::reach) that this replica is behind.
+    has_reported_reach: bool,
     large: LargeEntry,
     last_large: Option<Time>,
     /// The measured lengths of the last two parts. They correct estimates that are too low. One
@@ -122,6 +127,8 @@ pub(super) fn add(shared: &Shared, group: Arc<Group>, applier: Box<Applier>) {
     let of = Applying {
         usage: Usage::new(shared, &group.account),
         group: Arc::clone(&group),
+        pace: ApplyPace::new(),
+        has_reported_reach: false,
         large: LargeEntry::None,
         last_large: None,
         arriving: Arriving::default(),
@@ -257,6 +264,9 @@ impl Applying {
         let has_one_group = shared.has_one_group();
         let began = clock::now();
         let mut now = began;
+        if self.applier.has_work() {
+            self.pace.begin(began);
+        }
         while self.is_usable() {
             let is_over = !has_one_group && now.since(began) >= TURN_MAX;
             let must_wait = |length| is_over || length > turn.length_max;
@@ -356,10 +366,11 @@ impl Applying {
         if removed {
             self.end_if_removed(results);
         }
+        let now = clock::now();
+        self.record_progress(shared, &entries, now);
         if results.entries >= ENTRIES_PER_REPORT {
             results.report(shared);
         }
-        let now = clock::now();
         self.measured = [self.measured[1], Length::of(now.since(began))];
         self.checkpoint_if_due(shared, now);
     }

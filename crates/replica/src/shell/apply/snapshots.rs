@@ -89,6 +89,7 @@ impl Applying {
         }
         tracing::info!(%group, slot = %meta.slot, "snapshot installed");
         self.group.gate.applied(meta.slot);
+        self.record_installation(shared, meta.slot);
         self.count_postponed(shared);
         results.inputs.push(ShellInput::Host(HostInput::Installed { group, mark }));
         self.end_if_removed(results);
