@@ -11,6 +11,7 @@ use crate::{
     greed::GREEDY,
     model::{State, Store},
     operator::Operator,
+    overloads::Overload,
     tenants::new_key,
 };
 
@@ -65,6 +66,9 @@ pub(crate) const WEIGHTS: &[(Action, usize)] = &[
     (Run(Drill::ReturnFarBehind), 1),
     (Run(Drill::SlowDisks), 1),
     (Run(Drill::SlowMachines), 1),
+    (Run(Drill::Overload(Overload::Flood)), 1),
+    (Run(Drill::Overload(Overload::FloodAtFastNode)), 1),
+    (Run(Drill::Overload(Overload::BulkLoad)), 1),
     (Run(Drill::SlowElections), 1),
     (Run(Drill::ForgetConnections), 1),
     (Run(Drill::StallConnections), 1),

@@ -16,6 +16,7 @@ use crate::{
     go_client::{GoClient, Read, STALE},
     model::State,
     operator::Operator,
+    overloads::Overload,
     service::Promise,
     sickness::{self, Sickness},
     tenants::read_at,
@@ -45,6 +46,8 @@ pub(crate) enum Drill {
     SlowDisks,
     /// On each node, the log, the links and applying are all somewhat slow.
     SlowMachines,
+    /// One tenant writes more than the nodes can take.
+    Overload(Overload),
     /// Nodes crash while each sync takes longer than an election timeout.
     SlowElections,
     /// A firewall forgets the connections between the nodes.
@@ -105,6 +108,7 @@ impl Operator {
             ReturnFarBehind => Promise::SLOW.check(clients, self.roll(at, &clients[0], true)).await,
             SlowDisks => Promise::SLOW.check(clients, self.slow_disks(at)).await,
             SlowMachines => Promise::SLOW.check(clients, self.slow_machines(at)).await,
+            Overload(overload) => self.overload(at, overload, clients).await,
             SlowElections => self.elect_slowly(at, clients).await,
             ForgetConnections => {
                 Promise::DURING_FAULT.check(clients, self.stall(at, Stall::Firewall)).await
@@ -278,7 +282,7 @@ async fn require_users(root: &Client) -> Result<()> {
 }
 
 /// Runs one drill on each engine, beside stores with credentials.
-async fn run_alone(drill: Drill) -> Result<()> {
+pub(crate) async fn run_alone(drill: Drill) -> Result<()> {
     crate::choose_mutant()?;
     let mut operator = Operator::start(testbed::seed()).await?;
     for (at, engine) in [(1, "raft"), (1, "paxos"), (0, *operator.random.pick(&["raft", "paxos"]))]

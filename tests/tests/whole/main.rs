@@ -37,6 +37,7 @@ mod go_client;
 mod greed;
 mod model;
 mod operator;
+mod overloads;
 mod restores;
 mod service;
 mod sickness;
