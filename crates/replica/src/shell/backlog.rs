@@ -33,7 +33,7 @@ use crate::{HostInput, ProposeError, pace};
 /// The log can write one turn while the next one arrives.
 const LOG_TURNS: usize = 2;
 /// A write that has waited this long for its place is refused. Slow syncs prolong the time.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+const WAIT_MAX: Duration = Duration::from_secs(2);
 /// A write is overdue if it has been open for this time. Slow syncs prolong the time.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 /// Open writes up to this total size hold nothing back merely because they are overdue.
@@ -249,7 +249,7 @@ impl Handle {
     /// group can do it soon.
     ///
     /// # Errors
-    /// `Busy` after about three seconds of this wait. For the other errors, see [`ProposeError`].
+    /// `Busy` after about two seconds of this wait. For the other errors, see [`ProposeError`].
     #[doc(hidden)]
     pub async fn propose_paced(
         &self,
