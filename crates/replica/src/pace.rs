@@ -96,6 +96,7 @@ pub(crate) struct ApplyPace {
     /// The time for which entries have waited without a break.
     busy_for: Duration,
     sample: Sample,
+    last_entries_per_second: usize,
 }
 
 #[derive(Debug, Default)]
@@ -112,6 +113,7 @@ impl ApplyPace {
             busy_since: None,
             busy_for: Duration::ZERO,
             sample: Sample::default(),
+            last_entries_per_second: usize::MAX,
         }
     }
 
@@ -132,7 +134,7 @@ impl ApplyPace {
     }
 
     /// Records applied entries. If this ends a measurement in which the group had no break, returns
-    /// the number of entries that it applies in a second.
+    /// the number of entries that it applies in a second, by the slower of the last two measurements.
     pub(crate) fn applied(&mut self, now: Time, entries: usize, bytes: usize) -> Option<usize> {
         let took = now.since(self.busy_since.replace(now).unwrap_or(now));
         self.busy_for += took;
@@ -146,7 +148,9 @@ impl ApplyPace {
         let grown = self.work_max().saturating_mul(2);
         let Sample { took, entries, work } = std::mem::take(&mut self.sample);
         self.work_max = scale(work, took, BACKLOG).min(grown);
-        (self.busy_for >= SAMPLE).then(|| scale(entries, took, Duration::from_secs(1)))
+        let per_second = scale(entries, took, Duration::from_secs(1));
+        let earlier = std::mem::replace(&mut self.last_entries_per_second, per_second);
+        (self.busy_for >= SAMPLE).then_some(per_second.min(earlier))
     }
 }
 
