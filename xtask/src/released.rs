@@ -16,14 +16,7 @@ use self::api::Features;
 use crate::metadata::list;
 
 /// The commits of the released versions, oldest first.
-pub(crate) const COMMITS: [&str; 3] = ["c0fe8cc", "522afc4c", "1df066be"];
-
-/// Findings that are no breaks. Programs must end a literal with `..Config::default()`, as the
-/// type's documentation says.
-const ACCEPTED: [&str; 2] = [
-    "constructible_struct_adds_field: field Config.zone",
-    "constructible_struct_adds_field: field Config.archive_recipients",
-];
+pub(crate) const COMMITS: [&str; 4] = ["c0fe8cc", "522afc4c", "1df066be", "1d915abc"];
 
 /// `cargo xtask prove semver`: compares the API of all crates with each released version. The
 /// module [`api`] ensures that an item which has moved to another crate is compared too.
@@ -47,8 +40,7 @@ fn count_breaks(features: Features) -> Result<usize> {
         let with_all = |commit| described(commit, Features::All);
         let released = breaks(&with_all(commit)?, &with_all(newest)?)?;
         let all = breaks(&described(commit, features)?, &current)?;
-        let new: Vec<&String> =
-            all.difference(&released).filter(|line| !ACCEPTED.contains(&line.as_str())).collect();
+        let new: Vec<&String> = all.difference(&released).collect();
         println!("== {commit}: {} breaks, besides {} in {newest}", new.len(), released.len());
         new.iter().for_each(|line| println!("{line}"));
         count += new.len();

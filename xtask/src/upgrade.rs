@@ -8,8 +8,8 @@ use xtask::{command, engine::Engine};
 
 use crate::{cluster, released, test::proofs};
 
-/// For each released version, the variable that names its program.
-const VARIABLES: [&str; released::COMMITS.len()] =
+/// The variables that name the programs of the first three releases.
+const VARIABLES: [&str; 3] =
     ["CONCLAVE_RELEASED_BIN", "CONCLAVE_SECOND_RELEASED_BIN", "CONCLAVE_THIRD_RELEASED_BIN"];
 
 pub(crate) fn run() -> Result<()> {

@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use conclave_api::etcdserverpb::RangeRequest;
 use conclave_backend::Backend;
-use conclave_backend::fitness::{Grade, Route};
+use conclave_backend::fitness::{Grade, Route, Verdicts};
 use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_runtime::body_limits::PREFIX_BYTES;
 use conclave_services::methods::{Method, Server};
 use http::HeaderMap;
 use prost::Message as _;
+use tokio::sync::watch;
 
 use super::early_calls::{CONSISTENCY, Demand};
 use super::last_answers::can_go_back;
@@ -65,19 +66,31 @@ pub(super) fn stays_without_quorum(method: &Method, headers: &HeaderMap, message
 
 /// The member that has a call now. It is this member, until the call is forwarded.
 #[derive(Debug, Default)]
-pub(super) struct Holder(AtomicU64);
+pub(super) struct Holder {
+    member: AtomicU64,
+    /// Shows each change of the verdicts since the choice of the replica.
+    verdicts: Option<watch::Receiver<Verdicts>>,
+}
 
 impl Holder {
     pub(super) fn set(&self, member: u64) {
-        self.0.store(member, Relaxed);
+        self.member.store(member, Relaxed);
     }
 
     fn other_member(&self) -> Option<u64> {
-        Some(self.0.load(Relaxed)).filter(|member| *member != 0)
+        Some(self.member.load(Relaxed)).filter(|member| *member != 0)
     }
 }
 
 impl OtherStores {
+    /// Call this before the choice of a replica, so that the call misses no verdict.
+    pub(super) fn holder(&self) -> Holder {
+        Holder {
+            member: AtomicU64::new(0),
+            verdicts: self.stores.verdicts().map(watch::Sender::subscribe),
+        }
+    }
+
     /// The grade of this member's replica of a store.
     fn own_grade(&self, id: u64) -> Grade {
         self.stores.verdicts().map_or(Grade::Fit, |verdicts| verdicts.borrow().own.of(id))
@@ -157,8 +170,7 @@ impl OtherStores {
         holder: &Holder,
         stays: bool,
     ) {
-        let Some(verdicts) = self.stores.verdicts() else { return pending().await };
-        let mut verdicts = verdicts.subscribe();
+        let Some(mut verdicts) = holder.verdicts.clone() else { return pending().await };
         // A wait that ends loses its place in the queue.
         let unbearable = if awaits_turn(method) { Grade::Stuck } else { Grade::Slow };
         while verdicts.changed().await.is_ok() {

@@ -133,6 +133,7 @@ impl OtherStores {
                 retries::client_tries_others(Some(&METHODS[method]), request.headers());
             Box::pin(self.know_domain(tries_others)).await?;
         }
+        let mut holder = self.holder();
         let mut target = self.target(store, access, choice).await?;
         // The call may have arrived before this member knew the store. Only an admitted client can
         // use the share of the store.
@@ -147,8 +148,9 @@ impl OtherStores {
             target = Box::pin(self.target(store, access, choice)).await?;
         }
         if !METHODS[method].takes_one_message() {
-            let answer =
-                self.attempt_while_fit(target, store, method, request, &[], identity).await?;
+            let answer = self
+                .attempt_while_fit((target, holder), store, method, request, &[], identity)
+                .await?;
             return self.unless_outdated(answer, store);
         }
         let (mut head, body) = request.into_parts();
@@ -171,7 +173,7 @@ impl OtherStores {
                 Target::CutOff(_) => !is_list,
             };
             let answer = match self
-                .attempt_while_fit(target, store, method, request, &message, identity)
+                .attempt_while_fit((target, holder), store, method, request, &message, identity)
                 .await
             {
                 answer if is_final => return answer,
@@ -201,6 +203,7 @@ impl OtherStores {
             {
                 choice = Choice::Any;
             }
+            holder = self.holder();
             target = self.target(store, access, choice).await?;
         }
     }
@@ -303,7 +306,7 @@ impl OtherStores {
     /// stream ends. `message` is the request, or empty for a stream of requests.
     async fn attempt_while_fit(
         self: &Arc<Self>,
-        target: Target,
+        (target, holder): (Target, Holder),
         store: &str,
         method: usize,
         mut request: Request<CallBody>,
@@ -327,7 +330,6 @@ impl OtherStores {
             Target::CutOff(_) => 0,
         };
         if !is_lasting(called) {
-            let holder = Holder::default();
             return tokio::select! {
                 biased;
                 answer = self.attempt(target, store, method, request, identity, &holder) => answer,
@@ -336,7 +338,7 @@ impl OtherStores {
                 }
             };
         }
-        let holder = Arc::default();
+        let holder = Arc::new(holder);
         let unfit =
             self.stream_until_unfit(store, id, called, &holder, requires_leader(request.headers()));
         let is_forwarded = matches!(target, Target::Elsewhere { .. });

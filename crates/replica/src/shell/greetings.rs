@@ -29,6 +29,7 @@ use tokio::{
 
 use super::{
     log::{Departure, LogJob},
+    notice::Notice,
     shared::Shared,
 };
 use crate::{
@@ -37,9 +38,9 @@ use crate::{
 };
 
 // The ids of the three messages. The body of each is the identity of the node that greets.
-const GREETING: u64 = u64::MAX;
-const CONFIRMATION: u64 = u64::MAX - 1;
-const REFUSAL: u64 = u64::MAX - 2;
+const GREETING: u64 = Notice::Greeting as u64;
+const CONFIRMATION: u64 = Notice::Confirmation as u64;
+const REFUSAL: u64 = Notice::Refusal as u64;
 
 /// Pause before a node repeats the greetings that are not confirmed.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);

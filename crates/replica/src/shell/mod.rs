@@ -33,6 +33,7 @@ mod known_groups;
 mod lifecycle;
 mod log;
 mod mailbox;
+mod notice;
 mod pool;
 mod proposals;
 mod reach;

@@ -3,8 +3,6 @@
 //! A replica that applies without a break reports its *reach*: the slot at which it will be in a
 //! second. It withdraws the report when it has caught up. A replica without a report limits
 //! nothing, so a group that keeps up sends no reports.
-//!
-//! A report travels as a `Packet::Response` that answers no request. Earlier releases ignore it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,10 +10,10 @@ use conclave_consensus::{GroupId, NodeId, Slot, Time};
 use conclave_transport::Packet;
 use prost::Message as _;
 
-use super::{clock, group::Group, shared::Shared};
+use super::{clock, group::Group, notice::Notice, shared::Shared};
 
 /// The request id of each report.
-const REPORT: u64 = u64::MAX;
+const REPORT: u64 = Notice::Reach as u64;
 /// A report expires, because its sender can crash, and its withdrawal can be lost.
 const VALID_FOR: Duration = Duration::from_secs(2);
 
