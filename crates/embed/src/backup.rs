@@ -20,7 +20,7 @@ const MAGIC: &[u8] = b"conclave-embed state, format 1\n";
 /// The content of a file with a state.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Image {
-    version: u32,
+    pub(crate) version: u32,
     state: Vec<u8>,
 }
 

@@ -42,12 +42,29 @@ pub(crate) fn read(directory: &Path) -> Result<Option<Image>, StartError> {
     exists.then(|| Image::read(&path).map_err(StartError::FirstState)).transpose()
 }
 
+/// Stores the given state in a directory of an earlier version, which has no first state.
+pub(crate) fn store_if_missing<M: Machine>(directory: &Path, given: &M) -> Result<(), StartError> {
+    let path = path(directory);
+    if !path.exists()
+        && let Ok(image) = Image::of(given)
+    {
+        image.write(&path).map_err(StartError::FirstState)?;
+    }
+    Ok(())
+}
+
 /// The state to which a node without a checkpoint applies its log. `given` comes from the program.
 pub(crate) fn choose<M: Machine>(directory: &Path, given: M) -> Result<M, StartError> {
     let Some(stored) = read(directory)? else { return Ok(given) };
     let stored: M = match stored.restore() {
         Ok(stored) => stored,
-        // Before the first save, a program may change the type of its state without a migration.
+        Err(why) if stored.version > 0 || M::STATE_VERSION > 0 => {
+            return Err(StartError::Incompatible(format!(
+                "{why}; migrate the state, or delete {} to use the given one",
+                path(directory).display()
+            )));
+        }
+        // Before the first save, a program without versions may change the type of its state.
         Err(why) => {
             tracing::warn!(
                 "the given first state replaces the stored one, which is unusable: {why}"

@@ -71,6 +71,9 @@ pub(crate) async fn launch<M: Machine>(
     let (identity, assignment, disk) = open(&builder, &machine, founds).await?;
     if disk.state.checkpoint().is_none() {
         machine = first_state::choose(directory, machine)?;
+        if assignment.founded_from.is_none() {
+            first_state::store_if_missing(directory, &machine)?;
+        }
     }
     // A node with a checkpoint needs the file only for other nodes, so damage must not stop it.
     let fingerprint =

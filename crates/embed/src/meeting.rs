@@ -200,8 +200,8 @@ fn needs_first_state(
     }
     if is_founder && theirs.fingerprint.is_some() && theirs.fingerprint != own.fingerprint {
         tracing::error!(
-            "the nodes have different first states; to give the state of one node to all, create \
-             the group with `Builder::found`"
+            "the nodes have different first states; to give the state of one node to all, delete \
+             their directories, and create the group with `Builder::found`"
         );
     }
     !is_founder && theirs.fingerprint.is_some()

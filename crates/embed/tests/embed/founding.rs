@@ -42,6 +42,33 @@ async fn the_first_state_of_start_survives_a_restart_and_reaches_a_new_member() 
 }
 
 #[tokio::test]
+async fn a_directory_of_an_earlier_version_gets_its_first_state() {
+    let group = Group::new(1, Engine::Raft);
+    group.builder(0).start(jobs()).await.unwrap().shutdown().await;
+    fs::remove_file(group.directory.path().join("0/FIRST_STATE")).unwrap();
+    let node = group.builder(0).start(jobs()).await.unwrap();
+    all_jobs_survive(&group, vec![node]).await;
+}
+
+#[tokio::test]
+async fn a_first_state_without_a_migration_stops_the_start() {
+    #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+    struct Newer(u64);
+
+    impl conclave_embed::Machine for Newer {
+        type Command = ();
+        type Reply = ();
+        const STATE_VERSION: u32 = 1;
+
+        fn apply(&mut self, (): ()) {}
+    }
+    let group = Group::new(1, Engine::Raft);
+    group.builder(0).start(jobs()).await.unwrap().shutdown().await;
+    let error = group.builder(0).start(Newer(0)).await.unwrap_err();
+    assert!(matches!(error, StartError::Incompatible(_)), "{error}");
+}
+
+#[tokio::test]
 async fn the_state_of_one_founder_is_stored_on_all_nodes() {
     for engine in [Engine::Raft, Engine::Paxos] {
         let group = Group::new(3, engine);

@@ -246,11 +246,8 @@ impl StateEngine for LsmEngine {
         let directory = self.shared.directory.clone();
         let mut others = directory.generations(group)?;
         let exists = others.remove(&generation);
-        let is_wrong = match generation {
-            0 => others.iter().any(|other| directory.is_used(group, *other)),
-            _ => !exists,
-        };
-        if is_wrong {
+        let is_replaced = others.range(generation..).any(|later| directory.is_used(group, *later));
+        if is_replaced || generation > 0 && !exists {
             return Err(StateError::NoGeneration(generation));
         }
         let handle = OpenGroup::new(group, directory);
@@ -258,7 +255,11 @@ impl StateEngine for LsmEngine {
             // A complete generation can be the real state, although it has no mark: earlier
             // versions wrote none. It stays until the group is opened with another state on disk.
             let load = |other| Generation::open(&self.shared, Claim::new(&handle, other)?);
-            others.retain(|other| !load(*other).is_ok_and(|tree| tree.checkpoint().is_some()));
+            others.retain(|other| match load(*other) {
+                Ok(tree) => tree.checkpoint().is_none(),
+                // An error of the system says nothing about the files.
+                Err(error) => matches!(error, StateError::Damaged(_)),
+            });
             Present::new()
         } else {
             // The last process may have died just after it replaced the pointer to the manifest.

@@ -509,3 +509,16 @@ fn the_only_state_survives_a_wrong_generation_even_without_a_mark() {
     assert_eq!(engine.store(GROUP, 0).unwrap().checkpoint(), None);
     assert_eq!(engine.store(GROUP, 2).unwrap().checkpoint().unwrap().meta.slot, Slot(9));
 }
+
+#[test]
+fn a_replaced_generation_is_refused_even_if_its_files_are_left() {
+    let directory = TempDir::new().unwrap();
+    let engine = engine(directory.path()).unwrap();
+    install_generation_two(&engine);
+    // A crash just after the switch to generation 3 leaves both.
+    let current = directory.path().join("group-1/generation-3");
+    fs::create_dir(&current).unwrap();
+    fs::write(current.join("USED"), "").unwrap();
+    assert!(matches!(engine.store(GROUP, 2), Err(StateError::NoGeneration(2))));
+    assert!(current.exists());
+}
