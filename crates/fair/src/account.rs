@@ -37,6 +37,8 @@ struct Usage {
     waited_nanos: [AtomicU64; Resource::ALL.len()],
     worked_nanos: [AtomicU64; Resource::ALL.len()],
     refusals: [AtomicU64; Limit::ALL.len()],
+    watch_turns_due: AtomicU32,
+    watch_turns_done: AtomicU32,
 }
 
 impl Default for Account {
@@ -60,6 +62,8 @@ impl Account {
             waited_nanos: Default::default(),
             worked_nanos: Default::default(),
             refusals: Default::default(),
+            watch_turns_due: 0.into(),
+            watch_turns_done: 0.into(),
         }))
     }
 
@@ -190,6 +194,26 @@ impl Account {
     #[must_use]
     pub fn worked(&self, resource: Resource) -> Duration {
         Duration::from_nanos(self.0.worked_nanos[resource as usize].load(Relaxed))
+    }
+
+    /// Records that the tenant's watches need a turn on a thread.
+    #[doc(hidden)]
+    pub fn request_watch_turn(&self) {
+        self.0.watch_turns_due.fetch_add(1, Relaxed);
+    }
+
+    /// Records the end of a requested turn.
+    #[doc(hidden)]
+    pub fn finish_watch_turn(&self) {
+        self.0.watch_turns_done.fetch_add(1, Relaxed);
+    }
+
+    /// The number of the turn that waits or runs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn open_watch_turn(&self) -> Option<u32> {
+        let done = self.0.watch_turns_done.load(Relaxed);
+        (done != self.0.watch_turns_due.load(Relaxed)).then_some(done)
     }
 
     /// Records that a request was refused.

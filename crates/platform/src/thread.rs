@@ -77,6 +77,8 @@ pub enum Work {
     State,
     /// Applying entries.
     Apply,
+    /// A turn of a thread for watches.
+    Watch,
 }
 
 /// Lets a simulation delay the calling thread by the time that this work would take. Has no effect

@@ -13,6 +13,8 @@ const TURN_BYTES_MIN: usize = 64 << 10;
 const TURN_BYTES_MAX: usize = 32 << 20;
 /// The duration of a write up to this size shows the latency of the disk, not its bandwidth.
 const TINY_BYTES: usize = 8 << 10;
+/// After this many long turns of similar sizes, one turn gets another size to measure the latency.
+const PROBE_AFTER: usize = 8;
 /// A log that is idle for this time forgets its bandwidth.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
@@ -45,11 +47,22 @@ pub(crate) struct LogPace {
     measured_bytes: usize,
     last_bytes: usize,
     last_took: Duration,
+    /// The number of long turns since the last measurement of the latency.
+    unexplained: usize,
 }
 
 impl LogPace {
     pub(crate) fn turn_bytes(&self) -> usize {
-        self.measured_bytes.max(scale(TURN_BYTES_MIN, TURN, self.turn())).min(TURN_BYTES_MAX)
+        let usual = self.measured_bytes.max(scale(TURN_BYTES_MIN, TURN, self.turn()));
+        let bytes = if self.unexplained < PROBE_AFTER {
+            usual
+        } else if self.last_bytes < 2 * usual && self.latency > TURN {
+            self.last_bytes / 4
+        } else {
+            // The last turn may have had only one write, which cannot be split.
+            2 * self.last_bytes
+        };
+        bytes.min(TURN_BYTES_MAX)
     }
 
     pub(crate) fn latency(&self) -> Duration {
@@ -62,11 +75,10 @@ impl LogPace {
 
     /// Records a write and its sync.
     pub(crate) fn wrote(&mut self, bytes: usize, took: Duration) {
-        let sizes_differ = bytes.abs_diff(self.last_bytes) >= bytes.min(self.last_bytes);
-        let times_agree = took.abs_diff(self.last_took) <= took / 8;
-        if bytes <= TINY_BYTES || took < self.latency || (sizes_differ && times_agree) {
-            self.latency = took;
-        }
+        let measured = self.measure_latency(bytes, took);
+        self.latency = measured.unwrap_or(self.latency.min(took));
+        let is_unexplained = measured.is_none() && took > 2 * TURN;
+        self.unexplained = if is_unexplained { self.unexplained % PROBE_AFTER + 1 } else { 0 };
         self.last_bytes = bytes;
         self.last_took = took;
         let transfer = took.saturating_sub(self.latency);
@@ -75,6 +87,21 @@ impl LogPace {
         } else {
             (self.measured_bytes + bytes).min(TURN_BYTES_MAX)
         };
+    }
+
+    /// The time of an empty write, if this write and the last one show it.
+    fn measure_latency(&self, bytes: usize, took: Duration) -> Option<Duration> {
+        if bytes <= TINY_BYTES {
+            return Some(took);
+        }
+        let mut both = [(bytes, took), (self.last_bytes, self.last_took)];
+        both.sort_unstable();
+        let [(few, took_few), (many, took_many)] = both;
+        (2 * many >= 3 * few).then(|| {
+            let transfer =
+                took_many.saturating_sub(took_few).mul_f64(few as f64 / (many - few) as f64);
+            took_few.saturating_sub(transfer).min(took)
+        })
     }
 
     /// Records a time without writes. Hours of rare writes prove nothing about the bandwidth.
@@ -186,6 +213,24 @@ mod tests {
         fill(&mut pace, MS, 100_000);
         fill(&mut pace, 700 * MS, 100_000);
         assert!(pace.turn_bytes() >= 16 << 20, "{pace:?}");
+    }
+
+    #[test]
+    fn slow_syncs_are_noticed_if_each_turn_has_one_large_write() {
+        let mut pace = LogPace::default();
+        pace.wrote(1, MS);
+        for _ in 0..16 {
+            pace.wrote(pace.turn_bytes().next_multiple_of(200_000), 300 * MS);
+        }
+        assert!(pace.turn_bytes() >= 4 << 20, "{pace:?}");
+    }
+
+    #[test]
+    fn one_slow_sync_does_not_keep_the_turns_long() {
+        let mut pace = LogPace::default();
+        pace.wrote(1, 800 * MS);
+        fill(&mut pace, MS, 1_000);
+        assert!(fill(&mut pace, MS, 1_000) < 2 * TURN, "{pace:?}");
     }
 
     #[test]

@@ -52,7 +52,13 @@ pub(super) fn is_range(method: &Method) -> bool {
 
 /// Whether a replica without a quorum treats a call as etcd does, and does not refuse it at once.
 /// `message` is the request with its prefix, or empty for a stream of requests.
-pub(super) fn stays_without_quorum(method: &Method, headers: &HeaderMap, message: &[u8]) -> bool {
+/// A replica whose engine hangs still names a leader, so it would never answer "no leader".
+pub(super) fn stays_without_quorum(
+    method: &Method,
+    headers: &HeaderMap,
+    message: &[u8],
+    names_leader: bool,
+) -> bool {
     let is_weak = match headers.get(CONSISTENCY) {
         Some(level) => level != "linearizable" && can_go_back(method, headers),
         None => {
@@ -61,7 +67,7 @@ pub(super) fn stays_without_quorum(method: &Method, headers: &HeaderMap, message
         }
     };
     // No client repeats a list.
-    is_weak || requires_leader(headers) || method.is_list() || !uses_store(method)
+    is_weak || requires_leader(headers) && !names_leader || method.is_list() || !uses_store(method)
 }
 
 /// The member that has a call now. It is this member, until the call is forwarded.
@@ -212,5 +218,22 @@ impl OtherStores {
         let store = store.to_owned();
         let holder = Arc::clone(holder);
         async move { all.until_unfit(&store, id, method, &holder, stays).await }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_services::methods::METHODS;
+
+    use super::*;
+
+    #[test]
+    fn a_stream_that_requires_a_leader_stays_only_to_hear_that_there_is_none() {
+        let mut headers = HeaderMap::new();
+        headers.insert("hasleader", "true".parse().unwrap());
+        for method in METHODS.iter().filter(|method| is_lasting(method)) {
+            assert!(stays_without_quorum(method, &headers, &[], false), "{}", method.path);
+            assert!(!stays_without_quorum(method, &headers, &[], true), "{}", method.path);
+        }
     }
 }

@@ -65,6 +65,10 @@ enum Target {
 }
 
 impl Target {
+    fn names_leader(&self) -> bool {
+        matches!(self, Self::Here(own) if own.raft().leader.is_some())
+    }
+
     fn is_empty(&self) -> bool {
         matches!(self, Self::Elsewhere { members, .. } if members.is_empty())
     }
@@ -317,8 +321,12 @@ impl OtherStores {
         let is_cut_off = matches!(target, Target::CutOff(_));
         let target = match target {
             Target::CutOff(place)
-                if stays_without_quorum(called, request.headers(), message)
-                    && !place.is_empty() =>
+                if stays_without_quorum(
+                    called,
+                    request.headers(),
+                    message,
+                    place.names_leader(),
+                ) && !place.is_empty() =>
             {
                 *place
             }

@@ -16,6 +16,7 @@
 //!   owner.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
@@ -74,6 +75,9 @@ pub(super) struct QueueEntry {
     rollback: Rollback,
 }
 
+/// Pause before an overloaded store gets a rollback again.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(100);
+
 /// The changes that a call must undo if it fails.
 struct Rollback {
     context: Arc<ServiceContext>,
@@ -98,11 +102,14 @@ impl Drop for Rollback {
             // The command uses the permissions of this member, because the sender may have lost its
             // own permissions in the meantime. If the deletion fails, the key stays until its lease
             // ends.
-            if let Err(error) = Box::pin(context.apply(&Origin::MEMBER, command)).await {
-                tracing::debug!(
-                    %error,
-                    "cannot delete the key of a cancelled wait; its lease will delete it"
-                );
+            while let Err(error) = Box::pin(context.apply(&Origin::MEMBER, command.clone())).await {
+                if error.message() != EtcdError::TooManyRequests.text() {
+                    tracing::debug!(%error, "cannot delete the key of a cancelled wait");
+                    return;
+                }
+                // The key would block the lock long after the overload. A late withdrawal is safe,
+                // because it compares the key's revision.
+                tokio::time::sleep(OVERLOAD_PAUSE).await;
             }
         });
     }

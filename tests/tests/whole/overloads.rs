@@ -4,7 +4,7 @@ use std::{cell::Cell, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::etcdserverpb::{self as pb, kv_client::KvClient, lease_client::LeaseClient};
-use conclave_tests::access::ROOT;
+use conclave_tests::access::{DEFAULT, ROOT};
 use futures::{future::join_all, stream};
 use testbed::{Speed, Work, elapsed, set_speed, until};
 use tokio::time::{sleep, timeout};
@@ -118,6 +118,12 @@ async fn flood(
     let is_named =
         items(&status.json["problems"]).iter().any(|problem| problem["kind"] == "refusals");
     ensure!(is_named, "check health: the status hides an overload: {}", status.text);
+    let sick = items(&status.json["problems"]).iter().filter(|it| it["kind"] == "sick-member");
+    ensure!(
+        fast_node.is_none() || sick.count() == 0,
+        "check health: a replica that sets the pace is sick: {}",
+        status.text
+    );
     check_throughput((loader.get().await? - first) as u32, APPLIED_PER_SECOND)
 }
 
@@ -159,6 +165,23 @@ async fn a_fast_node_does_not_outrun_the_quorum() -> Result<()> {
 #[testbed::test]
 async fn neighbours_are_served_beside_a_bulk_load() -> Result<()> {
     run_alone(Drill::Overload(Overload::BulkLoad)).await
+}
+
+#[testbed::test]
+async fn a_pause_of_all_disks_is_no_overload() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start('c', 3, "raft", 30 * SECOND, directory.path()).await?;
+    let client = GoClient::new(&cluster, DEFAULT, ROOT)?.only_at(0);
+    client.put().await?;
+    cluster.nodes.iter().for_each(|node| set_speed(node.machine(), Work::Log, Speed::HANGS));
+    let pause = async {
+        sleep(SECOND * 5 / 2).await;
+        testbed::heal();
+    };
+    let (written, ()) =
+        tokio::join!(join_all((0..8).map(|_| put(&client, BULK_VALUE_BYTES))), pause);
+    ensure!(written == [true; 8], "{written:?}");
+    Ok(())
 }
 
 async fn grant(client: &GoClient) -> Result<i64> {

@@ -130,7 +130,7 @@ async fn keep_lease(client: &GoClient) -> Result<()> {
 }
 
 /// Keeps the revision of the last event in `seen`. Returns only if the watch ends for good.
-async fn watch(client: &GoClient, seen: &Cell<i64>) -> Result<()> {
+pub(crate) async fn watch(client: &GoClient, seen: &Cell<i64>) -> Result<()> {
     let mut values = BTreeSet::new();
     loop {
         let start_revision = seen.get() + 1;

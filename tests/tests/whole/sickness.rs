@@ -1,6 +1,6 @@
 //! Makes one node sick, and checks that its clients do not notice, but its operator does.
 
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::v3lockpb::{LockRequest, lock_client::LockClient};
@@ -15,7 +15,7 @@ use crate::{
     drills::{Drill, STORE},
     go_client::GoClient,
     operator::Operator,
-    service::Promise,
+    service::{Promise, watch},
 };
 
 /// With the last calls, a sickness lasts longer than a lease.
@@ -31,6 +31,7 @@ pub(crate) enum Sickness {
     SlowLog,
     StateHangs,
     ApplyHangs,
+    WatchesHang,
     DiskFull,
     /// The node reaches no peer, but its clients.
     CutOff,
@@ -46,11 +47,12 @@ pub(crate) enum Sickness {
 
 use Sickness::*;
 
-pub(crate) const ALL: [Sickness; 10] = [
+pub(crate) const ALL: [Sickness; 11] = [
     LogHangs,
     SlowLog,
     StateHangs,
     ApplyHangs,
+    WatchesHang,
     DiskFull,
     CutOff,
     Mute,
@@ -79,6 +81,7 @@ impl Sickness {
             SlowLog => set_speed(machine, Work::Log, Speed::delay(2 * SECOND)),
             StateHangs => set_speed(machine, Work::State, Speed::HANGS),
             ApplyHangs => set_speed(machine, Work::Apply, Speed::HANGS),
+            WatchesHang => set_speed(machine, Work::Watch, Speed::HANGS),
             DiskFull => fill_disk(machine),
             CutOff => outgoing.for_each(|(own, other)| {
                 cut(own, other);
@@ -107,6 +110,7 @@ impl Sickness {
             LogHangs | SlowLog => &["disk of its log"],
             StateHangs => &["disk of its state", "keep up"],
             ApplyHangs => &["keep up"],
+            WatchesHang => &["watches"],
             TooSlowForLoad => &["disk of its log", "keep up"],
             DiskFull => &["disk is full"],
             CutOff | Mute | LinkCut => &["network"],
@@ -130,7 +134,10 @@ impl Operator {
         let (node, peer) = *self.random.pick(&[(leader, follower), (follower, leader)]);
         let suspects = if all.contains(&LinkCut) { vec![node, peer] } else { vec![node] };
         let cause = Process::new("sickness");
+        // A new watch needs a thread of the sick node.
+        let at_node = clients[1].only_at(node);
         let work = async {
+            let seen = Cell::new(clients[1].get().await?);
             all.iter().for_each(|sickness| sickness.begin(cluster, node, peer, &cause));
             let checks = async {
                 let lasting = async {
@@ -138,11 +145,12 @@ impl Operator {
                     Ok(())
                 };
                 tokio::try_join!(lasting, check_named(cluster, all, &suspects))?;
-                check_node(cluster, all, node, clients).await
+                check_node(cluster, all, node, clients, &seen).await
             };
             tokio::select! {
                 outcome = checks => outcome,
                 outcome = load(cluster, all) => outcome,
+                outcome = watch(&at_node, &seen) => outcome,
             }
         };
         let outcome = Promise::DURING_FAULT.check(clients, work).await;
@@ -209,6 +217,7 @@ async fn check_node(
     all: &[Sickness],
     node: usize,
     clients: &[GoClient],
+    seen: &Cell<i64>,
 ) -> Result<()> {
     let is_alone = all.contains(&CutOff) || all.contains(&Mute);
     if is_alone || all == [LogHangs] {
@@ -217,9 +226,12 @@ async fn check_node(
     if is_alone {
         return Ok(());
     }
-    if !all.iter().any(|sickness| matches!(sickness, LinkCut | StateHangs)) {
+    if !all.iter().any(|sickness| matches!(sickness, LinkCut | StateHangs | WatchesHang)) {
         ensure!(clients[1].leader().await? != node, "check service: a sick node leads");
     }
+    let written = clients[1].put().await?;
+    sleep(2 * SECOND).await;
+    ensure!(seen.get() >= written, "check service: a watch at the sick node is silent");
     let (mut config, tls) = cluster.connection(None);
     config.endpoints = vec![config.endpoints.remove(node)];
     let root = Client::secured(config, &tls)?.with_timeout(3 * SECOND);
@@ -269,6 +281,11 @@ async fn a_checkpoint_that_hangs_is_invisible() -> Result<()> {
 #[testbed::test]
 async fn an_apply_thread_that_hangs_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(ApplyHangs)).await
+}
+
+#[testbed::test]
+async fn a_watch_thread_that_hangs_is_invisible() -> Result<()> {
+    run_alone(1, Drill::Sick(WatchesHang)).await
 }
 
 #[testbed::test]

@@ -193,7 +193,7 @@ impl Fitness {
         let state = &mut *self.state.lock();
         let arrived = take(&mut *self.inbox.lock());
         for (at, mut report) in arrived.into_values() {
-            state.replicas.reported(at, handle, take(&mut report.applied));
+            state.replicas.reported(at, handle, report.member, take(&mut report.applied));
             state.peers.reported(at, report);
         }
         state.peers.update(Instant::now(), &members, beat);

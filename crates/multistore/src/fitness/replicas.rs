@@ -33,6 +33,10 @@ struct Replica {
     still_looks: Option<u32>,
     /// The slots that peers have applied and this replica has not, with the times of the reports.
     goals: VecDeque<(u64, Instant)>,
+    /// The last reported slot of each peer that is ahead.
+    ahead: BTreeMap<u64, u64>,
+    /// The turn for which the watches waited at the last look.
+    watch_turn: Option<u32>,
     /// The other voters, if this replica leads.
     heirs: Vec<u64>,
     next_hand_over: Option<Instant>,
@@ -51,11 +55,18 @@ impl Replicas {
     }
 
     /// Records the positions of a peer's replicas.
-    pub(super) fn reported(&mut self, now: Instant, handle: &Handle, applied: BTreeMap<u64, u64>) {
+    pub(super) fn reported(
+        &mut self,
+        now: Instant,
+        handle: &Handle,
+        peer: u64,
+        applied: BTreeMap<u64, u64>,
+    ) {
         for (store, slot) in applied {
             let id = GroupId(store);
             if handle.applied(id).0 < slot && handle.role(id).is_some() {
-                let goals = &mut self.0.entry(store).or_default().goals;
+                let Replica { goals, ahead, .. } = self.0.entry(store).or_default();
+                ahead.insert(peer, slot);
                 if goals.back().is_none_or(|(last, _)| *last < slot) {
                     goals.truncate(GOALS_MAX - 1);
                     goals.push_back((slot, now));
@@ -167,6 +178,7 @@ impl Replica {
         }
         self.applied = applied;
         self.goals.retain(|(slot, _)| applied < *slot);
+        self.ahead.retain(|_, slot| applied < *slot);
         self.heirs.clear();
 
         let membership = group.membership.borrow();
@@ -176,6 +188,8 @@ impl Replica {
         // Under Multi-Paxos, a quorum need not be a majority.
         let reaches_quorum = membership
             .is_commit_quorum(|voter| node_of(voter).is_some_and(|node| !peers.is_silent(node)));
+        let is_ahead = |voter| node_of(voter).is_some_and(|node| self.ahead.contains_key(&node));
+        let sets_pace = self.advances() && !membership.is_commit_quorum(is_ahead);
         drop(membership);
         // An election proves the contact, before the next report gets its answer.
         let is_new = |since| group.handle.now().since(since) < SILENCE_BEATS * beat / 2;
@@ -192,6 +206,16 @@ impl Replica {
             self.heirs = others;
         }
         let lag = self.goals.front().map_or(Duration::ZERO, |(_, reported)| now - *reported);
-        Some(ReplicaSigns { is_leaderless, reaches_quorum, is_led_elsewhere, lag })
+        let turn = group.handle.open_watch_turn(group.id());
+        let do_watches_stall = turn.is_some() && turn == self.watch_turn;
+        self.watch_turn = turn;
+        Some(ReplicaSigns {
+            is_leaderless,
+            reaches_quorum,
+            is_led_elsewhere,
+            lag,
+            sets_pace,
+            do_watches_stall,
+        })
     }
 }

@@ -21,6 +21,8 @@ const RECOVERY_BEATS_MAX: u32 = 64 * RECOVERY_BEATS;
 const RELAPSE_BEATS: u32 = 240;
 /// Operators hear of a verdict after this time. A burst of load can cause a shorter one.
 const NOTICE_BEATS: u32 = 24;
+/// A fast node can write a second ahead of the replica that sets the pace.
+const PACE_BEATS: u32 = 8;
 /// A large checkpoint can take some seconds even on a healthy disk.
 const CHECKPOINT_BEATS: u32 = 60;
 
@@ -37,6 +39,7 @@ pub(super) enum Reason {
     NoQuorum,
     NoLeader,
     Behind,
+    WatchesStall,
 }
 
 use Reason::*;
@@ -44,7 +47,9 @@ use Reason::*;
 impl Reason {
     fn grade(self) -> Grade {
         match self {
-            SlowDisk | LateThreads | SlowLinks | MostlyBehind | StateStalls => Grade::Slow,
+            SlowDisk | LateThreads | SlowLinks | MostlyBehind | StateStalls | WatchesStall => {
+                Grade::Slow
+            }
             DiskFull | LogStalls | NoLeader | Behind => Grade::Stuck,
             NoQuorum => Grade::CutOff,
         }
@@ -65,6 +70,7 @@ impl Reason {
             LateThreads => "it gets too little CPU time",
             SlowLinks => "its network is slow",
             StateStalls => "the disk of its state hangs or is very slow",
+            WatchesStall => "its threads for watches hang or are very slow",
             NoQuorum => "its network does not reach a quorum",
             NoLeader => "its network does not reach the leader in time",
             MostlyBehind | Behind => "it does not keep up with the other members",
@@ -153,15 +159,21 @@ pub(super) struct ReplicaSigns {
     pub(super) is_led_elsewhere: bool,
     /// For how long the replica has lacked an entry that a peer has applied.
     pub(super) lag: Duration,
+    /// Whether the replica advances, and no quorum is ahead of it.
+    pub(super) sets_pace: bool,
+    /// Whether the watches wait for the same turn as at the last look.
+    pub(super) do_watches_stall: bool,
 }
 
 impl ReplicaSigns {
     pub(super) fn symptom(&self, usual: Option<Delays>, beat: Duration) -> Option<Reason> {
         let usual = usual.unwrap_or_default();
+        let lag_max = if self.sets_pace { PACE_BEATS * beat } else { beat };
         first([
             (NoQuorum, self.is_leaderless && !self.reaches_quorum),
             (NoLeader, self.is_leaderless && self.is_led_elsewhere),
-            (Behind, stands_out(self.lag, usual.log + usual.link, beat)),
+            (Behind, stands_out(self.lag, usual.log + usual.link, lag_max)),
+            (WatchesStall, self.do_watches_stall),
         ])
     }
 }
@@ -262,6 +274,7 @@ mod tests {
             (ReplicaSigns { is_led_elsewhere: true, ..electing }, 1, Some(NoLeader)),
             (ReplicaSigns { reaches_quorum: false, ..electing }, 1, Some(NoQuorum)),
             (ReplicaSigns { lag: 8 * BEAT, ..well }, 1, Some(Behind)),
+            (ReplicaSigns { lag: 4 * BEAT, sets_pace: true, ..well }, 1, None),
             (ReplicaSigns { lag: 8 * BEAT, ..well }, 700, None),
         ] {
             assert_eq!(signs.symptom(Some(log(sync_ms)), BEAT), expected, "{signs:?}");

@@ -30,10 +30,14 @@ use super::{
 };
 use crate::{HostInput, ProposeError, pace};
 
+const SECOND: Duration = Duration::from_secs(1);
 /// The log can write one turn while the next one arrives.
 const LOG_TURNS: usize = 2;
 /// A write that has waited this long for its place is refused. Slow syncs prolong the time.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// A second in which the group chooses and applies nothing shows a fault, and no overload. A wait
+/// can have this many such seconds in addition.
+const PAUSES_MAX: u32 = 3;
 /// A write is overdue if it has been open for this time. Slow syncs prolong the time.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 /// Open writes up to this total size hold nothing back merely because they are overdue.
@@ -210,9 +214,8 @@ impl Arrival<'_> {
     }
 
     async fn wait(&mut self, began: Time) -> bool {
-        let Group { backlog, account, .. } = self.group;
-        let latency = self.handle.shared.log_latency_ms.load(Ordering::Relaxed);
-        let until = self.arrived.after(WAIT_MAX + 2 * Duration::from_millis(latency));
+        let Self { handle: Handle { shared, .. }, group, arrived, .. } = *self;
+        let Group { backlog, account, .. } = group;
         let entering = async {
             let _first = backlog.order[self.line()].lock().await;
             loop {
@@ -223,7 +226,24 @@ impl Arrival<'_> {
                 let _ = timeout(EXPIRY_EVERY, changed).await;
             }
         };
-        let has_entered = timeout(until.since(began), entering).await.is_ok();
+        let has_entered = {
+            let mut entering = std::pin::pin!(entering);
+            let mut pauses = 0;
+            loop {
+                let latency = Duration::from_millis(shared.log_latency_ms.load(Ordering::Relaxed));
+                let left =
+                    arrived.after(WAIT_MAX + 2 * latency + pauses * SECOND).since(clock::now());
+                let applied = backlog.state.lock().applied;
+                if timeout(left.min(SECOND), &mut entering).await.is_ok() {
+                    break true;
+                }
+                if group.committed() <= applied && pauses < PAUSES_MAX && left > SECOND / 2 {
+                    pauses += 1;
+                } else if left <= SECOND {
+                    break false;
+                }
+            }
+        };
         account.add_wait(Resource::Log, clock::now().since(began));
         has_entered
     }

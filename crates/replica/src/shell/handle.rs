@@ -279,8 +279,7 @@ impl Handle {
     pub fn time_for_writes(&self, count: u32) -> Duration {
         /// A disk that hangs must not prolong a timeout forever.
         const LIMIT: Duration = Duration::from_secs(6);
-        let last = Duration::from_millis(self.shared.last_sync_ms.load(Ordering::Relaxed));
-        (2 * count * last.max(self.log_stalled_for())).min(LIMIT)
+        (2 * count * self.last_sync().max(self.log_stalled_for())).min(LIMIT)
     }
 
     /// Lets each group write down how far its log is chosen. Call this just before

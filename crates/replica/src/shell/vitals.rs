@@ -54,6 +54,12 @@ impl Handle {
         active
     }
 
+    /// The number of the turn for which the watches of a group wait.
+    #[must_use]
+    pub fn open_watch_turn(&self, group: GroupId) -> Option<u32> {
+        self.shared.groups.read(group, |known| known.account.open_watch_turn())?
+    }
+
     /// The duration of the last write and sync of the log.
     #[must_use]
     pub fn last_sync(&self) -> Duration {

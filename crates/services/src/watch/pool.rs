@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use conclave_fair::{Account, Queue, Resource};
 use conclave_platform::thread::{self, Condvar};
+use conclave_platform::thread::{Work, charge};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -116,6 +117,7 @@ impl Drop for Threads {
 impl State {
     fn push(&mut self, task: Arc<dyn Task>) {
         let (id, weight) = (task.account().id(), task.account().weight());
+        task.account().request_watch_turn();
         self.queue.push(id, weight, 0, (task, Instant::now()));
     }
 }
@@ -136,7 +138,9 @@ impl Shared {
                 }
                 let weight = task.account().weight();
                 let (again, worked) = MutexGuard::unlocked(&mut state, || {
+                    charge(Work::Watch, || 0);
                     let (has_more, worked) = (task.turn(), now.elapsed());
+                    task.account().finish_watch_turn();
                     task.account().add_wait(Resource::Watches, now - since);
                     task.account().add_work(Resource::Watches, worked);
                     (has_more.then_some(task), worked)
