@@ -52,8 +52,14 @@ pub(crate) struct LogPace {
 }
 
 impl LogPace {
+    /// What the log writes in the time of a turn.
+    pub(crate) fn usual_bytes(&self) -> usize {
+        self.measured_bytes.max(scale(TURN_BYTES_MIN, TURN, self.turn())).min(TURN_BYTES_MAX)
+    }
+
+    /// The size of the next turn.
     pub(crate) fn turn_bytes(&self) -> usize {
-        let usual = self.measured_bytes.max(scale(TURN_BYTES_MIN, TURN, self.turn()));
+        let usual = self.usual_bytes();
         let bytes = if self.unexplained < PROBE_AFTER {
             usual
         } else if self.last_bytes < 2 * usual && self.latency > TURN {

@@ -111,7 +111,10 @@ impl Disks {
         self.reports.retain(|_, (_, until)| now < *until);
         if let Some(limit) = self.limit() {
             self.lags = self.median(|of| of.excess) > limit / 2;
-            if !self.is_slow && self.scores.iter().filter(|of| of.excess > limit).count() == SCORES
+            // The old scores of an idle node can be from a time in which all disks were slow.
+            if count > 0
+                && !self.is_slow
+                && self.scores.iter().filter(|of| of.excess > limit).count() == SCORES
             {
                 let doubled =
                     if self.calm < 2 * CALM_WINDOWS_MAX { 2 * self.calm_needed } else { 0 };

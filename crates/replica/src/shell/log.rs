@@ -173,7 +173,7 @@ impl<'a> Writer<'a> {
             self.pace.wrote(total, took);
             self.shared.last_sync_ms.store(took.as_millis() as u64, Ordering::Relaxed);
         }
-        self.shared.turn_bytes.store(self.pace.turn_bytes(), Ordering::Relaxed);
+        self.shared.turn_bytes.store(self.pace.usual_bytes(), Ordering::Relaxed);
         self.shared.log_latency_ms.store(self.pace.latency().as_millis() as u64, Ordering::Relaxed);
         let groups = &self.shared.groups;
         for (group, bytes) in self.sizes.drain(..) {
