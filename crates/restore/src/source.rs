@@ -334,10 +334,28 @@ impl History<'_> {
             match lacks_moment {
                 Ok(true) | Err(Error::NoRevision { .. }) => {}
                 Err(error) if is_passing(&error) => return Err(error.into()),
+                Ok(false) if group != stores[0] && self.may_have_ended(group, moment)? => {
+                    return Err(format!(
+                        "the archive does not show which store was {name} at this time: choose \
+                         another time, or use --revision"
+                    )
+                    .into());
+                }
                 _ => return Ok(group),
             }
         }
         Ok(stores[0])
+    }
+
+    /// Whether a replaced store may have stopped serving before a time. Its archive continues after
+    /// that, and the archive of its successor can have lost its beginning.
+    fn may_have_ended(&self, group: GroupId, moment: &Moment) -> Result<bool, Failure> {
+        if !matches!(moment.at, At::Time(_)) || self.then(moment)?.is_some() {
+            return Ok(false);
+        }
+        let Ok(then) = self.cut(group, moment) else { return Ok(false) };
+        let last = self.cut(group, &Moment::latest())?;
+        Ok(self.source.wait(self.archive.is_unchanged(group, then.slot, last.slot))?)
     }
 
     /// Plans the restore of a single store.
