@@ -244,6 +244,7 @@ impl Fitness {
             is_disk_full: self.handle.room() != Room::Enough,
             has_slow_disk: self.handle.has_slow_disk(),
             are_most_links_slow: peers.are_most_links_slow(),
+            do_watches_stall: replicas.has_verdict(Reason::WatchesStall),
             busy: replicas.busy(),
             // After a start, it is normal that many replicas are behind.
             stuck: if report.is_ready { replicas.stuck() } else { 0 },

@@ -114,6 +114,10 @@ impl Replicas {
         Some(&self.0.get(&store)?.course)
     }
 
+    pub(super) fn has_verdict(&self, reason: Reason) -> bool {
+        self.0.values().any(|replica| replica.course.verdict() == Some(reason))
+    }
+
     pub(super) fn busy(&self) -> usize {
         self.0.values().filter(|replica| replica.is_busy()).count()
     }

@@ -121,6 +121,8 @@ pub(super) struct NodeSigns {
     pub(super) is_disk_full: bool,
     pub(super) has_slow_disk: bool,
     pub(super) are_most_links_slow: bool,
+    /// Whether any replica has this verdict. The other stores use the same threads.
+    pub(super) do_watches_stall: bool,
     /// The number of replicas whose stores get writes, and how many of them make no progress.
     pub(super) busy: usize,
     pub(super) stuck: usize,
@@ -145,6 +147,7 @@ impl NodeSigns {
             // The idle replicas would fall behind too, at their next write.
             (MostlyBehind, self.stuck >= 2 && 2 * self.stuck >= self.busy),
             (StateStalls, stands_out(own.state, usual.state, CHECKPOINT_BEATS * beat)),
+            (WatchesStall, self.do_watches_stall),
         ])
     }
 }

@@ -1,8 +1,8 @@
 //! Keeps a fast node from writing more than a quorum can apply.
 //!
 //! A replica that applies without a break reports its *reach*: the slot at which it will be in a
-//! second. It withdraws the report when it has caught up. A replica without a report limits
-//! nothing, so a group that keeps up sends no reports.
+//! second. It withdraws the report soon after it has caught up. A replica without a report
+//! limits nothing, so a group that keeps up sends no reports.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -100,7 +100,7 @@ pub(super) struct Applying {
     usage: Usage,
     pace: ApplyPace,
     /// Whether the other nodes have a [report](super::reach) that this replica is behind.
-    has_reported_reach: bool,
+    reported: Option<progress::Reported>,
     large: LargeEntry,
     last_large: Option<Time>,
     /// The measured lengths of the last two parts. They correct estimates that are too low. One
@@ -128,7 +128,7 @@ pub(super) fn add(shared: &Shared, group: Arc<Group>, applier: Box<Applier>) {
         usage: Usage::new(shared, &group.account),
         group: Arc::clone(&group),
         pace: ApplyPace::new(),
-        has_reported_reach: false,
+        reported: None,
         large: LargeEntry::None,
         last_large: None,
         arriving: Arriving::default(),
