@@ -277,3 +277,29 @@ impl Operator {
         Ok(())
     }
 }
+
+#[testbed::test]
+async fn a_rewind_never_takes_a_store_that_was_already_replaced() -> Result<()> {
+    let operator = Operator::start(testbed::seed()).await?;
+    let cluster = &operator.clusters[1];
+    let earlier_moment = async || {
+        sleep(3 * SECOND).await;
+        let time = Time(conclave_runtime::utc::now_ms());
+        sleep(3 * SECOND).await;
+        cluster.repeat("put key mistake --store=shop").await;
+        sleep(3 * SECOND).await;
+        format!("archive rewind {} --store=shop --at={time}", cluster.archive())
+    };
+    cluster.repeat("store create shop").await;
+    cluster.repeat(&earlier_moment().await).await;
+    let rewind = earlier_moment().await;
+    std::fs::remove_dir_all(cluster.bucket())?;
+    std::fs::create_dir(cluster.bucket())?;
+    cluster.repeat("put key later --store=shop").await;
+    let list = format!("archive list {} --store=shop", cluster.archive());
+    until("the archive begins again", async || cluster.run(&list).await.is_ok()).await;
+    sleep(40 * SECOND).await;
+    let said = cluster.run(&rewind).await;
+    ensure!(!said.is_ok() && said.text.contains("which store"), "{said:?}");
+    Ok(())
+}

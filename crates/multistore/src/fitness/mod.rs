@@ -242,7 +242,7 @@ impl Fitness {
             },
             is_syncing: !stall.is_zero(),
             is_disk_full: self.handle.room() != Room::Enough,
-            has_slow_disk: self.handle.has_slow_disk(),
+            has_slow_disk: self.handle.does_disk_lag(),
             are_most_links_slow: peers.are_most_links_slow(),
             do_watches_stall: replicas.has_verdict(Reason::WatchesStall),
             busy: replicas.busy(),

@@ -138,8 +138,12 @@ impl Replicas {
         beat: Duration,
     ) {
         let now = Instant::now();
+        // In a bulk load, each replica sometimes waits for a checkpoint. An heir would do so too.
+        let is_saving = !handle.checkpoint_runs_for().is_zero();
         for (&store, replica) in &mut self.0 {
-            if of_node.into_iter().chain(replica.course.verdict()).any(Reason::needs_hand_over)
+            let own =
+                if is_saving { replica.course.lasting_verdict() } else { replica.course.verdict() };
+            if of_node.into_iter().chain(own).any(Reason::needs_hand_over)
                 && replica.next_hand_over.is_none_or(|next| next <= now)
                 && let Route::Elsewhere(heirs) =
                     verdicts.route(store, verdicts.own.of(store), replica.heirs.clone())

@@ -204,9 +204,10 @@ impl Course {
         let lasted = now - self.since.unwrap_or(now);
         self.is_lasting = lasted >= NOTICE_BEATS * beat;
         let was_unfit = self.verdict.is_some();
-        // A full disk is a fact, and no measurement.
-        self.verdict =
-            symptom.filter(|reason| *reason == DiskFull || lasted >= CONFIRM_BEATS * beat);
+        // A full disk is a fact, and a slow disk has been measured for seconds.
+        self.verdict = symptom.filter(|reason| {
+            matches!(reason, DiskFull | SlowDisk) || lasted >= CONFIRM_BEATS * beat
+        });
         self.recovery.take_if(|(end, _)| now >= *end + RELAPSE_BEATS * beat);
         if self.verdict.is_some_and(|reason| reason != DiskFull) {
             let beats = match self.recovery {

@@ -138,6 +138,11 @@ impl Host {
         self.disks.is_slow
     }
 
+    /// Whether the disk is slow now. A node lets others lead for some time after that.
+    pub(crate) fn does_disk_lag(&self) -> bool {
+        self.disks.is_slow && self.disks.lags
+    }
+
     /// The other nodes that should not lead, because their disks are slow or almost full.
     #[must_use]
     pub fn yielding_nodes(&self) -> &[NodeId] {

@@ -1,6 +1,9 @@
 //! Collects what a service needs to judge whether this node and its replicas keep up.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use conclave_consensus::{GroupId, Time};
 use parking_lot::Mutex;
@@ -9,6 +12,7 @@ use super::{Handle, checkpoint, clock, group::Group};
 
 #[derive(Debug, Default)]
 pub(super) struct Vitals {
+    pub(super) does_disk_lag: AtomicBool,
     /// The groups for [`Handle::take_active`]. `None` before its first call, so that the list does
     /// not grow in a program that never takes it.
     active: Mutex<Option<Vec<GroupId>>>,
@@ -58,6 +62,12 @@ impl Handle {
     #[must_use]
     pub fn open_watch_turn(&self, group: GroupId) -> Option<u32> {
         self.shared.groups.read(group, |known| known.account.open_watch_turn())?
+    }
+
+    /// Like [`has_slow_disk`](Self::has_slow_disk), without the time after a recovery.
+    #[must_use]
+    pub fn does_disk_lag(&self) -> bool {
+        self.shared.vitals.does_disk_lag.load(Ordering::Relaxed)
     }
 
     /// The duration of the last write and sync of the log.
