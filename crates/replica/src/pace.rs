@@ -167,7 +167,7 @@ impl ApplyPace {
     }
 
     /// Records applied entries. If this ends a measurement in which the group had no break, returns
-    /// the number of entries that it applies in a second, by the slower of the last two measurements.
+    /// the number of entries that it applies in a second, by the slower of the last two samples.
     pub(crate) fn applied(&mut self, now: Time, entries: usize, bytes: usize) -> Option<usize> {
         let took = now.since(self.busy_since.replace(now).unwrap_or(now));
         self.busy_for += took;

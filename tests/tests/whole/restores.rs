@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::{
     actions::is_open,
     checks::has_replicas,
-    cluster::{SECOND, Said, items},
+    cluster::{Cluster, SECOND, Said, items},
     model::{Data, State, Store},
     operator::Operator,
     tenants::read_all,
@@ -280,13 +280,17 @@ impl Operator {
 
 #[testbed::test]
 async fn a_rewind_never_takes_a_store_that_was_already_replaced() -> Result<()> {
-    let operator = Operator::start(testbed::seed()).await?;
-    let cluster = &operator.clusters[1];
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start('c', 3, "raft", 2 * SECOND, directory.path()).await?;
     let earlier_moment = async || {
         sleep(3 * SECOND).await;
         let time = Time(conclave_runtime::utc::now_ms());
         sleep(3 * SECOND).await;
-        cluster.repeat("put key mistake --store=shop").await;
+        // After a checkpoint, the store and the catalog cannot upload this moment again.
+        for weight in 1..50 {
+            cluster.repeat("put key mistake --store=shop").await;
+            cluster.repeat(&format!("store set shop --weight={weight}")).await;
+        }
         sleep(3 * SECOND).await;
         format!("archive rewind {} --store=shop --at={time}", cluster.archive())
     };
@@ -296,9 +300,7 @@ async fn a_rewind_never_takes_a_store_that_was_already_replaced() -> Result<()> 
     std::fs::remove_dir_all(cluster.bucket())?;
     std::fs::create_dir(cluster.bucket())?;
     cluster.repeat("put key later --store=shop").await;
-    let list = format!("archive list {} --store=shop", cluster.archive());
-    until("the archive begins again", async || cluster.run(&list).await.is_ok()).await;
-    sleep(40 * SECOND).await;
+    sleep(6 * SECOND).await;
     let said = cluster.run(&rewind).await;
     ensure!(!said.is_ok() && said.text.contains("which store"), "{said:?}");
     Ok(())

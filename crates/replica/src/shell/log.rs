@@ -27,8 +27,8 @@ const RETRY_EVERY: Duration = Duration::from_millis(100);
 /// Interval at which the thread checks the free space on the disk while the thread is idle.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// If the node has several groups, the thread syncs the log and takes new jobs after each *turn*.
-/// A group that writes a lot thus cannot delay the others for long. [`LogPace`] limits the time of a
-/// turn. On a fast disk, a turn ends earlier, at about this size.
+/// A group that writes a lot thus cannot delay the others for long. [`LogPace`] limits the time of
+/// a turn. On a fast disk, a turn ends earlier, at about this size.
 const TURN_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]

@@ -30,7 +30,7 @@ impl Applying {
             (Some(allowed), reported) if !has_break || reported.is_some() => {
                 self.report_reach(shared, slot, Some((allowed.max(REACH_ENTRIES_MIN), now)));
             }
-            // The report itself can cause a break. A withdrawal would then admit all waiting writes.
+            // The report itself can cause a break. A withdrawal would admit all waiting writes.
             (None, Some((allowed, measured))) if has_break => {
                 let is_recent = now.since(measured) < WITHDRAW_AFTER;
                 self.report_reach(
