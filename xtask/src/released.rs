@@ -91,8 +91,6 @@ fn described(commit: &str, features: Features) -> Result<PathBuf> {
     });
     if !file.exists() {
         let (source, draft) = (source(commit)?, file.with_extension("draft"));
-        // Cargo would mistake the builds of another commit with the same version for this one's.
-        command::run(&mut cargo(&source, &["clean", "--workspace"]))?;
         api::describe(&source, &draft, features)?;
         fs::rename(draft, &file)?;
     }

@@ -31,6 +31,8 @@ pub(super) enum Features {
 
 /// Writes the API of the published crates in `source` to a file.
 pub(super) fn describe(source: &Path, file: &Path, wanted: Features) -> Result<()> {
+    // Cargo would mistake the builds of another commit with the same version for this one's.
+    command::run(&mut cargo(source, &["clean", "--workspace"]))?;
     let doc = || {
         let mut doc = cargo(source, &["doc", "--locked", "--no-deps", "--lib"]);
         doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS);
