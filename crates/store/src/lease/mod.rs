@@ -10,7 +10,7 @@
 //! 1. A quorum must confirm the leader's ballot before the leader answers a renewal or declares a
 //!    lease expired. The leader waits for a read barrier, and then checks that its ballot has not
 //!    changed. The barrier must begin after the renewal arrived, or after the deadline passed.
-//!    Most renewals need only its confirmation, and not its entries: see [`answers`].
+//!    Most renewals need only its confirmation, and not its entries: see `answers`.
 //! 2. The leader proposes commands that end a lease or record its remaining time. In this module, a
 //!    *checkpoint* is the recorded remaining time of a lease. The leader proposes these commands
 //!    one at a time, and only in the confirmed ballot.
