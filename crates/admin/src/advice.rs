@@ -1,41 +1,120 @@
-//! Completes the commands that messages recommend, so that they reach the same cluster.
+//! Completes the commands that messages recommend, so that they run as they are printed.
+//!
+//! A message has a command in backquotes, with all its operands. A word in capitals stands for a
+//! value that the message does not know. This module fills in those that the command line has.
 
-use conclave_config::layout::quoted;
+use conclave_config::{layout::quoted, secrets::without_logins};
 
 use crate::arguments::Arguments;
+use crate::output::notice;
 
 /// The beginnings of the recommended commands that administer a running cluster.
-const ADMINISTERING: [&str; 5] =
-    ["conclave store ", "conclave node ", "conclave txn ", "etcdctl member ", "etcdctl alarm "];
+const ADMINISTERING: [&str; 10] = [
+    "conclave store ",
+    "conclave node ",
+    "conclave txn ",
+    "conclave upgrade ",
+    "conclave status",
+    "conclave archive copy ",
+    "conclave archive rewind ",
+    "conclave archive restore ",
+    "etcdctl member ",
+    "etcdctl alarm ",
+];
+/// The flags that name a source. The password is left out.
+const SOURCE: [&str; 7] = [
+    "from",
+    "from-store",
+    "from-cacert",
+    "from-insecure-skip-tls-verify",
+    "from-cert",
+    "from-key",
+    "from-user",
+];
 
-/// Adds the connection flags of `arguments` to each such command that `text` has in backquotes.
-/// Without these flags, the command would go to whichever cluster has the default address. The
-/// password is left out. So are variables, because `etcdctl` refuses a flag whose variable is set.
+/// Completes each command that `text` has in backquotes. Without the connection flags, a command
+/// would go to whichever cluster has the default address.
 pub fn with_connection(text: &str, arguments: &Arguments) -> String {
-    // The user and the certificate of a store cannot administer the cluster.
-    let names: &[&str] = match arguments.named_store() {
-        Some(_) => &["endpoints", "cacert", "insecure-skip-tls-verify"],
-        None => &["endpoints", "cacert", "insecure-skip-tls-verify", "cert", "key", "user"],
+    let part = |(at, part): (usize, &str)| match at % 2 {
+        1 => complete(part, arguments),
+        _ => part.to_owned(),
     };
+    text.split('`').enumerate().map(part).collect::<Vec<_>>().join("`")
+}
+
+/// Prints a message that can recommend a command.
+pub fn advise(text: &str, arguments: &Arguments) {
+    notice(&with_connection(text, arguments));
+}
+
+fn complete(recommended: &str, arguments: &Arguments) -> String {
+    let mut command = recommended.to_owned();
+    if arguments.typed("from").is_some() {
+        command = command.replace(" --from=ENDPOINTS", &flags(&SOURCE, arguments));
+    }
+    if let Some(file) = arguments.operand("FILE") {
+        command = command.replace("--snapshot=FILE", &format!("--snapshot={}", quoted(file)));
+    }
+    let reads_archive = recommended.starts_with("conclave archive ") && command.contains(" URL");
+    if reads_archive && let Some(url) = arguments.operand("URL") {
+        let moment = flags(&["at", "revision"], arguments);
+        let moment = if moment.is_empty() { " --at=latest" } else { &moment };
+        command = command.replace(" --at=TIME", moment);
+        command = command.replacen(" URL", &format!(" {}", quoted(url)), 1);
+        if recommended.contains("--at=") && !recommended.contains("--history=") {
+            command += &flags(&["history"], arguments);
+        }
+    }
+    let reads_back_ups =
+        recommended.contains(" --snapshot=") || recommended.starts_with("conclave store restore ");
+    if reads_archive || reads_back_ups || recommended.starts_with("conclave store replace ") {
+        command += &flags(&["identity"], arguments);
+    }
+    if reads_back_ups {
+        command += &flags(&["bump-revision"], arguments);
+    }
+    if ADMINISTERING.iter().any(|start| recommended.starts_with(start)) {
+        command += &flags(&["endpoints", "cacert", "insecure-skip-tls-verify"], arguments);
+        // The user and the certificate of a store cannot administer the cluster.
+        if arguments.named_store().is_none() {
+            command += &flags(&["cert", "key", "user"], arguments);
+        }
+    }
+    command
+}
+
+/// Repeats these flags of the command line, without passwords. Variables are left out, because
+/// `etcdctl` refuses a flag whose variable is set.
+fn flags(names: &[&str], arguments: &Arguments) -> String {
     let flag = |name: &&str| {
         let mut value = arguments.typed(name)?;
-        if *name == "user" && arguments.text("password").is_none() {
+        if let Some(prefix) = name.strip_suffix("user")
+            && arguments.text(&format!("{prefix}password")).is_none()
+        {
             value = value.split(':').next()?;
         }
-        Some(format!(" --{name}={}", quoted(value)))
+        Some(format!(" --{name}={}", quoted(without_logins(value))))
     };
-    let flags: String = names.iter().filter_map(flag).collect();
-    let complete = |(at, part): (usize, &str)| {
-        let is_command = at % 2 == 1 && ADMINISTERING.iter().any(|start| part.starts_with(start));
-        if is_command { format!("{part}{flags}") } else { part.to_owned() }
-    };
-    text.split('`').enumerate().map(complete).collect::<Vec<_>>().join("`")
+    names.iter().filter_map(flag).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::command::STATUS;
+
+    #[test]
+    fn the_source_is_filled_in_without_its_password() {
+        let create = crate::Command { name: "store create", ..STATUS };
+        let line = ["--from=https://b:secret@a:1", "--from-store=b", "--from-user=root:secret"]
+            .map(Into::into);
+        let arguments = Arguments::parse(&create, &line, []).unwrap().unwrap();
+        let told = with_connection("`conclave store create c --from=ENDPOINTS`", &arguments);
+        assert_eq!(
+            told,
+            "`conclave store create c --from=https://a:1 --from-store=b --from-user=root`"
+        );
+    }
 
     #[test]
     fn passwords_and_variables_are_left_out() {

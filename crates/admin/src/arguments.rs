@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::str::FromStr;
 
-use conclave_config::flags::{clean, nearest_of, parse_bool};
+use conclave_config::flags::{clean, items, nearest_of, parse_bool};
+use conclave_config::home;
 use thiserror::Error;
 
 use crate::Command;
@@ -25,8 +26,8 @@ pub struct Flag {
 /// The one-letter name and the full name of each flag that has both.
 const SHORT: &[(&str, &str)] = &[("f", "file"), ("h", "help"), ("w", "write-out")];
 
-/// The flags whose values add up, as for the program `age`. For other flags, the last value counts.
-const REPEATABLE: [&str; 2] = ["identity", "archive-recipient"];
+/// The words that stand for a path in the help text. The URL of an archive can be a path too.
+const PATHS: [&str; 5] = ["FILE", "DIR", "DIRECTORY", "DATA-DIR", "URL"];
 
 impl Flag {
     /// A flag with a value. `value` is the word that the help text shows for the value, such as
@@ -88,8 +89,9 @@ pub enum UsageError {
     Operands(String),
     #[error("{operand} must be a number from 1 to {max}")]
     NotInRange { operand: &'static str, max: u32 },
-    #[error("the argument {} is not valid UTF-8", .0.display())]
-    NotUnicode(OsString),
+    /// The text has only the position, because the argument can be a password.
+    #[error("argument {0} of the command is not valid UTF-8")]
+    NotUnicode(usize),
     /// Two settings contradict each other, or a setting requires another setting that is missing.
     #[error("{0}")]
     Contradiction(&'static str),
@@ -118,6 +120,8 @@ pub struct Arguments {
     /// The flags that the command line sets. The other values come from variables.
     typed: Vec<&'static str>,
     operands: Vec<String>,
+    /// The words that stand for the operands in the help text.
+    operand_words: &'static [&'static str],
     /// Whether `--store` is a flag of the command itself, and so does not affect the connection.
     has_own_store: bool,
 }
@@ -132,14 +136,16 @@ impl Arguments {
     ) -> Result<Option<Self>, UsageError> {
         let find = |name: &str| command.all_flags().find(|flag| flag.name == name);
         let has_own_store = command.flags.iter().any(|flag| flag.name == "store");
-        let mut parsed = Self { has_own_store, ..Self::default() };
-        parsed.read_environment(command, environment);
+        let mut parsed = Self { has_own_store, operand_words: command.operands, ..Self::default() };
+        let environment = BTreeMap::from_iter(environment);
+        parsed.read_environment(command, &environment);
         // Keys and values can begin and end with any character.
         let is_data = command.operands.first() == Some(&"KEY");
         let operand_of = |text: &str| if is_data { text } else { clean(text) }.to_owned();
-        let mut arguments = arguments.iter().map(|argument| {
-            argument.to_str().ok_or_else(|| UsageError::NotUnicode(argument.clone()))
-        });
+        let mut arguments = arguments
+            .iter()
+            .zip(1..)
+            .map(|(argument, position)| argument.to_str().ok_or(UsageError::NotUnicode(position)));
         while let Some(argument) = arguments.next().transpose()? {
             if argument == "--" {
                 for operand in arguments.by_ref() {
@@ -163,7 +169,8 @@ impl Arguments {
                 return Ok(None);
             }
             let flag = find(name).ok_or_else(|| UsageError::UnknownFlag {
-                flag: argument.split('=').next().unwrap_or(argument).to_owned(),
+                // `-uroot:secret` has a password.
+                flag: argument.split(['=', ':', ' ']).next().unwrap_or(argument).to_owned(),
                 command: command.name,
                 meant: nearest_of(typed, command.all_flags().map(|flag| flag.name).chain(["help"])),
             })?;
@@ -176,8 +183,10 @@ impl Arguments {
             if flag.value.is_empty() && parse_bool(value).is_none() {
                 return Err(invalid(flag.name, value, "expected true or false"));
             }
-            let value = match parsed.typed(flag.name) {
-                Some(earlier) if REPEATABLE.contains(&flag.name) => format!("{earlier},{value}"),
+            // Two flags add up, as for the program `age`. A recipient can end with a comment.
+            let value = match (flag.name, parsed.typed(flag.name)) {
+                ("identity", Some(earlier)) => format!("{earlier},{value}"),
+                ("archive-recipient", Some(earlier)) => format!("{earlier}\n{value}"),
                 _ => value.to_owned(),
             };
             parsed.values.insert(flag.name, value);
@@ -186,16 +195,33 @@ impl Arguments {
         if !command.takes_operands(parsed.operands.len()) {
             return Err(UsageError::Operands(command.usage()));
         }
+        let home = environment.get(&OsString::from("HOME")).and_then(|path| path.to_str());
+        parsed.expand_paths(command, home)?;
         Ok(Some(parsed))
     }
 
+    fn expand_paths(&mut self, command: &Command, home: Option<&str>) -> Result<(), UsageError> {
+        for flag in command.all_flags() {
+            let Some(value) = self.values.get_mut(flag.name) else { continue };
+            let expand =
+                |path| home::expand(path, home).map_err(|why| invalid(flag.name, path, why));
+            if PATHS.contains(&flag.value) {
+                *value = expand(value)?;
+            } else if flag.value == "FILE,..." {
+                *value = items(value).map(expand).collect::<Result<Vec<_>, _>>()?.join(",");
+            }
+        }
+        for (word, operand) in command.operands.iter().zip(&mut self.operands) {
+            if PATHS.contains(word) {
+                *operand = home::expand(operand, home)
+                    .map_err(|why| UsageError::InvalidOperand(operand.clone(), why))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Reads the environment variables for the flags that several commands share.
-    fn read_environment(
-        &mut self,
-        command: &Command,
-        environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) {
-        let environment: BTreeMap<OsString, OsString> = environment.into_iter().collect();
+    fn read_environment(&mut self, command: &Command, environment: &BTreeMap<OsString, OsString>) {
         for flag in command.common_flags().iter().flat_map(|(_, flags)| *flags) {
             let value = environment.get(&OsString::from(flag.variable()));
             let text = value.and_then(|value| value.to_str()).map(|text| flag.clean(text));
@@ -209,6 +235,12 @@ impl Arguments {
     /// The operands. The parser has checked that the number of operands is correct.
     pub fn operands(&self) -> &[String] {
         &self.operands
+    }
+
+    /// The operand that the help text calls `word`, if the command has one.
+    pub(crate) fn operand(&self, word: &str) -> Option<&str> {
+        let position = self.operand_words.iter().position(|known| *known == word)?;
+        self.operands.get(position).map(String::as_str)
     }
 
     /// The value of a flag, if it is given.

@@ -51,7 +51,7 @@ impl Command {
     pub(crate) fn common_flags(&self) -> [(&'static str, &'static [Flag]); 4] {
         let connection = if self.connects { connection::FLAGS } else { &[] };
         // These commands always connect to the store `default`, whose users administer the cluster.
-        let administers = ["store ", "node ", "txn ", "top", "archive "]
+        let administers = ["store ", "node ", "txn ", "top", "archive ", "upgrade "]
             .iter()
             .any(|group| self.name.starts_with(group));
         let uses_store = self.connects && !administers;

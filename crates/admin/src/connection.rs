@@ -1,5 +1,7 @@
 //! Connects a command to a cluster. The flags are the same as in `etcdctl`.
 
+mod probe;
+
 use std::future::Future;
 use std::path::PathBuf;
 use std::time::Duration;

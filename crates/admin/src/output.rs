@@ -59,8 +59,9 @@ impl FromStr for Format {
     }
 }
 
-/// Prints a message to standard error.
+/// Prints a message to standard error, without the secrets that it may quote.
 pub fn notice(text: &str) {
+    let text = conclave_config::secrets::hide(text);
     let _ = Output::Errors.print(&format!("conclave: {text}\n"));
 }
 

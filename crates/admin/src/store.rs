@@ -2,6 +2,7 @@
 
 pub mod calls;
 pub mod credentials;
+pub mod observe;
 pub mod replace;
 pub mod restore;
 pub mod settings;
@@ -23,6 +24,7 @@ use crate::{
 /// longest, because it needs an answer from every member.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
+pub const DRY_RUN: Flag = Flag::switch("dry-run", "Show what would happen, and change nothing.");
 pub const BUMP: &str = "bump-revision";
 pub const BUMP_FLAG: Flag = Flag::new(
     BUMP,
@@ -34,4 +36,19 @@ pub const BUMP_FLAG: Flag = Flag::new(
 pub async fn client(arguments: &Arguments) -> Result<Client, Failure> {
     let client = Connection::of(arguments)?.client().await?;
     Ok(client.in_store(DEFAULT_NAME)?.with_timeout(CHANGE_TIMEOUT))
+}
+
+/// One [`client`] for each endpoint. The member that receives a snapshot gets the first replica of
+/// the store, so a command that restores many stores uses the clients in turn.
+pub async fn clients(arguments: &Arguments) -> Result<Vec<Client>, Failure> {
+    let connection = Connection::of(arguments)?;
+    let mut endpoints = connection.endpoints().to_vec();
+    let mut clients = Vec::new();
+    // Without an endpoint, the first client reports the mistake.
+    for _ in 0..endpoints.len().max(1) {
+        let client = connection.client_of(endpoints.clone(), CHANGE_TIMEOUT).await?;
+        clients.push(client.in_store(DEFAULT_NAME)?);
+        endpoints.rotate_left(1);
+    }
+    Ok(clients)
 }

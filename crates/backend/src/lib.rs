@@ -132,6 +132,13 @@ pub trait Backend: Send + Sync {
         Standing::CURRENT
     }
 
+    /// Whether the backend writes the checkpoints that its state machine asks for. Otherwise,
+    /// nobody can wait for the removal of compacted data.
+    #[doc(hidden)]
+    fn writes_checkpoints(&self) -> bool {
+        false
+    }
+
     /// Stops the node, because a task that it needs has panicked.
     #[doc(hidden)]
     fn task_panicked(&self, _name: &'static str) {}

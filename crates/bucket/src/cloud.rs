@@ -101,7 +101,10 @@ impl Cloud {
                     builder = builder.with_config(key, value);
                 }
                 let built = builder.with_url(format!("{scheme}://{name}")).build();
-                let built = built.map_err(|error| OpenError::Settings(reason::of(&error, &[])))?;
+                let built = built.map_err(|error| {
+                    let why = reason::of(&error, &[]);
+                    OpenError::Settings(format!("the cloud's settings are invalid: {why}"))
+                })?;
                 Store::new(Box::new(built), prefix.clone())
             }};
         }
@@ -167,6 +170,9 @@ fn settings<'a, Key: FromStr>(
                 Some(("http", _)) => return refuse(&format!("needs https://, or {switch}=true")),
                 _ => return refuse("must have the form https://HOST:PORT"),
             }
+        }
+        if name == "GOOGLE_SERVICE_ACCOUNT_KEY" && value.contains("KEY-----n") {
+            return refuse("has lost its backslashes: put the value in single quotes");
         }
         let is_document = value.starts_with('{') || value.starts_with("-----");
         if (name.ends_with("_REGION") && !is_word(value))

@@ -210,6 +210,29 @@ fn wrong_urls_and_variables_are_refused_without_their_values() {
     }
 }
 
+#[test]
+fn a_damaged_key_of_a_service_account_is_not_quoted() {
+    let account = |key: &str| {
+        format!(r#"{{"private_key":"{key}","private_key_id":"1","client_email":"a@b.example"}}"#)
+    };
+    let without_backslashes =
+        account("-----BEGIN PRIVATE KEY-----nhunter2n-----END PRIVATE KEY-----n");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, &without_backslashes).unwrap();
+    for (name, value, hint) in [
+        ("GOOGLE_SERVICE_ACCOUNT_KEY", without_backslashes, "single quotes"),
+        ("GOOGLE_SERVICE_ACCOUNT_KEY", account(r"-----BEGIN hunter2\n"), ""),
+        ("GOOGLE_SERVICE_ACCOUNT_KEY", "\"hunter2\"".to_owned(), ""),
+        ("GOOGLE_SERVICE_ACCOUNT", file.path().display().to_string(), ""),
+    ] {
+        let given = variables(&[("GOOGLE_BASE_URL", "https://127.0.0.1:1"), (name, &value)]);
+        let error = open_with("gs://b", &given).unwrap_err().to_string();
+        // The numbers are the first bytes of the secret.
+        let has_secret = error.contains("hunter2") || error.contains("104, 117");
+        assert!(error.contains(hint) && !has_secret, "{error}");
+    }
+}
+
 /// Runs a member for each bucket, and returns whom each of them does not see.
 async fn unseen_after(seconds: u64, buckets: [&MemoryBucket; 3]) -> [Vec<u64>; 3] {
     let probes: [Probe; 3] = Default::default();

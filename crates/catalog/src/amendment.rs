@@ -84,8 +84,8 @@ pub enum AmendError {
     Taken(String),
     /// The authority is a tombstone of the store with this name.
     #[error(
-        "this authority belonged to the store {0:?}: to admit its clients again, first run \
-         `conclave store release`"
+        "this authority belonged to the store {0:?}: to admit its clients again, find its id \
+         with `conclave store credentials`, and run `conclave store release ID`"
     )]
     Buried(String),
     /// The store with this name cannot be the home of the changed store.
@@ -98,7 +98,10 @@ pub enum AmendError {
     #[error("there is no such tombstone")]
     NoTombstone,
     /// The catalog accepts no more authorities until it has fewer tombstones.
-    #[error("the cluster has {TOMBSTONES_MAX} tombstones: run `conclave store release`")]
+    #[error(
+        "the cluster has {TOMBSTONES_MAX} tombstones: list them with `conclave store credentials`, \
+         and run `conclave store release ID`"
+    )]
     Tombstones,
 }
 

@@ -17,6 +17,7 @@ mod reader;
 mod recipients;
 mod replacing;
 mod reply;
+mod revocations;
 mod settings;
 pub mod steward;
 pub mod store;
@@ -39,6 +40,8 @@ pub use reader::{CatalogObserver, Listing, Reader};
 #[doc(hidden)]
 pub use recipients::Encryption;
 pub use reply::{read_amendment_reply, read_reply};
+#[doc(hidden)]
+pub use revocations::{revocation, revoked_key};
 pub use settings::{AUTHORITIES_MAX, STORE_WEIGHT_MAX, check_settings};
 #[doc(inline)]
 pub use steward::{Action, Here, Step, Steward, member_step, must_change, next_step};

@@ -9,7 +9,7 @@ use std::{
 
 use conclave_admin::{
     Command, Failure, Run,
-    arguments::{Arguments, Flag},
+    arguments::{Arguments, Flag, UsageError},
     connection::block_on,
     output::Format,
     store::{calls, client},
@@ -55,7 +55,11 @@ fn keygen(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 fn encrypt(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    let keys = Recipients::normalize(&arguments.operands().join(","))?;
+    // Without quotes, a shell splits `# age1…` into two operands. This key must stay unused.
+    if arguments.operands().iter().any(|word| word.starts_with('#') && !word.contains('\n')) {
+        return Err(UsageError::Contradiction("put a list with comments in double quotes").into());
+    }
+    let keys = Recipients::normalize(&arguments.operands().join("\n"))?;
     let mut change = pb::ClusterChange::default();
     (change.archive_recipients, change.replace_recipients) = (keys.clone(), true);
     block_on(async {

@@ -9,7 +9,7 @@ use crate::{COMMANDS, find};
 
 /// The first words of all commands, each with a summary. A title begins a group.
 pub(crate) const WORDS: &[[&str; 3]] = &[
-    ["Set up", "init", "Set up a secured cluster, add a node, renew certificates"],
+    ["Set up", "init", "Set up a secured cluster, change its nodes and keys"],
     ["", "check", "Check whether this machine suits a node"],
     ["", "completion", "Print the completion for bash, zsh or fish"],
     ["Keys", "get", "Read keys"],
@@ -18,6 +18,7 @@ pub(crate) const WORDS: &[[&str; 3]] = &[
     ["", "watch", "Print the changes of keys"],
     ["Manage", "store", "Create, change and delete stores and their credentials"],
     ["", "node", "List and drain nodes, and control the moves of replicas"],
+    ["", "upgrade", "Turn on the features of a new version"],
     ["Observe", "status", "Show the problems of the cluster, and their remedies"],
     ["", "console", "Open the console in a browser"],
     ["", "top", "Show the members and their load"],

@@ -4,21 +4,32 @@
 //! This protects the cluster until `init finish` has enabled its users.
 
 mod folder;
+mod members;
 mod plan;
+mod rebuild;
+mod revoke;
+mod rotate;
 mod running;
+mod settings;
+mod signing;
 
 use std::process::ExitCode;
 
 use conclave_admin::{
     Command, Failure, Run,
     arguments::{Arguments, Flag, UsageError},
-    output::Format,
+    connection::block_on,
+    output::{Format, notice},
 };
 use serde_json::json;
 
 use self::folder::Folder;
+pub(super) use self::members::{ADD, REMOVE, REPLACE};
 use self::plan::{Node, Plan};
-pub(super) use self::running::{ADD, FINISH, VIEWER};
+pub(super) use self::rebuild::REBUILD;
+pub(super) use self::revoke::REVOKE;
+pub(super) use self::rotate::ROTATE;
+pub(super) use self::running::{FINISH, VIEWER};
 
 const DIR: Flag = Flag::new("dir", "DIR", "The folder of the cluster. Default: cluster.");
 const DAYS: Flag = Flag::new(
@@ -48,7 +59,8 @@ pub(super) const COMMAND: Command = Command {
 pub(super) const RENEW: Command = Command {
     name: "init renew",
     operands: &[],
-    summary: "Renew the certificates of the nodes and of the administrator. All keys stay.",
+    summary: "Renew the certificates of the nodes and of the administrator. Their keys stay. \
+              The folders of the nodes also get the present settings.env.",
     connects: false,
     flags: &[DIR, DAYS, HOSTS],
     run: Run::Plain(renew),
@@ -96,14 +108,38 @@ fn renew(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     let days = days.unwrap_or(folder.plan.days);
     folder.plan.days = days;
-    folder.renew(days)?;
-    let text = format!(
-        "The new certificates are valid for {days} days. The machines do not have them yet.\n\
-         Copy the files *.crt of each folder into the folder on its machine:\n{}\
-         With systemd, run `sudo ./install` there again. No node needs a restart.\n",
-        places(&folder, &folder.plan.nodes)
-    );
+    folder.renew()?;
+    if folder.plan.keys.has_unknown {
+        notice(&format!("warning: {}", revoke::unknown_key(&folder)));
+    }
+    // A renewal must also work while the cluster is down, for example with expired certificates.
+    if folder.plan.keys.are_unsent
+        && let Err(error) = block_on(folder.share_revocations())
+    {
+        notice(&format!("warning: {error}"));
+    }
+    let text =
+        format!("The new certificates are valid for {days} days. {}", how_to_update(&folder));
     report(format, &folder, &text)
+}
+
+fn how_to_update(folder: &Folder) -> String {
+    format!(
+        "The machines do not have them yet.\n\
+         Copy the files of each folder into the folder on its machine:\n{}\
+         With systemd, run `sudo ./install` there again. New certificates need no restart.\n",
+        places(folder, &folder.plan.nodes)
+    )
+}
+
+fn how_to_tell_clients(folder: &Folder) -> String {
+    format!(
+        "Give the tenants and the viewers their updated credentials. Those in {} are up to date.\n\
+         To update the credentials of a tenant in another directory:\n  \
+         . {} && conclave store refresh DIR\n",
+        folder.shown(""),
+        folder.shown(folder::VARIABLES)
+    )
 }
 
 fn places(folder: &Folder, nodes: &[Node]) -> String {
@@ -120,9 +156,19 @@ fn how_to_start(folder: &Folder, nodes: &[Node]) -> String {
 
 /// Prints `text`, and says which files are secret.
 fn report(format: Format, folder: &Folder, text: &str) -> Result<ExitCode, Failure> {
+    report_steps(format, folder, text, &[])
+}
+
+fn report_steps(
+    format: Format,
+    folder: &Folder,
+    text: &str,
+    steps: &[String],
+) -> Result<ExitCode, Failure> {
     let path = |name: &str| folder.path.join(name).to_string_lossy().into_owned();
     let result = json!({
         "nodes": Vec::from_iter(folder.plan.nodes.iter().map(|node| path(&node.folder()))),
+        "steps": steps,
         "endpoints": folder.plan.endpoints(),
         "administrator": path(folder::VARIABLES),
         "keep_offline": folder::OFFLINE.map(path),
@@ -132,7 +178,7 @@ fn report(format: Format, folder: &Folder, text: &str) -> Result<ExitCode, Failu
         format!(
             "{text}\nOnce the machines have their files, keep these folders offline:\n  \
              {authorities}\n  {nodes}\n\
-             Their keys open all data. Only `init add`, `init renew` and `init viewer` need them.\n"
+             Their keys open all data. Only the commands of `conclave init` need them.\n"
         )
     })?;
     Ok(ExitCode::SUCCESS)

@@ -19,19 +19,23 @@ mod help;
 mod init;
 mod keys;
 mod node;
+#[cfg(test)]
+mod remedies;
 mod snapshot;
 mod status;
 mod store;
 mod top;
 mod txn;
+mod upgrade;
 
 use std::error::Error;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use conclave_admin::{
-    Command, Run, advice,
+    Command, Failure, Run, advice,
     arguments::{Arguments, UsageError},
+    connection::{Connection, block_on},
     output::{first_cause, notice, print},
     store::credentials,
 };
@@ -42,8 +46,13 @@ const COMMANDS: &[Command] = &[
     init::COMMAND,
     init::FINISH,
     init::ADD,
+    init::REPLACE,
+    init::REMOVE,
+    init::REBUILD,
     init::RENEW,
     init::VIEWER,
+    init::REVOKE,
+    init::ROTATE,
     keys::GET,
     keys::PUT,
     keys::DEL,
@@ -65,6 +74,7 @@ const COMMANDS: &[Command] = &[
     store::apply::COMMAND,
     credentials::LIST,
     credentials::ROTATE,
+    credentials::REFRESH,
     credentials::REVOKE,
     credentials::RELEASE,
     conclave_import::PROMOTE,
@@ -93,6 +103,7 @@ const COMMANDS: &[Command] = &[
     node::STOP,
     node::RESUME,
     txn::LIST,
+    upgrade::FINISH,
 ];
 
 /// Runs a command if the first argument names one. Returns `None` if the arguments are for a node.
@@ -119,7 +130,23 @@ pub fn run(
         Run::Plain(run) => run(&parsed),
         Run::WithRestorer(run) => run(&parsed, restorer),
     };
-    Some(outcome.unwrap_or_else(|error| fail(&*error, &parsed)))
+    Some(outcome.unwrap_or_else(|error| fail(&*explained(error, &parsed), &parsed)))
+}
+
+/// Explains a broken connection, if the reason is that the cluster refuses the certificate.
+fn explained(error: Failure, arguments: &Arguments) -> Failure {
+    use conclave_client::Error::{NoAnswer, OutcomeUnknown, Unavailable};
+    let is_open = match error.downcast_ref() {
+        Some(NoAnswer { .. } | Unavailable { .. }) => false,
+        Some(OutcomeUnknown { .. }) => true,
+        _ => return error,
+    };
+    match block_on(async { Ok(Connection::of(arguments)?.refusal().await) }) {
+        // The revocation may have come during the request.
+        Ok(Some(refusal)) if is_open => format!("{refusal}; {error}").into(),
+        Ok(Some(refusal)) => refusal.into(),
+        _ => error,
+    }
 }
 
 /// Counts the words before the command. As in `etcdctl`, the flags for the connection and the

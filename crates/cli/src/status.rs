@@ -13,7 +13,9 @@ use conclave_admin::{
 use conclave_api::conclave::v1 as pb;
 use conclave_api::grpc::health::v1::{HealthCheckRequest, health_client::HealthClient};
 use conclave_client::Error;
-use conclave_console::problems::{CRITICAL, MEMBER, is_slow_disk, problems, sentence};
+use conclave_console::problems::{
+    CRITICAL, EXPIRY_NOTICE, MEMBER, is_slow_disk, problems, sentence,
+};
 use futures::future::{join_all, try_join3};
 use serde::Serialize;
 
@@ -60,6 +62,7 @@ struct Report {
     well: bool,
     problems: Vec<Problem>,
     /// Slow disks. On a quiet member, one slow sync is enough, so the command does not fail.
+    /// The expiry of the command's own certificate is here too.
     notes: Vec<Problem>,
     /// The id in hexadecimal form, as in etcd's tools.
     cluster_id: String,
@@ -72,6 +75,10 @@ struct Report {
     archived_stores: u32,
     /// The largest lag of these archives.
     archive_lag_seconds: u64,
+    /// The number of stores with a back-up.
+    backed_up_stores: u32,
+    /// The largest age of their newest back-ups.
+    backup_age_seconds: u64,
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -92,6 +99,9 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let mut problems: Vec<_> = several_clusters(&clusters).into_iter().chain(problems).collect();
     let (mut checked_stores, mut unknown_stores) = (None, 0);
     let (mut archived_stores, mut archive_lag_seconds) = (0, 0);
+    let reported = fleet.as_ref().ok().and_then(Option::as_ref);
+    let backed_up_stores = reported.map_or(0, |fleet| fleet.backed_up_count);
+    let backup_age_seconds = reported.map_or(0, |fleet| fleet.backup_age_seconds);
     match fleet {
         Ok(Some(fleet)) => {
             (archived_stores, archive_lag_seconds) =
@@ -121,8 +131,9 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Ok(None) | Err(_) => {}
     }
     problems.sort_by_key(|problem| problem.severity != CRITICAL);
-    let (notes, problems): (Vec<Problem>, Vec<Problem>) =
+    let (mut notes, problems): (Vec<Problem>, Vec<Problem>) =
         problems.into_iter().partition(|problem| is_slow_disk(&problem.kind, &problem.what));
+    notes.extend(own_expiry(arguments));
     let report = Report {
         well: problems.is_empty(),
         problems,
@@ -133,9 +144,26 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         unknown_stores,
         archived_stores,
         archive_lag_seconds,
+        backed_up_stores,
+        backup_age_seconds,
     };
     format.print(&report, || report.text())?;
     Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// A note about the certificate of this command. It is no problem of the cluster, and some
+/// operators have certificates for a few hours on purpose.
+fn own_expiry(arguments: &Arguments) -> Option<Problem> {
+    let file = arguments.text("cert")?;
+    let expires = conclave_tls::Certificate::read(file.as_ref()).ok()?.expires();
+    let left = expires.duration_since(conclave_platform::clock::wall()).ok()?;
+    (left < EXPIRY_NOTICE).then(|| Problem {
+        what: format!("Your certificate {file} expires in {} hours.", left.as_secs() / 3_600),
+        remedy: "Renew it: see docs/operations/certificates.md.".to_owned(),
+        kind: "own-certificate".to_owned(),
+        severity: "warning".to_owned(),
+        stores: Vec::new(),
+    })
 }
 
 /// Adds advice if members run but do not answer. Without a quorum, a member cannot log a user in.
@@ -256,6 +284,11 @@ impl Report {
         text.push_str(&format!("\n{}{stores}", table(&rows)));
         if let (count @ 1.., lag) = (self.archived_stores, self.archive_lag_seconds) {
             text.push_str(&format!("\nArchived stores: {count}. The largest lag is {lag} s.\n"));
+        }
+        if let (count @ 1.., age) = (self.backed_up_stores, self.backup_age_seconds) {
+            text.push_str(&format!(
+                "\nStores with back-ups: {count}. The largest age is {age} s.\n"
+            ));
         }
         for Problem { what, remedy, .. } in &self.notes {
             let (what, remedy) = (shown(what.as_bytes()), shown(remedy.as_bytes()));

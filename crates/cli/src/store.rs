@@ -1,11 +1,13 @@
 //! `conclave store`: creates, lists, changes and deletes the stores of a cluster.
 
 pub(crate) mod apply;
+mod inherited;
 
 use std::process::ExitCode;
 
 use conclave_admin::{
     Command, Failure, Run,
+    advice::advise,
     arguments::{Arguments, Flag, UsageError},
     connection::block_on,
     identities,
@@ -209,7 +211,9 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let tenant = block_on(async {
             let client = client(arguments).await?;
             let Some((upload, progress)) = upload else {
-                return calls::create(&client, request).await;
+                let tenant = calls::create(&client, request).await?;
+                crate::upgrade::warn_of_same_id(&client, &tenant, arguments).await;
+                return Ok(tenant);
             };
             progress.set("waiting for the cluster");
             // First send a short request, to check that a member answers. Without this check, an
@@ -222,13 +226,16 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
                 notice(conclave_admin::store::restore::NOT_ENCRYPTED);
             }
             let is_standby = !upload.source.is_empty();
+            if is_standby {
+                inherited::complete(&mut request, &cluster, arguments).await?;
+            }
             let tenant = upload.send(&client, request.clone(), &progress).await?;
             let tenant = calls::with_home(tenant, request.settings.as_ref())?;
             let warnings = upload::warnings(&tenant);
             warnings
                 .iter()
                 .filter(|warning| !is_standby || *warning != upload::SAME_ID)
-                .for_each(|text| notice(text));
+                .for_each(|text| advise(text, arguments));
             Ok(tenant)
         })?;
         explain_home(arguments);
@@ -275,7 +282,7 @@ fn explain_home(arguments: &Arguments) {
         Ok(domain) if !domain.is_empty() => format!("the host {}.{domain}", name(arguments)),
         _ => "its host name, which needs `conclave store domain DOMAIN`".to_owned(),
     };
-    notice(&format!("the clients of {home} choose this store by {host}"));
+    advise(&format!("the clients of {home} choose this store by {host}"), arguments);
 }
 
 fn show(arguments: &Arguments) -> Result<ExitCode, Failure> {

@@ -38,13 +38,7 @@ impl Archive {
 /// Reads a duration in Go's notation that can begin with days, such as `1d12h`. Returns `None`
 /// unless the duration is between a second and 36,500 days.
 pub fn parse_period(text: &str) -> Option<Duration> {
-    let (days, rest) = match text.split_once('d') {
-        _ if text.contains('-') => return None,
-        Some((days, "")) => (days.parse().ok()?, "0"),
-        Some((days, rest)) => (days.parse().ok()?, rest),
-        None => (0_u32, text),
-    };
-    (Duration::from_secs(DAY_SECONDS) * days).checked_add(parse_duration(rest)?).filter(is_period)
+    parse_duration(text).filter(is_period)
 }
 
 /// Writes seconds in the largest unit that represents them exactly.

@@ -9,6 +9,8 @@ pub(super) use super::flag::variable;
 pub use super::flag::{Flag, Group, Kind, Served};
 pub use super::table::FLAGS;
 use super::table::RENAMED;
+#[doc(hidden)]
+pub use super::values::yaml_bool;
 pub use super::values::{clean, items};
 pub use super::values::{parse_bool, parse_duration};
 

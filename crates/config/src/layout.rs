@@ -18,6 +18,12 @@ pub const IDENTITY_NEW: &str = "IDENTITY.new";
 pub const PEERS: &str = "PEERS";
 /// The next version of [`PEERS`], while the node writes it.
 pub const PEERS_NEW: &str = "PEERS.new";
+/// A copy of the cluster's revoked keys, for the time before the catalog has started.
+#[doc(hidden)]
+pub const REVOKED: &str = "REVOKED";
+/// The next version of [`REVOKED`], while the node writes it.
+#[doc(hidden)]
+pub const REVOKED_NEW: &str = "REVOKED.new";
 /// The directory of the certificate that the node made for its client port.
 pub const FIXTURES: &str = "fixtures";
 /// The default directory of the log.

@@ -12,15 +12,20 @@ mod assemble;
 mod conflict;
 mod consensus;
 pub mod engine;
+mod env_file;
 mod error;
 mod file;
 mod flag;
 pub mod flags;
 mod gates;
 mod help;
+#[doc(hidden)]
+pub mod home;
 pub mod layout;
 mod maintenance;
 mod rotation;
+#[doc(hidden)]
+pub mod secrets;
 mod settings;
 pub mod sizes;
 mod sources;
@@ -336,6 +341,7 @@ fn read(
         Line::Help => Ok(Invocation::Print(help())),
         Line::Version => Ok(Invocation::Print(version())),
         Line::Serve => {
+            env_file::check(settings)?;
             let config = Config::from_settings(settings)?;
             config.validate()?;
             let data_dir = settings.data_dir();

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use super::error::{ConfigError, Source};
 use super::flags::{self, Flag, Kind};
-use super::gates;
 use super::table::is_removed;
 use super::values::{clean, items};
+use super::{gates, home, secrets};
 
 /// Unsupported flags that matter only at a member's first start. As in etcd, later starts ignore
 /// these flags.
@@ -22,6 +22,8 @@ pub(super) struct Settings {
     lists: BTreeMap<&'static str, Vec<String>>,
     /// The values of `name` and `data-dir` according to the parsing rules of earlier releases.
     former: BTreeMap<&'static str, String>,
+    /// The variable `HOME`.
+    pub(super) home: Option<String>,
     pub(super) notices: Vec<String>,
 }
 
@@ -79,6 +81,33 @@ impl Settings {
         self.values.contains_key(name)
     }
 
+    /// Cleans a value, and completes a path. Refuses a private key, which the log would quote.
+    pub(super) fn read(
+        &self,
+        flag: &str,
+        given: &str,
+        source: &Source,
+    ) -> Result<String, ConfigError> {
+        let value = clean(given);
+        let invalid = |expected: &str| ConfigError::InvalidValue {
+            origin: source.clone(),
+            value: secrets::hide(value),
+            expected: expected.to_owned(),
+        };
+        let is_path = flag.ends_with("-dir") || flag.ends_with("-file");
+        if (is_path || flag == "auth-token") && secrets::has_key(value) {
+            return Err(invalid("expected the name of a file, and not its contents"));
+        }
+        let expand = |path| home::expand(path, self.home.as_deref()).map_err(invalid);
+        if is_path {
+            return expand(value);
+        }
+        if matches!(flag, "log-outputs" | "auth-token") {
+            return value.split_inclusive([',', '=']).map(expand).collect();
+        }
+        Ok(value.to_owned())
+    }
+
     /// Cleans, checks and stores a value. The command line, the environment and the configuration
     /// file all use this method, so the same rules apply to them.
     pub(super) fn set(
@@ -87,7 +116,7 @@ impl Settings {
         given: &str,
         source: Source,
     ) -> Result<(), ConfigError> {
-        let value = clean(given).to_owned();
+        let value = in_form_of_etcd(flag, self.read(flag.name, given, &source)?);
         if let Err(expected) = flag.check(&value) {
             return Err(ConfigError::InvalidValue { origin: source, value, expected });
         }
@@ -114,7 +143,7 @@ impl Settings {
         // restore.
         let value = match self.values.get(flag.name) {
             Some((earlier, _)) if flag.name == "archive-recipient" && !earlier.is_empty() => {
-                format!("{earlier},{value}")
+                format!("{earlier}\n{value}")
             }
             _ => value,
         };
@@ -171,4 +200,18 @@ impl Settings {
 
 fn default_data_dir(name: &str) -> PathBuf {
     PathBuf::from(format!("{name}.conclave"))
+}
+
+/// Translates `no` and `2GiB`, which the settings of a store accept too.
+fn in_form_of_etcd(flag: &Flag, value: String) -> String {
+    let translated = if flag.check(&value).is_ok() {
+        None
+    } else if flag.kind == Kind::Bool {
+        flags::yaml_bool(&value).map(|is_on| is_on.to_string())
+    } else if flag.name.ends_with("-bytes") && value.ends_with(char::is_alphabetic) {
+        crate::sizes::parse_size(&value).map(|bytes| bytes.to_string())
+    } else {
+        None
+    };
+    translated.unwrap_or(value)
 }

@@ -40,11 +40,16 @@ pub(super) fn collect(
     if let Some(line) = read_arguments(arguments, &mut given, settings)? {
         return Ok(line);
     }
+    let environment = Vec::from_iter(environment);
+    let home = environment.iter().find(|(name, _)| name == "HOME");
+    settings.home = home.and_then(|(_, path)| path.to_str()).map(str::to_owned);
     let variables = variables(environment);
-    if let Some(file) = config_file(&given, &variables)? {
+    if let Some(file) = config_file(&given, &variables, settings)? {
         // Do not check the values of the flags and the variables, because the configuration file
         // replaces all of them.
+        let home = settings.home.take();
         *settings = Settings::default();
+        settings.home = home;
         file::read(&file, settings)?;
         settings.notices.insert(0, format!(
             "loaded the configuration file {}; other flags and environment variables are ignored",
@@ -62,17 +67,19 @@ pub(super) fn collect(
 fn config_file(
     given: &[Argument],
     variables: &BTreeMap<String, OsString>,
+    settings: &Settings,
 ) -> Result<Option<PathBuf>, ConfigError> {
     let flag = "config-file";
-    if let Some((_, path, _)) = given.iter().rfind(|(known, ..)| known.name == flag)
+    if let Some((_, path, source)) = given.iter().rfind(|(known, ..)| known.name == flag)
         && !clean(path).is_empty()
     {
-        return Ok(Some(PathBuf::from(clean(path))));
+        return Ok(Some(settings.read(flag, path, source)?.into()));
     }
     for prefix in PREFIXES {
         let name = flags::variable(flag, prefix);
         if let Some(path) = variables.get(&name) {
-            return Ok(Some(PathBuf::from(clean(text_of(&name, path)?))));
+            let path = text_of(&name, path)?;
+            return Ok(Some(settings.read(flag, path, &Source::Variable(name))?.into()));
         }
     }
     Ok(None)

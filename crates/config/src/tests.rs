@@ -137,7 +137,7 @@ fn malformed_command_lines_are_refused_with_a_remedy() {
             &["--name"],
             &["--heartbeat-interval=fast"],
             &["--heartbeat-interval=-1"],
-            &["--socket-reuse-port=yes"],
+            &["--socket-reuse-port=maybe"],
             &["--grpc-keepalive-interval=5"],
             &["--engine=zab"],
             &["--log-level=loud"],
@@ -158,7 +158,7 @@ fn malformed_command_lines_are_refused_with_a_remedy() {
             2: flag needs an argument: --name
             2: invalid value "fast" for flag -heartbeat-interval: expected a whole number that is not negative
             2: invalid value "-1" for flag -heartbeat-interval: expected a whole number that is not negative
-            2: invalid value "yes" for flag -socket-reuse-port: expected true or false
+            2: invalid value "maybe" for flag -socket-reuse-port: expected true or false
             2: invalid value "5" for flag -grpc-keepalive-interval: expected a duration such as 5s, 100ms or 1h30m
             2: invalid value "zab" for flag -engine: expected raft or paxos
             2: invalid value "loud" for flag -log-level: expected debug, info, warn, error, panic or fatal

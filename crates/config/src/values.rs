@@ -54,7 +54,8 @@ pub(super) fn parse_number(text: &str) -> Option<i128> {
 }
 
 /// Parses a duration in Go's notation: numbers with units `ns us µs ms s m h`, or `0`. A negative
-/// duration becomes zero, because etcd treats negative durations like zero.
+/// duration becomes zero, because etcd treats negative durations like zero. Unlike in Go,
+/// the unit `d` means 24 hours.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
     if let Some(span) = text.strip_prefix('-') {
@@ -81,6 +82,7 @@ fn parse_unsigned_duration(text: &str) -> Option<Duration> {
             "s" => 1_000_000_000,
             "m" => 60_000_000_000,
             "h" => 3_600_000_000_000,
+            "d" => 86_400_000_000_000,
             _ => return None,
         };
         let part = match number.parse::<u64>() {
@@ -97,7 +99,7 @@ fn parse_unsigned_duration(text: &str) -> Option<Duration> {
 }
 
 /// Parses an unquoted YAML text as a boolean, in all notations that etcd's parser accepts.
-pub(super) fn yaml_bool(text: &str) -> Option<bool> {
+pub fn yaml_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "y" | "yes" | "on" => Some(true),
         "n" | "no" | "off" => Some(false),
@@ -178,6 +180,7 @@ mod tests {
     fn durations_mean_the_same_as_in_go() {
         let millis = |text| parse_duration(text).map(|span| span.as_millis());
         assert_eq!(millis("1h30m"), Some(5_400_000));
+        assert_eq!(millis("1d12h"), millis("36h"));
         assert_eq!(millis("1.5s"), Some(1_500));
         assert_eq!(millis(".5s"), Some(500));
         assert_eq!(millis("+20s"), Some(20_000));

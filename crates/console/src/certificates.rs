@@ -1,58 +1,60 @@
-//! Finds out when the certificates of this member expire.
+//! Reports the certificates that this member presents to new connections.
 
-use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::{Arc, OnceLock};
+use std::time::UNIX_EPOCH;
 
-use conclave_config::{Config, layout};
-use conclave_platform::task::spawn_blocking;
-use conclave_tls::Certificate;
+use conclave_api::conclave::v1 as pb;
+use conclave_metrics::Exposition;
+use conclave_tls::{Client, Server, in_use::InUse};
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
-use super::millis;
+/// The parts of a node that have certificates. The node sets them at its start.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct Certificates {
+    pub client: OnceLock<Arc<Server>>,
+    pub peer: OnceLock<Arc<Server>>,
+    pub peer_client: OnceLock<Arc<Client>>,
+    last: Mutex<Vec<pb::PortSetup>>,
+}
 
-/// The node reads the files again after this time, because they can change while the node runs.
-const READ_INTERVAL: Duration = Duration::from_secs(60);
-
-#[derive(Debug)]
-pub(super) struct Certificates {
-    files: Vec<PathBuf>,
-    /// The time at which the node last read the files, and the earliest expiry time that it found.
-    /// The expiry time is in milliseconds since 1970.
-    last: Mutex<Option<(Instant, u64)>>,
+fn shown(port: &str, used: &InUse) -> pb::PortSetup {
+    let mut setup = pb::PortSetup::default();
+    setup.port = port.to_owned();
+    setup.key = used.key.to_vec().into();
+    setup.issuer = used.issuer.map(Vec::from).unwrap_or_default().into();
+    setup.trusted = used.trusted.iter().map(|key| key.to_vec().into()).collect();
+    setup.expires_at = used.expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    setup
 }
 
 impl Certificates {
-    pub(super) fn of(config: &Config) -> Self {
-        let fixtures = config.data_dir.join(layout::FIXTURES);
-        let file = |tls: &conclave_config::Tls, made: &str| match &tls.cert_file {
-            Some(file) => Some(file.clone()),
-            None if tls.auto => Some(fixtures.join(made).join("cert.pem")),
-            None => None,
-        };
-        let files = [file(&config.client_tls, "client"), file(&config.peer_tls, "peer")];
-        Self { files: files.into_iter().flatten().collect(), last: Mutex::default() }
+    pub(super) async fn read(&self) -> Vec<pb::PortSetup> {
+        let mut ports = Vec::new();
+        for (port, server) in [("client", &self.client), ("peer", &self.peer)] {
+            if let Some(server) = server.get() {
+                ports.extend(server.in_use().await.map(|used| shown(port, &used)));
+            }
+        }
+        if let Some(client) = self.peer_client.get() {
+            ports.extend(client.in_use().await.map(|used| shown("peer-client", &used)));
+        }
+        self.last.lock().clone_from(&ports);
+        ports
     }
 
-    /// Returns the earliest expiry time of the certificates, in milliseconds since 1970. Returns 0
-    /// if there is no certificate.
-    pub(super) async fn expires_ms(&self) -> u64 {
-        if self.files.is_empty() {
-            return 0;
+    /// The earliest expiry at the last [`read`](Self::read), in milliseconds since 1970. It is 0 if
+    /// there is no certificate.
+    pub(super) fn expires_ms(&self) -> u64 {
+        self.last.lock().iter().map(|port| port.expires_at * 1_000).min().unwrap_or_default()
+    }
+
+    /// Writes the result of the last [`read`](Self::read).
+    pub(super) fn expose(&self, out: &mut Exposition) {
+        let name = "conclave_certificate_expiry_timestamp_seconds";
+        out.family(name, "gauge", "When the certificate in use, or its authority, expires.");
+        for setup in &*self.last.lock() {
+            out.sample(name, &[("port", &setup.port)], setup.expires_at);
         }
-        if let Some((read, expires)) = *self.last.lock()
-            && read.elapsed() < READ_INTERVAL
-        {
-            return expires;
-        }
-        let files = self.files.clone();
-        let reading = spawn_blocking(move || {
-            let read = files.iter().filter_map(|file| Certificate::read(file).ok());
-            let expires = read.filter_map(|found| found.expires().duration_since(UNIX_EPOCH).ok());
-            expires.map(millis).min().unwrap_or_default()
-        });
-        let expires = reading.await.unwrap_or_default();
-        *self.last.lock() = Some((Instant::now(), expires));
-        expires
     }
 }

@@ -139,7 +139,7 @@ impl Console {
             sync_p99_us,
             connections: count(self.load.connections.load(Relaxed)),
             watches: count(watches),
-            certificate_expires_ms: self.certificates.expires_ms().await,
+            certificate_expires_ms: self.certificates.expires_ms(),
             backups: self.backups(&stores),
             errors: is_full.then(|| DISK_FULL.to_owned()).into_iter().collect(),
             stores: Some(pb::StoresNow {

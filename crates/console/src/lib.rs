@@ -33,6 +33,7 @@ mod placement;
 pub mod problems;
 mod series;
 mod service;
+mod setups;
 mod watches;
 
 use std::sync::Arc;
@@ -41,7 +42,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::certificates::Certificates;
+#[doc(hidden)]
+pub use self::certificates::Certificates;
 #[doc(hidden)]
 pub use self::credentials::InUse;
 use self::fleet::{Collected, Meters};
@@ -65,7 +67,10 @@ pub struct Console {
     /// The requests that this node serves.
     pub load: Arc<Load>,
     series: Series,
-    certificates: Certificates,
+    #[doc(hidden)]
+    pub certificates: Certificates,
+    /// The settings that `setups` reports.
+    variables: Vec<String>,
     uses: credentials::Uses,
     backup_interval: Option<Duration>,
     /// When this member started, in milliseconds since 1970.
@@ -95,7 +100,8 @@ impl Console {
             load: Arc::default(),
             uses: Arc::default(),
             series: Series::default(),
-            certificates: Certificates::of(config),
+            certificates: Certificates::default(),
+            variables: setups::variables(config),
             backup_interval: config.backup.as_ref().map(|backup| backup.interval),
             started_ms: now_ms(),
             started: Instant::now(),

@@ -40,6 +40,8 @@ pub(crate) enum Topic {
     Fleet = 6,
     /// The authorities whose clients have connected to the member.
     Credentials = 7,
+    /// The certificates and settings of the member.
+    Setup = 8,
 }
 
 /// A request from another member for data that the console shows.
@@ -133,6 +135,7 @@ impl Console {
             Topic::State => self.own_state().await.encode_to_vec(),
             Topic::Fleet => self.own_report(store).await.encode_to_vec(),
             Topic::Credentials => self.own_uses().encode_to_vec(),
+            Topic::Setup => self.own_setup().await.encode_to_vec(),
             _ if !self.is_on => return Err(Status::unimplemented(TURNED_OFF)),
             Topic::Series => {
                 self.own_series(Message::decode(request).map_err(invalid)?).encode_to_vec()

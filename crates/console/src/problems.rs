@@ -19,7 +19,8 @@ const QUOTA_USED_PERCENT_MAX: u64 = 80;
 /// delays all writes, and can even cause elections.
 const SYNC_US_MAX: u32 = 512_000;
 /// A certificate that expires within this time is a problem.
-const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+#[doc(hidden)]
+pub const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// Maximum time that a part of a transaction should stay prepared. A longer time is reported as a
 /// problem. Usually the members finish a part within a few seconds.
 const PREPARED_MAX: Duration = Duration::from_secs(30);
@@ -248,8 +249,8 @@ fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut F
         findings.add(
             severity,
             format!("{name} has a certificate that {verb} on {}.", &at[..10]),
-            "Replace the files of the certificate and its key. The member reads them again \
-             without a restart.",
+            "Renew it, in a cluster from init with `conclave init renew`, and copy the files to \
+             the machine. The member reads them without a restart, or logs why it cannot.",
         );
     }
     if let Some(backups) = state.backups.filter(|backups| backups.overdue) {

@@ -84,6 +84,13 @@ impl console_server::Console for ConsoleService {
         request: Request<pb::FleetRequest>,
     ) -> Result<Response<pb::FleetResponse>, Status> {
         let (caller, id) = (self.identify(&request)?, self.context.backend.store_id());
+        if request.get_ref().only_setups {
+            self.check_default()?;
+            self.context.require_root(&Credentials::of(&request)).await?;
+            let mut fleet = pb::FleetResponse::default();
+            fleet.setups = self.node.all_setups().await;
+            return Ok(Response::new(fleet));
+        }
         if request.get_ref().only_credentials {
             self.check_default()?;
             if !self.context.is_viewer(caller.as_ref()) {

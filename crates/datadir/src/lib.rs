@@ -4,6 +4,7 @@
 //! <data-dir>/LOCK       held (flock) for as long as a node runs on the directory
 //! <data-dir>/IDENTITY   JSON: format, cluster, member and its initial configuration; synced
 //! <data-dir>/PEERS      JSON: the id of each other member's data directory
+//! <data-dir>/REVOKED    text: the revoked keys, if there are any
 //! <data-dir>/fixtures   the certificate that the node made for clients (`--auto-tls`)
 //! <data-dir>/…          the log and the state of the node's stores
 //! ```
@@ -54,7 +55,9 @@ use self::record::{Forced, Record, SharedRecord};
 pub use self::required_level::RequiredLevel;
 use conclave_config::{
     ClusterState, Config,
-    layout::{FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NEW, STATE},
+    layout::{
+        FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NEW, REVOKED, REVOKED_NEW, STATE,
+    },
 };
 
 use crate::identity::Bootstrap;
@@ -84,8 +87,8 @@ const REMOVED: &str = "removed";
 /// The files of a node, in the order in which [`DataDir::clear`] removes them. The order matters if
 /// the node crashes halfway. At its next start, the node must see from the remaining files that the
 /// member has no data.
-const CONTENTS: [&str; 8] =
-    [REMOVED, PEERS, PEERS_NEW, FIXTURES, STATE, LOG, IDENTITY_NEW, IDENTITY];
+const CONTENTS: [&str; 10] =
+    [REMOVED, PEERS, PEERS_NEW, REVOKED, REVOKED_NEW, FIXTURES, STATE, LOG, IDENTITY_NEW, IDENTITY];
 
 /// A data directory that this process has locked. Dropping this value releases the lock.
 #[derive(Debug)]

@@ -247,7 +247,7 @@ pub enum SnapshotFileError {
     /// The file has no checksum.
     #[error(
         "{} has no SHA-256 at its end, so it may be incomplete: save the snapshot again, or \
-         give etcd's whole data directory to `conclave snapshot restore`; if only a copy of \
+         give etcd's whole data directory to `conclave snapshot restore DIR`; if only a copy of \
          member/snap/db is left, add --skip-hash-check to that command, and lose the changes that \
          only etcd's log had",
         .path.display()

@@ -310,7 +310,7 @@ fn foreign_directories_are_refused_and_unchanged() {
     drop(open(&path("mine"), &me).unwrap());
     for (name, identity) in [
         ("damaged", "\u{0}"),
-        ("newer", "{\"format\": 10, \"shards\": []}"),
+        ("newer", "{\"format\": 11, \"shards\": []}"),
         ("ids", "{\"format\": 2, \"cluster_id\": \"?\"}"),
     ] {
         fs::create_dir_all(path(name)).unwrap();
@@ -332,7 +332,7 @@ fn foreign_directories_are_refused_and_unchanged() {
         the data directory DIR has no identity file, but it has "log": conclave needs this name, so move that file away, or put the file IDENTITY back if it was lost
         the data directory DIR holds the data of a cluster that runs on raft; it cannot be run with --engine paxos
         the identity file DIR/IDENTITY is damaged: expected value at line 1 column 1
-        the data directory DIR has format 10; this version of conclave reads formats 2 to 9: a newer version wrote it, so start that version or a later one
+        the data directory DIR has format 11; this version of conclave reads formats 2 to 10: a newer version wrote it, so start that version or a later one
         the identity file DIR/IDENTITY is damaged: "?" is not an id
         cannot create the data directory DIR: File exists (os error 17)"#]].assert_eq(&refusals);
     assert_eq!(fs::read_dir(path("etcd")).unwrap().count(), 1);

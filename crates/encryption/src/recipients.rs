@@ -29,8 +29,8 @@ pub enum InvalidRecipients {
     Private,
     /// A key is wrong, or there are too few or too many.
     #[error(
-        "expected 1 to {RECIPIENTS_MAX} public keys from `conclave archive keygen` or age-keygen, \
-         separated by commas"
+        "expected 1 to {RECIPIENTS_MAX} public keys from `conclave archive keygen FILE` or \
+         age-keygen, separated by commas or lines"
     )]
     Malformed,
     /// A classic key would cancel the protection of a post-quantum key.
@@ -50,6 +50,20 @@ fn parse_key(text: &str) -> Option<Box<dyn Recipient + Send + Sync>> {
 fn has_low_order(key: &str) -> bool {
     let point = bech32::decode(key).ok().and_then(|(_, bytes)| bytes.try_into().ok());
     point.is_some_and(|point| x25519_dalek::x25519([1; 32], point) == [0; 32])
+}
+
+fn without_comments(text: &str) -> Result<String, InvalidRecipients> {
+    let mut lines = Vec::new();
+    for line in text.split(['\n', '\r']) {
+        let (keys, comment) = line.split_once('#').unwrap_or((line, ""));
+        // In `KEY # Ann KEY`, a program has probably joined two lines. If the second key were
+        // dropped, its owner would notice it only at a restore.
+        if !keys.trim().is_empty() && comment.contains("age1") || comment.contains(",age1") {
+            return Err(InvalidRecipients::Malformed);
+        }
+        lines.push(keys);
+    }
+    Ok(lines.join(","))
 }
 
 impl FromStr for Recipients {
@@ -74,11 +88,12 @@ impl FromStr for Recipients {
 
 impl Recipients {
     /// Checks a list that a user has given. Returns the same text for all lists of the same keys.
+    /// As in the files of `age`, a comment goes from `#` to the end of its line.
     ///
     /// # Errors
     /// Fails if no data can be encrypted to the list.
     pub fn normalize(text: &str) -> Result<String, InvalidRecipients> {
-        let recipients: Self = text.parse()?;
+        let recipients: Self = without_comments(text)?.parse()?;
         if recipients.text.split(',').any(has_low_order) {
             return Err(InvalidRecipients::Malformed);
         }

@@ -79,7 +79,7 @@ pub const COMMAND: Command = Command {
     operands: &[],
     summary: "Copy all keys and leases of a running etcd or Conclave (--from) to a running \
               Conclave (--endpoints). Users and roles are not copied: for them, use `conclave \
-              store create --from`.",
+              store create NAME --from=ENDPOINTS`.",
     connects: true,
     flags: &[
         Flag::switch(

@@ -140,7 +140,7 @@ impl Progress {
             self.show(
                 "warning: the target has lower revisions than the source, so clients must not \
                  use revisions that they remember; for Kubernetes, use `conclave store create \
-                 --from` instead",
+                 NAME --from=ENDPOINTS` instead",
             )?;
         }
         self.show(&if follows {

@@ -21,11 +21,7 @@ pub(super) enum Stop {
     #[error("{0}")]
     Final(String),
     /// The source of a standby has another past. The text is the proof.
-    #[error(
-        "the store is no copy of this source ({0}), and keeps its data: check --from and \
-         --from-store; if the source was restored, copy it again with `conclave store create \
-         --from --accept-new-timeline`, or open the store with `conclave store promote --force`"
-    )]
+    #[error("the store is no copy of this source ({0}), and keeps its data")]
     Diverged(String),
 }
 

@@ -30,7 +30,7 @@ use crate::command::{AnyOperation, KvError};
 /// The feature level of the first released version of Conclave. Every group starts at this level.
 pub const LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this version of Conclave supports.
-pub const LEVEL: u32 = 7;
+pub const LEVEL: u32 = 8;
 
 /// A feature whose commands older versions do not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -48,6 +48,8 @@ pub enum Feature {
     Tenants,
     /// A `cluster_id` of its own for each new or restored store.
     Timelines,
+    /// Revoked keys of operators and nodes, and the addresses in the credentials of stores.
+    Revocations,
 }
 
 impl Feature {
@@ -61,6 +63,7 @@ impl Feature {
             Self::Transactions => 5,
             Self::Tenants => 6,
             Self::Timelines => 7,
+            Self::Revocations => 8,
         }
     }
 }

@@ -93,6 +93,13 @@ impl Reader {
         self.shared.state.peek().is_removing()
     }
 
+    /// Whether the versions that a compaction at this revision has ended are removed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_removed(&self, revision: i64) -> bool {
+        self.shared.state.peek().removed_to >= revision
+    }
+
     /// The state of a store that the [`QuotaKeeper`] needs for its decisions.
     #[must_use]
     pub fn usage(&self) -> Usage {

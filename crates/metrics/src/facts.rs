@@ -50,6 +50,18 @@ pub struct StoreFacts {
     #[doc(hidden)]
     #[prost(string, optional, tag = "40")]
     pub sickness: Option<String>,
+    /// Whether this member makes back-ups. Older members do not say.
+    #[doc(hidden)]
+    #[prost(bool, optional, tag = "50")]
+    pub makes_backups: Option<bool>,
+    /// The age of this member's newest back-up of the store.
+    #[doc(hidden)]
+    #[prost(uint64, optional, tag = "51")]
+    pub backup_age_seconds: Option<u64>,
+    /// Whether credentials of the store have lost all their addresses, or all but one.
+    #[doc(hidden)]
+    #[prost(bool, tag = "52")]
+    pub has_outdated_credentials: bool,
 }
 
 /// The state of a running replica.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use conclave_backend::{StoreChange, StoreError};
 use conclave_catalog::{
     AmendError, Amendment, CATALOG, Changed, ClusterChange, Command, Listing, Refusal,
-    SettingsChange, Store, check_replicas, check_settings, concerns_homes,
+    SettingsChange, Store, check_replicas, check_settings, concerns_homes, revoked_key,
 };
 use conclave_consensus::GroupId;
 use conclave_encryption::Secret;
@@ -19,6 +19,10 @@ use tokio::time::{Instant, sleep};
 use super::NodeStores;
 
 const _: () = assert!(conclave_catalog::STORE_WEIGHT_MAX == Weight::MAX.get());
+
+/// The feature with the highest level.
+const NEWEST: Feature = Feature::Revocations;
+const _: () = assert!(NEWEST.level() == conclave_kv::feature::LEVEL);
 
 /// After a pass over all stores, a task rests this many times as long as the pass took.
 const REST: u32 = 20;
@@ -137,6 +141,14 @@ impl NodeStores {
     }
 
     pub(super) async fn set_cluster(&self, mut change: ClusterChange) -> Result<(), StoreError> {
+        if std::mem::take(&mut change.finish_upgrade) {
+            self.node.features.require(NEWEST).await?;
+            self.confirm_timelines().await?;
+        }
+        // An older member would keep the tombstone, but admit the key.
+        if change.restore.iter().any(|tombstone| revoked_key(tombstone).is_some()) {
+            self.node.features.require(Feature::Revocations).await?;
+        }
         // The keys of a lost cluster must not override the flag of the cluster that replaces it.
         let own = &self.node.config.archive_recipients;
         if !change.replace_recipients && !change.archive_recipients.is_empty() && !own.is_empty() {
@@ -166,6 +178,15 @@ impl NodeStores {
             let reader = &self.catalog().await.reader;
             self.changes.wait_for(|| (reader.version() != seen).then_some(())).await;
         }
+    }
+
+    /// Waits until the revoked keys may differ from those of the version `seen`. Returns the new
+    /// version and its keys.
+    #[doc(hidden)]
+    pub async fn revoked_keys_after(&self, seen: u64) -> (u64, Vec<[u8; 32]>) {
+        let reader = &self.catalog().await.reader;
+        let changed = || Some(reader.authorities_version()).filter(|version| *version != seen);
+        (self.changes.wait_for(changed).await, reader.revoked_keys())
     }
 
     /// Keeps the accounts equal to the catalog. This includes the stores without a replica on this

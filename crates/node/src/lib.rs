@@ -21,6 +21,7 @@ mod program;
 mod recovery;
 mod repair;
 pub mod restore;
+mod revocations;
 mod run;
 mod start;
 

@@ -32,6 +32,7 @@ use crate::error::NodeError;
 use crate::recovery;
 use crate::repair;
 use crate::restore;
+use crate::revocations;
 use crate::start::{Running, start};
 
 /// Maximum time to resolve the host names of this member's addresses, as in etcd.
@@ -227,11 +228,15 @@ impl Node {
             // This frees the ports for a repair, or for a start under a new id.
             network.transport.shutdown().await;
         }
-        let running = running?;
+        let mut running = running?;
+        let following =
+            revocations::follow(Arc::clone(&running.stores), Arc::clone(&peering.revoked));
+        running.tasks.push(running.shell.handle().spawn_vital("revocations", following));
         let backend = Arc::clone(&running.backend) as Arc<dyn Backend>;
         let stores = Arc::clone(&running.stores) as _;
         let server = Server::serve_stores(listeners, config, backend, stores);
         peering.exclude(server.store_authorities());
+        server.report_peer_certificates(peering.with_files(config));
         network.serve_forwarded(Arc::new(Tunnels(server.forwarded())));
         Ok(Self { server, running, network, data_dir })
     }

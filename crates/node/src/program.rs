@@ -22,7 +22,7 @@ pub fn program(arguments: &[OsString], variables: &[(OsString, OsString)]) -> Ex
     if let Some(code) = commands::run(arguments, variables.iter().cloned()) {
         return code;
     }
-    let warn = |notice| drop(Output::Errors.print(&format!("conclave: warning: {notice}\n")));
+    let warn = |notice| print_error(&format_args!("warning: {notice}"));
     match config::parse_explained(arguments.iter().cloned(), variables.iter().cloned(), warn) {
         Ok(Invocation::Print(mut text)) => {
             // The text is either the help or the version.
@@ -73,6 +73,7 @@ fn version(text: &str) -> String {
 }
 
 /// Prints the message of an error as one line on standard error.
-fn print_error(error: &dyn std::error::Error) {
-    let _ = Output::Errors.print(&format!("conclave: {error}\n"));
+fn print_error(error: &dyn std::fmt::Display) {
+    let text = config::secrets::hide(&error.to_string());
+    let _ = Output::Errors.print(&format!("conclave: {text}\n"));
 }

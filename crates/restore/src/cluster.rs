@@ -21,113 +21,148 @@ use conclave_archive::HistoryId;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, Reader, State, Store};
 use conclave_config::engine::Engine;
 use conclave_consensus::GroupId;
-use conclave_kv::following::UNUSED_REVISION;
+use conclave_kv::following::Batch;
 
 use super::moment::{LATEST, Moment};
+use super::plan::{
+    Refusal,
+    cluster::{Facts, Fate, Step, plan},
+};
 use super::report::Outcome;
 use super::source::{History, Source, bump_past, lineage, missing, only};
 use super::transfer::{Job, Target, Transfer, for_each, has_failure, origin};
-use super::{BUMP, FAR, FORCE, REPLICAS, USERS, default, selected};
+use super::{BUMP, FAR, REPLICAS, default, options, selected};
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let (names, bump) = (selected(arguments)?, arguments.value(BUMP)?.unwrap_or(FAR));
-    let (mut moment, source) = (Moment::of(arguments, Some(LATEST))?, Source::open(arguments)?);
+    let options = options(arguments);
+    let names = selected(arguments)?;
+    let bump = arguments.value(BUMP)?.unwrap_or(FAR);
+    let mut moment = Moment::of(arguments, Some(LATEST))?;
+    let source = Source::open(arguments)?;
     let target = Target::connect(arguments, &source, &names)?;
     let history = lost_history(&source, &target)?;
     let origins = target.listed.tenants.iter().filter_map(|tenant| restored(tenant, history.id));
     moment.resume(origins, Duration::MAX);
-    let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
+    let transfer =
+        Transfer { arguments, options, history: &history, target: &target, moment: &moment };
+    let (mut jobs, others) = find_jobs(&transfer, &names, bump)?;
+    let facts = Facts {
+        history: history.id,
+        position: default::position(&transfer)?,
+        own_store: own_stores(&transfer).first().copied(),
+        has_begun: jobs.iter().any(|job| job.earlier.is_some()),
+    };
+    let first_named = jobs.iter().take_while(|job| job.name == DEFAULT_NAME).count();
+    let (first, named) = jobs.split_at_mut(first_named);
+    let (fate, batch) = match first.first_mut() {
+        None => (Fate::LeftOut, None),
+        Some(job) => default::prepare(&transfer, job, &facts).unwrap_or_else(|error| {
+            job.fail(error);
+            (Fate::Failed, None)
+        }),
+    };
+
+    let steps = plan(fate, &facts, options)?;
+    if steps.contains(&Step::AllRules) {
+        let tombstones = rules(&history, history.newest()?).restore;
+        source.wait(conclave_admin::store::observe::spare_members(target.client(), &tombstones))?;
+    }
+    if !options.dry_run {
+        execute(&transfer, &steps, first, named, batch.as_ref(), &facts)?;
+    } else if steps.contains(&Step::CreateStores) {
+        first.iter_mut().for_each(Job::end_as_planned);
+        transfer.create_all(named, "restored");
+    }
+    if has_failure(first) && !options.force {
+        let note = "without its users, any client may administer the cluster: to restore the \
+                    other stores all the same, add --force";
+        first[0].outcome.notes.push(note.to_owned());
+    }
+    transfer.report(jobs, others)
+}
+
+/// The jobs with their cuts, `default` first, and the outcomes of the stores that are left out.
+fn find_jobs(
+    transfer: &Transfer<'_>,
+    names: &[&str],
+    bump: u64,
+) -> Result<(Vec<Job>, Vec<Outcome>), Failure> {
+    let Transfer { history, target, moment, .. } = *transfer;
     let catalog = history.newest().map_err(|error| match history.lacks_catalog_key() {
-        true => error.to_string(),
-        false => format!("{error}; without it, restore each store with `conclave archive copy`"),
+        true => error,
+        false => Refusal::NoCatalog { history: history.id, cause: error.to_string() }.into(),
     })?;
-    let (stores, mut others) = choose_stores(&history, catalog, &names)?;
+    let (stores, mut others) = choose_stores(history, catalog, names)?;
     if names.is_empty() {
-        others.extend(removed_since(&history, catalog, &moment, &others)?);
-    } else if !names.contains(&DEFAULT_NAME) {
-        notice("--store leaves out the store default, whose users protect the cluster");
+        others.extend(removed_since(history, catalog, moment, &others)?);
     }
     let mut jobs = Vec::new();
     if names.is_empty() || names.contains(&DEFAULT_NAME) {
-        jobs.push(Job::new(DEFAULT_NAME, DEFAULT, pb::CreateTenantRequest::default()));
+        let mut job = Job::new(DEFAULT_NAME, DEFAULT, pb::CreateTenantRequest::default());
+        job.bump = bump;
+        jobs.push(job);
+    } else {
+        notice("--store leaves out the store default, whose users protect the cluster");
     }
-    let first_named = jobs.len();
     for store in stores {
-        let job = job(&transfer, catalog, &store, bump)?;
+        let job = job(transfer, catalog, &store, bump)?;
         if job.earlier.is_none() && target.active(&job.name).is_some() {
-            let why = "the cluster has a store with this name and other data: delete it first";
-            others.push(Outcome::failed(&job.name, why));
+            others.push(Outcome::failed(&job.name, Refusal::NameTaken));
         } else {
             jobs.push(job);
         }
     }
-    transfer.plan(&mut jobs);
+    transfer.find_cuts(&mut jobs);
+    transfer.check_room(&mut jobs)?;
     let nodes = catalog.nodes();
     if nodes.iter().any(|node| !node.zone.is_empty() || node.weight != nodes[0].weight) {
         notice("the zones and weights of the lost nodes are not restored: set them again");
     }
-    let (first, named) = jobs.split_at_mut(first_named);
-    let (position, own) = (default::position(&transfer)?, own_stores(&transfer));
-    let mut batch = None;
-    for job in first.iter_mut() {
-        job.bump = bump;
-        let is_foreign = !own.is_empty() && named.iter().all(|job| job.earlier.is_none());
-        match default::prepare(&transfer, job, &position, is_foreign) {
-            Ok(prepared) => batch = prepared,
-            Err(error) => job.fail(error),
+    Ok((jobs, others))
+}
+
+/// `first` has the job for `default`, if there is one.
+fn execute(
+    transfer: &Transfer<'_>,
+    steps: &[Step],
+    first: &mut [Job],
+    named: &mut [Job],
+    batch: Option<&Batch>,
+    facts: &Facts<'_>,
+) -> Result<(), Failure> {
+    let Transfer { arguments, options, history, target, .. } = *transfer;
+    for &step in steps {
+        match step {
+            Step::AllRules | Step::RulesOfStores => {
+                let catalog = history.newest()?;
+                let mut rules = rules(history, catalog);
+                let domain = if target.listed.domain.is_empty() { catalog.domain() } else { None };
+                let mut domain = domain.map(|domain| domain.to_string());
+                if step == Step::RulesOfStores {
+                    let is_restored = |name: &str| named.iter().any(|job| job.name == name);
+                    let warnings = keep_rules(&mut rules, &mut domain, &target.listed, is_restored);
+                    warnings.into_iter().for_each(notice);
+                }
+                history.source.wait(restore_cluster(target.client(), rules, domain))?;
+            }
+            Step::FillDefault => {
+                let batch = batch.expect("a store that gets keys has a batch");
+                for_each(first, |job| default::send(transfer, job, batch, facts.position.clone()));
+                if has_failure(first) && !options.force {
+                    break;
+                }
+            }
+            Step::CreateStores => {
+                // The first clients have learned that the cluster needs no login.
+                let target = Target::connect(arguments, history.source, &selected(arguments)?);
+                let target = target.map_err(|error| {
+                    format!("{error}: repeat this command as an administrator of the lost cluster")
+                })?;
+                Transfer { target: &target, ..*transfer }.create_all(named, "restored");
+            }
         }
     }
-    let has_users = position.auth_enabled || position.auth_revision > 1;
-    let replaces_users = has_users && batch.as_ref().is_some_and(|batch| batch.users.is_some());
-    let is_in_service = batch.is_some() && (replaces_users || !own.is_empty());
-    #[cfg(feature = "mutants")]
-    let is_in_service =
-        is_in_service && !conclave_consensus::NodeMutant::RestoreIntoService.is_on();
-    if is_in_service && !arguments.is_on(USERS) {
-        let what = own.first().map_or("users".to_owned(), |name| format!("the store {name}"));
-        return Err(format!(
-            "nothing is restored, because this cluster is not new: it has {what}. Check \
-             --endpoints. To restore only stores, name them with --store. To give this cluster the \
-             administrators of the lost one, add --{USERS}"
-        )
-        .into());
-    }
-    let may_go_on = |first: &[Job]| !has_failure(first) || arguments.is_on(FORCE);
-    if may_go_on(first) && !transfer.is_dry() {
-        // The rules come first. They keep the clients of missing stores out of `default`.
-        let domain = catalog.domain().filter(|_| target.listed.domain.is_empty());
-        let (mut rules, mut domain) =
-            (rules(&history, catalog), domain.map(|domain| domain.to_string()));
-        let is_used = has_users || position.revision > UNUSED_REVISION;
-        let is_taken_over = batch.is_some() || position.restored_history == history.id.0;
-        if !is_taken_over
-            && (!own.is_empty() || is_used && (first.is_empty() || has_failure(first)))
-        {
-            let is_restored = |name: &str| named.iter().any(|job| job.name == name);
-            keep_rules(&mut rules, &mut domain, &target.listed, is_restored);
-        }
-        source.wait(restore_cluster(target.client(), rules, domain))?;
-        // The users of `default` protect the cluster, before it gets the data of any tenant.
-        if let Some(batch) = &batch {
-            for_each(first, |job| default::send(&transfer, job, batch, position.clone()));
-        }
-    }
-    if !may_go_on(first) {
-        let note = "without its users, any client may administer the cluster: to restore the \
-                    other stores all the same, add --force";
-        first[0].outcome.notes.push(note.to_owned());
-    } else if !transfer.is_dry() {
-        // The first clients have learned that the cluster needs no login.
-        let target = Target::connect(arguments, &source, &names).map_err(|error| {
-            format!("{error}: repeat this command as an administrator of the lost cluster")
-        })?;
-        let transfer = Transfer { target: &target, ..transfer };
-        for_each(named, |job| {
-            transfer.prepare(job)?;
-            transfer.send(job, "restored")
-        });
-    }
-    transfer.report(jobs, others)
+    Ok(())
 }
 
 /// The origin of a store, if it continues a store of this history. A copy continues none.
@@ -148,9 +183,7 @@ fn lost_history<'a>(source: &'a Source, target: &Target) -> Result<History<'a>, 
     let mut others = source.histories()?;
     others.retain(|history| history.id != target.history());
     if others.is_empty() {
-        return Err("this cluster has written the history itself: restore into a new cluster, or \
-                    use `conclave archive rewind`"
-            .into());
+        return Err(Refusal::OwnHistory.into());
     }
     let origins = target.listed.tenants.iter().filter_map(origin);
     let begun: Vec<_> = origins.map(|origin| HistoryId(origin.history)).collect();
@@ -183,7 +216,7 @@ fn choose_stores(
             let is_replaced = catalog.named(name).is_some();
             others.extend((!is_replaced).then(|| Outcome::new(name, "skipped").with_note(note)));
         } else if settings(&store).archive_off {
-            others.push(Outcome::failed(name, "it has no archive, because of --archive=off"));
+            others.push(Outcome::failed(name, Refusal::ArchiveOff));
         } else {
             stores.push(store);
         }
@@ -197,12 +230,9 @@ fn choose_stores(
             store.awaits_snapshot && !replaces(&store)
         });
         if is_new {
-            let why = format!(
-                "it is newer than the archived catalog, so its clients are unknown: use `conclave \
-                 archive copy` with --history={} --store={}",
-                history.id, group.0
-            );
             let name = history.name(group).unwrap_or_else(|_| group.0.to_string());
+            let why =
+                Refusal::NewerThanCatalog { history: history.id, name: name.clone(), id: group.0 };
             others.push(Outcome::failed(&name, why));
         }
     }
@@ -228,7 +258,8 @@ fn removed_since(
     });
     let skipped = |store: Arc<Store>| {
         Outcome::new(&store.name, "skipped").with_note(format!(
-            "it was deleted later: use `conclave archive copy` with --history={} --store={}",
+            "it was deleted later: use `conclave archive copy URL NEW-NAME --history={} --store={} \
+             --at=TIME`",
             history.id, store.group
         ))
     };

@@ -8,7 +8,11 @@ use conclave_admin::{
     Failure,
     arguments::{Arguments, UsageError},
     output::{Format, notice, print},
-    store::{credentials::Credentials, restore::NOT_ENCRYPTED, settings},
+    store::{
+        credentials::{Credentials, authorities_of, has_key, in_file},
+        restore::NOT_ENCRYPTED,
+        settings,
+    },
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{DEFAULT, Reader, check_name};
@@ -16,9 +20,13 @@ use conclave_config::engine::Engine;
 use conclave_consensus::GroupId;
 
 use super::moment::Moment;
+use super::plan::{
+    Refusal,
+    store::{Keys, keys_of_copy},
+};
 use super::source::{History, Source, lineage, missing};
-use super::transfer::{Job, Target, Transfer, for_each, has_failure};
-use super::{BUMP, CA_FLAG, DIR_FLAG, required, split};
+use super::transfer::{Job, Target, Transfer, has_failure};
+use super::{BUMP, CA_FLAG, DIR_FLAG, options, required, split};
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (originals, names) = (required(arguments)?, split(&arguments.operands()[1])?);
@@ -27,7 +35,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         return Err(UsageError::Contradiction("each --store needs one new name").into());
     }
     if has_authority && names.len() > 1 {
-        let why = "each store needs credentials of its own: add them with `conclave store rotate`";
+        let why = "each store needs credentials of its own: add them with `conclave store rotate \
+                   NAME --credentials=DIR`";
         return Err(UsageError::Contradiction(why).into());
     }
     names.iter().try_for_each(|name| check_name(name))?;
@@ -46,7 +55,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let uploaded = target.upload(&source, &named.collect::<Vec<_>>())?;
     moment.doubt(uploaded.ahead_ms).inspect(|doubt| notice(&format!("warning: {doubt}")));
     let history = source.prefer(target.history())?;
-    let transfer = Transfer { arguments, history: &history, target: &target, moment: &moment };
+    let options = options(arguments);
+    let transfer =
+        Transfer { arguments, options, history: &history, target: &target, moment: &moment };
+    let own_authorities =
+        arguments.text(CA_FLAG.name).map(|file| in_file(file.as_ref())).transpose()?;
     let mut jobs = Vec::new();
     for (original, name) in originals.iter().zip(&names) {
         let from = history.find(original, &moment)?.ok_or_else(|| missing(original))?;
@@ -60,7 +73,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             transfer.earlier(name).or_else(|| target.origin(name).filter(has_same_words).cloned());
         job.earlier = earlier.filter(|origin| origin.store == from.0 && origin.replaces == 0);
         if job.earlier.is_none() && target.active(name).is_some() {
-            return Err(format!("the store {name} exists already: choose another name").into());
+            return Err(Refusal::Exists(job.name).into());
+        }
+        if let Some(tenant) = target.active(name) {
+            let lacks = |wanted| !has_key(authorities_of(tenant), wanted);
+            let lacks_authority = own_authorities.iter().flatten().any(lacks);
+            job.unmet =
+                settings::unmet(&chosen, tenant).or(lacks_authority.then_some(CA_FLAG.name));
         }
         keep_recipients(&transfer, &mut job)?;
         if !is_open(&transfer, from) {
@@ -76,16 +95,19 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
         jobs.push(job);
     }
-    transfer.plan(&mut jobs);
-    if transfer.is_dry() || has_failure(&jobs) {
+    transfer.find_cuts(&mut jobs);
+    transfer.check_room(&mut jobs)?;
+    if has_failure(&jobs) {
         return transfer.report(jobs, Vec::new());
     }
-    let credentials = Credentials::prepare(arguments, names[0])?;
-    for_each(&mut jobs, |job| {
+    let credentials = match options.dry_run {
+        true => Credentials::check(arguments, names[0]).map(|()| Credentials::default())?,
+        false => Credentials::prepare(arguments, names[0])?,
+    };
+    for job in &mut jobs {
         job.request.settings.get_or_insert_default().add_authorities = credentials.authorities();
-        transfer.prepare(job)?;
-        transfer.send(job, "copied")
-    });
+    }
+    transfer.create_all(&mut jobs, "copied");
     let code = transfer.report(jobs, Vec::new())?;
     if code == ExitCode::SUCCESS && Format::of(arguments)? == Format::Table {
         print(&credentials.instructions())?;
@@ -107,8 +129,7 @@ fn request(
     Ok(settings::for_new(chosen, engine))
 }
 
-/// Gives a copy the newest own keys of the original. Otherwise the tenant's data would outlive
-/// them.
+/// Gives a copy the newest own keys of the original.
 fn keep_recipients(transfer: &Transfer<'_>, job: &mut Job) -> Result<(), Failure> {
     let Transfer { history, target, moment, .. } = *transfer;
     let (from, settings) = (job.from, job.request.settings.get_or_insert_default());
@@ -128,21 +149,14 @@ fn keep_recipients(transfer: &Transfer<'_>, job: &mut Job) -> Result<(), Failure
     };
     let known =
         history.newest().ok().into_iter().chain(history.then(moment)?).find_map(newest_settings);
-    let is_encrypted = || history.source.wait(history.archive.is_encrypted(from));
-    match known {
-        Some((_, own)) if !own.archive_recipients.is_empty() => {
-            settings.archive_recipients = Some(own.archive_recipients.clone())
-        }
-        _ if !is_encrypted() => {}
-        None if from != DEFAULT => {
-            let why = "the catalog no longer has the keys of the original: add \
-                       --archive-recipient=KEY, or --archive-recipient=default";
-            return Err(why.into());
-        }
-        _ if target.listed.archive_recipients().is_empty() => {
-            job.outcome.notes.push(NOT_ENCRYPTED.to_owned())
-        }
-        _ => {}
+    let own = known.as_ref().map(|(_, own)| &*own.archive_recipients);
+    // The store `default` has no entry in the catalog, and no keys of its own.
+    let own = if from == DEFAULT { Some("") } else { own };
+    let was_encrypted = history.source.wait(history.archive.is_encrypted(from));
+    match keys_of_copy(own, was_encrypted, !target.listed.archive_recipients().is_empty())? {
+        Keys::Own(keys) => settings.archive_recipients = Some(keys.to_owned()),
+        Keys::OfCluster => {}
+        Keys::Lost => job.outcome.notes.push(NOT_ENCRYPTED.to_owned()),
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 use std::io::BufWriter;
 use std::path::Path;
 
-use conclave_admin::{Failure, output::bytes, store::upload::SAME_ID};
+use conclave_admin::{Failure, store::upload::SAME_ID};
 use conclave_api::conclave::v1::following_client::FollowingClient;
 use conclave_api::conclave::v1::{FollowPosition, FollowPositionRequest};
 use conclave_api::etcdserverpb::RangeRequest;
@@ -14,17 +14,17 @@ use conclave_archive::Restored;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_datadir::identity::new_incarnation;
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
-use conclave_kv::following::{BATCH_BYTES_MAX, Batch, Restore, UNUSED_REVISION, Users};
+use conclave_kv::following::{BATCH_BYTES_MAX, Batch, Restore, Users};
 use conclave_kv::snapshot_file::read_users;
 use prost::Message as _;
 
+use super::plan::{
+    Occupant, Refusal,
+    cluster::{Archived, Facts, Fate, fate},
+};
 use super::report::Outcome;
 use super::source::Source;
 use super::transfer::{Job, Transfer};
-
-/// The other way to restore this store.
-const OFFLINE: &str = "write it to a file with `conclave archive export`, and start new members \
-                       from this file with `conclave snapshot restore`";
 
 /// The state of the store in the cluster that gets the data.
 pub(super) fn position(transfer: &Transfer<'_>) -> Result<FollowPosition, Failure> {
@@ -33,46 +33,36 @@ pub(super) fn position(transfer: &Transfer<'_>) -> Result<FollowPosition, Failur
     Ok(transfer.history.source.wait(asked)?)
 }
 
-/// Replays the store into a batch. Changes nothing. `None` if an earlier attempt has restored it.
-/// `is_foreign` says whether the cluster has only stores that do not come from this history.
+/// Replays the store, and makes the batch if the cluster needs one. Changes nothing.
 pub(super) fn prepare(
     transfer: &Transfer<'_>,
     job: &mut Job,
-    position: &FollowPosition,
-    is_foreign: bool,
-) -> Result<Option<Batch>, Failure> {
+    facts: &Facts<'_>,
+) -> Result<(Fate, Option<Batch>), Failure> {
     let Transfer { history, moment, .. } = *transfer;
-    let (Some(cut), source) = (&job.cut, history.source) else { return Ok(None) };
+    let position = &facts.position;
+    let Some(cut) = &job.cut else { return Ok((Fate::Failed, None)) };
     let store = history.replay(DEFAULT_NAME, cut)?;
-    if position.revision > UNUSED_REVISION {
-        let why = match position.restored_history {
-            // Below feature level 7, the store does not record its restore. But only a restore
-            // raises the revision this far, and compacts it.
-            0 if !is_foreign
-                && position.compact_revision
-                    >= store.revision().saturating_add_unsigned(job.bump) =>
-            {
-                None
-            }
-            0 => Some("clients have written to it in this cluster"),
-            id if id != history.id.0 => Some("it was restored from another history"),
-            _ if !history.is_same(position.restored_slot, cut) => {
-                Some("it was restored to another moment")
-            }
-            _ => None,
-        };
-        if let Some(why) = why {
-            let why = format!("{why}, so it keeps its keys and users");
-            return Err(
-                format!("{why}: check --endpoints; use an empty cluster, or {OFFLINE}").into()
-            );
-        }
-        (job.cut, job.outcome) = (None, Outcome::new(DEFAULT_NAME, "unchanged"));
-        return Ok(None);
-    }
     // The users of this store administer the cluster, so they are access rules.
     let latest = moment.time().map(|_| history.latest(DEFAULT_NAME, DEFAULT)).transpose()?;
     let latest = latest.as_ref().unwrap_or(&store);
+    let flaw = if transfer.is_readable(DEFAULT_NAME) {
+        transfer.lacks_bump(DEFAULT_NAME).then_some(Occupant::LowerRevision)
+    } else {
+        Some(Occupant::Damage)
+    };
+    let archived = Archived {
+        flaw,
+        bumped_revision: store.revision().saturating_add_unsigned(job.bump),
+        is_same: position.restored_history == history.id.0
+            && history.is_same(position.restored_slot, cut),
+        requires_users: latest.reader().auth_status().enabled,
+    };
+    let fate = fate(&archived, facts)?;
+    if fate == Fate::Unchanged {
+        (job.cut, job.outcome) = (None, Outcome::new(DEFAULT_NAME, "unchanged"));
+        return Ok((fate, None));
+    }
     job.outcome.revision = Some(store.revision());
     let mut batch = Batch::default();
     (batch.fills, batch.after) = (true, position.revision);
@@ -84,17 +74,17 @@ pub(super) fn prepare(
     batch.changes.sort_by_key(|kv| kv.mod_revision);
     batch.leases =
         store.reader().leases().iter().map(|lease| (lease.granted.id, lease.ttl_seconds)).collect();
-    let mut users = users(source, latest)?;
-    if position.auth_enabled && !users.enabled {
+    if fate == Fate::GetsKeys {
         job.outcome.notes.push("it required no users, so the present users stay".to_owned());
     } else {
+        let mut users = users(history.source, latest)?;
         users.revision = users.revision.max(position.auth_revision) + 1;
         batch.users = Some(users);
     }
     if batch.encoded_len() > BATCH_BYTES_MAX {
-        return Err(format!("it has more than {}: {OFFLINE}", bytes(BATCH_BYTES_MAX as u64)).into());
+        return Err(Refusal::DefaultTooLarge(history.id).into());
     }
-    Ok(Some(batch))
+    Ok((fate, Some(batch)))
 }
 
 pub(super) fn send(

@@ -3,6 +3,9 @@
 //! `conclave archive`: reads the archive of a cluster, and restores stores from it.
 //!
 //! The commands replay the archive on the operator's machine. A cluster only receives snapshots.
+//!
+//! Each command that changes something observes the archive and the cluster, lets the module `plan`
+//! decide, and then executes the plan. `--dry-run` leaves out only the last part.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
@@ -13,6 +16,7 @@ mod default;
 mod erase;
 mod inspect;
 mod moment;
+mod plan;
 mod report;
 mod rewind;
 mod source;
@@ -23,6 +27,7 @@ use conclave_admin::{
     arguments::{Arguments, Flag, UsageError},
     identities::IDENTITY,
     store::{
+        DRY_RUN,
         credentials::{CA_FLAG, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
         settings::{ARCHIVE, CLIENTS, QUOTA, RECIPIENT, REPLICAS},
     },
@@ -49,7 +54,6 @@ const TOLERANCE: Flag = Flag::new(
     "DURATION",
     "How much older than the requested moment the data may be. Default: 5m.",
 );
-const DRY_RUN: Flag = Flag::switch("dry-run", "Show what would happen, and change nothing.");
 const BUMP: &str = "bump-revision";
 const FORCE: &str = "force";
 const AGAIN: &str = "again";
@@ -193,6 +197,20 @@ pub const ERASE: Command = Command {
     ],
     run: Run::Plain(erase::run),
 };
+
+fn options(arguments: &Arguments) -> plan::Options {
+    plan::Options {
+        dry_run: arguments.is_on(DRY_RUN.name),
+        force: arguments.is_on(FORCE),
+        again: arguments.is_on(AGAIN),
+        members_clock: arguments.is_on(CLOCKS),
+        other_cluster: arguments.is_on(FOREIGN),
+        tear_transactions: arguments.is_on(TEAR),
+        replace_users: arguments.is_on(USERS),
+        has_tolerance: arguments.text(TOLERANCE.name).is_some(),
+        has_history: arguments.text(HISTORY.name).is_some(),
+    }
+}
 
 /// Splits a list of stores.
 fn split(list: &str) -> Result<Vec<&str>, UsageError> {

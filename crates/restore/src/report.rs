@@ -94,13 +94,17 @@ pub(super) fn exit_code(is_good: bool) -> ExitCode {
 }
 
 pub(super) fn print(arguments: &Arguments, outcomes: &[Outcome]) -> Result<ExitCode, Failure> {
+    let mut outcomes = outcomes.to_vec();
+    for Outcome { notes, error, .. } in &mut outcomes {
+        notes.iter_mut().chain(error).for_each(|text| *text = with_connection(text, arguments));
+    }
     let mut rows = vec![["STORE", "RESULT", "AS OF", "REVISION", "ARCHIVED ID"].map(str::to_owned)];
     let mut lines = String::new();
-    for Outcome { name, result, archived_id, reached, revision, notes, error, .. } in outcomes {
+    for Outcome { name, result, archived_id, reached, revision, notes, error, .. } in &outcomes {
         let (result, reached) = ((*result).to_owned(), cell(reached.as_ref()));
         rows.push([name.clone(), result, reached, cell(*revision), cell(*archived_id)]);
         for text in error.iter().chain(notes) {
-            lines += &format!("{name}: {}\n", with_connection(text, arguments));
+            lines += &format!("{name}: {text}\n");
         }
     }
     Format::of(arguments)?.print(&outcomes, || table(&rows) + &lines)?;

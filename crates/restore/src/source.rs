@@ -32,6 +32,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::HISTORY;
 use super::moment::Moment;
+use super::plan::Refusal;
 
 /// The progress while no other step runs.
 const WORKING: &str = "working on the archive";
@@ -68,11 +69,11 @@ impl Source {
         let bucket = conclave_bucket::open_patiently(&arguments.operands()[0], PATIENCE)?;
         let mut ids = runtime.block_on(Archive::histories(&*bucket))?;
         if ids.is_empty() {
-            return Err("this URL has no archive: use the --archive-url of the members".into());
+            return Err(Refusal::NoArchive.into());
         }
         ids.retain(|id| chosen.is_none_or(|chosen| chosen == *id));
         if ids.is_empty() {
-            return Err("the archive has no such --history: see `conclave archive list`".into());
+            return Err(Refusal::NoHistory.into());
         }
         // The directory gets the secrets of tenants. So it is private, and Ctrl-C removes it.
         let mut directory = tempfile::Builder::new();
@@ -168,9 +169,7 @@ pub(super) fn only(mut histories: Vec<History<'_>>) -> Result<History<'_>, Failu
     if histories.len() == 1 {
         return Ok(histories.remove(0));
     }
-    let choices: Vec<_> =
-        histories.iter().map(|history| format!("--history={}", history.title())).collect();
-    Err(format!("several clusters have used this archive: add {}", choices.join(" or ")).into())
+    Err(Refusal::SeveralHistories(histories.iter().map(History::title).collect()).into())
 }
 
 /// The id of a store, and those of the earlier stores that it continues.
@@ -189,7 +188,7 @@ pub(super) fn bump_past(stores: &[GroupId], from: GroupId, bump: u64) -> u64 {
 }
 
 pub(super) fn missing(name: &str) -> Failure {
-    format!("the archive has no store {name:?}: see `conclave archive list`").into()
+    Refusal::NotArchived(name.to_owned()).into()
 }
 
 /// Whether the next attempt can succeed. Such a failure must not change which store a name means.

@@ -12,17 +12,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_admin::{
     Failure,
+    advice::advise,
     arguments::Arguments,
-    connection::Connection,
     output::{Format, bytes, notice},
     store::{
-        CHANGE_TIMEOUT, calls, replace,
+        calls, clients, observe, replace,
         upload::{Upload, still_standby, warnings},
     },
     uploads::Uploaded,
 };
 use conclave_api::conclave::v1 as pb;
-use conclave_api::conclave::v1::following_client::FollowingClient;
 use conclave_archive::{At, Cut, HistoryId, Restored, Time};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_client::Client;
@@ -32,8 +31,12 @@ use futures::future::try_join_all;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::DRY_RUN;
+use super::BUMP;
 use super::moment::Moment;
+use super::plan::{
+    Options, Refusal,
+    store::{Drift, Existing, keep},
+};
 use super::report::{self, Outcome};
 use super::source::{History, Source, lineage};
 
@@ -41,9 +44,6 @@ use super::source::{History, Source, lineage};
 const WORKERS_MAX: usize = 12;
 /// Maximum time to wait for an import that an interrupted command has begun.
 const IMPORT_MAX: Duration = Duration::from_secs(300);
-
-/// A store that does not answer for this time has no quorum.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// The cluster that gets the stores.
 pub(super) struct Target {
@@ -62,14 +62,8 @@ impl Target {
         names: &[&str],
     ) -> Result<Self, Failure> {
         Format::of(arguments)?;
-        let connection = Connection::of(arguments)?;
         let _step = source.progress.step("waiting for the cluster");
-        let (mut clients, mut endpoints) = (Vec::new(), connection.endpoints().to_vec());
-        for _ in 0..endpoints.len() {
-            let client = source.wait(connection.client_of(endpoints.clone(), CHANGE_TIMEOUT))?;
-            clients.push(client.in_store(DEFAULT_NAME)?);
-            endpoints.rotate_left(1);
-        }
+        let clients = source.wait(clients(arguments))?;
         let began = Instant::now();
         loop {
             let listed = source.wait(calls::list(&clients[0], ""))?;
@@ -85,14 +79,11 @@ impl Target {
             else {
                 return Ok(Self { clients, turn: AtomicUsize::new(0), listed });
             };
-            let text = format!(
-                "{name}: an earlier import has not ended; if its member is lost, run `conclave \
-                 store purge {id}`"
-            );
+            let refusal = Refusal::ImportRuns { name: name.clone(), id: *id };
             if began.elapsed() > IMPORT_MAX {
-                return Err(text.into());
+                return Err(refusal.into());
             }
-            notice(&text);
+            advise(&refusal.to_string(), arguments);
             thread::sleep(Duration::from_secs(2));
         }
     }
@@ -159,6 +150,8 @@ pub(super) struct Job {
     pub(super) above: Option<GroupId>,
     /// The origin of the store, if an earlier attempt has restored it.
     pub(super) earlier: Option<pb::Origin>,
+    /// A flag of this attempt whose value that store does not have.
+    pub(super) unmet: Option<&'static str>,
     /// The archived stores that the new store continues, newest first.
     pub(super) lineage: Vec<GroupId>,
     /// The encoded source that the new store follows, or nothing. With `None`, the archive decides.
@@ -184,6 +177,7 @@ impl Job {
             bump: 0,
             above,
             earlier,
+            unmet: None,
             lineage,
             source,
             held,
@@ -195,6 +189,12 @@ impl Job {
 
     pub(super) fn origin(&mut self) -> &mut pb::Origin {
         self.request.settings.get_or_insert_default().origin.get_or_insert_default()
+    }
+
+    /// Ends a job of a dry run that the real run would carry out.
+    pub(super) fn end_as_planned(&mut self) {
+        self.cut = None;
+        self.upload = None;
     }
 
     pub(super) fn fail(&mut self, error: impl std::fmt::Display) {
@@ -222,16 +222,13 @@ pub(super) fn for_each(jobs: &mut [Job], step: impl Fn(&mut Job) -> Result<(), F
 /// What the jobs of one command share.
 pub(super) struct Transfer<'a> {
     pub(super) arguments: &'a Arguments,
+    pub(super) options: Options,
     pub(super) history: &'a History<'a>,
     pub(super) target: &'a Target,
     pub(super) moment: &'a Moment,
 }
 
 impl Transfer<'_> {
-    pub(super) fn is_dry(&self) -> bool {
-        self.arguments.is_on(DRY_RUN.name)
-    }
-
     /// The origin of the store with this name, if the same command has restored it.
     pub(super) fn earlier(&self, name: &str) -> Option<pb::Origin> {
         let origin = self.target.origin(name)?;
@@ -239,17 +236,37 @@ impl Transfer<'_> {
             .then(|| origin.clone())
     }
 
-    /// The state of a running store.
-    pub(super) fn position(&self, name: &str) -> Result<pb::FollowPosition, Failure> {
-        let store =
-            self.target.client().in_store(name)?.as_administrator().with_timeout(ANSWER_MAX);
-        let ask = |way, request| async move { FollowingClient::new(way).position(request).await };
-        Ok(self.history.source.wait(store.ask(pb::FollowPositionRequest::default(), ask))?)
+    pub(super) fn is_readable(&self, name: &str) -> bool {
+        let source = self.history.source;
+        let _step = source.progress.step(&format!("{name}: checking the present data"));
+        source.wait(observe::is_readable(self.target.client(), name)).unwrap_or(false)
+    }
+
+    /// Whether `--bump-revision` is above the revision of a store. A standby is never bumped.
+    pub(super) fn lacks_bump(&self, name: &str) -> bool {
+        let Ok(Some(bump)) = self.arguments.value::<i64>(BUMP) else { return false };
+        let Some(tenant) = self.target.active(name) else { return false };
+        match self.history.source.wait(observe::condition(self.target.client(), tenant)) {
+            Ok(observe::Condition::Serves(now)) => now.source.is_empty() && now.revision < bump,
+            _ => false,
+        }
+    }
+
+    /// Ends the jobs for new stores whose replicas the cluster cannot create.
+    pub(super) fn check_room(&self, jobs: &mut [Job]) -> Result<(), Failure> {
+        let nodes = self.history.source.wait(observe::nodes(self.target.client()))?;
+        for job in jobs.iter_mut().filter(|job| job.cut.is_some() && job.name != DEFAULT_NAME) {
+            let replicas = job.request.store.as_ref().map_or(0, |store| store.replica_count);
+            if let Err(error) = nodes.check_room(replicas) {
+                job.fail(error);
+            }
+        }
+        Ok(())
     }
 
     /// Chooses the cuts. The stores of an earlier attempt take part, so that each attempt gets the
     /// same cuts.
-    pub(super) fn plan(&self, jobs: &mut [Job]) {
+    pub(super) fn find_cuts(&self, jobs: &mut [Job]) {
         let Self { history, moment, .. } = *self;
         let at = moment.time().map_or_else(|| moment.request.clone(), |time| time.to_string());
         notice(&format!("reading the history {} at {at}", history.id));
@@ -259,39 +276,33 @@ impl Transfer<'_> {
         let mut groups: Vec<_> = jobs.iter().map(|job| job.from).collect();
         groups.sort();
         groups.dedup();
-        // The same words can mean newer data now. A rewind checks this by itself.
-        let can_differ = |earlier: &pb::Origin| !moment.is_exact && earlier.replaces == 0;
-        if jobs.iter().all(|job| job.earlier.as_ref().is_some_and(|origin| !can_differ(origin))) {
+        if jobs
+            .iter()
+            .all(|job| job.earlier.as_ref().is_some_and(|origin| !self.can_differ(origin)))
+        {
             groups.clear();
         }
         let has_work = jobs.iter().any(|job| job.earlier.is_none() && job.name != DEFAULT_NAME);
         let cuts = history.source.wait(history.archive.plan(&groups, moment.at, &moment.tolerance));
         for job in jobs {
             let cut = cuts.iter().find(|(group, _)| *group == job.from).map(|(_, cut)| cut);
+            let is_rewind = job.origin().replaces != 0;
             match (&job.earlier, cut) {
-                (Some(earlier), Some(Ok(cut))) if has_work && earlier.slot != cut.slot.0 => job
-                    .fail(format!(
-                        "an earlier attempt has restored it as of {}, but the other stores need \
-                         {}: if it shares transactions with them, run `conclave store delete {}` \
-                         and repeat this command",
-                        Time(earlier.reached_ms),
-                        cut.reached,
-                        job.name
-                    )),
-                (Some(earlier), Some(Ok(cut)))
-                    if can_differ(earlier)
-                        && earlier.slot < cut.slot.0
-                        && !history.is_same(earlier.slot, cut) =>
-                {
-                    job.fail(format!(
-                        "it exists already, with the data as of {}, but this command means {}: \
-                         first run `conclave store delete {}`",
-                        Time(earlier.reached_ms),
-                        cut.reached,
-                        job.name
-                    ))
-                }
-                (Some(earlier), _) => {
+                (Some(earlier), cut) => {
+                    let existing = Existing {
+                        name: &job.name,
+                        reached: Time(earlier.reached_ms),
+                        drift: self.drift(earlier, cut.and_then(|cut| cut.as_ref().ok())),
+                        unmet: job
+                            .unmet
+                            .or_else(|| (!is_rewind && self.lacks_bump(&job.name)).then_some(BUMP)),
+                        // The plan of a rewind keeps only readable stores.
+                        is_readable: is_rewind || self.is_readable(&job.name),
+                    };
+                    if let Err(refusal) = keep(&existing, has_work) {
+                        job.fail(refusal);
+                        continue;
+                    }
                     job.outcome.result = "unchanged";
                     job.outcome.archived_id = Some(earlier.store);
                     job.outcome.reached = Some(Time(earlier.reached_ms).to_string());
@@ -311,6 +322,32 @@ impl Transfer<'_> {
                 (None, None) => job.fail(conclave_archive::Error::NotArchived),
             }
         }
+    }
+
+    /// Whether the same words can mean newer data now. A rewind checks this by itself.
+    fn can_differ(&self, earlier: &pb::Origin) -> bool {
+        !self.moment.is_exact && earlier.replaces == 0
+    }
+
+    fn drift(&self, earlier: &pb::Origin, cut: Option<&Cut>) -> Drift {
+        let Some(cut) = cut.filter(|cut| cut.slot.0 != earlier.slot) else { return Drift::None };
+        let has_other_keys = self.can_differ(earlier)
+            && earlier.slot < cut.slot.0
+            && !self.history.is_same(earlier.slot, cut);
+        if has_other_keys { Drift::Keys(cut.reached) } else { Drift::Position(cut.reached) }
+    }
+
+    /// Replays and sends new stores. Only those in progress take temporary space. A dry run replays
+    /// them too, because nothing else finds each missing key and each damaged object.
+    pub(super) fn create_all(&self, jobs: &mut [Job], result: &'static str) {
+        for_each(jobs, |job| {
+            self.prepare(job)?;
+            if self.options.dry_run {
+                job.end_as_planned();
+                return Ok(());
+            }
+            self.send(job, result)
+        });
     }
 
     /// Replays a store into a temporary snapshot.
@@ -354,11 +391,7 @@ impl Transfer<'_> {
                 .unwrap_or_default()
         });
         if then.is_some_and(|following| following.is_partial) {
-            return Err(
-                "at this moment, the standby had only a part of a new copy of its source: \
-                        choose an earlier --at"
-                    .into(),
-            );
+            return Err(Refusal::PartialStandby.into());
         }
         Ok(source)
     }
@@ -386,7 +419,7 @@ impl Transfer<'_> {
 
     pub(super) fn report(&self, jobs: Vec<Job>, others: Vec<Outcome>) -> Result<ExitCode, Failure> {
         let outcome = |job: Job| match job.cut {
-            Some(_) if !self.is_dry() => Outcome::new(&job.name, "skipped"),
+            Some(_) => Outcome::new(&job.name, "skipped"),
             _ => job.outcome,
         };
         let all: Vec<_> = jobs.into_iter().map(outcome).chain(others).collect();

@@ -65,15 +65,18 @@ pub fn remedy(limit: Limit) -> &'static str {
         Limit::Answers => "look for clients that do not read their answers, or list with a limit",
         Limit::Connections => {
             "look for a client that leaks connections, or raise the limit with `conclave store set \
-             --max-connections`"
+             NAME --max-connections=NUMBER`"
         }
         Limit::Watches => {
             "look for a client that leaks watches, or raise the limit with `conclave store set \
-             --max-watches`"
+             NAME --max-watches=NUMBER`"
         }
         Limit::Logins => "let the store's clients keep their tokens, or use certificates",
         Limit::Snapshots => "save fewer snapshots of the store at once",
-        _ => "slow down the store's clients, or raise its share with `conclave store set --weight`",
+        _ => {
+            "slow down the store's clients, or raise its share with `conclave store set NAME \
+             --weight=NUMBER`"
+        }
     }
 }
 

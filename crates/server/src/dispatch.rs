@@ -99,6 +99,10 @@ impl fmt::Debug for Dispatch {
 }
 
 impl Dispatch {
+    pub(super) fn certificates(&self) -> &conclave_console::Certificates {
+        &self.shared.console.certificates
+    }
+
     pub(super) fn new(
         config: &Config,
         backend: Arc<dyn Backend>,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use conclave_auth::Secured;
 use conclave_platform::net::Detached;
 use conclave_runtime::refusals::Refusals;
-use conclave_tls::{Admitted, Certificate, Server, client_certificate};
+use conclave_tls::{Admitted, Certificate, KeyId, Server, client_certificate};
 use conclave_transport::Stream;
 use tokio::io::AsyncWriteExt;
 
@@ -47,6 +47,7 @@ pub(super) struct Opened {
 #[derive(Default)]
 pub(super) struct Presented {
     pub(super) admitted: Admitted,
+    pub(super) key: Option<KeyId>,
     /// The common name and the DNS names of the client's certificate. Empty if the client has no
     /// certificate.
     pub(super) names: Vec<String>,
@@ -100,11 +101,12 @@ impl ListenerSecurity {
                     Ok((stream, admitted)) => {
                         let certificate = client_certificate(&stream);
                         let common_name = certificate.as_ref().and_then(Certificate::common_name);
+                        let key = certificate.as_ref().map(Certificate::key_id);
                         let hosts = certificate.and_then(|found| found.hosts().ok());
                         let mut names = hosts.map(|(names, _)| names).unwrap_or_default();
                         names.extend(common_name.clone());
                         let secured = Some(Secured { common_name: common_name.map(Arc::from) });
-                        let presented = Presented { admitted, names };
+                        let presented = Presented { admitted, key, names };
                         return Some(Opened { stream: Box::new(stream), from, secured, presented });
                     }
                     Err(failure) if failure.is_gone() => {

@@ -136,6 +136,9 @@ impl Server {
         let client_addr = listeners.client_addr();
         let (stopping, stops) = watch::channel(false);
         let dispatch = Dispatch::new(config, backend, stores, stops.clone());
+        if let Some(tls) = listeners.bound.iter().find_map(|bound| bound.security.tls.clone()) {
+            dispatch.certificates().client.get_or_init(|| tls);
+        }
         let connections = Connections::new(config, &dispatch);
         let threads = Arc::new(listeners.threads);
         let clients = Clients::new(
@@ -196,6 +199,24 @@ impl Server {
     pub fn store_authorities(&self) -> impl Fn() -> Arc<Issuers> + Send + Sync + use<> {
         let authorities = Arc::clone(self.forwarded.dispatch.authorities());
         move || authorities.current()
+    }
+
+    /// Lets status and metrics cover the certificates for other members.
+    #[doc(hidden)]
+    pub fn report_peer_certificates(
+        &self,
+        (listening, dialing): (
+            Option<Arc<conclave_tls::Server>>,
+            Option<Arc<conclave_tls::Client>>,
+        ),
+    ) {
+        let certificates = self.forwarded.dispatch.certificates();
+        if let Some(tls) = listening {
+            certificates.peer.get_or_init(|| tls);
+        }
+        if let Some(tls) = dialing {
+            certificates.peer_client.get_or_init(|| tls);
+        }
     }
 
     /// The address of the first listener for clients. The address is `0.0.0.0:0` if clients can use

@@ -33,6 +33,8 @@ pub(super) struct StoreAccess {
     pub(super) identity: Identity,
     /// The keys of the authorities between the client and the cluster's root.
     path: Vec<KeyId>,
+    /// The client's own key.
+    key: Option<KeyId>,
     /// The newest version of the stores' authorities that is known to contain no key of `path`.
     path_checked: AtomicU64,
     /// The stores that the client has used.
@@ -49,7 +51,7 @@ impl StoreAccess {
     pub(super) fn new(
         stores: Arc<dyn Stores>,
         authorities: Arc<StoreAuthorities>,
-        Presented { names, admitted }: Presented,
+        Presented { names, key, admitted }: Presented,
     ) -> Self {
         // Trim invisible characters from the client's names, so that they match the names in the
         // stores' access lists. The names in these lists are already trimmed.
@@ -59,6 +61,7 @@ impl StoreAccess {
             authorities,
             identity: admitted.issuer.map_or_else(names, Identity::Authority),
             path: admitted.path,
+            key,
             path_checked: AtomicU64::new(0),
             used: Mutex::default(),
             checked: AtomicU64::new(0),
@@ -125,7 +128,8 @@ impl StoreAccess {
     }
 
     /// Whether the handshake took the client for one of the cluster, but its authority belongs to a
-    /// store. The store got the authority later, or this member's catalog was old.
+    /// store. The store got the authority later, or this member's catalog was old. Also true if the
+    /// client's key has been revoked since the handshake.
     fn is_outdated(&self) -> bool {
         if self.path.is_empty() {
             return false;
@@ -133,7 +137,9 @@ impl StoreAccess {
         let version = self.stores.catalog_reader().map_or(0, Reader::authorities_version);
         if version != self.path_checked.load(Relaxed) {
             let issuers = self.authorities.current();
-            if self.path.iter().any(|key| issuers.contains(key)) {
+            if self.path.iter().any(|key| issuers.contains(key))
+                || self.key.is_some_and(|key| issuers.refuses(&key))
+            {
                 return true;
             }
             self.path_checked.store(version, Relaxed);

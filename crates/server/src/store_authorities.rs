@@ -30,7 +30,8 @@ impl StoreAuthorities {
             let (valid, revoked) = (catalog.authorities(), catalog.tombstones());
             let valid = valid.iter().map(|authority| &authority.certificate[..]);
             let revoked = revoked.iter().filter_map(|tombstone| tombstone.key[..].try_into().ok());
-            (*issuers, *known) = (Arc::new(issuers.updated(valid, revoked)), version);
+            *issuers = Arc::new(issuers.updated(valid, revoked).refusing(catalog.revoked_keys()));
+            *known = version;
         }
         Arc::clone(issuers)
     }

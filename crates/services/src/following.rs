@@ -23,7 +23,7 @@ use super::stores::Actor;
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// The error for a client's write.
 const READ_ONLY: &str = "etcdserver: the store follows another cluster, and is read-only until an \
-                         operator runs `conclave store promote`";
+                         operator runs `conclave store promote NAME`";
 
 /// Serves `conclave.v1.Following` for one store.
 pub struct FollowingService(pub Arc<ServiceContext>);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::kv_server::Kv;
 use conclave_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -15,17 +16,35 @@ use conclave_kv::validate::{
 use conclave_kv::{Reply, only_reads};
 use conclave_load::{Kind, Sample};
 use conclave_metrics::{Counter, Metrics};
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant, sleep};
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
 use super::context::{Origin, mismatched, refusal};
 use super::lists::Parts;
 
+/// A physical compaction times out after this time, as on a full disk. The removal goes on.
+const REMOVAL_MAX: Duration = Duration::from_secs(600);
+/// Time between two looks at a removal.
+const REMOVAL_PAUSE: Duration = Duration::from_millis(20);
+
 /// Serves `etcdserverpb.KV` for one store.
 pub struct KvService(pub Arc<ServiceContext>);
 
 impl KvService {
+    /// Waits until this replica has removed the compacted versions, or no longer serves.
+    async fn await_removal(&self, revision: i64) -> Result<(), EtcdError> {
+        let backend = &self.0.backend;
+        let began = Instant::now();
+        while !backend.reader().has_removed(revision) && !backend.has_left() {
+            if began.elapsed() > REMOVAL_MAX {
+                return Err(EtcdError::Timeout);
+            }
+            sleep(REMOVAL_PAUSE).await;
+        }
+        Ok(())
+    }
+
     /// If the request is sampled, records its key and its client, so that the console can show the
     /// busiest keys and clients.
     fn examine<T>(&self, request: &Request<T>, kind: Kind, key: impl FnOnce(&T) -> &[u8]) {
@@ -177,6 +196,9 @@ impl Kv for KvService {
         validate_compaction(request.get_ref(), &self.0.limits).map_err(refusal)?;
         match self.0.apply(&origin, command::compaction(request.get_ref())).await? {
             Reply::Compaction(mut response) => {
+                if request.get_ref().physical && self.0.backend.writes_checkpoints() {
+                    self.await_removal(request.get_ref().revision).await?;
+                }
                 self.fill(&mut response.header);
                 Ok(Response::new(response))
             }

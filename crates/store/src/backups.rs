@@ -53,6 +53,8 @@ pub(crate) struct Backups {
     interval: Duration,
     files: Files,
     counts: BackupCounts,
+    /// The time of the newest file, in seconds since 1970, or 0.
+    found_at: AtomicU64,
     /// The time of the next back-up. `None` until this member has looked at its files.
     due: Mutex<Option<Instant>>,
 }
@@ -93,6 +95,12 @@ impl crate::Store {
         let pause =
             spawn_blocking(move || own.pause().unwrap_or_default()).await.ok()?.max(pause_min);
         Some(*backups.due.lock().insert(Instant::now().checked_add(pause)?))
+    }
+
+    /// The time of the newest back-up of a store that saves itself, in seconds since 1970, or 0.
+    #[doc(hidden)]
+    pub fn backed_up_at(&self) -> u64 {
+        self.backups.as_ref().map_or(0, |backups| backups.found_at.load(Relaxed))
     }
 
     /// Why the last back-up has failed, for a store that saves itself.
@@ -154,6 +162,7 @@ impl Backups {
             interval: settings.interval,
             files,
             counts: BackupCounts::default(),
+            found_at: AtomicU64::new(0),
             due: Mutex::default(),
         }
     }
@@ -209,6 +218,9 @@ impl Backups {
     /// is at most one interval.
     fn pause(&self) -> Result<Duration, BackupError> {
         let Some(saved_at) = self.files.newest()? else { return Ok(Duration::ZERO) };
+        // After a restart, only the file knows the time of the last back-up.
+        let seconds = saved_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        self.found_at.store(seconds, Relaxed);
         Ok(self.interval.saturating_sub(clock::since(saved_at).unwrap_or_default()))
     }
 }

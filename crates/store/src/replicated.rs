@@ -351,6 +351,10 @@ impl Backend for ReplicatedBackend {
             && (!contact.has_begun() || contact.is_lost_for(limit))
     }
 
+    fn writes_checkpoints(&self) -> bool {
+        true
+    }
+
     fn has_left(&self) -> bool {
         self.has_left.load(Ordering::SeqCst)
     }

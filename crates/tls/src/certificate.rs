@@ -245,11 +245,16 @@ pub(crate) fn date(seconds: u64) -> String {
     DateTime::try_from(time).map_or_else(|_| format!("second {seconds}"), |date| date.to_string())
 }
 
-/// The serial numbers of revoked certificates, each with the names of the issuers that list it.
+/// The serial numbers of revoked certificates, each with the names of the issuers that list it,
+/// and the revoked keys.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Revoked(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
+pub(crate) struct Revoked(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>, BTreeSet<KeyId>);
 
 impl Revoked {
+    pub(crate) fn of_keys(keys: Vec<KeyId>) -> Self {
+        Self(BTreeMap::new(), keys.into_iter().collect())
+    }
+
     /// Adds the serial numbers from a revocation list.
     ///
     /// # Errors
@@ -298,9 +303,11 @@ impl Revoked {
         &self,
         mut certificates: impl Iterator<Item = &'a CertificateDer<'a>>,
     ) -> bool {
-        !self.0.is_empty()
+        !(self.0.is_empty() && self.1.is_empty())
             && certificates.any(|bytes| match Certificate::parse(bytes) {
-                Ok(found) => self.0.contains_key(found.serial()),
+                Ok(found) => {
+                    self.0.contains_key(found.serial()) || self.1.contains(&found.key_id())
+                }
                 Err(_) => true,
             })
     }

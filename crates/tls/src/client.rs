@@ -11,6 +11,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::files::Contents;
+use crate::in_use::InUse;
 use crate::reload::Reloading;
 use crate::wall_clock::WallClock;
 use crate::{ClientSettings, Failure, Protocol, TlsError, verify};
@@ -35,6 +36,11 @@ impl Client {
         let read = move || Contents::read(files.key_pair.as_ref(), files.servers.as_ref());
         let build = move |contents: &Contents| configure(&settings, contents, &protocols);
         Ok(Self { config: Reloading::start(read, build)?, server_name })
+    }
+
+    #[doc(hidden)]
+    pub async fn in_use(&self) -> Option<InUse> {
+        self.config.describe().await
     }
 
     /// Secures a connection to `host`, which is a name or an IP address. This function has no

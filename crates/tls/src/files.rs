@@ -13,9 +13,10 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, Error, InconsistentKeys};
 
 use crate::certificate::{Certificate, Revoked};
+use crate::in_use::InUse;
 use crate::leaf::Leaf;
 use crate::settings::{KeyPair, Trust};
-use crate::{TlsError, failure, keys};
+use crate::{TlsError, failure, keys, revoked_keys};
 
 const CERTIFICATE: &str = "certificate file";
 const KEY: &str = "key file";
@@ -122,7 +123,9 @@ impl Contents {
     /// # Errors
     /// Fails if the revocation list is malformed.
     pub(crate) fn revoked(&self) -> Result<Revoked, TlsError> {
-        let Some(file) = &self.revoked else { return Ok(Revoked::default()) };
+        let keys = self.authorities.as_ref().map(|file| revoked_keys::read(&file.bytes));
+        let mut revoked = Revoked::of_keys(keys.unwrap_or_default());
+        let Some(file) = &self.revoked else { return Ok(revoked) };
         let malformed = |why: String| unusable(REVOKED, file, why);
         let lists: Vec<CertificateRevocationListDer<'_>> = if file.bytes.starts_with(b"\x30") {
             vec![file.bytes.as_slice().into()]
@@ -134,7 +137,6 @@ impl Contents {
         if lists.is_empty() {
             return Err(malformed("holds no list in PEM or DER form".to_owned()));
         }
-        let mut revoked = Revoked::default();
         for list in lists {
             revoked.add(&list).map_err(|error| malformed(format!("is malformed: {error}")))?;
         }
@@ -181,6 +183,12 @@ impl Contents {
         }
         doubts.extend(self.key.as_ref().and_then(|key| open_key_warning(&key.path)));
         doubts
+    }
+
+    /// `None` if the settings have no certificate.
+    pub(crate) fn describe(&self) -> Option<InUse> {
+        let trusted = self.authorities.as_ref().map(parsed).unwrap_or_default();
+        Some(InUse::new(parsed(self.certificate.as_ref()?).first()?, &trusted))
     }
 
     /// The next time at which one of the certificates becomes valid or expires.

@@ -4,7 +4,7 @@
 //! each authority with the issuer's name once, and remembers the result. Identifiers, names and
 //! remembered results only select the candidates: every handshake verifies the whole chain.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -30,6 +30,9 @@ pub struct Issuers {
     by_name: HashMap<Vec<u8>, Vec<Arc<Issuer>>>,
     /// The part of `by_name` whose certificates have no identifier of their key.
     unidentified: HashMap<Vec<u8>, Vec<Arc<Issuer>>>,
+    /// The keys that no client may have as its own. A revoked authority does not count here: a
+    /// tenant could hand in a certificate with the public key of an administrator.
+    refused: HashSet<KeyId>,
     /// The results of searches, by the hash of the chain. `None` if no authority has signed it.
     remembered: Mutex<HashMap<Vec<u8>, Option<KeyId>>>,
 }
@@ -116,6 +119,24 @@ impl Issuers {
     #[must_use]
     pub fn contains(&self, key: &KeyId) -> bool {
         self.by_key.contains_key(key)
+    }
+
+    /// Also refuses each client whose own certificate has one of these keys.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusing(self, keys: Vec<KeyId>) -> Self {
+        Self { refused: keys.into_iter().collect(), ..self }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refuses(&self, key: &KeyId) -> bool {
+        self.refused.contains(key)
+    }
+
+    pub(crate) fn refuses_certificate(&self, der: &[u8]) -> bool {
+        !self.refused.is_empty()
+            && Certificate::parse(der).ok().is_none_or(|own| self.refuses(&own.key_id()))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -19,6 +19,8 @@ mod error;
 mod failure;
 mod files;
 mod foreign;
+#[doc(hidden)]
+pub mod in_use;
 mod issuers;
 mod keys;
 mod leaf;
@@ -27,6 +29,8 @@ mod make;
 mod notices;
 mod protocol;
 mod reload;
+#[doc(hidden)]
+pub mod revoked_keys;
 mod server;
 mod settings;
 mod verify;

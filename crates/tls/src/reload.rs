@@ -15,13 +15,16 @@ use std::time::{Duration, SystemTime};
 
 use conclave_platform::{clock, task::spawn_blocking};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::files::Contents;
+use crate::in_use::InUse;
 use crate::{TlsError, notices};
 
 /// Minimum time between two checks for changed files.
 pub const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A description of the certificates waits at most this long for a disk that hangs.
+const DESCRIBE_LIMIT: Duration = Duration::from_millis(100);
 
 type Read = dyn Fn() -> Result<Contents, TlsError> + Send + Sync;
 type Build<T> = dyn Fn(&Contents) -> Result<T, TlsError> + Send + Sync;
@@ -35,6 +38,8 @@ pub(crate) struct Reloading<T> {
 struct State<T> {
     in_use: Arc<T>,
     contents: Contents,
+    /// The description of `contents`, once somebody has asked for it.
+    described: Option<InUse>,
     /// The next time at which a certificate becomes valid or expires. The configuration must be
     /// rebuilt at this time, because it trusts only the authorities that were valid at the last
     /// build.
@@ -71,7 +76,8 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         let in_use = Arc::new(build(&contents)?);
         warn_about(&contents);
         let due = contents.next_change();
-        let state = State { in_use, contents, due, checked: Instant::now(), told: None };
+        let state =
+            State { in_use, contents, described: None, due, checked: Instant::now(), told: None };
         Ok(Arc::new(Self { read: Box::new(read), build: Box::new(build), state: state.into() }))
     }
 
@@ -91,6 +97,16 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         // connection.
         let _ = spawn_blocking(move || this.check()).await;
         Arc::clone(&self.state.lock().in_use)
+    }
+
+    /// Describes the certificates that a new connection would get.
+    pub(crate) async fn describe(self: &Arc<Self>) -> Option<InUse> {
+        let _ = timeout(DESCRIBE_LIMIT, self.current()).await;
+        let mut state = self.state.lock();
+        if state.described.is_none() {
+            state.described = state.contents.describe();
+        }
+        state.described.clone()
     }
 
     fn check(&self) {
@@ -115,6 +131,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
             Ok(None) => state.told = None,
             Ok(Some((contents, built, is_changed))) => {
                 state.due = contents.next_change();
+                state.described = None;
                 (state.in_use, state.contents, state.told) = (Arc::new(built), contents, None);
                 if is_changed {
                     tracing::info!("certificates have changed: new connections use the new ones");

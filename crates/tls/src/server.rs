@@ -18,6 +18,7 @@ use tokio_rustls::server::TlsStream;
 use crate::certificate::{Certificate, KeyId};
 use crate::failure::certificate_text;
 use crate::files::Contents;
+use crate::in_use::InUse;
 use crate::issuers::{Chain, Issuers};
 use crate::leaf::Leaf;
 use crate::reload::Reloading;
@@ -69,6 +70,11 @@ impl Server {
         let read = move || Contents::read(Some(&files.key_pair), files.clients.as_ref());
         let build = move |contents: &Contents| configure(&settings, contents, &protocols);
         Ok(Self { loaded: Reloading::start(read, build)?, searching: Arc::default() })
+    }
+
+    #[doc(hidden)]
+    pub async fn in_use(&self) -> Option<InUse> {
+        self.loaded.describe().await
     }
 
     /// Secures an accepted connection, within [`HANDSHAKE_LIMIT`].

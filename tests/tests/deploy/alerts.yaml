@@ -261,3 +261,77 @@ tests:
             exp_annotations:
               summary: The members do not share one archive.
               description: "Give all members the same --archive-url. A directory must be on a shared file system."
+  - interval: 1m
+    input_series:
+      - series: 'conclave_store_problem{instance="a",store="t",problem="lost"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t",problem="credentials-outdated"}'
+        values: 1+0x60
+      - series: 'conclave_certificate_expiry_timestamp_seconds{instance="a",port="peer"}'
+        values: 86400+0x60
+      - series: 'conclave_certificate_expiry_timestamp_seconds{instance="a",port="client"}'
+        values: 2000000+0x60
+      - series: 'conclave_backup_interval_seconds{instance="a"}'
+        values: 60+0x60
+      - series: 'conclave_store_health{instance="b",store="t"}'
+        values: 0+0x60
+      - series: 'conclave_store_health{instance="b",store="u"}'
+        values: 0+0x60
+      - series: 'conclave_store_backup_age_seconds{instance="a",store="t"}'
+        values: 121+0x60
+      - series: 'conclave_store_backup_age_seconds{instance="a",store="v"}'
+        values: 120+0x60
+      - series: 'conclave_clock_seconds{instance="a"}'
+        values: 5+60x60
+      - series: 'conclave_clock_seconds{instance="b"}'
+        values: 0+60x60
+    alert_rule_test:
+      - alertname: ConclaveStoreLost
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: critical, store: t}
+            exp_annotations:
+              summary: A store has lost all its replicas.
+              description: "The settings of the store t stay for 24 hours. See docs/operations/way-back.md."
+      - alertname: ConclaveCredentialsOutdated
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t}
+            exp_annotations:
+              summary: Credentials of a store name nodes that have left.
+              description: "Run `conclave store refresh` for the store t, and give the files to its clients."
+      - alertname: ConclaveCertificateExpires
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, port: peer}
+            exp_annotations:
+              summary: A certificate expires within 14 days.
+              description: "Renew the peer certificate of a, and those of the operators."
+      - alertname: ConclaveCertificateExpiresNow
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, port: peer}
+            exp_annotations:
+              summary: A certificate expires within 2 days, or has expired.
+              description: "New connections to the peer port of a then fail. Renew the certificate."
+      - alertname: ConclaveBackupMissing
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: u}
+            exp_annotations:
+              summary: A store has no back-up.
+              description: "No member saves the store u. Give all members --backup-dir."
+      - alertname: ConclaveBackupOld
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: t}
+            exp_annotations:
+              summary: The newest back-up of a store is old.
+              description: "No member has saved the store t for two intervals. Run `conclave status`."
+      - alertname: ConclaveClockWrong
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: A member has a wrong clock.
+              description: "The clocks of a and of Prometheus differ. Synchronize them."

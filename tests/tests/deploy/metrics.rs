@@ -16,8 +16,11 @@ use super::helm::{file, folder};
 
 /// The prefixes in the names of a node's metrics.
 const PREFIXES: [&str; 5] = ["conclave_", "etcd_", "grpc_server_", "os_", "process_"];
-/// Metrics that have samples only while something is wrong, or only with an archive.
-const RARE: [&str; 5] = [
+/// Metrics that have samples only while something is wrong, with an archive, with TLS, or after the
+/// first back-up.
+const RARE: [&str; 7] = [
+    "conclave_certificate_expiry_timestamp_seconds",
+    "conclave_store_backup_age_seconds",
     "conclave_unfit_replicas",
     "etcd_debugging_server_alarms",
     "conclave_store_problem",

@@ -80,3 +80,19 @@ fn the_index_links_to_each_page() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn the_newest_confirmed_back_up_is_chosen_even_if_it_is_encrypted() -> Result<()> {
+    let work = tempfile::tempdir()?;
+    fs::create_dir_all(work.path().join("lost/n1"))?;
+    for (day, mark, chosen) in
+        [(1, "", "1"), (2, "-encrypted", "2"), (3, "-encrypted-unconfirmed", "2"), (4, "", "4")]
+    {
+        let name = format!("lost/n1/backup-0a-2026-12-0{day}T00-00-00.000000Z{mark}.db");
+        fs::write(work.path().join(name), day.to_string())?;
+        let mut shell = std::process::Command::new("sh");
+        xtask::command::output(shell.args(["-ec", &with("newest=")?]).current_dir(&work))?;
+        ensure!(fs::read_to_string(work.path().join("backup.db"))? == chosen, "on day {day}");
+    }
+    Ok(())
+}

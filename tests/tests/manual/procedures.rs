@@ -18,6 +18,14 @@ const USE_ADMINISTRATOR: &str = "admin/etcdctl.env";
 const ADD_NODE: &str = "init add";
 const RENEW: &str = "init renew";
 const ADD_VIEWER: &str = "init viewer";
+const SHARE_SETTING: &str = "settings.env";
+const REPLACE_NODE: &str = "init replace";
+const REMOVE_NODE: &str = "init remove";
+const REBUILD: &str = "init rebuild";
+const REVOKE_ADMINISTRATOR: &str = "init revoke";
+const CHANGE_AUTHORITIES: &str = "init rotate";
+const REFRESH: &str = "store refresh";
+const FINISH_UPGRADE: &str = "upgrade finish";
 const KEYS: &str = "conclave del";
 const INSTALL: &str = "useradd";
 const START: &str = "\nsudo systemctl enable --now --no-block";
@@ -68,8 +76,22 @@ const WAIT_UNTIL_READY: &str = "/readyz";
 /// The blocks that each test must run.
 pub(crate) const LISTS: [&[&str]; 8] =
     [FIRST, BY_HAND, SET_UP, TENANTS, UPKEEP, LOSS, ARCHIVE, ETCD];
-const FIRST: &[&str] =
-    &[INIT, INSTALL_FOLDER, FINISH, USE_ADMINISTRATOR, KEYS, ADD_VIEWER, ADD_NODE, RENEW];
+const FIRST: &[&str] = &[
+    INIT,
+    INSTALL_FOLDER,
+    FINISH,
+    USE_ADMINISTRATOR,
+    KEYS,
+    ADD_VIEWER,
+    ADD_NODE,
+    RENEW,
+    SHARE_SETTING,
+    REPLACE_NODE,
+    REMOVE_NODE,
+    REBUILD,
+    REVOKE_ADMINISTRATOR,
+    CHANGE_AUTHORITIES,
+];
 const BY_HAND: &[&str] = &[BUILD, START_BY_HAND, START_BY_HAND_WITH_TLS, USE_CERTIFICATE];
 const SET_UP: &[&str] = &[
     INSTALL,
@@ -82,7 +104,7 @@ const SET_UP: &[&str] = &[
     CHOOSE_CLIENTS,
     ADD_USERS_OF_STORE,
 ];
-const TENANTS: &[&str] = &[ADD_TENANT, ROTATE, REVOKE, APPLY];
+const TENANTS: &[&str] = &[ADD_TENANT, ROTATE, REVOKE, FINISH_UPGRADE, REFRESH, APPLY];
 const UPKEEP: &[&str] =
     &[COMPACT, ADD_MEMBER, SAVE_STORE, MOVE_LOG, UPGRADE, REJOIN, REMOVE_MEMBER, TOP];
 const LOSS: &[&str] =
@@ -108,7 +130,7 @@ const SERVES: &str = "ready to serve client requests";
 const IN_DEFAULT: &str = "ETCDCTL_ENDPOINTS=https://10.0.0.1:2379";
 const IN_7: &str = "ETCDCTL_ENDPOINTS=https://tenant-7.stores.example:2379";
 const IN_8: &str = "ETCDCTL_ENDPOINTS=https://tenant-8.stores.example:2379";
-const AS_APP: &str = "ETCDCTL_USER=app ETCDCTL_PASSWORD=a";
+const AS_APP: &str = "ETCDCTL_USER=app ETCDCTL_PASSWORD='a b'";
 const AS_TENANT: &str = "ETCDCTL_CERT=tenant-7.pem ETCDCTL_KEY=tenant-7.key ETCDCTL_PASSWORD=t";
 
 fn on_founders(site: &mut Site, block: &str) -> Result<()> {
@@ -191,14 +213,29 @@ fn five_commands_give_a_secured_cluster_that_grows_and_is_renewed() -> Result<()
         site.follow(1, ADD_NODE)?;
         install(site, 4)?;
         site.follow(4, WAIT_UNTIL_READY)?;
+        site.follow(1, SHARE_SETTING)?;
         site.follow(1, RENEW)?;
         for on in 1..=4 {
             site.run(on, "echo CONCLAVE_LOG_LEVEL=info >> /etc/conclave/conclave.env")?;
             install(site, on)?;
             site.run(on, "grep LOG_LEVEL /etc/conclave/conclave.env")?;
+            site.run(on, "grep AUTO_COMPACTION /etc/conclave/conclave.env")?;
             let get = format!("{IN_DEFAULT} conclave get k --store=shop");
             site.until(on, &format!("{get} && grep 'certificates have changed' /journal"))?;
         }
+
+        site.services[3] = Service::default();
+        site.follow(1, REPLACE_NODE)?;
+        install(site, 5)?;
+        site.follow(5, WAIT_UNTIL_READY)?;
+        for block in [REMOVE_NODE, REVOKE_ADMINISTRATOR, CHANGE_AUTHORITIES, USE_ADMINISTRATOR] {
+            site.follow(1, block)?;
+        }
+        site.run(1, "etcdctl member list && (. cluster/stores/shop/etcdctl.env && etcdctl get k)")?;
+        site.services.fill_with(Service::default);
+        site.follow(1, REBUILD)?;
+        install(site, 5)?;
+        site.run(5, "grep STATE=new /etc/conclave/conclave.env")?;
         site.expect(1, "cp n2/*.key n1 && ! sudo n1/install", "belongs to another node")
     })
 }
@@ -360,6 +397,8 @@ fn tenants_arrive_and_their_credentials_are_replaced() -> Result<()> {
         site.follow(1, ROTATE)?;
         site.expect(1, &get("shop"), "world")?;
         site.follow(1, REVOKE)?;
+        site.follow(1, FINISH_UPGRADE)?;
+        site.follow(1, REFRESH)?;
         site.expect(1, &get("shop-new"), "world")?;
         let old = "--cacert ca.pem --cert shop/tls.crt --key shop/tls.key";
         let range = r#"--data '{"key":"aGVsbG8="}' https://10.0.0.1:2379/v3/kv/range"#;

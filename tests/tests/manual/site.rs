@@ -171,7 +171,7 @@ fn write_secrets(work: &Path) -> Result<()> {
         fs::write(work.join(format!("{name}.key")), &made.key)?;
     }
     // The cluster of etcd gets its users from the same block as Conclave.
-    for (name, password) in [("root", "r"), ("etcd", "r"), ("app", "a"), ("tenant-7", "t")] {
+    for (name, password) in [("root", "r"), ("etcd", "r"), ("app", "a b"), ("tenant-7", "t")] {
         fs::write(work.join(format!("{name}.password")), format!("{password}\n"))?;
     }
     Ok(())

@@ -106,6 +106,8 @@ impl Pods {
             self.probe(number)?;
         }
         let mut jobs: Vec<_> = all("Job").collect();
+        let hook = if running == 0 { "post-install" } else { "post-upgrade" };
+        jobs.retain(|job| word(job, "/metadata/annotations/helm.sh~1hook").contains(hook));
         jobs.sort_by_key(|job| word(job, "/metadata/annotations/helm.sh~1hook-weight"));
         jobs.into_iter().try_for_each(|job| self.run(&job["spec"]["template"]).map(drop))
     }

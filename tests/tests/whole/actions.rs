@@ -28,12 +28,24 @@ pub(crate) enum Action {
     WriteToTwo,
     MakeMistake,
     Rewind,
+    Recover,
     CopyStore,
     ReplaceBySnapshot,
     FollowOrPromote,
     LoseAndRestore,
     AdmitGreedyTenant,
     CheckStatus,
+    ReplaceNode,
+    GrowAndShrink,
+    ForceNewCluster,
+    LoseKey,
+    AgeCertificates,
+    ChangeAuthorities,
+    RestoreFromBackups,
+    BeginBackups,
+    ChangePlacement,
+    ChangeEntrance,
+    HostGuest,
     /// Runs a drill with one or two sicknesses.
     Sicken,
     Run(Drill),
@@ -54,12 +66,24 @@ pub(crate) const WEIGHTS: &[(Action, usize)] = &[
     (WriteToTwo, 4),
     (MakeMistake, 4),
     (Rewind, 6),
+    (Recover, 2),
     (CopyStore, 2),
     (ReplaceBySnapshot, 2),
     (FollowOrPromote, 4),
     (LoseAndRestore, 2),
     (AdmitGreedyTenant, 1),
     (CheckStatus, 2),
+    (ReplaceNode, 2),
+    (GrowAndShrink, 1),
+    (ForceNewCluster, 1),
+    (LoseKey, 2),
+    (AgeCertificates, 1),
+    (ChangeAuthorities, 1),
+    (RestoreFromBackups, 1),
+    (BeginBackups, 1),
+    (ChangePlacement, 1),
+    (ChangeEntrance, 1),
+    (HostGuest, 1),
     (Sicken, 2),
     (Run(Drill::RestartAll), 1),
     (Run(Drill::RollingRestart), 1),
@@ -99,6 +123,10 @@ impl Operator {
             ToggleUser | WriteToTwo => self.write_to_two(at).await,
             MakeMistake => self.make_mistake(store).await,
             Rewind => self.rewind(store).await,
+            Recover => {
+                let recovery = *self.random.pick(&crate::recoveries::ALL);
+                self.recover(at, recovery).await
+            }
             CopyStore => self.copy(store).await,
             ReplaceBySnapshot => self.replace_by_snapshot(store).await,
             FollowOrPromote => self.follow_or_promote(store).await,
@@ -107,6 +135,17 @@ impl Operator {
                 self.admit_greedy_tenant(at).await
             }
             AdmitGreedyTenant | CheckStatus => self.check_status(at).await.map(drop),
+            ReplaceNode => Box::pin(self.replace_any_node(at)).await,
+            GrowAndShrink => Box::pin(self.grow_and_shrink(at)).await,
+            ForceNewCluster => Box::pin(self.force_new_cluster(at)).await,
+            LoseKey => Box::pin(self.lose_any_key(at)).await,
+            AgeCertificates => Box::pin(self.age_certificates(at)).await,
+            ChangeAuthorities => Box::pin(self.change_authorities(at)).await,
+            RestoreFromBackups => Box::pin(self.restore_from_backups(at)).await,
+            BeginBackups => Box::pin(self.begin_backups(at)).await,
+            ChangePlacement => Box::pin(self.change_placement(at)).await,
+            ChangeEntrance => Box::pin(self.change_entrance(at)).await,
+            HostGuest => Box::pin(self.host_guest(at)).await,
             Sicken => {
                 let drills =
                     [Drill::SickTwice, Drill::Sick(*self.random.pick(&crate::sickness::ALL))];
@@ -158,6 +197,8 @@ impl Operator {
             self.insist(at, &format!("store undelete {id} --new-name={name}")).await?;
             let store = &mut self.stores[index];
             (store.name, store.state, store.since) = (name, State::Active, elapsed());
+            // Nodes may have left meanwhile.
+            self.refresh(index).await?;
             self.start_tenant(index);
         } else {
             self.insist(at, &format!("store purge {id}")).await?;
@@ -223,9 +264,10 @@ impl Operator {
     async fn change_setting(&mut self, index: usize) -> Result<()> {
         let Store { cluster, ref name, .. } = self.stores[index];
         let weight = self.random.between(1, 9);
+        let node = &self.clusters[0].names[1];
         match self.random.below(3) {
-            0 if cluster == 0 => drop(self.insist(0, "node drain a1").await?),
-            1 if cluster == 0 => drop(self.insist(0, "node undrain a1").await?),
+            0 if cluster == 0 => drop(self.insist(0, &format!("node drain {node}")).await?),
+            1 if cluster == 0 => drop(self.insist(0, &format!("node undrain {node}")).await?),
             _ => {
                 self.insist(
                     cluster,

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::{SECOND, Said, items},
+    members::place,
     model::{State, Store},
     operator::Operator,
     restores::revision_of,
@@ -74,6 +75,7 @@ impl Operator {
             "check access: the users are {users:?}"
         );
         self.check_viewer(at).await?;
+        self.clusters[at].check_certificates().await?;
         self.check_credentials(at).await
     }
 
@@ -146,6 +148,7 @@ impl Operator {
                 );
             }
         }
+        self.check_backups(at, asked)?;
         if asked < cluster.archive_doubtful_until || !cluster.bucket().is_dir() {
             return Ok(None);
         }
@@ -247,15 +250,14 @@ impl Operator {
         for _ in 0..2 {
             sleep(2 * SECOND).await;
             for node in clusters().flat_map(|cluster| &cluster.nodes) {
-                let least =
-                    used.entry(format!("tasks of {}", node.machine())).or_insert(usize::MAX);
+                let least = used.entry(format!("tasks of {}", place(node))).or_insert(usize::MAX);
                 *least = node.tasks().min(*least);
             }
         }
         for cluster in clusters() {
             for (node, ports) in cluster.nodes.iter().zip(&cluster.ports) {
-                let name = node.machine();
-                used.insert(format!("connections of {name}"), testbed::connections(name));
+                let name = place(node);
+                used.insert(format!("connections of {name}"), testbed::connections(node.machine()));
                 // `default` and the catalog remain, and they have grown.
                 let starts = ["conclave_memory_used_bytes ", "conclave_store_memory_bytes{"];
                 let [all, of_stores] = cluster.metrics(ports, starts).await?;

@@ -23,11 +23,22 @@ use xtask::server::Ports;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MEMORY_BYTES: usize = 128 << 20;
+/// The commands that have no flags for a connection.
+const OFFLINE: &[&str] =
+    &["archive erase", "archive export", "snapshot restore", "snapshot status"];
 
 pub(crate) struct Cluster {
     pub(crate) name: char,
     pub(crate) nodes: Vec<Process>,
+    /// The name of each node, which is also that of its machine.
+    pub(crate) names: Vec<String>,
     pub(crate) ports: Vec<Ports>,
+    /// Copies of the administrators' and viewers' credentials that must no longer work.
+    pub(crate) revoked: Vec<PathBuf>,
+    /// Since when the operator has wanted back-ups.
+    pub(crate) backups_since: Option<Duration>,
+    /// Whether commands log in, instead of using the administrator's certificate.
+    pub(crate) uses_password: bool,
     pub(crate) certificates: Certificates,
     pub(crate) archive_interval: Duration,
     /// The users of `default`.
@@ -36,10 +47,10 @@ pub(crate) struct Cluster {
     pub(crate) calm_since: Duration,
     /// The members need until this time to notice that the archive has lost objects.
     pub(crate) archive_doubtful_until: Duration,
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) engine: &'static str,
     /// Counts the losses of the whole cluster.
-    generation: u32,
+    pub(crate) generation: u32,
 }
 
 /// The result of a command.
@@ -69,7 +80,7 @@ pub(crate) fn items(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn start(machine: &str, words: &str) -> Process {
+pub(crate) fn start(machine: &str, words: &str) -> Process {
     let mut command = Command::new("conclave");
     Process::of_command(machine, conclave_node::program, command.args(words.split_whitespace()))
 }
@@ -85,7 +96,11 @@ impl Cluster {
         let mut cluster = Self {
             name,
             nodes: Vec::new(),
+            names: (0..size).map(|node| format!("{name}{node}")).collect(),
             ports: Ports::free(size),
+            revoked: Vec::new(),
+            backups_since: None,
+            uses_password: false,
             certificates: Certificates::create()?,
             archive_interval,
             users: BTreeSet::new(),
@@ -96,58 +111,37 @@ impl Cluster {
             generation: 0,
         };
         cluster.new_key()?;
-        cluster.replace().await?;
+        let nodes = Vec::from_iter((0..size).map(|node| cluster.operand(node))).join(" ");
+        cluster.must(&format!("init {nodes} --engine={engine}")).await?;
+        cluster.start_all().await?;
         cluster.toggle_user(ROOT).await?;
         cluster.toggle_user(&format!("of-{name}")).await?;
-        let root = cluster.client(None)?;
-        let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
-        root.ask(grant, |to, grant| async { AuthClient::new(to).user_grant_role(grant).await })
-            .await?;
-        cluster.certificates.issue(VIEWER, VIEWER)?;
-        cluster.toggle_user(VIEWER).await?;
-        let add = |to, role| async { AuthClient::new(to).role_add(role).await };
-        root.ask(pb::AuthRoleAddRequest { name: VIEWER.into() }, add).await?;
-        let grant = |to, grant| async { AuthClient::new(to).user_grant_role(grant).await };
-        root.ask(pb::AuthUserGrantRoleRequest { user: VIEWER.into(), role: VIEWER.into() }, grant)
-            .await?;
-        let enable = |to, request| async { AuthClient::new(to).auth_enable(request).await };
-        root.ask(pb::AuthEnableRequest {}, enable).await?;
+        cluster.must("init finish").await?;
+        cluster.must("store open-default").await?;
+        cluster.must(&format!("init viewer {VIEWER}")).await?;
+        cluster.users.insert(VIEWER.to_owned());
+        cluster.take_credentials()?;
         Ok(cluster)
     }
 
     /// Kills all nodes, and starts an empty cluster with a new archive at the same addresses.
     pub(crate) async fn replace(&mut self) -> Result<()> {
-        self.nodes.iter().for_each(Process::kill);
-        self.generation += 1;
-        fs::create_dir_all(self.bucket())?;
-        self.nodes = (0..self.ports.len()).map(|node| self.start_node(node, "")).collect();
-        self.wait_ready().await
+        self.lose_machines().await?;
+        self.start_all().await
     }
 
     pub(crate) fn start_node(&self, node: usize, flags: &str) -> Process {
-        let url = |port| format!("https://127.0.0.1:{port}");
-        let member =
-            |(at, ports): (usize, &Ports)| format!("{}{at}={}", self.name, url(ports.peer));
-        let members = Vec::from_iter(self.ports.iter().enumerate().map(member)).join(",");
-        let (client, peer) = (url(self.ports[node].client), url(self.ports[node].peer));
-        let (name, files) = (format!("{}{node}", self.name), self.certificates.dir().display());
-        let tls = format!(
-            "--cert-file={files}/server.pem --key-file={files}/server.key \
-             --trusted-ca-file={files}/ca.pem --client-cert-auth"
-        );
         let words = format!(
-            "--name={name} --data-dir={} --initial-cluster={members} --listen-client-urls={client} \
-             --advertise-client-urls={client} --listen-peer-urls={peer} \
-             --initial-advertise-peer-urls={peer} {tls} {} --engine={} --archive-url={} \
-             --archive-interval={}s --snapshot-count=20 --snapshot-catchup-entries=10 \
-             --corrupt-check-time=30s --memory-limit={MEMORY_BYTES} --bcrypt-cost=4 {flags}",
+            "--data-dir={} --archive-url={} --archive-interval={}s --snapshot-count=20 \
+             --snapshot-catchup-entries=10 --corrupt-check-time=30s --memory-limit={MEMORY_BYTES} \
+             --bcrypt-cost=4 {flags}",
             self.data_dir(node).display(),
-            tls.replace("--", "--peer-"),
-            self.engine,
             self.archive(),
             self.archive_interval.as_secs(),
         );
-        start(&name, &words)
+        let mut command = Command::new("conclave");
+        command.args(words.split_whitespace()).envs(self.settings(node));
+        Process::of_command(&self.names[node], conclave_node::program, &command)
     }
 
     pub(crate) async fn wait_ready(&self) -> Result<()> {
@@ -164,7 +158,7 @@ impl Cluster {
     }
 
     pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
-        self.bucket().with_file_name(node.to_string())
+        self.machine_dir(node).join("data")
     }
 
     pub(crate) fn bucket(&self) -> PathBuf {
@@ -216,8 +210,15 @@ impl Cluster {
         if words.starts_with("archive") && !words.starts_with("archive encrypt") {
             words += &format!(" --identity={}/keys", self.directory.display());
         }
-        if !words.starts_with("archive export") && !words.starts_with("snapshot status") {
-            words += &format!(" {}", self.access("--"));
+        if words.starts_with("init") {
+            words += &format!(" --dir={}", self.folder().display());
+        } else if !OFFLINE.iter().any(|command| words.starts_with(command)) {
+            let mut access = self.access("--");
+            if self.uses_password {
+                access = access.replace("/root.", &format!("/{NAMELESS}."));
+                access += &format!(" --user={ROOT}:{PASSWORD}");
+            }
+            words += &format!(" {access}");
             if !words.contains("--endpoints") {
                 words += &format!(" --endpoints={}", self.endpoints().join(","));
             }
@@ -227,6 +228,13 @@ impl Cluster {
 
     pub(crate) async fn run(&self, words: &str) -> Said {
         Said::by(&self.begin(words)).await
+    }
+
+    /// Runs a command that has no reason to fail.
+    pub(crate) async fn must(&self, words: &str) -> Result<Said> {
+        let said = self.run(words).await;
+        ensure!(said.is_ok(), "check commands: `{words}` fails: {}", said.text);
+        Ok(said)
     }
 
     /// Repeats a command until it succeeds.

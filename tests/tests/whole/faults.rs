@@ -17,7 +17,7 @@ use crate::{cluster::SECOND, operator::Operator, sickness};
 
 /// Only this node gets damaged files or loses its disk. Damage can stay unnoticed for long, and
 /// damage on two nodes would be the loss of a quorum.
-const FRAIL: usize = 0;
+pub(crate) const FRAIL: usize = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -67,7 +67,7 @@ pub(crate) const WEIGHTS: &[(Fault, usize)] = &[
 ];
 
 /// All files below a directory, sorted.
-fn files(directory: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut all: Vec<_> =
         paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();

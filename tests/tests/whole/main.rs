@@ -1,7 +1,9 @@
 //! The *random operator*: runs whole clusters in the testbed, and does random things to them.
 //!
-//! The clusters have TLS, users and an archive. Tenants write, watch and hold leases through the
-//! real client. A run consists of *rounds*. Each round can begin with a fault. The operator then
+//! The clusters come from `conclave init`, and have an archive. Tenants write, watch and hold
+//! leases through the real client.
+//!
+//! A run consists of *rounds*. Each round can begin with a fault. The operator then
 //! runs some real commands, with right or wrong arguments, and is sometimes interrupted. At the end
 //! of the round, the fault ends, and the clusters are compared with a model.
 //!
@@ -12,7 +14,8 @@
 //!
 //! - `durability`: An acknowledged write stays, unless a command has said that it discards it.
 //! - `commands`: A command that exits with 0 has done what it says. A command that fails has
-//!   changed nothing, or finishes when it is repeated.
+//!   changed nothing, or finishes when it is repeated. A dry run predicts the real run. A remedy
+//!   runs as it is printed.
 //! - `access`: A credential opens exactly the stores that the model lists, also after a start.
 //! - `order`: Under one `cluster_id`, revisions and terms never fall. No watch skips an event.
 //! - `monotonic`: No member shows less than it has shown, except to a read that asks for `stale`.
@@ -20,7 +23,8 @@
 //!   its lease, and its watch is not silent. Planned work and slow nodes cause no error at all.
 //!   No write takes effect twice.
 //! - `health`: "All is well" means that each store serves, has its replicas, and can be restored to
-//!   within the stated lag. After the faults and the printed remedies, all is well.
+//!   within the stated lag. It has a recent back-up, if the cluster makes any, and no certificate
+//!   is about to expire. After the faults and the printed remedies, all is well.
 //! - `leaks`: When all stores are purged, tasks, connections and memory accounts are back where
 //!   they began.
 //! - `isolation`: Beside a greedy tenant, the other stores accept writes, and each node stays
@@ -29,15 +33,24 @@
 //! `cargo xtask sim --whole` runs any seeds.
 
 mod actions;
+mod backups;
+mod certificates;
 mod checks;
+mod chores;
 mod cluster;
+mod commands;
 mod drills;
+mod dry_runs;
 mod faults;
 mod go_client;
 mod greed;
+mod machines;
+mod members;
 mod model;
 mod operator;
 mod overloads;
+mod recoveries;
+mod remedies;
 mod restores;
 mod service;
 mod sickness;

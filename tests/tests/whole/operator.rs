@@ -176,6 +176,28 @@ impl Operator {
         Ok(said)
     }
 
+    /// Like [`insist`](Self::insist), for a command whose repetition must succeed.
+    pub(crate) async fn achieve(&mut self, at: usize, words: &str) -> Result<Said> {
+        let said = self.insist(at, words).await?;
+        ensure!(said.is_ok(), "check commands: `{words}` fails: {}", said.text);
+        Ok(said)
+    }
+
+    /// Ends the fault, and waits until all is well.
+    pub(crate) async fn settle(&mut self, at: usize) -> Result<()> {
+        self.heal().await?;
+        self.follow_remedies(at).await.map(drop)
+    }
+
+    /// Starts a run for a fixed story, with one cluster and one protected store.
+    pub(crate) async fn with_store(at: usize) -> Result<Self> {
+        let mut operator = Self::start(testbed::seed()).await?;
+        operator.clusters[1 - at].nodes.iter().for_each(Process::kill);
+        operator.running = vec![at];
+        operator.create(at, true).await?;
+        Ok(operator)
+    }
+
     /// Adds a store that a command has created to the model, and starts its tenant.
     pub(crate) async fn add(&mut self, store: Store) -> Result<()> {
         self.stores.push(store);

@@ -55,10 +55,12 @@ impl Operator {
     /// Runs a command that replaces stores. Also returns whether it has replaced them.
     async fn replace(&mut self, stores: &[usize], words: &str) -> Result<(Said, bool)> {
         let (at, began) = (self.stores[stores[0]].cluster, elapsed());
+        let prediction = self.predict(at, words).await?;
         for index in stores {
             self.stores[*index].data.lock().replaced_until = Duration::MAX;
         }
         let (said, mut replaced) = (self.insist(at, words).await?, 0);
+        self.check_prediction(at, prediction, &said)?;
         let is_calm = self.clusters[at].was_calm_at(began);
         self.allow_copies();
         for &index in stores {
@@ -128,7 +130,9 @@ impl Operator {
             "archive copy {url} {name} --store={id} --at={time} --credentials={}",
             path.display()
         );
+        let prediction = self.predict(at, &words).await?;
         let said = self.insist(at, &words).await?;
+        self.check_prediction(at, prediction, &said)?;
         if !said.is_ok() {
             return Ok(());
         }
@@ -245,7 +249,9 @@ impl Operator {
         stores.iter().for_each(|index| self.stop_user(*index));
         tracing::info!("fault: all disks of {} are lost", self.clusters[at].name);
         self.clusters[at].replace().await?;
+        let prediction = self.predict(at, &format!("archive restore {url}")).await?;
         let mut said = self.insist(at, &format!("archive restore {url}")).await?;
+        self.check_prediction(at, prediction, &said)?;
         // Soon after a gap, the command cannot prove that transactions stay whole. It prints this
         // remedy.
         if said.text.contains("that both archives have, or restore the stores separately") {

@@ -37,6 +37,10 @@ const DETERMINISTIC: &[&str] = &[
     "crates/hashring/src/",
     "crates/fair/src/",
     "crates/catalog/src/",
+    "crates/restore/src/plan/",
+    "crates/admin/src/store/replace/plan.rs",
+    "crates/admin/src/store/restore/plan.rs",
+    "crates/admin/src/store/restore/steps.rs",
 ];
 /// Standard library items that deterministic code must not use. The `edges` check cannot find them,
 /// because it sees only dependencies between crates.

@@ -85,7 +85,7 @@ impl Operator {
             Step::Compact => {
                 // The store's client may still need the event of the newest revision.
                 let revision = requests::count(&mut large, 0).await?.0 - 1;
-                let request = Framed::new(&CompactionRequest { revision, physical: true });
+                let request = Framed::new(&CompactionRequest { revision, physical: false });
                 large.call(Call::Compact, &request).await?;
                 // The nodes remove the versions after the answer, and do not report the end.
                 sleep(REMOVAL_PER_GB.mul_f64(self.pods as f64 * POD_BYTES as f64 / 1e9)).await;

@@ -58,7 +58,8 @@ pub fn with_home(
     match change.and_then(|change| change.clients_of.as_ref()) {
         Some(home) if *home != tenant.clients_of => Err(format!(
             "the store lacks the clients of {home}, because {TOO_OLD}; then run `conclave store \
-             set` with --clients-of"
+             set {} --clients-of={home}`",
+            tenant.store.unwrap_or_default().name
         )
         .into()),
         _ => Ok(tenant),

@@ -4,6 +4,7 @@
 mod commands;
 mod folder;
 mod platform;
+mod refresh;
 
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -19,6 +20,7 @@ pub use self::folder::variables;
 use self::platform::Form;
 #[doc(hidden)]
 pub use self::platform::{OBJECT_FLAG, PLATFORM_FLAG};
+pub use self::refresh::{REFRESH, Written};
 use super::{calls, client};
 use crate::Failure;
 use crate::arguments::{Arguments, Flag, UsageError};
@@ -70,9 +72,28 @@ impl Credentials {
         Self::of(arguments, store, true)
     }
 
+    /// Makes the checks of [`prepare`](Self::prepare), and writes nothing.
+    pub fn check(arguments: &Arguments, store: &str) -> Result<(), Failure> {
+        Self::order(arguments, store, true).map(drop)
+    }
+
     fn of(arguments: &Arguments, store: &str, is_new: bool) -> Result<Self, Failure> {
+        let (mut credentials, files) = Self::order(arguments, store, is_new)?;
+        if let Some((issuer, order)) = files {
+            credentials.authorities.push(issuer.issue(&order)?);
+            credentials.instructions = order.folder.instructions();
+        }
+        Ok(credentials)
+    }
+
+    /// The authorities that exist already, and the order for the files of `--credentials`.
+    fn order(
+        arguments: &Arguments,
+        store: &str,
+        is_new: bool,
+    ) -> Result<(Self, Option<(Issuer, Order)>), Failure> {
         let own = arguments.text(CA_FLAG.name).map(|file| in_file(file.as_ref())).transpose()?;
-        let mut authorities = own.unwrap_or_default();
+        let authorities = own.unwrap_or_default();
         if !authorities.is_empty() {
             // The operator has named these authorities, so a notice is enough.
             let all = block_on(async { calls::list(&client(arguments).await?, "").await })?;
@@ -95,7 +116,7 @@ impl Credentials {
                 let why = "--platform and --platform-name need --credentials";
                 return Err(UsageError::Contradiction(why).into());
             }
-            return Ok(Self { authorities, instructions: String::new() });
+            return Ok((Self { authorities, ..Self::default() }, None));
         };
         conclave_catalog::check_name(store)?;
         let (issuer, all) = block_on(async {
@@ -124,8 +145,7 @@ impl Credentials {
             }
             _ => {}
         }
-        authorities.push(issuer.issue(&order)?);
-        Ok(Self { authorities, instructions: order.folder.instructions() })
+        Ok((Self { authorities, ..Self::default() }, Some((issuer, order))))
     }
 
     pub fn authorities(&self) -> Vec<pb::Authority> {
@@ -142,6 +162,8 @@ impl Credentials {
 pub struct Issuer {
     servers: Vec<Vec<u8>>,
     endpoints: String,
+    /// The same addresses, if they are those of the members.
+    advertised: Vec<String>,
     subject: Subject,
     form: Form,
     /// Whether the clients of a deleted store may get into another store.
@@ -175,6 +197,7 @@ impl Issuer {
         Ok(Self {
             servers: read_authorities(servers.as_ref())?,
             endpoints: urls.join(","),
+            advertised: if arguments.text(URLS_FLAG.name).is_none() { urls } else { Vec::new() },
             subject,
             form: Form::of(arguments)?,
             may_reuse: arguments.is_on(REUSE_FLAG.name),
@@ -218,17 +241,23 @@ impl Issuer {
 
     /// Writes the files if they are missing, and returns the authority to register.
     pub fn issue(&self, order: &Order) -> Result<pb::Authority, Failure> {
-        match &order.found {
+        let mut issued = match &order.found {
             Some(found) => {
                 // An interrupted command leaves such files, but so does another cluster.
                 let Folder { path, store, .. } = &order.folder;
                 notice(&format!(
                     "{path:?} has credentials already: all their owners can use {store}"
                 ));
-                Ok(found.clone())
+                found.clone()
             }
-            None => authority(order.folder.write(&self.servers, &self.subject)?),
+            None => authority(order.folder.write(&self.servers, &self.subject)?)?,
+        };
+        // The files of an earlier attempt can have other addresses.
+        let named = Written(&order.folder.path).endpoints().unwrap_or_default();
+        if named.iter().any(|url| self.advertised.contains(url)) {
+            issued.endpoints = named;
         }
+        Ok(issued)
     }
 }
 

@@ -1,16 +1,22 @@
 //! `conclave store replace`: gives a store the data of a snapshot. `conclave archive rewind` ends
 //! with the same steps.
 
+mod plan;
+
 use std::path::Path;
 use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::tenants_client::TenantsClient;
 use conclave_client::{Client, Error};
+use conclave_datadir::backup_names::STANDBY;
+use serde_json::json;
 use tonic::Code;
 
+use self::plan::{Facts, Plan, Role, Snapshot, plan};
 use super::upload::{Upload, still_standby, warnings};
-use super::{calls, client, credentials, shown};
+use super::{DRY_RUN, calls, client, observe, shown};
+use crate::advice::advise;
 use crate::arguments::{Arguments, Flag};
 use crate::connection::block_on;
 use crate::identities;
@@ -27,7 +33,7 @@ pub const COMMAND: Command = Command {
     summary: "Give a store the data of a snapshot. Its name, settings and credentials stay, and \
               the replaced data can be undeleted.",
     connects: true,
-    flags: &[identities::IDENTITY, FORCE],
+    flags: &[identities::IDENTITY, FORCE, DRY_RUN],
     run: Run::Plain(run),
 };
 
@@ -95,43 +101,76 @@ pub fn undo_note(old: u64) -> String {
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let (format, name) = (Format::of(arguments)?, arguments.operands()[0].as_str());
-    let (file, force) = (Path::new(&arguments.operands()[1]), arguments.is_on(FORCE.name));
+    let format = Format::of(arguments)?;
+    let name = arguments.operands()[0].as_str();
+    let file = Path::new(&arguments.operands()[1]);
+    let is_forced = arguments.is_on(FORCE.name);
     let progress = Progress::begin("checking the snapshot");
     let mut upload = Upload::open(file, &identities::read(arguments)?, 0)?;
+    let snapshot = match file.with_file_name(STANDBY).try_exists()? {
+        true => Snapshot::BackUpOfStandby,
+        false => Snapshot::Plain,
+    };
     progress.set("waiting for the cluster");
-    let tenant = block_on(async {
+    block_on(async {
         let client = client(arguments).await?;
-        // The member asks a running store whether it is a standby. A lost one cannot tell.
-        let may_be_lost = force
-            || credentials::find(&calls::list(&client, "").await?, name)
-                .is_none_or(|tenant| tenant.store.as_ref().is_some_and(|it| it.state != "active"));
-        let is_standby = may_be_lost && upload.keep_standby(file)?;
-        let tenant = with(&client, name, upload, force, &progress).await?;
-        if is_standby {
-            notice(&still_standby(name));
-        } else if may_be_lost {
-            notice("the store is open for writes: if it was a standby, stop its source");
+        let Plan { old, role } = plan(&observe(&client, name, snapshot).await?, is_forced)?;
+        if role == Role::Standby {
+            upload.keep_standby(file)?;
         }
-        Ok(tenant)
-    })?;
-    shown::print(tenant, format)
+        if arguments.is_on(DRY_RUN.name) {
+            let planned = json!({ "name": name, "result": "planned", "replaces": old });
+            format.print(&planned, || format!("{name}: planned\n"))?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        let tenant = execute(&client, name, old, upload, is_forced, &progress).await?;
+        explain(&tenant, old, arguments);
+        match role {
+            Role::Open => {}
+            Role::OpenUnasked => {
+                notice("the store is open for writes: if it was a standby, stop its source");
+            }
+            Role::Standby => advise(&still_standby(name), arguments),
+        }
+        shown::print(tenant, format)
+    })
 }
 
-/// Replaces the data of one store, and tells the operator what to know about it.
+/// Replaces the data of a standby by a new copy of its source.
 pub async fn with(
     client: &Client,
     name: &str,
     upload: Upload,
+    arguments: &Arguments,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let Plan { old, .. } = plan(&observe(client, name, Snapshot::OfSource).await?, false)?;
+    let tenant = execute(client, name, old, upload, false, progress).await?;
+    explain(&tenant, old, arguments);
+    Ok(())
+}
+
+async fn observe<'a>(
+    client: &Client,
+    name: &'a str,
+    snapshot: Snapshot,
+) -> Result<Facts<'a>, Failure> {
+    let room = observe::nodes(client).await?.check_room(0);
+    let holder = match holder(&calls::list(client, "").await?, name) {
+        Some(tenant) => Some((id(tenant), observe::condition(client, tenant).await?)),
+        None => None,
+    };
+    Ok(Facts { name, holder, can_hold: can_hold(client).await?, snapshot, room })
+}
+
+async fn execute(
+    client: &Client,
+    name: &str,
+    old: u64,
+    upload: Upload,
     force: bool,
     progress: &Progress,
 ) -> Result<pb::Tenant, Failure> {
-    let old = holder(&calls::list(client, "").await?, name).map(id).ok_or_else(|| {
-        format!("the cluster has no store {name:?}: use `conclave store create --snapshot`")
-    })?;
-    if !can_hold(client).await? {
-        return Err(calls::TOO_OLD.into());
-    }
     give_up(client, &[name]).await?;
     let mut request = pb::CreateTenantRequest::default();
     request.store.get_or_insert_default().name = name.to_owned();
@@ -145,7 +184,9 @@ pub async fn with(
         // After a failure, the next attempt removes the store.
         let _ = give_up(client, &[name]).await;
     }
-    let tenant = finished?.pop().unwrap_or(held);
-    warnings(&tenant).iter().chain([&undo_note(old)]).for_each(|text| notice(text));
-    Ok(tenant)
+    Ok(finished?.pop().unwrap_or(held))
+}
+
+fn explain(new: &pb::Tenant, old: u64, arguments: &Arguments) {
+    warnings(new).iter().chain([&undo_note(old)]).for_each(|text| advise(text, arguments));
 }

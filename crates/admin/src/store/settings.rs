@@ -2,7 +2,7 @@
 
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{STORE_WEIGHT_MAX, check_name};
-use conclave_config::flags::parse_duration;
+use conclave_config::flags::{parse_duration, yaml_bool};
 use conclave_config::sizes::{SIZE_EXPECTED, parse_size};
 use conclave_config::{PERIOD_EXPECTED, format_period, parse_period};
 use conclave_encryption::Recipients;
@@ -132,9 +132,8 @@ pub fn read(
     };
     settings.archive_off = match value(ARCHIVE.name).as_deref() {
         None => None,
-        Some("on" | "true" | "default") => Some(false),
-        Some("off" | "false") => Some(true),
-        Some(_) => return Err((ARCHIVE.name, "expected on or off".to_owned())),
+        Some("default") => Some(false),
+        Some(text) => Some(!yaml_bool(text).ok_or((ARCHIVE.name, "expected on or off".into()))?),
     };
     match value(COMPACTION.name).as_deref() {
         None => {}
@@ -204,6 +203,38 @@ pub fn as_change(settings: pb::StoreSettings) -> pb::SettingsChange {
     change
 }
 
+/// The first flag of `change` whose value the store does not have.
+#[doc(hidden)]
+pub fn unmet(change: &pb::SetTenantRequest, tenant: &pb::Tenant) -> Option<&'static str> {
+    fn differs<T: PartialEq>(wanted: Option<T>, present: &T) -> bool {
+        wanted.is_some_and(|wanted| wanted != *present)
+    }
+    let store = change.store.clone().unwrap_or_default();
+    let wanted = change.settings.clone().unwrap_or_default();
+    let present = tenant.settings.clone().unwrap_or_default();
+    let clients = tenant.store.clone().unwrap_or_default().client_cert_names;
+    let is_missing = |name: &String| !name.is_empty() && !clients.contains(name);
+    let sets_retention = wanted.reset_retention || wanted.retention.is_some();
+    let flags = [
+        (QUOTA, differs(store.quota_bytes, &tenant.own_quota_bytes)),
+        (REPLICAS, differs(store.replica_count, &tenant.own_replica_count)),
+        (CLIENTS, store.client_cert_names.iter().any(is_missing)),
+        (HOME, differs(wanted.clients_of, &tenant.clients_of)),
+        (WEIGHT, differs(wanted.weight, &present.weight)),
+        (CONNECTIONS, differs(wanted.connections_max, &present.connections_max)),
+        (WATCHES, differs(wanted.watches_max, &present.watches_max)),
+        (COMPACTION, sets_retention && wanted.retention != present.retention),
+        (ARCHIVE, differs(wanted.archive_off, &present.archive_off)),
+        (
+            ARCHIVE_INTERVAL,
+            differs(wanted.archive_interval_seconds, &present.archive_interval_seconds),
+        ),
+        (ARCHIVE_KEEP, differs(wanted.archive_keep_seconds, &present.archive_keep_seconds)),
+        (RECIPIENT, differs(wanted.archive_recipients, &present.archive_recipients)),
+    ];
+    flags.into_iter().find_map(|(flag, is_unmet)| is_unmet.then_some(flag.name))
+}
+
 /// The home of a store, as operators see it.
 #[doc(hidden)]
 pub fn home_text(tenant: &pb::Tenant) -> Option<String> {
@@ -221,7 +252,7 @@ fn retention(text: &str) -> Option<pb::Retention> {
     let mut kept = pb::Retention::default();
     if let Some(count) = text.strip_suffix("revisions") {
         kept.revisions = count.trim_end().parse().ok().filter(|count| *count > 0)?;
-    } else if text != "off" {
+    } else if text == "0" || yaml_bool(text) != Some(false) {
         let time = parse_duration(text).filter(|time| !time.is_zero())?;
         kept.seconds = time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0));
     }

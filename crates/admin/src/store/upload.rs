@@ -158,9 +158,11 @@ impl Upload {
             && store.settings.as_ref().is_some_and(|asked| asked.home_mark != 0)
             && tenant.settings.as_ref().is_none_or(|got| got.home_mark == 0)
         {
-            let why = "the store has its data, but not the clients of its home: upgrade all \
-                       members, and run `conclave store set` with --clients-of";
-            return Err(why.into());
+            return Err(format!(
+                "the store has its data, but not the clients of its home: upgrade all members, and \
+                 run `conclave store set {name} --clients-of=STORE`"
+            )
+            .into());
         }
         Ok(tenant)
     }

@@ -340,6 +340,9 @@ pub struct FleetRequest {
     /// Return only `credentials`. The caller needs the role `root` or `conclave-viewer` in `default`.
     #[prost(bool, tag = "20")]
     pub only_credentials: bool,
+    /// Return only `setups`. The caller needs the role `root` in `default`.
+    #[prost(bool, tag = "30")]
+    pub only_setups: bool,
 }
 /// The health and the usage of stores.
 #[non_exhaustive]
@@ -364,6 +367,46 @@ pub struct FleetResponse {
     pub archive_lag_seconds: u64,
     #[prost(message, optional, tag = "20")]
     pub credentials: ::core::option::Option<CredentialUses>,
+    /// One entry for each member that has answered.
+    #[prost(message, repeated, tag = "30")]
+    pub setups: ::prost::alloc::vec::Vec<MemberSetup>,
+    /// The number of stores with a back-up, and the largest age of their newest back-ups.
+    #[prost(uint32, tag = "31")]
+    pub backed_up_count: u32,
+    #[prost(uint64, tag = "32")]
+    pub backup_age_seconds: u64,
+}
+/// The certificates and settings with which a member runs now.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberSetup {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub ports: ::prost::alloc::vec::Vec<PortSetup>,
+    /// The settings for back-ups and revocation lists, such as `CONCLAVE_BACKUP_KEEP=24`.
+    #[prost(string, repeated, tag = "3")]
+    pub variables: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The certificates of one port. Each key is given as the SHA-256 of the public key.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PortSetup {
+    /// `client`, `peer`, or `peer-client` for a separate certificate of outgoing connections.
+    #[prost(string, tag = "1")]
+    pub port: ::prost::alloc::string::String,
+    /// The key in the certificate that the member presents.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The key of the trusted authority that has signed this certificate. Empty if there is none.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub issuer: ::prost::bytes::Bytes,
+    /// The keys of the trusted authorities.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub trusted: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// When the certificate or this authority expires, in seconds since 1970.
+    #[prost(uint64, tag = "5")]
+    pub expires_at: u64,
 }
 /// The authorities of stores whose clients have connected. A member forgets them when it stops.
 #[non_exhaustive]
@@ -466,6 +509,9 @@ pub struct FleetStore {
     /// The age of the oldest change that the archive lacks. Missing if the store has no archive.
     #[prost(uint64, optional, tag = "17")]
     pub archive_lag_seconds: ::core::option::Option<u64>,
+    /// The age of the newest back-up on any member. Missing if no member reports one.
+    #[prost(uint64, optional, tag = "18")]
+    pub backup_age_seconds: ::core::option::Option<u64>,
 }
 /// Requests the name of the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4333,6 +4379,10 @@ pub struct Authority {
     /// `certificate` expires. Only warnings use this time.
     #[prost(uint64, tag = "4")]
     pub expires_at: u64,
+    /// The client URLs of the members that the credentials name, if they are known. Only warnings use
+    /// them. Below the feature level 8, the server ignores this field.
+    #[prost(string, repeated, tag = "5")]
+    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A change of `StoreSettings`. A missing field changes nothing.
 #[non_exhaustive]
@@ -4389,7 +4439,8 @@ pub struct Tombstone {
     /// The key of the authority. Empty for a name.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// The name of the former store.
+    /// The name of the former store. `default` marks a revoked key of an operator, of a node or of the
+    /// cluster's authority. Such a tombstone needs the feature level 8, and cannot be released.
     #[prost(string, tag = "3")]
     pub store: ::prost::alloc::string::String,
     /// True if an operator has removed it from the store, false if the store was purged.
@@ -4428,6 +4479,9 @@ pub struct ClusterChange {
     /// Without this field, `archive_recipients` has an effect only if the cluster has none yet.
     #[prost(bool, tag = "41")]
     pub replace_recipients: bool,
+    /// Raises the feature level to the newest one of the member that gets the request.
+    #[prost(bool, tag = "50")]
+    pub finish_upgrade: bool,
 }
 /// Creates a store.
 #[non_exhaustive]
@@ -4510,6 +4564,10 @@ pub struct ListTenantsResponse {
     /// The public keys of the cluster. The field is missing if the member cannot encrypt.
     #[prost(string, optional, tag = "40")]
     pub archive_recipients: ::core::option::Option<::prost::alloc::string::String>,
+    /// The feature level of the cluster. The field is missing if the member would ignore
+    /// `finish_upgrade`.
+    #[prost(uint32, optional, tag = "50")]
+    pub feature_level: ::core::option::Option<u32>,
 }
 /// Generated client implementations.
 #[cfg(feature = "clients")]

@@ -134,7 +134,7 @@ impl Uploads<'_> {
                 store = policy.name,
                 until = %time,
                 "the archive has a gap, because no member had the changes any more: \
-                 `conclave archive list` shows the times that can be restored"
+                 `conclave archive list URL` shows the times that can be restored"
             );
         }
         Ok(bytes)

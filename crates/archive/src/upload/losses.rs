@@ -183,8 +183,8 @@ impl Uploads<'_> {
         (duty.gaps, duty.gap_at) = (duty.gaps + 1, self.archiver.now());
         tracing::warn!(
             store = policy.name,
-            "the archive has lost objects: check what has removed them; `conclave archive list` \
-             shows the times that can be restored"
+            "the archive has lost objects: check what has removed them; `conclave archive list \
+             URL` shows the times that can be restored"
         );
     }
 }

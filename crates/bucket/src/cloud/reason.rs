@@ -36,7 +36,8 @@ pub(super) fn of(error: &(dyn Error + 'static), hidden: &[&str]) -> String {
     }
     let Some((status, body)) = answer(error) else {
         let text = cause(error).to_string();
-        return text.split(['?', '<', '{', '\n']).next().unwrap_or("").to_owned();
+        let start = text.split(['?', '<', '{', '\n']).next().unwrap_or("");
+        return without_quotations(&hide(start, hidden));
     };
     let mut text = format!("the server answers {status}");
     if let Some([_, code, _]) = element(&body, "Code").filter(|it| is_word(it[1])) {
@@ -44,14 +45,26 @@ pub(super) fn of(error: &(dyn Error + 'static), hidden: &[&str]) -> String {
     }
     let said = explanation(&body).unwrap_or_default();
     // Azure adds the id and the time of the request in further lines.
-    let mut line = said.trim().lines().next().unwrap_or_default().replace(char::is_control, " ");
-    for secret in hidden.iter().filter(|secret| !secret.is_empty()) {
-        line = line.replace(secret, "…");
-    }
+    let line = said.trim().lines().next().unwrap_or_default().replace(char::is_control, " ");
+    let line = hide(&line, hidden);
     let words = line.split_whitespace().map(|word| if word.len() > WORD_MAX { "…" } else { word });
     match words.collect::<Vec<_>>().join(" ").trim_end_matches('.') {
         "" => text,
         line => format!("{text}: {line:.EXPLANATION_MAX$}"),
+    }
+}
+
+fn hide(text: &str, hidden: &[&str]) -> String {
+    let secrets = hidden.iter().filter(|secret| !secret.is_empty());
+    secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "…"))
+}
+
+/// A parser quotes the input that it refuses, as a string or as a list of bytes. This input can be
+/// a private key from a file, which `hidden` does not have.
+fn without_quotations(text: &str) -> String {
+    match text.split_once(['"', '[']) {
+        Some((before, _)) => format!("{before}…"),
+        None => text.to_owned(),
     }
 }
 

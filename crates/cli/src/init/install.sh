@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs and starts this node as a service of systemd. A later run installs renewed certificates,
-# and keeps the keys, the settings and the unit.
+# the settings for all nodes and the list of members. It keeps the keys, the other settings and the
+# unit.
 set -eu
 cd "$(dirname "$0")"
 etc=/etc/conclave
@@ -37,17 +38,34 @@ fi
 [ -n "$(getent passwd conclave)" ] ||
   useradd --system --user-group --home-dir /var/lib/conclave --shell /usr/sbin/nologin conclave
 [ -d "$etc" ] || install -d --mode=755 "$etc"
-for file in server.key peer.key ca.crt peer-ca.crt server.crt peer.crt; do
+named=$(sed -n 's|^[A-Z_]*_FILE=\./||p' conclave.env)
+for file in server.key peer.key ca.crt peer-ca.crt server.crt peer.crt $named; do
   cmp -s "$file" "$etc/$file" || place "$file" "$etc/$file" 640
 done
 [ -e "$unit" ] || place conclave.service "$unit" 644
 
 settings=$(mktemp)
-trap 'rm -f "$settings"' EXIT
+merged=$(mktemp)
+trap 'rm -f "$settings" "$merged"' EXIT
 sed "s|_FILE=\./|_FILE=$etc/|" conclave.env > "$settings"
 [ -e "$etc/conclave.env" ] || place "$settings" "$etc/conclave.env" 640
+block='/^# BEGIN settings.env/,/^# END settings.env/'
+members='^CONCLAVE_INITIAL_CLUSTER(_STATE)?='
+{
+  sed -n "${block}p" "$settings"
+  sed "${block}d" "$etc/conclave.env" | grep -vE "$members"
+  grep -E "$members" "$settings" || true
+} > "$merged"
+if [ "$(sort "$merged")" != "$(sort "$etc/conclave.env")" ]; then
+  place "$merged" "$etc/conclave.env" 640
+  echo "The settings have changed. A running node reads them at its next start."
+fi
+# The sandbox of the unit cannot create this directory.
+if grep -qxE 'CONCLAVE_BACKUP_DIR=/backup(/.*)?' "$merged" && [ ! -e /backup ]; then
+  install -d --mode=700 --owner=conclave --group=conclave /backup
+fi
 if grep -vxFf "$etc/conclave.env" "$settings" >&2; then
-  echo "install: $etc/conclave.env lacks the lines above, and stays as it is" >&2
+  echo "install: $etc/conclave.env lacks the lines above, and does not get them" >&2
 fi
 
 # A renewal must not start a node that has stopped because of its disk.

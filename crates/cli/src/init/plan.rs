@@ -1,15 +1,18 @@
 //! The names and addresses of a cluster's nodes, and the settings that follow from them.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use conclave_admin::arguments::UsageError;
 use conclave_config::{flags::items, url::Url};
 use serde::{Deserialize, Serialize};
 
+use super::revoke::Keys;
+
 /// The contents of `cluster.json`.
-#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// The ids of the authorities for the client port and for the peer port.
+    /// The ids of the signing authorities for the client port and for the peer port.
     pub(super) authorities: [String; 2],
     pub(super) engine: String,
     /// For how long new certificates are valid.
@@ -17,6 +20,24 @@ pub(super) struct Plan {
     /// Further names in the certificates for the client port.
     pub(super) hosts: Vec<String>,
     pub(super) nodes: Vec<Node>,
+    /// The client URLs of all present and former nodes.
+    #[serde(default)]
+    pub(super) addresses: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) keys: Keys,
+    /// How often the signing authorities have changed.
+    #[serde(default)]
+    pub(super) generation: u32,
+    /// During a rotation, the authorities that the nodes trust too: the next or the former ones.
+    pub(super) also_trusted: Option<Authorities>,
+    /// The token of the cluster, if it is not the id of the signing authority for the client port.
+    pub(super) token: Option<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Authorities {
+    pub(super) generation: u32,
+    pub(super) ids: [String; 2],
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -116,6 +137,22 @@ impl Plan {
         Ok(())
     }
 
+    pub(super) fn signing(&self) -> Authorities {
+        Authorities { generation: self.generation, ids: self.authorities.clone() }
+    }
+
+    /// Whether the same command line has made both plans.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        (&self.nodes, &self.hosts, &self.engine, self.days)
+            == (&other.nodes, &other.hosts, &other.engine, other.days)
+    }
+
+    /// The value of `--initial-cluster` that lists all nodes.
+    pub(super) fn members(&self) -> String {
+        let members = self.nodes.iter().map(|node| format!("{}={}", node.name, node.urls()[1]));
+        Vec::from_iter(members).join(",")
+    }
+
     pub(super) fn endpoints(&self) -> String {
         Vec::from_iter(self.nodes.iter().map(|node| node.urls()[0].clone())).join(",")
     }
@@ -123,7 +160,8 @@ impl Plan {
     /// The text of a node's `conclave.env`, which both a shell and systemd can read. `members` and
     /// `state` are the values of `--initial-cluster` and `--initial-cluster-state`.
     pub(super) fn settings(&self, node: &Node, members: &str, state: &str) -> String {
-        let (Self { authorities: [token, _], engine, .. }, name) = (self, &node.name);
+        let (engine, name) = (&self.engine, &node.name);
+        let token = self.token.as_ref().unwrap_or(&self.authorities[0]);
         // A node cannot listen on a host name.
         let can_bind = Url::new(&node.host, 0).bind_address().is_ok();
         let [clients, peers] = node.urls_at(if can_bind { &node.host } else { "0.0.0.0" });

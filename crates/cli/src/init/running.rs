@@ -1,32 +1,32 @@
-//! `conclave init finish`, `init add` and `init viewer`: the steps that change the running cluster.
+//! `conclave init finish` and `init viewer`, and the connection from the folder to its cluster.
 //!
-//! They connect with the credentials of the folder, and ignore the variables of the shell. Another
-//! cluster has another authority, so they cannot reach it by mistake.
+//! The commands connect with the credentials of the folder, and ignore the variables of the shell.
+//! Another cluster has another authority, so they cannot reach it by mistake.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
+pub(super) use conclave_admin::store::observe::setups;
 use conclave_admin::{
     Command, Failure, Run,
     arguments::{Arguments, Flag, UsageError},
-    connection::{REQUEST_TIMEOUT, block_on},
+    connection::{Connection, REQUEST_TIMEOUT, block_on},
     output::{Format, first_cause, notice},
     store::{calls, client, credentials, settings},
 };
 use conclave_api::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest,
-    AuthUserGetRequest, AuthUserGrantRoleRequest, Member, MemberAddRequest, MemberListRequest,
+    AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, Member, MemberListRequest,
     auth_client::AuthClient, cluster_client::ClusterClient,
 };
 use conclave_api::{authpb::UserAddOptions, conclave::v1::ClusterChange};
 use conclave_client::{Client, Error, EtcdError};
-use conclave_config::layout::quoted;
 use tokio::time::{Instant, sleep};
 
 use super::folder::{Folder, VARIABLES};
-use super::plan::{Node, is_name};
-use super::{DAYS, DIR, days, dir, how_to_start, report};
+use super::plan::is_name;
+use super::{DAYS, DIR, days, dir, report};
 
 pub(crate) const FINISH: Command = Command {
     name: "init finish",
@@ -35,15 +35,6 @@ pub(crate) const FINISH: Command = Command {
     connects: false,
     flags: &[DIR, Flag::new("store", "NAME", "Also create this store, with its credentials.")],
     run: Run::Plain(finish),
-};
-
-pub(crate) const ADD: Command = Command {
-    name: "init add",
-    operands: &["NAME=HOST"],
-    summary: "Add a member to the running cluster, and write its folder.",
-    connects: false,
-    flags: &[DIR, DAYS],
-    run: Run::Plain(add),
 };
 
 pub(crate) const VIEWER: Command = Command {
@@ -80,12 +71,34 @@ fn as_administrator(folder: &Folder, store: &str) -> Result<Arguments, Failure> 
     Ok(Arguments::parse(&crate::store::CREATE, &words, [])?.ok_or("this is no name of a store")?)
 }
 
+impl Folder {
+    pub(super) fn connection(&self) -> Result<Connection, Failure> {
+        Ok(Connection::of(&as_administrator(self, "")?)?)
+    }
+
+    pub(super) async fn client(&self) -> Result<Client, Failure> {
+        client(&as_administrator(self, "")?).await
+    }
+
+    /// Connects, and lists the members.
+    pub(super) async fn reach(&self) -> Result<(Client, Vec<Member>), Failure> {
+        let client = self.client().await?;
+        match members(&client).await {
+            Ok(all) => Ok((client, all)),
+            Err(error) => {
+                let why = self.connection()?.refusal().await.unwrap_or_else(|| error.reason());
+                Err(format!("cannot reach the cluster: {why}; check --dir and the nodes").into())
+            }
+        }
+    }
+}
+
 fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, store) = (Format::of(arguments)?, arguments.text("store"));
     store.map(conclave_catalog::check_name).transpose()?;
-    let folder = Folder::open(dir(arguments))?;
+    let mut folder = Folder::open(dir(arguments))?;
     let admin = as_administrator(&folder, store.unwrap_or_default())?;
-    block_on(async {
+    let shared = block_on(async {
         let (client, began) = (client(&admin).await?, Instant::now());
         let mut told = String::new();
         while let Err(error) = secure(&client).await {
@@ -100,10 +113,10 @@ fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
             }
             sleep(Duration::from_millis(500)).await;
         }
-        Ok(())
+        super::members::record_addresses(&folder, &client).await?;
+        // This also saves the variables, whose full paths are wrong if the folder has moved.
+        Ok(folder.share_revocations().await)
     })?;
-    // The folder may have moved, and the variables have full paths.
-    folder.save()?;
     let mut text = format!(
         "The cluster requires users, and the store default is closed.\n\
          To administer it:\n  . {}\n",
@@ -123,6 +136,8 @@ fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
         })?;
         text += &format!("\nThe store {store} has its own credentials.{}", made.instructions());
     }
+    // Members that are too old for a revocation can still get the store.
+    shared?;
     report(format, &folder, &text)
 }
 
@@ -133,6 +148,17 @@ async fn secure(client: &Client) -> Result<(), Failure> {
     }
     if !auth!(client, auth_status, AuthStatusRequest {}).await?.enabled {
         add_user(client, "root", "root").await?;
+        // Only a new cluster gets here. An upgraded one keeps its way back to the older version.
+        if let Err(error) = crate::upgrade::finish(client).await {
+            let is_refused = matches!(
+                error.downcast_ref(),
+                None | Some(Error::Answered { code: tonic::Code::FailedPrecondition, .. })
+            );
+            if !is_refused {
+                return Err(error);
+            }
+            notice(&format!("warning: {error}; later, run `conclave upgrade finish`"));
+        }
         auth!(client, auth_enable, AuthEnableRequest {}).await?;
     }
     let mut change = ClusterChange::default();
@@ -156,12 +182,12 @@ fn viewer(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let why = "USER can have only letters, digits, dots, dashes and underscores";
         return Err(UsageError::Contradiction(why).into());
     }
-    let folder = Folder::open(dir(arguments))?;
+    let mut folder = Folder::open(dir(arguments))?;
     let signer = folder.signer(days.unwrap_or(folder.plan.days))?;
     block_on(async {
-        let client = client(&as_administrator(&folder, "")?).await?;
+        let client = folder.client().await?;
         if !auth!(client, auth_status, AuthStatusRequest {}).await?.enabled {
-            let remedy = "first run `conclave init finish`";
+            let remedy = format!("first run {}", folder.command("finish"));
             return Err(format!("without users, a viewer could change everything: {remedy}").into());
         }
         let roles = match auth!(client, user_get, AuthUserGetRequest { name: user.clone() }).await {
@@ -176,6 +202,7 @@ fn viewer(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Ok(add_user(&client, user, conclave_catalog::VIEWER).await?)
     })?;
     folder.certify_viewer(&signer, &format!("viewers/{user}"), user)?;
+    folder.save()?;
     let variables = format!("viewers/{user}/etcdctl.env");
     let result = serde_json::json!({ "viewer": folder.path.join(&variables).to_string_lossy() });
     format.print(&result, || {
@@ -191,78 +218,24 @@ fn unless_exists<T>(answer: Result<T, Error>) -> Result<(), Error> {
     }
 }
 
-async fn members(client: &Client) -> Result<Vec<Member>, Error> {
+pub(super) async fn members(client: &Client) -> Result<Vec<Member>, Error> {
     let list = |way, request| async move { ClusterClient::new(way).member_list(request).await };
     let client = client.with_timeout(REQUEST_TIMEOUT);
     Ok(client.ask(MemberListRequest { linearizable: true }, list).await?.members)
 }
 
-fn has_started(member: &Member) -> bool {
+pub(super) fn has_started(member: &Member) -> bool {
     !member.client_ur_ls.is_empty()
 }
 
-fn add(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let (format, node) = (Format::of(arguments)?, Node::parse(&arguments.operands()[0])?);
-    let mut folder = Folder::open(dir(arguments))?;
-    let (signer, [_, url]) =
-        (folder.signer(days(arguments)?.unwrap_or(folder.plan.days))?, node.urls());
-    let text = block_on(async {
-        let client = client(&as_administrator(&folder, "")?).await?;
-        let all = members(&client).await.map_err(|error| {
-            format!("cannot reach the cluster: {}; check --dir and the nodes", error.reason())
-        })?;
-        let (same, others): (Vec<_>, Vec<_>) =
-            all.iter().partition(|member| member.peer_ur_ls.contains(&url));
-        if let Some(Member { name, .. }) = same.iter().find(|member| has_started(member)) {
-            return match folder.plan.nodes.contains(&node) {
-                true => Ok(format!("{} is a member already, so nothing has changed.\n", node.name)),
-                false => {
-                    Err(format!("the member {name:?} has this address: choose another").into())
-                }
-            };
-        }
-        // A member that is down can look like one that has never started.
-        let holder = folder.plan.nodes.iter().find(|it| **it != node && it.urls()[1] == url);
-        if let Some(Node { name, .. }) = holder.filter(|_| !same.is_empty()) {
-            return Err(format!("the member {name:?} has this address: choose another").into());
-        }
-        let list = initial_cluster(&node, &others)?;
-        folder.check_unused(&node)?;
-        // The nodes that have left the cluster also leave the plan.
-        folder.plan.nodes.retain(|known| {
-            others
-                .iter()
-                .any(|it| it.name == known.name || it.peer_ur_ls.contains(&known.urls()[1]))
-        });
-        folder.plan.add(node.clone())?;
-        folder.write_node(&signer, &node, &list, "existing")?;
-        // A node that can join must be in the plan, or a renewal would leave it out.
-        folder.save()?;
-        if same.is_empty() {
-            let request = MemberAddRequest { peer_ur_ls: vec![url], is_learner: false };
-            let add = |way, it| async move { ClusterClient::new(way).member_add(it).await };
-            client.ask_once(request, add).await?;
-        }
-        Ok(how_to_start(&folder, &[node]))
-    })?;
-    report(format, &folder, &text)
-}
-
-/// The value of `--initial-cluster` with which `node` joins the `others`, as a word for a shell.
-fn initial_cluster(node: &Node, others: &[&Member]) -> Result<String, Failure> {
-    let mut list = format!("{}={}", node.name, node.urls()[1]);
-    for member @ Member { id, name, peer_ur_ls: urls, .. } in others.iter().copied() {
-        // A further member would make the list in the folder of the waiting member wrong.
-        if !has_started(member) {
-            let remedy =
-                format!("start it first; if it is gone, run `etcdctl member remove {id:x}`");
-            return Err(format!("{} does not run: {remedy}", urls.join(",")).into());
-        }
-        if *name == node.name {
-            return Err(format!("another member has the name {name}: choose a new one").into());
-        }
-        let name = if is_name(name) { name.clone() } else { format!("{id:x}") };
-        list.extend(urls.iter().map(|url| format!(",{name}={url}")));
+/// Deletes a user, unless it has got further roles.
+pub(super) async fn delete_viewer(client: &Client, user: &str) -> Result<(), Failure> {
+    let roles = match auth!(client, user_get, AuthUserGetRequest { name: user.into() }).await {
+        Err(Error::Refused(EtcdError::UserNotFound)) => return Ok(()),
+        found => found?.roles,
+    };
+    if roles == [conclave_catalog::VIEWER] {
+        auth!(client, user_delete, AuthUserDeleteRequest { name: user.into() }).await?;
     }
-    Ok(quoted(list))
+    Ok(())
 }

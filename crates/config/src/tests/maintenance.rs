@@ -25,6 +25,8 @@ fn a_quota_of_zero_is_the_default_and_a_negative_one_is_no_quota() {
     ] {
         assert_eq!(with("quota-backend-bytes", value).quota, quota, "{value}");
     }
+    let [short, long] = ["1GiB", "1073741824"].map(|size| with("quota-backend-bytes", size).quota);
+    assert_eq!(short, long);
     assert_eq!(Config::default().quota, Quota::Default);
 }
 
@@ -85,8 +87,8 @@ fn settings_that_would_keep_nothing_or_too_much_are_refused() {
     errors(
         &[
             &["--quota-backend-bytes=9223372036854775808"],
-            &["--quota-backend-bytes=2G"],
-            &["--auto-compaction-retention=1d"],
+            &["--quota-backend-bytes=2X"],
+            &["--auto-compaction-retention=1w"],
             &["--auto-compaction-retention=-1h"],
             &["--auto-compaction-retention=9999999"],
             &["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"],
@@ -103,8 +105,8 @@ fn settings_that_would_keep_nothing_or_too_much_are_refused() {
         ],
         expect![[r#"
             2: invalid value "9223372036854775808" for flag -quota-backend-bytes: the number is out of range
-            2: invalid value "2G" for flag -quota-backend-bytes: expected a whole number
-            2: invalid value "1d" for flag -auto-compaction-retention: expected a number of hours, or a duration such as 30m
+            2: invalid value "2X" for flag -quota-backend-bytes: expected a whole number
+            2: invalid value "1w" for flag -auto-compaction-retention: expected a number of hours, or a duration such as 30m
             2: invalid value "-1h" for flag -auto-compaction-retention: expected a number of hours, or a duration such as 30m
             2: invalid value "9999999" for flag -auto-compaction-retention: the time is too long
             2: invalid value "1h" for flag -auto-compaction-retention: expected a number of revisions, because --auto-compaction-mode is revision

@@ -1,6 +1,7 @@
 //! Decides what is wrong with a store, and what an operator can do.
 
 pub(super) mod archive;
+mod kind;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +10,9 @@ use conclave_fair::Limit;
 use conclave_metrics::{ReplicaFacts, StoreFacts};
 use conclave_runtime::utc::timestamp;
 
+pub(super) use self::kind::Kind;
 use super::usage::Usage;
-use crate::problems::{CRITICAL, WARNING, bytes};
+use crate::problems::bytes;
 
 /// A disk hangs if it has not answered for this long.
 const STALL_SECONDS: u64 = 5;
@@ -44,62 +46,6 @@ impl View {
 
     fn reaches_majority(&self, all: &[Self]) -> bool {
         2 * self.absent(all).len() < self.facts.voters.max(1) as usize
-    }
-}
-
-/// The kinds of problems, the most severe first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
-    DiskHangs,
-    Lost,
-    NoQuorum,
-    Corrupt,
-    Full,
-    CredentialsExpired,
-    DamagedReplica,
-    SickMember,
-    Refusals,
-    BackupFails,
-    ArchiveDiffers,
-    ArchiveFails,
-    ArchiveLags,
-    ArchiveGap,
-    FollowingStopped,
-    AlmostFull,
-    MissingReplicas,
-    CatchingUp,
-    CredentialsExpire,
-    Incomplete,
-}
-
-impl Kind {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::DiskHangs => "disk-hangs",
-            Self::Lost => "lost",
-            Self::NoQuorum => "no-quorum",
-            Self::Corrupt => "corrupt",
-            Self::Full => "full",
-            Self::CredentialsExpired => "credentials-expired",
-            Self::DamagedReplica => "damaged-replica",
-            Self::SickMember => "sick-member",
-            Self::Refusals => "refusals",
-            Self::BackupFails => "backup-fails",
-            Self::ArchiveDiffers => "archive-differs",
-            Self::ArchiveFails => "archive-fails",
-            Self::ArchiveLags => "archive-lags",
-            Self::ArchiveGap => "archive-gap",
-            Self::FollowingStopped => "following-stopped",
-            Self::AlmostFull => "almost-full",
-            Self::MissingReplicas => "missing-replicas",
-            Self::CatchingUp => "catching-up",
-            Self::CredentialsExpire => "credentials-expire",
-            Self::Incomplete => "incomplete",
-        }
-    }
-
-    pub(super) fn severity(self) -> &'static str {
-        if self <= Self::CredentialsExpired { CRITICAL } else { WARNING }
     }
 }
 
@@ -175,6 +121,7 @@ pub(super) fn judge(views: &[View], names: &Names, now: u64) -> Vec<Finding> {
     views.iter().for_each(|view| case.machine(view));
     case.refusals();
     case.archive();
+    case.backups();
     case.credentials(now);
     case.following(now);
     case.found.sort();
@@ -331,6 +278,24 @@ impl Case<'_> {
         }
     }
 
+    /// A member saves only its own replicas. If only some members make back-ups, a store can
+    /// therefore have none, although no back-up fails.
+    fn backups(&mut self) {
+        let views = self.views;
+        let holders = || views.iter().filter(|view| view.facts.replica.is_some());
+        if views.iter().any(|view| view.facts.makes_backups == Some(true))
+            && holders().count() >= self.store.voters.max(1) as usize
+            && holders().all(|view| view.facts.makes_backups == Some(false))
+        {
+            let members = self.names.of(holders().map(|view| view.member));
+            self.add(
+                Kind::BackupMissing,
+                format!("There are no new back-ups, because the members {members} make none."),
+                "Give all members --backup-dir: see docs/operations/back-up.md.",
+            );
+        }
+    }
+
     fn refusals(&mut self) {
         let mut members = BTreeMap::<&str, Vec<u64>>::new();
         for view in self.views {
@@ -394,6 +359,14 @@ impl Case<'_> {
     }
 
     fn credentials(&mut self, now: u64) {
+        if self.store.has_outdated_credentials {
+            self.add(
+                Kind::CredentialsOutdated,
+                "Credentials name nodes that have left, and at most one that is still a member.",
+                "Update the directory of the credentials with `conclave store refresh DIR`, and \
+                 give the files to the clients. Revoke credentials that nobody uses.",
+            );
+        }
         let (kind, verb, at) = match self.store.credentials_expire_at {
             Some(at) if at <= now => (Kind::CredentialsExpired, "expired", at),
             Some(at) if at < now + EXPIRY_NOTICE_SECONDS => (Kind::CredentialsExpire, "expire", at),

@@ -1,5 +1,5 @@
 //! Writes the few metrics that cover every store. Problems and refusals have samples only where
-//! they occur, so a healthy store costs at most ten series.
+//! they occur, so a healthy store costs at most eleven series.
 
 use std::{collections::BTreeMap, slice};
 
@@ -28,7 +28,7 @@ impl Store {
 type Value = fn(&Store) -> Option<f64>;
 
 /// The metrics of each replica. The names of counters end with `_total`.
-const METRICS: [(&str, &str, Value); 9] = [
+const METRICS: [(&str, &str, Value); 10] = [
     ("conclave_store_health", "0 if the store is well, 1 for a warning, 2 if critical.", |of| {
         let level = |worst: &Finding| if worst.kind.severity() == CRITICAL { 2.0 } else { 1.0 };
         Some(of.findings.first().map_or(0.0, level))
@@ -44,6 +44,9 @@ const METRICS: [(&str, &str, Value); 9] = [
     }),
     ("conclave_store_is_following", "1 while the store follows another cluster.", |of| {
         of.named()?.followed_at.map(|_| 1.0)
+    }),
+    ("conclave_store_backup_age_seconds", "The age of this member's newest back-up.", |of| {
+        Some(of.view.facts.backup_age_seconds? as f64)
     }),
     ("conclave_store_memory_bytes", "The memory that the store uses on this member.", |of| {
         Some(of.view.usage.memory_bytes as f64)
@@ -93,6 +96,16 @@ impl Console {
             for Finding { kind, .. } in findings {
                 out.sample(name, &[("store", &view.facts.name), ("problem", &kind.name())], 1);
             }
+        }
+        self.certificates.expose(out);
+        out.gauge(
+            "conclave_clock_seconds",
+            "The time on this member's clock.",
+            now_ms() as f64 / 1e3,
+        );
+        if let Some(interval) = self.backup_interval {
+            let help = "The value of --backup-interval.";
+            out.gauge("conclave_backup_interval_seconds", help, interval.as_secs_f64());
         }
         expose_sickness(out, stores);
         expose_archive(out, stores);

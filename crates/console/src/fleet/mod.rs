@@ -188,6 +188,8 @@ fn overview(
             fleet.unknown_count += u32::from(row.health == UNKNOWN);
             fleet.archived_count += u32::from(row.archive_lag_seconds.is_some());
             fleet.archive_lag_seconds = fleet.archive_lag_seconds.max(row.archive_lag_seconds());
+            fleet.backed_up_count += u32::from(row.backup_age_seconds.is_some());
+            fleet.backup_age_seconds = fleet.backup_age_seconds.max(row.backup_age_seconds());
             fleet.stores.extend(visible(id).then_some(row));
         }
     }
@@ -212,6 +214,7 @@ fn row(views: &[View], findings: &[Finding], names: &Names) -> pb::FleetStore {
     row.is_following = replicas().any(|replica| replica.followed_at.is_some());
     row.leader = names.of(views.iter().find(|view| view.leads()).map(|view| view.member));
     row.archive_lag_seconds = judge::archive::lag_seconds(views);
+    row.backup_age_seconds = views.iter().filter_map(|view| view.facts.backup_age_seconds).min();
     row.keys = replicas().map(|replica| replica.keys).max().unwrap_or_default();
     if let Some(largest) = replicas().max_by_key(|replica| replica.size_bytes) {
         (row.size_bytes, row.quota_bytes) = (largest.size_bytes, largest.quota_bytes);

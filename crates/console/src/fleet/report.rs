@@ -34,6 +34,8 @@ pub(crate) struct Report {
 impl Console {
     /// The metrics of this member's stores. They can be half a second old.
     pub async fn stores_metrics(&self) -> Arc<StoresMetrics> {
+        // The callers report the certificates together with these metrics.
+        self.certificates.read().await;
         let mut collected = self.collected.lock().await;
         let began = Instant::now();
         if let Some((_, metrics)) = collected.as_ref().filter(|(until, _)| began < *until) {

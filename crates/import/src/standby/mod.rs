@@ -30,6 +30,7 @@ use conclave_admin::{
 use conclave_api::conclave::v1::ListRequest;
 use conclave_api::conclave::v1::stores_client::StoresClient;
 use conclave_client::{Client, LeaseId, Revision};
+use conclave_config::{flags::items, layout::quoted, secrets::without_logins};
 use conclave_kv::following::{Batch, Source};
 use conclave_platform::task::Runtime;
 use prost::Message as _;
@@ -79,7 +80,8 @@ pub fn create_store(arguments: &Arguments, create: &Create<'_>) -> Result<ExitCo
             let why = format!("the store {name:?} exists and follows nothing: choose another name");
             return Err(Failure::from(why));
         }
-        Ok((Standby::connect(store, arguments, BTreeMap::new()).await?, exists))
+        let flags = remembered_flags(&store, arguments);
+        Ok((Standby::connect(store, arguments, flags).await?, exists))
     })?;
     let mut spooled = None;
     if !existed {
@@ -102,6 +104,22 @@ pub fn create_store(arguments: &Arguments, create: &Create<'_>) -> Result<ExitCo
         notice("the store exists: it keeps its settings");
     }
     runtime.block_on(standby.run(arguments, spooled)).map(|()| ExitCode::SUCCESS)
+}
+
+/// The flags that a standby has kept, if the command line has only an address of the same source.
+/// `--from-store` stays in any case. Otherwise, `default` would pass for a new timeline.
+fn remembered_flags(store: &Store, arguments: &Arguments) -> BTreeMap<String, String> {
+    let mut flags = store.source().unwrap_or_default().flags;
+    let known = flags.get("from").map_or("", String::as_str);
+    let mut given = items(arguments.text("from").unwrap_or_default());
+    let is_same = given.any(|address| items(known).any(|other| other == address));
+    let has_more = SOURCE_FLAGS.iter().any(|flag| {
+        !["from", "from-password"].contains(&flag.name) && arguments.text(flag.name).is_some()
+    });
+    if !is_same || has_more {
+        flags.retain(|name, _| name == "from-store");
+    }
+    flags
 }
 
 /// Whether the store is active. Waits up to `patience` while the cluster imports its snapshot.
@@ -146,6 +164,7 @@ impl Standby {
                 "from-cacert" | "from-cert" | "from-key" if !value.is_empty() => {
                     std::path::absolute(value)?.display().to_string()
                 }
+                "from" => without_logins(value),
                 _ => value.to_owned(),
             };
             flags.insert(flag.name.to_owned(), value);
@@ -203,7 +222,7 @@ impl Standby {
                 }
                 Stop::Diverged(_) => {
                     self.record_divergence().await;
-                    return Err(stop.into());
+                    return Err(self.with_remedy(stop));
                 }
                 Stop::Final(_) => return Err(stop.into()),
             }
@@ -261,6 +280,36 @@ impl Standby {
         }
         self.users.is_supported.update(|known| known || flags.contains_key(HAS_AUTH_STATUS));
         Ok(true)
+    }
+
+    /// The command that follows this source. It has no password.
+    fn command(&self) -> String {
+        let flags = self.description.flags.iter();
+        let flags = flags.map(|(name, value)| format!(" --{name}={}", quoted(value)));
+        format!("conclave store create {}{}", self.store.name, String::from_iter(flags))
+    }
+
+    fn with_remedy(&self, stop: Stop) -> Failure {
+        let Stop::Diverged(_) = stop else { return stop.into() };
+        let followed = self.store.source().unwrap_or_default().flags;
+        if let Some(name) = followed.get("from-store")
+            && self.description.flags.get("from-store") != Some(name)
+        {
+            return format!(
+                "{stop}: repeat this with --from-store={}; only to replace the data with that of \
+                 the other store, add --accept-new-timeline",
+                quoted(name)
+            )
+            .into();
+        }
+        format!(
+            "{stop}: check --from and --from-store; if the source was restored, copy it again with \
+             `{} --accept-new-timeline`, or open the store with `conclave store promote {} \
+             --force`",
+            self.command(),
+            self.store.name
+        )
+        .into()
     }
 
     /// What the store keeps about its source.

@@ -75,7 +75,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             false => format!("{error}; only if the source is lost, use --force").into(),
         })?;
         loop {
-            if !standby.follows().await? {
+            if !standby.follows().await.map_err(|stop| standby.with_remedy(stop))? {
                 return Err(open().into());
             }
             match standby.promote(wait, idle.unwrap_or(IDLE)).await {
@@ -83,7 +83,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
                     standby.progress.failed(&why);
                     sleep(PAUSE).await;
                 }
-                outcome => return Ok(outcome?),
+                outcome => return outcome.map_err(|stop| standby.with_remedy(stop)),
             }
         }
     })?;
@@ -230,9 +230,6 @@ impl Standby {
     }
 
     fn outdated(&self, why: &str) -> String {
-        format!(
-            "{why}: run `conclave store create {} --from ...` again, and wait for lag 0",
-            self.store.name
-        )
+        format!("{why}: run `{}` again, and wait for lag 0", self.command())
     }
 }

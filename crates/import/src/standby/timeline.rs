@@ -118,7 +118,7 @@ impl Standby {
         let upload = Upload { file: file.into(), bump_revision: 0, source };
         let client = conclave_admin::store::client(arguments).await?;
         let progress = conclave_admin::progress::Progress::begin("waiting for the cluster");
-        replace::with(&client, &self.store.name, upload, false, &progress).await?;
+        replace::with(&client, &self.store.name, upload, arguments, &progress).await?;
         Ok(events)
     }
 }

@@ -211,6 +211,11 @@ impl Backups {
         BackupMetrics { saved_at: oldest.as_secs(), ..self.counts.metrics() }
     }
 
+    /// The time of this member's newest back-up of a store, in seconds since 1970, or 0.
+    pub(crate) fn saved_at(&self, group: GroupId) -> u64 {
+        self.saved.lock().get(&group).map_or(0, |saved| saved.until.as_secs())
+    }
+
     pub(super) async fn prepare(&self) {
         let once = async {
             self.local.catalog().await;

@@ -24,6 +24,8 @@ pub(super) struct Survey<'a> {
     nodes: Vec<Node>,
     disk_stall_seconds: u64,
     is_ready: bool,
+    /// The client URLs of each member. They are empty while this member does not know them.
+    client_urls: Vec<Vec<String>>,
 }
 
 impl NodeStores {
@@ -49,6 +51,13 @@ impl<'a> Survey<'a> {
             nodes: stores.catalog.get().map(|catalog| catalog.reader.nodes()).unwrap_or_default(),
             disk_stall_seconds: stores.handle.log_stalled_for().as_secs(),
             is_ready: stores.is_ready(Instant::now()),
+            client_urls: stores
+                .node
+                .members
+                .list()
+                .into_iter()
+                .map(|member| member.client_ur_ls)
+                .collect(),
         }
     }
 
@@ -71,6 +80,7 @@ impl<'a> Survey<'a> {
             !default.is_learner() && self.is_catching_up(Some(default.standing()));
         add_data(&mut facts, &store.group, self.stores.node.config.quota, wanted);
         facts.backup_error = store.backup_error();
+        facts.backup_age_seconds = age_seconds(store.backed_up_at());
         if let Some(archive) = &self.stores.archive {
             let of = facts.archive.get_or_insert_default();
             archive.add_problems(of);
@@ -122,8 +132,20 @@ impl<'a> Survey<'a> {
         facts.awaits_snapshot = store.awaits_snapshot;
         let settings = self.stores.catalog.get().and_then(|catalog| catalog.reader.settings(id));
         let authorities = settings.iter().flat_map(|settings| &settings.authorities);
+        facts.has_outdated_credentials =
+            authorities.clone().any(|authority| self.are_outdated(&authority.endpoints));
         facts.credentials_expire_at = authorities.map(|authority| authority.expires_at).min();
         facts
+    }
+
+    /// Whether so many of these addresses have left the cluster that the failure of one more node
+    /// would lock the clients out.
+    fn are_outdated(&self, endpoints: &[String]) -> bool {
+        let may_be_named =
+            |urls: &&Vec<String>| urls.is_empty() || urls.iter().any(|url| endpoints.contains(url));
+        let is_gone = |url: &String| !self.client_urls.iter().any(|urls| urls.contains(url));
+        self.client_urls.iter().filter(may_be_named).count() < self.client_urls.len().min(2)
+            && endpoints.iter().any(is_gone)
     }
 
     /// The catalog's leader deletes a store that has lost all replicas. It remains a problem until
@@ -139,6 +161,9 @@ impl<'a> Survey<'a> {
     fn of_group<R>(&self, id: GroupId, name: &str, group: Option<&Group<R>>) -> StoreFacts {
         let mut facts = StoreFacts::default();
         (facts.id, facts.name) = (id.0, name.to_owned());
+        let backups = self.stores.backups.as_ref();
+        facts.makes_backups = Some(backups.is_some());
+        facts.backup_age_seconds = backups.and_then(|backups| age_seconds(backups.saved_at(id)));
         facts.damage = self.stores.damage(id);
         facts.damage_age_seconds = self.stores.repairs.damage_age(id).map(|age| age.as_secs());
         facts.backup_error =
@@ -158,6 +183,10 @@ impl<'a> Survey<'a> {
         }
         facts
     }
+}
+
+fn age_seconds(saved_at: u64) -> Option<u64> {
+    (saved_at > 0).then(|| conclave_runtime::utc::now().as_secs().saturating_sub(saved_at))
 }
 
 /// Adds the facts of the state machine. The store should have `wanted` replicas.

@@ -176,3 +176,69 @@ async fn repetitions_and_mistakes_change_no_file() {
     }
     assert_eq!(files(made.home.path(), ""), before);
 }
+
+/// Removes what a folder of 0.1.2 lacks.
+fn make_old(made: &Made) {
+    let file = made.dir.join("cluster.json");
+    let mut plan: serde_json::Map<_, _> =
+        serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    plan.retain(|field, _| ["authorities", "engine", "days", "hosts", "nodes"].contains(&&**field));
+    fs::write(file, serde_json::to_vec(&plan).unwrap()).unwrap();
+    fs::remove_file(made.dir.join("settings.env")).unwrap();
+    for (file, text) in files(&made.dir, "conclave.env") {
+        fs::write(file, text.splitn(3, |byte| *byte == b'\n').last().unwrap()).unwrap();
+    }
+}
+
+#[testbed::test]
+async fn an_old_folder_passes_its_edits_to_a_successor_and_updates_its_tenants() {
+    let (made, nodes) = Made::finished().await;
+    make_old(&made);
+    for (file, text) in files(&made.dir, "conclave.env") {
+        let edits = b"CONCLAVE_ZONE=east\nCONCLAVE_CLIENT_CRL_FILE=./own.crl\n";
+        fs::write(&file, [&text[..], edits].concat()).unwrap();
+    }
+    fs::write(made.dir.join("nodes/n2/own.crl"), "list").unwrap();
+    fails(&made.init("revoke n1"), 1, "n1 is a member").await;
+    fails(&made.init("rebuild"), 1, "the cluster of this folder runs").await;
+    nodes[0].kill();
+    let before = made.flags("stores/shop");
+    works(&made.init(&format!("replace n1 {}", operand("n4")))).await;
+    let settings = fs::read_to_string(made.dir.join("nodes/n4/conclave.env")).unwrap();
+    assert!(settings.contains("own.crl") && !settings.contains("east"), "{settings}");
+    assert!(made.dir.join("nodes/n4/own.crl").exists());
+    assert_ne!(made.flags("stores/shop"), before);
+    works(&format!("{} put k v", made.flags("stores/shop"))).await;
+}
+
+#[testbed::test]
+async fn an_old_folder_admits_that_it_cannot_revoke_a_lost_key_without_its_certificate() {
+    let (made, _nodes) = Made::finished().await;
+    make_old(&made);
+    let list = format!("{} store list", made.flags("admin").replace("/admin/", "/lost/"));
+    fs::rename(made.dir.join("admin"), made.dir.join("lost")).unwrap();
+    fails(&made.init("revoke admin"), 1, "still works").await;
+    works(&list).await;
+    let revoke = |file: &str| made.init(&format!("revoke {}", made.dir.join(file).display()));
+    fails(&revoke("admin/tls.crt"), 1, "belongs to admin").await;
+    fails(&revoke("admin/ca.crt"), 1, "is an authority").await;
+    fails(&revoke("stores/shop/tls.crt"), 1, "have not signed").await;
+    works(&revoke("lost/tls.crt")).await;
+    sleep(Duration::from_secs(1)).await;
+    fails(&list, 1, "revoked certificate").await;
+    works(&made.init("revoke admin")).await;
+}
+
+#[testbed::test]
+async fn a_cluster_on_other_machines_refuses_revoked_keys_before_any_restore() {
+    let made = Made::new().await;
+    fails(&made.init("revoke admin"), 1, "may still accept revoked keys").await;
+    works(&made.init(&format!("rebuild {}", operand("n7")))).await;
+    let _node = made.start("n7");
+    let list = format!("{} store list", made.flags("admin"));
+    works(&list).await;
+    fails(&list.replace("/admin/", "/retired/admin-1/"), 1, "revoked certificate").await;
+    works(&made.init("finish")).await;
+    let listed = works(&list.replace("store list", "store credentials")).await;
+    assert_eq!(listed.matches("revoked").count(), 1 + 2 * NAMES.len(), "{listed}");
+}

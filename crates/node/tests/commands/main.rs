@@ -6,12 +6,14 @@ mod access;
 mod arrival;
 mod check;
 mod cluster;
+mod compaction;
 mod damage;
 #[path = "../shared/cluster.rs"]
 mod harness;
 mod help;
 mod import;
 mod init;
+mod input;
 mod keys;
 mod metrics;
 mod node;

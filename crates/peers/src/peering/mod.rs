@@ -18,6 +18,7 @@
 
 mod listeners;
 mod names;
+mod revoked;
 #[cfg(unix)]
 mod sockets;
 
@@ -30,8 +31,8 @@ use conclave_config::{Config, url::Url};
 use conclave_platform::{net::TcpStream, task::spawn_in_on};
 use conclave_runtime::{refusals::Refusals, thread::Thread};
 use conclave_tls::{
-    Client, ClientSettings, Failure, HANDSHAKE_LIMIT, Issuers, KeyPair, Server, ServerSettings,
-    Subject, TlsError, Trust, client_certificate, self_signed,
+    Certificate, Client, ClientSettings, ClientStream, Failure, HANDSHAKE_LIMIT, Issuers, KeyPair,
+    Server, ServerSettings, Subject, TlsError, Trust, client_certificate, self_signed,
 };
 use conclave_transport::{Acceptor, Connector, Plain, Stream, StreamFuture};
 use socket2::SockRef;
@@ -43,6 +44,8 @@ use tokio::time::timeout;
 
 use self::listeners::{Accepts, PeerListeners};
 use self::names::Origins;
+#[doc(hidden)]
+pub use self::revoked::RevokedKeys;
 
 /// The first byte of a TLS connection: the type of a handshake message.
 const HANDSHAKE: u8 = 0x16;
@@ -94,6 +97,8 @@ pub struct Peering {
     local: Option<IpAddr>,
     refusals: Refusals,
     tenants: Tenants,
+    #[doc(hidden)]
+    pub revoked: Arc<RevokedKeys>,
 }
 
 /// Gives the current authorities of the stores.
@@ -169,6 +174,7 @@ impl Peering {
             local: local_address(config),
             refusals: Refusals::default(),
             tenants: Tenants::default(),
+            revoked: Arc::new(RevokedKeys::open(&config.data_dir)),
         };
         this.listeners.warn(tls);
         Ok(this)
@@ -178,6 +184,14 @@ impl Peering {
     /// the first call has an effect.
     pub fn exclude(&self, tenants: impl Fn() -> Arc<Issuers> + Send + Sync + 'static) {
         self.tenants.0.get_or_init(|| Box::new(tenants));
+    }
+
+    /// The listening and the dialing side, if each has a certificate file of its own.
+    #[doc(hidden)]
+    pub fn with_files(&self, config: &Config) -> (Option<Arc<Server>>, Option<Arc<Client>>) {
+        let tls = &config.peer_tls;
+        let listening = tls.cert_file.as_ref().and(self.server.clone());
+        (listening, tls.client_cert_file.as_ref().and(self.client.clone()))
     }
 
     /// Opens a connection to `host:port`. Fails if the connection is not open within
@@ -214,7 +228,7 @@ impl Peering {
         let handshake = async move { client.connect(stream.attach()?, &host).await };
         let mut stream = run_handshake(handshakes, handshake).await?;
         register(stream.get_mut().0)?;
-        Ok(Box::new(stream))
+        Ok(self.revoked.guard(server_certificate(&stream), stream))
     }
 
     async fn admit(&self, mut connection: TcpStream) -> io::Result<Box<dyn Stream>> {
@@ -239,7 +253,7 @@ impl Peering {
         {
             return Err(self.refuse(error, Some(from)));
         }
-        Ok(Box::new(stream))
+        Ok(self.revoked.guard(client_certificate(&stream), stream))
     }
 
     /// Whether a connection uses TLS, according to its first byte.
@@ -264,6 +278,10 @@ impl Peering {
         self.refusals.log("peer", from, &error);
         io::Error::new(io::ErrorKind::PermissionDenied, error)
     }
+}
+
+fn server_certificate<S>(stream: &ClientStream<S>) -> Option<Certificate> {
+    Certificate::parse(stream.get_ref().1.peer_certificates()?.first()?).ok()
 }
 
 /// Performs a handshake on another thread. The handshake is aborted if the caller drops this

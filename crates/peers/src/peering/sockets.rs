@@ -9,10 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use conclave_runtime::unix_socket::first_byte;
+use conclave_tls::client_certificate;
 use conclave_transport::Stream;
 use tokio::net::UnixStream;
 
-use super::{Peering, run_handshake};
+use super::{Peering, run_handshake, server_certificate};
 
 /// The name that a certificate for a Unix socket must contain.
 const HOST: &str = "localhost";
@@ -30,7 +31,8 @@ impl Peering {
         let (client, handshakes) = self.dialing_side()?;
         let client = Arc::clone(client);
         let handshake = async move { client.connect(stream, HOST).await };
-        Ok(Box::new(run_handshake(handshakes, handshake).await?))
+        let stream = run_handshake(handshakes, handshake).await?;
+        Ok(self.revoked.guard(server_certificate(&stream), stream))
     }
 
     pub(super) async fn admit_on_socket(
@@ -50,6 +52,7 @@ impl Peering {
         let tenants = self.tenants.current();
         let handshake = async move { server.accept_except(connection, tenants).await };
         let shaken = run_handshake(handshakes, handshake).await;
-        Ok(Box::new(shaken.map_err(|failure| self.failed(failure, None))?))
+        let stream = shaken.map_err(|failure| self.failed(failure, None))?;
+        Ok(self.revoked.guard(client_certificate(&stream), stream))
     }
 }

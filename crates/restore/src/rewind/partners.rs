@@ -1,4 +1,4 @@
-//! Refuses a rewind that would leave one half of a transaction in another store.
+//! Finds the stores in which a rewind would leave one half of a transaction.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,69 +6,43 @@ use std::time::Duration;
 use conclave_admin::store::replace::id;
 use conclave_api::conclave::v1 as pb;
 use conclave_archive::{At, Cut, Error, Time};
-use conclave_catalog::DEFAULT_NAME;
 use conclave_consensus::GroupId;
 
-use super::super::TEAR;
 use super::super::moment::Moment;
 use super::super::source::{is_passing, lineage};
 use super::super::transfer::{Job, Transfer, origin};
 
-/// `unconfirmed` are the stores that could not upload their last changes.
-pub(super) fn check(transfer: &Transfer<'_>, jobs: &mut [Job], unconfirmed: &[(u64, String)]) {
+/// Returns their names. `is_lost` says whether the store could not upload its last changes.
+pub(super) fn find(
+    transfer: &Transfer<'_>,
+    job: &mut Job,
+    cut: &Cut,
+    is_lost: bool,
+) -> Result<Vec<String>, Error> {
     #[cfg(feature = "mutants")]
     if conclave_consensus::NodeMutant::RewindTearsTransactions.is_on() {
-        return;
+        return Ok(Vec::new());
     }
-    let named: Vec<String> = jobs.iter().map(|job| job.name.clone()).collect();
-    for job in jobs {
-        let Some(cut) = &job.cut else { continue };
-        let is_lost = unconfirmed.iter().any(|(id, _)| job.lineage.first() == Some(&GroupId(*id)));
-        let is_own = transfer.history.id == transfer.target.history();
-        if is_lost && !is_own {
-            let note = "other stores can have parts of its transactions from after its last upload";
-            job.outcome.notes.push(note.to_owned());
-        }
-        let found = partners(transfer, job, cut).and_then(|mut partners| {
-            if is_lost {
-                partners.extend(witnesses(transfer, job, cut)?);
-            }
-            Ok([holders(transfer, &partners, cut), rewound_partners(transfer, job, cut)?].concat())
-        });
-        let may_lack =
-            |error: &Error| matches!(error, Error::NoKey { .. }) && transfer.arguments.is_on(TEAR);
-        let mut others = match found {
-            Ok(others) => others,
-            Err(error) if is_passing(&error) && !may_lack(&error) => {
-                job.fail(error);
-                continue;
-            }
-            // The damage is after the moment, so it must not prevent the rewind.
-            Err(error) => {
-                let note = format!("it may have had transactions with other stores since: {error}");
-                job.outcome.notes.push(note);
-                continue;
-            }
-        };
-        others.retain(|name| !named.contains(name));
-        if others.is_empty() {
-            continue;
-        }
-        let why = format!(
-            "it has had transactions with {} that the rewind would tear",
-            others.join(", ")
-        );
-        let all = [&named[..], &others].concat().join(",");
-        if transfer.arguments.is_on(TEAR) {
-            job.outcome.notes.push(format!("{why}: only some of their parts remain"));
-        } else if others.iter().any(|name| name == DEFAULT_NAME) {
-            job.fail(format!("{why}: to accept this, add --{TEAR}"));
-        } else {
-            job.fail(format!(
-                "{why}: rewind them together with --store={all}, or accept this with --{TEAR}"
-            ));
-        }
+    if is_lost && transfer.history.id != transfer.target.history() {
+        let note = "other stores can have parts of its transactions from after its last upload";
+        job.outcome.notes.push(note.to_owned());
     }
+    let found = partners(transfer, job, cut).and_then(|mut partners| {
+        if is_lost {
+            partners.extend(witnesses(transfer, job, cut)?);
+        }
+        Ok([holders(transfer, &partners, cut), rewound_partners(transfer, job, cut)?].concat())
+    });
+    found.or_else(|error| {
+        let may_lack = matches!(error, Error::NoKey { .. }) && transfer.options.tear_transactions;
+        if is_passing(&error) && !may_lack {
+            return Err(error);
+        }
+        // The damage is after the moment, so it must not prevent the rewind.
+        let note = format!("it may have had transactions with other stores since: {error}");
+        job.outcome.notes.push(note);
+        Ok(Vec::new())
+    })
 }
 
 /// The partners of the transactions that the rewind discards. It discards the later stores of the

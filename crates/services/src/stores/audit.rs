@@ -136,6 +136,7 @@ impl Details {
         Self::default()
             .with("default-closed", change.default_closed)
             .with("archive-recipient", shortened(&change.archive_recipients).split_terminator(','))
+            .with("finish-upgrade", change.finish_upgrade.then_some(true))
             .with("release", change.release.iter().map(shown))
             .with("restore-tombstone", change.restore.iter().map(shown))
     }

@@ -13,12 +13,16 @@ use conclave_catalog::{
 };
 use conclave_consensus::GroupId;
 use conclave_encryption::Recipients;
+use conclave_kv::feature::Feature;
 use conclave_platform::task::spawn_blocking;
 use futures::TryStreamExt as _;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::{Actor, Details, StoresService, new_store, select, store_change};
+
+/// Maximum size of the addresses of an authority. The catalog does not record a longer list.
+const ENDPOINTS_BYTES_MAX: usize = 4096;
 
 impl StoresService {
     /// Describes a store. The certificates are left out, so that a list of all stores stays small.
@@ -69,10 +73,17 @@ impl StoresService {
             return Err(StoreError::from(AmendError::Authorities).into());
         }
         let config = Arc::clone(&self.config);
+        // Older members would drop the addresses, and their catalogs would then differ.
+        let level = self.context.backend.reader().feature_level();
+        let keeps_endpoints = level >= Feature::Revocations.level();
         let checking = spawn_blocking(move || {
             for authority in &mut change.add_authorities {
                 let given_expiry = authority.expires_at;
+                let endpoints = std::mem::take(&mut authority.endpoints);
                 *authority = crate::new_authority::read(&config, &authority.certificate)?;
+                if keeps_endpoints && endpoints.join(",").len() <= ENDPOINTS_BYTES_MAX {
+                    authority.endpoints = endpoints;
+                }
                 if given_expiry > 0 {
                     authority.expires_at = authority.expires_at.min(given_expiry);
                 }
@@ -172,6 +183,7 @@ impl Tenants for StoresService {
         list.tenants.extend(stores.into_iter().map(|store| self.tenant(&members, store)));
         list.domain = self.stores.domain().as_deref().unwrap_or_default().to_owned();
         list.cluster = Some(self.cluster());
+        list.feature_level = Some(self.context.backend.reader().feature_level());
         let keys = self.stores.catalog_reader().map(|catalog| catalog.encryption(CATALOG));
         list.archive_recipients = Some(keys.unwrap_or_default().recipients);
         let random = self.stores.catalog_reader().map(Reader::history).filter(|id| *id != 0);
@@ -198,6 +210,17 @@ impl Tenants for StoresService {
         let actor = Actor::of(&self.context, &request);
         let (_, extensions, mut change) = request.into_parts();
         normalize(&mut change.archive_recipients)?;
+        if !change.release.is_empty() {
+            // This waits until the member's catalog is current.
+            self.stores.list().await?;
+            let revoked =
+                self.stores.catalog_reader().map(Reader::revoked_keys).unwrap_or_default();
+            if change.release.iter().any(|gone| revoked.iter().any(|key| gone.key == key[..])) {
+                return Err(Status::failed_precondition(
+                    "the key of an operator or a node stays revoked: give its owner a new one",
+                ));
+            }
+        }
         // A tombstone with the caller's own name would lock the caller out.
         let names = change.restore.iter().map(|tombstone| tombstone.client_name.clone());
         super::client_names(names.filter(|name| !name.is_empty()).collect(), &extensions)?;

@@ -44,6 +44,9 @@ pub(crate) struct OfIssuers {
 
 impl OfIssuers {
     fn judge(&self, chain: &Chain<'_>) -> Result<Verdict, Error> {
+        if self.issuers.refuses_certificate(chain.leaf.original) {
+            return Err(CertificateError::Revoked.into());
+        }
         let purpose = KeyUsage::client_auth();
         let path = self.checks.judge(&chain.leaf, chain.issuers, purpose, chain.now);
         let refusal = match path.map(|path| chain.complete(path)) {

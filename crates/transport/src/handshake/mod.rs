@@ -58,7 +58,7 @@ pub use refusal::{HandshakeError, Refusal};
 pub const VERSION_MIN: u32 = 3;
 /// The newest protocol version that this code supports. All supported versions have the same
 /// messages, and differ only in the log entries that a node understands.
-pub const VERSION_MAX: u32 = 9;
+pub const VERSION_MAX: u32 = 10;
 
 /// Maximum total length in bytes of the addresses that a dialing node sends.
 const ADDRESS_BYTES_MAX: usize = 512;

@@ -267,3 +267,61 @@ groups:
         annotations:
           summary: The limit of open files is near.
           description: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors. At the limit, new clients wait."
+      - alert: ConclaveStoreLost
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="lost"})
+        labels:
+          severity: critical
+        annotations:
+          summary: A store has lost all its replicas.
+          description: "The settings of the store {{ $labels.store }} stay for 24 hours. See docs/operations/way-back.md."
+      - alert: ConclaveCredentialsOutdated
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="credentials-outdated"})
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Credentials of a store name nodes that have left.
+          description: "Run `conclave store refresh` for the store {{ $labels.store }}, and give the files to its clients."
+      - alert: ConclaveCertificateExpires
+        expr: conclave_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: A certificate expires within 14 days.
+          description: "Renew the {{ $labels.port }} certificate of {{ $labels.instance }}, and those of the operators."
+      - alert: ConclaveCertificateExpiresNow
+        expr: conclave_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        labels:
+          severity: critical
+        annotations:
+          summary: A certificate expires within 2 days, or has expired.
+          description: "New connections to the {{ $labels.port }} port of {{ $labels.instance }} then fail. Renew the certificate."
+      - alert: ConclaveBackupMissing
+        expr: >-
+          (max by (cluster, namespace, job, store) (conclave_store_health)
+          unless max by (cluster, namespace, job, store) (conclave_store_backup_age_seconds))
+          and on (cluster, namespace, job) conclave_backup_interval_seconds
+        for: 60m
+        labels:
+          severity: warning
+        annotations:
+          summary: A store has no back-up.
+          description: "No member saves the store {{ $labels.store }}. Give all members --backup-dir."
+      - alert: ConclaveBackupOld
+        expr: >-
+          min by (cluster, namespace, job, store) (conclave_store_backup_age_seconds)
+          > on (cluster, namespace, job) group_left () 2 * max by (cluster, namespace, job) (conclave_backup_interval_seconds)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The newest back-up of a store is old.
+          description: "No member has saved the store {{ $labels.store }} for two intervals. Run `conclave status`."
+      - alert: ConclaveClockWrong
+        expr: abs(conclave_clock_seconds - timestamp(conclave_clock_seconds)) > 2
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A member has a wrong clock.
+          description: "The clocks of {{ $labels.instance }} and of Prometheus differ. Synchronize them."

@@ -41,3 +41,36 @@ securityContext:
 env:
   {{- include "conclave.settings" . | nindent 2 }}
 {{- end -}}
+
+{{- /* The variables with which a job runs a command as the administrator. */ -}}
+{{- define "conclave.administrator" -}}
+{{- $name := include "conclave.fullname" . -}}
+{{- $client := .Values.auth.client -}}
+{{- $rbac := .Values.auth.rbac -}}
+{{- $certificates := include "conclave.certificates" (list . "client") -}}
+- name: ETCDCTL_ENDPOINTS
+  value: {{ include "conclave.scheme" $client }}://{{ $name }}.{{ .Release.Namespace }}.svc:{{ .Values.service.ports.client }}
+{{- if $rbac.create }}
+- name: ETCDCTL_USER
+  value: root
+- name: ETCDCTL_PASSWORD
+  valueFrom:
+    secretKeyRef:
+      name: {{ default $name $rbac.existingSecret | quote }}
+      key: {{ $rbac.existingSecretPasswordKey | quote }}
+{{- end }}
+{{- if and $certificates (or .Values.certManager.enabled $client.caFilename) }}
+- name: ETCDCTL_CACERT
+  value: {{ include "conclave.file" (list . "client" "ca.crt") }}
+{{- else if $client.useAutoTLS }}
+# Nobody has signed these certificates.
+- name: ETCDCTL_INSECURE_SKIP_TLS_VERIFY
+  value: "true"
+{{- end }}
+{{- if $client.enableAuthentication }}
+- name: ETCDCTL_CERT
+  value: {{ include "conclave.file" (list . "client" "tls.crt") }}
+- name: ETCDCTL_KEY
+  value: {{ include "conclave.file" (list . "client" "tls.key") }}
+{{- end }}
+{{- end -}}

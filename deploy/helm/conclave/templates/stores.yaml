@@ -1,8 +1,6 @@
 {{- /* During a restore, the job would create empty stores in place of the saved ones. */}}
 {{- if and .Values.stores (not .Values.startFromSnapshot.enabled) }}
 {{- $name := include "conclave.fullname" . }}
-{{- $client := .Values.auth.client }}
-{{- $rbac := .Values.auth.rbac }}
 {{- $certificates := include "conclave.certificates" (list . "client") }}
 apiVersion: v1
 kind: ConfigMap
@@ -13,11 +11,11 @@ data:
   stores.yaml: |
     {{- dict "close-default" .Values.closeDefault "stores" .Values.stores | toPrettyJson | nindent 4 }}
 ---
-# Creates and changes the stores. The weight lets this job run after the job that adds `root`.
+# Creates and changes the stores. The weight lets this job run after the other jobs.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" "helm.sh/hook-weight" "1" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+  {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" "helm.sh/hook-weight" "2" "helm.sh/hook-delete-policy" "before-hook-creation" }}
   {{- include "conclave.metadata" (list . "-stores" $hook) | nindent 2 }}
 spec:
   backoffLimit: 10
@@ -39,31 +37,7 @@ spec:
           {{- end }}
           args: [store, apply, --file, /etc/conclave/stores/stores.yaml{{ if .Values.pruneStores }}, --prune{{ end }}]
           env:
-            - name: ETCDCTL_ENDPOINTS
-              value: {{ include "conclave.scheme" $client }}://{{ $name }}.{{ .Release.Namespace }}.svc:{{ .Values.service.ports.client }}
-            {{- if $rbac.create }}
-            - name: ETCDCTL_USER
-              value: root
-            - name: ETCDCTL_PASSWORD
-              valueFrom:
-                secretKeyRef:
-                  name: {{ default $name $rbac.existingSecret | quote }}
-                  key: {{ $rbac.existingSecretPasswordKey | quote }}
-            {{- end }}
-            {{- if and $certificates (or .Values.certManager.enabled $client.caFilename) }}
-            - name: ETCDCTL_CACERT
-              value: {{ include "conclave.file" (list . "client" "ca.crt") }}
-            {{- else if $client.useAutoTLS }}
-            # Nobody has signed these certificates.
-            - name: ETCDCTL_INSECURE_SKIP_TLS_VERIFY
-              value: "true"
-            {{- end }}
-            {{- if $client.enableAuthentication }}
-            - name: ETCDCTL_CERT
-              value: {{ include "conclave.file" (list . "client" "tls.crt") }}
-            - name: ETCDCTL_KEY
-              value: {{ include "conclave.file" (list . "client" "tls.key") }}
-            {{- end }}
+            {{- include "conclave.administrator" . | nindent 12 }}
           volumeMounts:
             - name: stores
               mountPath: /etc/conclave/stores

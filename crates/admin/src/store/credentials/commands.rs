@@ -188,7 +188,7 @@ async fn ask_uses(client: &Client) -> pb::CredentialUses {
     uses
 }
 
-async fn change(
+pub(super) async fn change(
     client: &Client,
     name: &str,
     edit: impl FnOnce(&mut pb::SettingsChange),

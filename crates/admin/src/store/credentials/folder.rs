@@ -14,7 +14,7 @@ use crate::Failure;
 
 /// The certificate of the store's authority. This file is written last, so it marks a complete
 /// folder.
-const AUTHORITY: &str = "authority.crt";
+pub(super) const AUTHORITY: &str = "authority.crt";
 const FILES: [&str; 6] = ["ca.crt", "tls.crt", "tls.key", "etcdctl.env", "secret.yaml", AUTHORITY];
 
 /// A directory for the credentials of one store.
@@ -33,6 +33,10 @@ impl Folder {
     /// # Errors
     /// Fails if new credentials would replace other files.
     pub(super) fn existing(&self) -> Result<Option<Vec<u8>>, Failure> {
+        let nearest = self.path.ancestors().find(|path| path.exists());
+        if let Some(file) = nearest.filter(|path| !path.is_dir()) {
+            return Err(format!("cannot write the credentials: {file:?} is not a directory").into());
+        }
         let exists = |name: &&str| self.path.join(name).symlink_metadata().is_ok();
         let Some(found) = FILES.into_iter().find(exists) else { return Ok(None) };
         if FILES.iter().all(exists) {

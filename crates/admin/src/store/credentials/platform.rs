@@ -131,11 +131,7 @@ impl Form {
     }
 
     fn data_store(&self, name: &str, endpoints: &str) -> String {
-        let hosts = Vec::from_iter(endpoints.split(',').map(|url| {
-            let host = url.trim_start_matches("https://").trim_end_matches('/');
-            let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
-            if has_port { host.to_owned() } else { format!("{host}:443") }
-        }));
+        let hosts = hosts(endpoints);
         let mut text = format!(
             "apiVersion: kamaji.clastix.io/v1alpha1\nkind: DataStore\nmetadata:\n  name: {name:?}\n\
              spec:\n  driver: etcd\n  endpoints: {hosts:?}\n  tlsConfig:\n"
@@ -180,6 +176,15 @@ impl Form {
             ),
         })
     }
+}
+
+/// The endpoints as Kamaji takes them.
+pub(super) fn hosts(endpoints: &str) -> Vec<String> {
+    Vec::from_iter(endpoints.split(',').map(|url| {
+        let host = url.trim_start_matches("https://").trim_end_matches('/');
+        let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
+        if has_port { host.to_owned() } else { format!("{host}:443") }
+    }))
 }
 
 /// Converts a key for the curve P-256 from PKCS #8 to the form of RFC 5915, which Kamaji

@@ -17,6 +17,7 @@ use conclave_admin::{
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{DEFAULT_NAME, check_name};
+use conclave_config::{flags::yaml_bool, home};
 
 use super::yaml::{self, Node, at, entries, items, text};
 
@@ -76,10 +77,8 @@ pub(super) fn read(bytes: &[u8], dir: &Path) -> Result<File, String> {
     let missing = "line 1: the list `stores:` is missing";
     let document = yaml::parse(&decoded)?.ok_or(missing)?;
     let top = entries(&document, &["stores", "close-default"])?;
-    let close_default = top.get("close-default").map(|node| match &*text(node)?.to_lowercase() {
-        "true" | "yes" | "on" => Ok(true),
-        "false" | "no" | "off" => Ok(false),
-        _ => Err(at(node, "expected true or false")),
+    let close_default = top.get("close-default").map(|node| {
+        yaml_bool(&text(node)?.to_lowercase()).ok_or_else(|| at(node, "expected true or false"))
     });
     let (mut names, mut keys, mut dirs) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let stores = items(top.get("stores").ok_or(missing)?).iter().map(|node| {
@@ -128,20 +127,19 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
         return Err(invalid(REPLICAS.name, "expected 1, 3, 5 or 7"));
     }
     PLAIN.iter().chain([&settings::HOME.name]).try_for_each(|key| value(key).map(drop))?;
-    let join =
-        |node| items(node).iter().map(text).collect::<Result<Vec<_>, _>>().map(|all| all.join(","));
-    let recipients = all.get(RECIPIENT.name).copied().map(join).transpose()?;
+    let join = |node, between| {
+        items(node).iter().map(text).collect::<Result<Vec<_>, _>>().map(|all| all.join(between))
+    };
+    let recipients = all.get(RECIPIENT.name).map(|node| join(*node, "\n")).transpose()?;
     let setting = |key: &str| match value(key).ok().flatten() {
         _ if key == CLIENTS.name => None,
         _ if key == RECIPIENT.name => recipients.clone(),
-        // Helm and other readers of YAML 1.1 turn `off` into `false`.
-        Some("false") if key == COMPACTION.name => Some("off".to_owned()),
         written => written.map(str::to_owned),
     };
     let mut change =
         settings::read(name, &setting).map_err(|(key, expected)| invalid(key, &expected))?;
     if let Some(node) = all.get(CLIENTS.name) {
-        let lists = join(node)?;
+        let lists = join(node, ",")?;
         let names = lists.split(',').map(|name| name.trim().to_owned());
         change.store.get_or_insert_default().client_cert_names = names.collect();
     }
@@ -149,7 +147,8 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
         let read = |item| read_authorities(text(item)?, dir).map_err(|error| at(item, error));
         items(node).iter().map(read).collect::<Result<Vec<_>, _>>().map(|all| all.concat())
     });
-    let credentials = value(DIR_FLAG.name)?.map(|path| dir.join(path));
+    let credentials = value(DIR_FLAG.name)?.map(|path| locate(path, dir)).transpose();
+    let credentials = credentials.map_err(|expected| invalid(DIR_FLAG.name, expected))?;
     Ok(Wanted {
         name: name.to_owned(),
         engine,
@@ -159,10 +158,17 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     })
 }
 
+fn locate(path: &str, dir: &Path) -> Result<PathBuf, &'static str> {
+    if dir.join(path).exists() {
+        return Ok(dir.join(path));
+    }
+    Ok(dir.join(home::expand(path, std::env::var("HOME").ok().as_deref())?))
+}
+
 /// `text` is the name of a file, or certificates in PEM form. YAML may have joined their lines.
 fn read_authorities(text: &str, dir: &Path) -> Result<Vec<pb::Authority>, Failure> {
     if !text.contains("-----") {
-        return in_file(&dir.join(text));
+        return in_file(&locate(text, dir)?);
     }
     let read = |block: &str| {
         let encoded: String = block.split_once("-----END")?.0.split_whitespace().collect();

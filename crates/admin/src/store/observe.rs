@@ -1,0 +1,168 @@
+//! Asks a cluster for the facts that the plans of restores need. Nothing here changes it.
+
+use std::time::Duration;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::console_client::ConsoleClient;
+use conclave_api::conclave::v1::{following_client::FollowingClient, nodes_client::NodesClient};
+use conclave_api::etcdserverpb::{
+    HashKvRequest, Member, MemberListRequest, cluster_client::ClusterClient,
+    maintenance_client::MaintenanceClient,
+};
+use conclave_catalog::{PlaceError, check_replicas};
+use conclave_client::{Client, Error, EtcdError};
+use tonic::Code;
+
+use crate::Failure;
+
+/// A store that does not answer for this time has no quorum.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// A store that needs longer to read all its data counts as unreadable.
+const READ_MAX: Duration = Duration::from_secs(600);
+
+/// How a store answers.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Condition {
+    Deleted,
+    Silent,
+    /// The store has answered, but does not accept the caller.
+    Denied,
+    Serves(pb::FollowPosition),
+}
+
+pub async fn condition(client: &Client, tenant: &pb::Tenant) -> Result<Condition, Failure> {
+    let Some(store) = tenant.store.as_ref().filter(|store| store.state == "active") else {
+        return Ok(Condition::Deleted);
+    };
+    Ok(match position(&client.in_store(&store.name)?.as_administrator()).await {
+        Ok(position) => Condition::Serves(position),
+        Err(error) if is_denied(&error) => Condition::Denied,
+        Err(_) => Condition::Silent,
+    })
+}
+
+async fn position(store: &Client) -> Result<pb::FollowPosition, Error> {
+    let ask = |way, request| async move { FollowingClient::new(way).position(request).await };
+    store.with_timeout(ANSWER_MAX).ask(pb::FollowPositionRequest::default(), ask).await
+}
+
+/// Whether a store has a quorum, and can read all its data now. A store whose replicas are all
+/// damaged still tells its position.
+pub async fn is_readable(client: &Client, name: &str) -> Result<bool, Failure> {
+    let store = client.in_store(name)?.as_administrator().with_timeout(READ_MAX);
+    let hash = |way, request| async move { MaintenanceClient::new(way).hash_kv(request).await };
+    let answer = match position(&store).await {
+        Ok(_) => store.ask_once(HashKvRequest::default(), hash).await,
+        Err(error) => Err(error),
+    };
+    match answer {
+        // While `default` has no users, the users of a store keep even administrators out.
+        Err(error) if is_denied(&error) => is_reported_intact(client, name).await,
+        answer => Ok(answer.is_ok()),
+    }
+}
+
+/// Asks the members instead of the store. They know only the damage that a read has found.
+async fn is_reported_intact(client: &Client, name: &str) -> Result<bool, Failure> {
+    let ask = |way, request| async move {
+        ConsoleClient::new(way).max_decoding_message_size(usize::MAX).fleet(request).await
+    };
+    let fleet = client.ask(pb::FleetRequest::default(), ask).await?;
+    let is_fatal = |kind: &String| matches!(kind.as_str(), "no-quorum" | "corrupt");
+    Ok(fleet.stores.iter().any(|store| {
+        store.name == name && !store.leader.is_empty() && !store.problems.iter().any(is_fatal)
+    }))
+}
+
+fn is_denied(error: &Error) -> bool {
+    use EtcdError::{PermissionDenied, UserEmpty, UserNotFound};
+    matches!(
+        error,
+        Error::Refused(PermissionDenied | UserEmpty | UserNotFound)
+            | Error::Answered { code: Code::PermissionDenied, .. }
+    )
+}
+
+/// The room for new replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Nodes {
+    /// The number of nodes that can take a replica.
+    pub usable: u32,
+    pub moves_stopped: bool,
+}
+
+/// Why the members would refuse a store from a snapshot, after its upload.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoRoom {
+    #[error(transparent)]
+    Count(#[from] conclave_catalog::Refusal),
+    #[error(transparent)]
+    Place(#[from] PlaceError),
+    #[error("the store needs new replicas: first run `conclave node resume-moves`")]
+    MovesStopped,
+}
+
+impl Nodes {
+    /// Repeats the checks of the members. 0 is the default number of replicas.
+    pub fn check_room(self, replicas: u32) -> Result<(), NoRoom> {
+        check_replicas(replicas)?;
+        if replicas > self.usable {
+            let nodes = self.usable as usize;
+            return Err(PlaceError::TooFewNodes { replicas: replicas as usize, nodes }.into());
+        }
+        if self.moves_stopped && replicas != 1 && self.usable > 1 {
+            return Err(NoRoom::MovesStopped);
+        }
+        Ok(())
+    }
+}
+
+pub async fn nodes(client: &Client) -> Result<Nodes, Failure> {
+    let list = |way, request| async move { NodesClient::new(way).list(request).await };
+    let listed = match client.ask(pb::ListNodesRequest {}, list).await {
+        Err(Error::Answered { code: Code::Unimplemented, .. }) => pb::ListNodesResponse::default(),
+        answer => answer?,
+    };
+    // The catalog lists a new member a moment later, and a new cluster has no catalog.
+    let members = members(client).await?;
+    let is_out = |id| listed.nodes.iter().any(|node| node.id == id && (node.draining || node.lost));
+    let usable = members.iter().filter(|member| !member.is_learner && !is_out(member.id)).count();
+    Ok(Nodes { usable: usable as u32, moves_stopped: listed.moves_stopped })
+}
+
+/// What the members run with. Those that are down or have an older version are missing.
+pub async fn setups(client: &Client) -> Result<Vec<pb::MemberSetup>, Error> {
+    let mut request = pb::FleetRequest::default();
+    request.only_setups = true;
+    request.only_problems = true;
+    let ask = |way, request| async move { ConsoleClient::new(way).fleet(request).await };
+    Ok(client.ask(request, ask).await?.setups)
+}
+
+/// Fails if these tombstones would cut a member off. It would still count for the quorums.
+pub async fn spare_members(client: &Client, tombstones: &[pb::Tombstone]) -> Result<(), Failure> {
+    let revoked = Vec::from_iter(tombstones.iter().filter_map(conclave_catalog::revoked_key));
+    if revoked.is_empty() {
+        return Ok(());
+    }
+    let is_hit = |port: &pb::PortSetup| {
+        revoked.iter().any(|key| port.key == key[..] || port.issuer == key[..])
+    };
+    let mut hit = setups(client).await?;
+    hit.retain(|setup| setup.ports.iter().any(is_hit));
+    let members = members(client).await?;
+    match members.iter().find(|member| hit.iter().any(|setup| setup.id == member.id)) {
+        None => Ok(()),
+        Some(member) => Err(format!(
+            "the member {0} runs with a revoked key or authority: use the newest copy of the \
+             cluster's folder, or first run `conclave init replace {0} NAME=HOST`",
+            member.name
+        )
+        .into()),
+    }
+}
+
+async fn members(client: &Client) -> Result<Vec<Member>, Error> {
+    let ask = |way, request| async move { ClusterClient::new(way).member_list(request).await };
+    Ok(client.ask(MemberListRequest { linearizable: true }, ask).await?.members)
+}

@@ -1,0 +1,319 @@
+//! `conclave init add`, `init replace` and `init remove`: change the nodes of a running cluster.
+//!
+//! Each command observes, lets `steps` plan, and executes. A repeated command plans only the rest.
+
+mod steps;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use conclave_admin::{
+    Command, Failure, Run,
+    arguments::{Arguments, Flag},
+    connection::block_on,
+    output::{Format, notice},
+    progress::Progress,
+    store::{calls, credentials::Written},
+};
+use conclave_api::conclave::v1::{ListNodesRequest, nodes_client::NodesClient};
+use conclave_api::etcdserverpb::{
+    Member, MemberAddRequest, MemberRemoveRequest, cluster_client::ClusterClient,
+};
+use conclave_client::{Client, Error, EtcdError};
+use conclave_config::layout::quoted;
+use tokio::time::{Instant, sleep};
+
+pub(super) use self::steps::member_of;
+use self::steps::{Facts, Step, Wish};
+use super::folder::Folder;
+use super::plan::{Node, is_name};
+use super::running::{has_started, setups};
+use super::{DAYS, DIR, days, dir, how_to_start, how_to_tell_clients, report_steps};
+
+const DRY_RUN: Flag = Flag::switch("dry-run", "Only show the steps.");
+const FORCE: Flag =
+    Flag::switch("force", "Go on although a store may be lost, or the node's keys stay valid.");
+
+pub(crate) const ADD: Command = Command {
+    name: "init add",
+    operands: &["NAME=HOST"],
+    summary: "Add a member to the running cluster, and write its folder.",
+    connects: false,
+    flags: &[DIR, DAYS, DRY_RUN],
+    run: Run::Plain(|arguments| run(arguments, None, arguments.operands().first())),
+};
+
+pub(crate) const REPLACE: Command = Command {
+    name: "init replace",
+    operands: &["OLD", "NAME=HOST"],
+    summary: "Replace a dead or running node, and revoke its keys. The new node needs a new name. \
+              If the old one runs at another address, the command waits for the new one first.",
+    connects: false,
+    flags: &[DIR, DAYS, DRY_RUN, FORCE],
+    run: Run::Plain(|arguments| {
+        run(arguments, arguments.operands().first(), arguments.operands().last())
+    }),
+};
+
+pub(crate) const REMOVE: Command = Command {
+    name: "init remove",
+    operands: &["NAME"],
+    summary: "Remove a dead or running node, and revoke its keys.",
+    connects: false,
+    flags: &[DIR, DRY_RUN, FORCE],
+    run: Run::Plain(|arguments| run(arguments, arguments.operands().first(), None)),
+};
+
+/// A command fails if the new node is not ready after this time, or if no replica has left the old
+/// one for so long. Its repetition goes on.
+const PATIENCE: Duration = Duration::from_secs(600);
+const PAUSE: Duration = Duration::from_secs(1);
+
+fn run(
+    arguments: &Arguments,
+    old: Option<&String>,
+    new: Option<&String>,
+) -> Result<ExitCode, Failure> {
+    let format = Format::of(arguments)?;
+    let new = new.map(|operand| Node::parse(operand)).transpose()?;
+    let wish = Wish {
+        old: old.map(String::as_str),
+        new: new.as_ref(),
+        is_forced: arguments.is_on(FORCE.name),
+    };
+    let mut folder = Folder::open(dir(arguments))?;
+    let days = days(arguments)?.unwrap_or(folder.plan.days);
+    let facts = block_on(observe(&folder, &wish))?;
+    let steps = steps::plan(&wish, &facts)?;
+    folder.shared_files()?;
+    // The old node must not leave if the folder cannot make the new one.
+    if let (Some(new), true) = (wish.new, steps.contains(&Step::Add)) {
+        folder.signer(days)?;
+        let mut plan = folder.plan.clone();
+        plan.nodes.retain(|node| stays(node, new, &facts.members) && wish.old != Some(&node.name));
+        plan.add(new.clone())?;
+    }
+    let told = Vec::from_iter(steps.iter().map(|step| describe(*step, &wish)));
+    if arguments.is_on(DRY_RUN.name) {
+        format.print(&serde_json::json!({ "steps": told }), || {
+            let lines: String = told.iter().map(|step| format!("  {step}\n")).collect();
+            format!("Dry run, without changes. Steps: {}\n{lines}", told.len())
+        })?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let text = block_on(execute(&mut folder, &wish, &steps, days))?;
+    report_steps(format, &folder, &text, &told)
+}
+
+fn describe(step: Step, wish: &Wish<'_>) -> String {
+    let old = wish.old.unwrap_or_default();
+    let new = wish.new.map_or("", |node| &node.name);
+    match step {
+        Step::Add => format!("add {new}, and write its folder"),
+        Step::AwaitNew => format!("wait until {new} is ready"),
+        Step::Remove(id) => format!("remove {old} (id {id:x})"),
+        Step::Retire => format!("revoke the keys of {old}"),
+    }
+}
+
+async fn observe(folder: &Folder, wish: &Wish<'_>) -> Result<Facts, Failure> {
+    let (client, members) = folder.reach().await?;
+    let mut facts = Facts { nodes: folder.plan.nodes.clone(), members, ..Facts::default() };
+    facts.has_new_dir = wish.new.is_some_and(|node| folder.file(&node.folder()).exists());
+    // An older member reports no set-up, and this machine may not reach each member.
+    let running = setups(&client).await?;
+    for member in &facts.members {
+        let url = member.client_ur_ls.first().map_or("", String::as_str);
+        if running.iter().all(|setup| setup.id != member.id)
+            && !folder.connection()?.answers(url).await
+        {
+            facts.down.push(member.id);
+        }
+    }
+    let Some(name) = wish.old else { return Ok(facts) };
+    facts.knows_old_keys = folder.plan.keys.knows(&format!("nodes/{name}"));
+    let Some(old) = member_of(name, &facts.nodes, &facts.members) else { return Ok(facts) };
+    if let Some(url) = old.client_ur_ls.first() {
+        facts.is_old_ready = folder.connection()?.is_ready(url).await;
+    }
+    let problems = crate::top::fleet(&client, true).await?.unwrap_or_default().problems;
+    let stuck = problems.into_iter().filter(|problem| problem.kind == "no-quorum");
+    let stuck = Vec::from_iter(stuck.flat_map(|problem| problem.stores));
+    let listed = calls::list(&client, "").await?;
+    facts.cannot_revoke = listed.feature_level.is_none();
+    let stores = listed.tenants.into_iter().flat_map(|tenant| tenant.store);
+    for store in stores.filter(|store| store.state == "active") {
+        // The members need some time to notice that a node has frozen.
+        let needs_all = !facts.is_old_ready
+            && store.replicas.len() <= 2
+            && store.name != conclave_catalog::DEFAULT_NAME;
+        if store.replicas.iter().any(|replica| replica.node_id == old.id)
+            && (needs_all || stuck.contains(&store.name))
+        {
+            facts.endangered.push(store.name);
+        }
+    }
+    Ok(facts)
+}
+
+/// Returns what the operator must know and do.
+async fn execute(
+    folder: &mut Folder,
+    wish: &Wish<'_>,
+    steps: &[Step],
+    days: u32,
+) -> Result<String, Failure> {
+    if let (Some(new), []) = (wish.new, steps) {
+        return Ok(format!("{} is a member already, so nothing has changed.\n", new.name));
+    }
+    // The old node can be the last one that has a setting.
+    let running = setups(&folder.client().await?).await?;
+    folder
+        .inherit_settings(&Vec::from_iter(running.into_iter().flat_map(|setup| setup.variables)))?;
+    let mut shared = folder.share_revocations().await;
+    let mut text = String::new();
+    for step in steps {
+        match (*step, wish.old, wish.new) {
+            (Step::Add, _, Some(new)) => text += &add(folder, new, days).await?,
+            (Step::AwaitNew, _, Some(new)) => {
+                notice(&format!("waiting for {}. {}", new.name, std::mem::take(&mut text)));
+                await_ready(folder, new).await?;
+            }
+            (Step::Remove(id), ..) => remove(folder, id).await?,
+            (Step::Retire, Some(old), _) => {
+                let holder = format!("nodes/{old}");
+                folder.retire(&holder)?;
+                // A failure must not leave the cluster without the new node.
+                shared = folder.share_revocations().await;
+                let is_revoked = shared.is_ok() && folder.plan.keys.knows(&holder);
+                let keys = if is_revoked { "are revoked" } else { "still work" };
+                text += &format!("{old} has left the cluster. Its keys {keys}.\n");
+            }
+            _ => unreachable!("the plan has only steps for the nodes of the wish"),
+        }
+    }
+    let (client, members) = folder.reach().await?;
+    folder.update_members(&initial_cluster(&folder.plan.nodes, &members), wish.old.is_some())?;
+    record_addresses(folder, &client).await?;
+    match shared {
+        Err(error) if wish.old.is_some() => return Err(format!("{text}{error}").into()),
+        Err(error) => notice(&format!("warning: {error}")),
+        Ok(()) => {}
+    }
+    Ok(format!("{text}\n{}", how_to_tell_clients(folder)))
+}
+
+/// Whether a node of the plan is a member, apart from the new one.
+fn stays(node: &Node, new: &Node, members: &[Member]) -> bool {
+    let is_it =
+        |member: &Member| member.name == node.name || member.peer_ur_ls.contains(&node.urls()[1]);
+    node != new && members.iter().any(is_it)
+}
+
+async fn add(folder: &mut Folder, new: &Node, days: u32) -> Result<String, Failure> {
+    let (client, mut members) = folder.reach().await?;
+    let peer_ur_ls = vec![new.urls()[1].clone()];
+    let is_added = members.iter().any(|member| member.peer_ur_ls.contains(&peer_ur_ls[0]));
+    for gone in folder.plan.nodes.iter().filter(|node| *node != new && !stays(node, new, &members))
+    {
+        let remedy = folder.command(&format!("revoke {}", gone.folder()));
+        notice(&format!("warning: {} is no member, but its keys work: run {remedy}", gone.name));
+    }
+    folder.plan.nodes.retain(|node| stays(node, new, &members));
+    folder.plan.add(new.clone())?;
+    if !is_added {
+        members.push(Member { peer_ur_ls: peer_ur_ls.clone(), ..Member::default() });
+    }
+    // The plan comes first, so that a repeated command recognises the directory as its own.
+    folder.save()?;
+    let list = initial_cluster(&folder.plan.nodes, &members);
+    folder.write_node(&folder.signer(days)?, new, &list, "existing")?;
+    folder.save()?;
+    if !is_added {
+        let add = |way, request| async move { ClusterClient::new(way).member_add(request).await };
+        client.ask_once(MemberAddRequest { peer_ur_ls, is_learner: false }, add).await?;
+    }
+    let mut text = how_to_start(folder, std::slice::from_ref(new));
+    if calls::list(&client, conclave_catalog::DEFAULT_NAME).await?.archive_history != 0 {
+        text += "If the other machines have /etc/conclave/archive.env, copy this file first.\n";
+    }
+    Ok(text)
+}
+
+/// The value of `--initial-cluster` for these members, as a word for a shell.
+fn initial_cluster(nodes: &[Node], members: &[Member]) -> String {
+    let mut list = Vec::new();
+    for member in members {
+        let name = match nodes.iter().find(|node| member.peer_ur_ls.contains(&node.urls()[1])) {
+            _ if has_started(member) && is_name(&member.name) => member.name.clone(),
+            Some(node) => node.name.clone(),
+            None => format!("{:x}", member.id),
+        };
+        list.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
+    }
+    list.sort();
+    quoted(list.join(","))
+}
+
+async fn await_ready(folder: &Folder, node: &Node) -> Result<(), Failure> {
+    let connection = folder.connection()?;
+    let began = Instant::now();
+    while !connection.is_ready(&node.urls()[0]).await {
+        if began.elapsed() > PATIENCE {
+            let remedy = "start it, or see its log, and repeat this command";
+            return Err(
+                format!("{} is not ready, so the old node stays: {remedy}", node.name).into()
+            );
+        }
+        sleep(PAUSE).await;
+    }
+    Ok(())
+}
+
+/// The cluster first moves the replicas of a running member, and lets requests time out meanwhile.
+async fn remove(folder: &Folder, id: u64) -> Result<(), Failure> {
+    let progress = Progress::begin("removing the member");
+    let mut fewest = u32::MAX;
+    let mut moved_at = Instant::now();
+    loop {
+        let client = folder.client().await?;
+        let remove =
+            |way, request| async move { ClusterClient::new(way).member_remove(request).await };
+        let error = match client.ask_once(MemberRemoveRequest { id }, remove).await {
+            Ok(_) | Err(Error::Refused(EtcdError::MemberNotFound)) => return Ok(()),
+            Err(error) => error,
+        };
+        let may_pass = error.is_transient() || matches!(error, Error::OutcomeUnknown { .. });
+        let has_too_few = EtcdError::from_text(&error.reason()) == Some(EtcdError::Unhealthy);
+        if !may_pass || has_too_few || moved_at.elapsed() > PATIENCE {
+            let why = error.reason();
+            return Err(format!("the removal has not ended: {why}; see `conclave status`").into());
+        }
+        let list = |way, request| async move { NodesClient::new(way).list(request).await };
+        let found = client.ask(ListNodesRequest {}, list).await?;
+        let left = found.nodes.iter().find(|node| node.id == id).map_or(0, |node| node.replicas);
+        if left > 0 && found.moves_stopped {
+            return Err("the replicas cannot leave: first run `conclave node resume-moves`".into());
+        }
+        if left < fewest {
+            fewest = left;
+            moved_at = Instant::now();
+        }
+        progress.set(&format!("replicas that must still leave the member: {left}"));
+        sleep(PAUSE).await;
+    }
+}
+
+/// Tells the cluster which addresses the tenants' credentials in the folder name now.
+pub(super) async fn record_addresses(folder: &Folder, client: &Client) -> Result<(), Failure> {
+    let all = calls::list(client, "").await?;
+    for dir in folder.below("stores").iter().map(|dir| folder.file(dir)) {
+        let written = Written(&dir);
+        if let (Ok(found), Ok(urls)) = (written.find(&all), written.endpoints())
+            && urls.iter().all(|url| folder.plan.addresses.contains(url))
+        {
+            Written::record(client, found, &urls).await?;
+        }
+    }
+    Ok(())
+}

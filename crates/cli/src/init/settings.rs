@@ -1,0 +1,199 @@
+//! Puts the settings for all nodes, which stand once in `settings.env`, into each `conclave.env`.
+//!
+//! They form a marked block at the top. All other lines belong to the node, and stay as the
+//! operator has edited them. They come later, so they win in a shell and in systemd.
+
+use std::fs;
+
+use conclave_admin::{Failure, output::notice};
+
+use super::folder::Folder;
+use super::plan::{Node, is_name};
+
+pub(super) const SHARED: &str = "settings.env";
+pub(super) const HEADING: &str = "# Settings for all nodes, such as CONCLAVE_BACKUP_DIR=/backup.\n\
+                                  # `conclave init renew` copies them to the folders in nodes.\n";
+/// The script `install` knows these two lines too.
+const BEGIN: &str = "# BEGIN settings.env";
+const END: &str = "# END settings.env";
+const MEMBERS: &str = "CONCLAVE_INITIAL_CLUSTER";
+const STATE: &str = "CONCLAVE_INITIAL_CLUSTER_STATE";
+/// A node never inherits a variable whose name ends like this.
+const OWN: [&str; 6] = ["_ZONE", "_REJOIN", "_FORCE_NEW_CLUSTER", "_DATA_DIR", "_WAL_DIR", "_URLS"];
+
+/// The variable that a line sets.
+fn name(line: &str) -> Option<&str> {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    Some(line.trim().split_once('=')?.0).filter(|name| name.chars().all(is_plain))
+}
+
+/// A line of `settings.env` with its line feed, if a shell and systemd read it in the same way.
+fn checked(line: &str) -> Option<String> {
+    let line = line.trim();
+    if line.is_empty() || line.starts_with('#') {
+        return Some(format!("{line}\n"));
+    }
+    let name = name(line)?;
+    let value = &line[name.len() + 1..];
+    match ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote)) {
+        // The script `install` finds only files without quotes.
+        Some(file) if file.strip_prefix("./").is_some_and(is_name) => {
+            Some(format!("{name}={file}\n"))
+        }
+        None if value.contains([' ', '\t', '"', '\'']) => None,
+        _ => Some(format!("{line}\n")),
+    }
+}
+
+fn sets(text: &str, variable: &str) -> bool {
+    text.lines().any(|line| name(line) == Some(variable))
+}
+
+fn without_block(text: &str) -> String {
+    let mut is_inside = false;
+    let mut own = String::new();
+    for line in text.lines() {
+        is_inside |= line == BEGIN;
+        if !is_inside {
+            own.extend([line, "\n"]);
+        }
+        is_inside &= line != END;
+    }
+    own
+}
+
+/// The next text of a `conclave.env`. `start` has new values for [`MEMBERS`] and [`STATE`].
+fn merged(old: &str, shared: &str, generated: &str, start: Option<(&str, &str)>) -> String {
+    let mut text = format!("{BEGIN}\n");
+    let is_setting = |line: &&str| !line.starts_with('#');
+    text.extend(shared.lines().filter(is_setting).chain([END]).flat_map(|line| [line, "\n"]));
+    for line in without_block(old).lines() {
+        match (name(line), start) {
+            (Some(MEMBERS), Some((members, _))) => text += &format!("{MEMBERS}={members}\n"),
+            (Some(STATE), Some((_, state))) => text += &format!("{STATE}={state}\n"),
+            // A copy would hide the next change of the shared line.
+            (Some(name), _)
+                if !sets(generated, name) && shared.lines().any(|same| same == line) => {}
+            _ => text.extend([line, "\n"]),
+        }
+    }
+    text
+}
+
+fn file_of(node: &Node) -> String {
+    format!("{}/conclave.env", node.folder())
+}
+
+impl Folder {
+    fn shared(&self) -> Result<String, Failure> {
+        if !self.file(SHARED).exists() {
+            // The file may have stayed with another copy of the folder.
+            let text = self.plan.nodes.iter().find_map(|node| self.read(&file_of(node)).ok());
+            let block = text.as_ref().and_then(|text| text.split_once(BEGIN)?.1.split_once(END));
+            return Ok(HEADING.to_owned() + block.map_or("", |(lines, _)| lines.trim_start()));
+        }
+        let text = self.read(SHARED)?;
+        let check = |(line, number)| {
+            checked(line).ok_or_else(|| {
+                let form = "write NAME=value, with quotes around a value that has spaces";
+                format!("line {number} of {} is invalid: {form}", self.shown(SHARED)).into()
+            })
+        };
+        text.trim_start_matches('\u{feff}').lines().zip(1..).map(check).collect()
+    }
+
+    /// The names and the contents of the files that `settings.env` names.
+    pub(super) fn shared_files(&self) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+        let Some(node) = self.plan.nodes.first() else { return Ok(Vec::new()) };
+        let generated = self.plan.settings(node, "", "");
+        let dirs = [vec![".".to_owned()], self.below("nodes")].concat();
+        let mut files = Vec::new();
+        for line in self.shared()?.lines() {
+            if name(line).is_some_and(|name| !sets(&generated, name))
+                && let Some((_, file)) = line.split_once("_FILE=./")
+            {
+                let bytes = dirs.iter().find_map(|dir| fs::read(self.file(dir).join(file)).ok());
+                let missing =
+                    || format!("{SHARED} names the file {file}: put it into {}", self.shown(""));
+                files.push((file.to_owned(), bytes.ok_or_else(missing)?));
+            }
+        }
+        Ok(files)
+    }
+
+    pub(super) fn write_settings(
+        &self,
+        node: &Node,
+        start: Option<(&str, &str)>,
+    ) -> Result<(), Failure> {
+        let shared = self.shared()?;
+        let generated = self.plan.settings(node, &self.plan.members(), "existing");
+        for (file, bytes) in self.shared_files()? {
+            let own = format!("{}/{file}", node.folder());
+            if self.file(&file).exists() || !self.file(&own).exists() {
+                self.write(&own, bytes)?;
+            }
+        }
+        let file = file_of(node);
+        let old = if self.file(&file).exists() { self.read(&file)? } else { generated.clone() };
+        self.write(&file, merged(&old, &shared, &generated, start))
+    }
+
+    /// Lets the other nodes find the present members, in case they must rejoin. A founder keeps its
+    /// first list until a node has left.
+    pub(super) fn update_members(&self, members: &str, has_left: bool) -> Result<(), Failure> {
+        for node in &self.plan.nodes {
+            let Ok(old) = self.read(&file_of(node)) else { continue };
+            if has_left || old.contains(&format!("{STATE}=existing")) {
+                self.write_settings(node, Some((members, "existing")))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the settings to `settings.env` that the operator has made elsewhere: the lines that the
+    /// folders of all nodes have, and those that `running` members report.
+    pub(super) fn inherit_settings(&self, running: &[String]) -> Result<(), Failure> {
+        let Some(node) = self.plan.nodes.first() else { return Ok(()) };
+        let generated = self.plan.settings(node, "", "");
+        let texts = self.plan.nodes.iter().flat_map(|node| self.read(&file_of(node)));
+        let texts = Vec::from_iter(texts.map(|text| without_block(&text)));
+        let is_common = |line: &&str| texts.iter().all(|text| text.lines().any(|own| own == *line));
+        // Of two lines for one variable, the last one counts.
+        let common = texts.iter().take(1).flat_map(|text| text.lines().rev()).filter(is_common);
+        let mut shared = self.shared()?;
+        let has_backups = sets(&shared, "CONCLAVE_BACKUP_DIR");
+        let running = running.iter().filter(|line| !(has_backups && line.contains("_BACKUP_")));
+        for line in common.chain(running.map(String::as_str)) {
+            let Some(name) = name(line) else { continue };
+            let is_own = sets(&generated, name) || OWN.iter().any(|end| name.ends_with(end));
+            if !is_own && !sets(&shared, name) {
+                shared.extend([line, "\n"]);
+                notice(&format!("{SHARED} now has {name}, as other nodes do"));
+            }
+        }
+        self.write(SHARED, shared)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_must_suit_a_shell_and_systemd() {
+        for line in ["A = 3", "export A=3", "A=3 # three", "A='3", "A"] {
+            assert_eq!(checked(line), None, "{line}");
+        }
+        assert_eq!(checked(" A='b c'\r").unwrap(), "A='b c'\n");
+        assert_eq!(checked("A_FILE=\"./b.crl\"").unwrap(), "A_FILE=./b.crl\n");
+    }
+
+    #[test]
+    fn the_block_follows_the_shared_file_and_own_lines_stay() {
+        let first = merged(&format!("A=own\r\nB=1\n{STATE}=new"), "# A\nA=1\nB=1\n", "", None);
+        assert_eq!(first, format!("{BEGIN}\nA=1\nB=1\n{END}\nA=own\n{STATE}=new\n"));
+        let second = merged(&first, "B=2\n", "", Some(("", "existing")));
+        assert_eq!(second, format!("{BEGIN}\nB=2\n{END}\nA=own\n{STATE}=existing\n"));
+    }
+}

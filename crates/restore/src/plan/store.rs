@@ -1,0 +1,64 @@
+//! Decides for one store whether the work of an earlier attempt stands, and which keys a copy gets.
+
+use conclave_archive::Time;
+
+use super::Refusal;
+
+/// A store that an earlier attempt of the same command has created.
+pub(crate) struct Existing<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) reached: Time,
+    pub(crate) drift: Drift,
+    /// A flag whose value the store does not have.
+    pub(crate) unmet: Option<&'static str>,
+    /// Whether the store has just read all its data.
+    pub(crate) is_readable: bool,
+}
+
+/// How the cut of this attempt differs from that of the earlier one, and the time of the new cut.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Drift {
+    None,
+    /// It has another position in the log, which matters only for transactions.
+    Position(Time),
+    /// Words such as `latest` now mean other keys.
+    Keys(Time),
+}
+
+/// Succeeds if the store is "unchanged". `has_work` says whether other stores are still missing.
+pub(crate) fn keep(store: &Existing<'_>, has_work: bool) -> Result<(), Refusal> {
+    let name = store.name.to_owned();
+    let earlier = store.reached;
+    match store.drift {
+        Drift::Position(wanted) | Drift::Keys(wanted) if has_work => {
+            Err(Refusal::OtherCut { name, earlier, wanted })
+        }
+        Drift::Keys(wanted) => Err(Refusal::OlderData { name, earlier, wanted }),
+        _ if !store.is_readable => Err(Refusal::Unreadable(name)),
+        _ => store.unmet.map_or(Ok(()), |flag| Err(Refusal::OtherSetting { name, flag })),
+    }
+}
+
+/// The public keys of a copy.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Keys<'a> {
+    Own(&'a str),
+    OfCluster,
+    /// The original was encrypted, and the copy is not.
+    Lost,
+}
+
+/// `own` are the newest own keys of the original, or `None` if no catalog has it. A copy keeps
+/// them. Otherwise the tenant's data would outlive them.
+pub(crate) fn keys_of_copy(
+    own: Option<&str>,
+    was_encrypted: bool,
+    cluster_encrypts: bool,
+) -> Result<Keys<'_>, Refusal> {
+    match own {
+        Some(keys) if !keys.is_empty() => Ok(Keys::Own(keys)),
+        None if was_encrypted => Err(Refusal::UnknownKeys),
+        _ if was_encrypted && !cluster_encrypts => Ok(Keys::Lost),
+        _ => Ok(Keys::OfCluster),
+    }
+}

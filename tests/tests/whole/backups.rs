@@ -1,0 +1,152 @@
+//! Turns back-ups on, checks their age, and restores a cluster from them.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use conclave_platform::clock;
+use testbed::elapsed;
+use tokio::time::sleep;
+
+use crate::{
+    cluster::{Cluster, SECOND},
+    faults::files,
+    model::{State, Store},
+    operator::Operator,
+};
+
+const INTERVAL: Duration = Duration::from_secs(20);
+/// Status accepts two intervals, and the checks take some time.
+const AGE_MAX: Duration = Duration::from_secs(50);
+
+impl Cluster {
+    fn backup_dir(&self) -> PathBuf {
+        self.bucket().with_file_name("backup")
+    }
+
+    pub(crate) fn backup_settings(&self) -> String {
+        format!(
+            "CONCLAVE_BACKUP_DIR={}\nCONCLAVE_BACKUP_INTERVAL={}s\nCONCLAVE_BACKUP_KEEP=2\n",
+            self.backup_dir().display(),
+            INTERVAL.as_secs()
+        )
+    }
+
+    /// Turns the back-ups on at one machine, without telling the folder.
+    async fn begin_backups_by_hand(&mut self, node: usize) -> Result<()> {
+        fs::write(self.machine_dir(node).join("own.env"), self.backup_settings())?;
+        self.restart(node).await;
+        self.backups_since = Some(elapsed());
+        self.calm_since = elapsed();
+        Ok(())
+    }
+}
+
+impl Operator {
+    pub(crate) async fn begin_backups(&mut self, at: usize) -> Result<()> {
+        self.settle(at).await?;
+        let cluster = &mut self.clusters[at];
+        if cluster.backups_since.is_none() {
+            for node in 0..cluster.nodes.len() {
+                cluster.begin_backups_by_hand(node).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks at the files, after status has said at the time `asked` that all is well.
+    pub(crate) fn check_backups(&self, at: usize, asked: Duration) -> Result<()> {
+        let cluster = &self.clusters[at];
+        let Some(begun) = cluster.backups_since else { return Ok(()) };
+        let oldest = clock::wall() - (elapsed() - asked) - AGE_MAX;
+        let is_recent = |file: &PathBuf| {
+            file.metadata().and_then(|file| file.modified()).is_ok_and(|time| time > oldest)
+        };
+        for index in self.stores_in(at, State::Active) {
+            let Store { name, id, since, .. } = &self.stores[index];
+            // A wrong clock gives the files wrong times.
+            let is_due = begun.max(*since).max(cluster.calm_since) < asked.saturating_sub(AGE_MAX);
+            let saved = files(&cluster.backup_dir().join(format!("stores/{name}.{id}")));
+            ensure!(
+                !is_due || saved.iter().any(is_recent),
+                "check health: {name} has no recent back-up"
+            );
+        }
+        Ok(())
+    }
+
+    /// Loses all machines and the archive. The tenants pause before, so no write may be missing.
+    pub(crate) async fn restore_from_backups(&mut self, at: usize) -> Result<()> {
+        self.begin_backups(at).await?;
+        let stores = self.stores_in(at, State::Active);
+        stores.iter().for_each(|index| self.stop_user(*index));
+        sleep(AGE_MAX).await;
+        self.settle(at).await?;
+        let cluster = &mut self.clusters[at];
+        let saved = cluster.backup_dir();
+        cluster.lose_machines().await?;
+        cluster.deliver_all()?;
+        let mut of_default = files(&saved);
+        of_default.retain(|file| file.parent() == Some(&saved));
+        of_default.retain(|file| file.extension().is_some_and(|ending| ending == "db"));
+        let time = |file: &&PathBuf| file.metadata().and_then(|file| file.modified()).ok();
+        let newest = of_default.iter().max_by_key(time).context("check health: no back-up")?;
+        let common = format!(
+            "--bump-revision={} --identity={}/keys",
+            1_000_000_000,
+            cluster.directory.display()
+        );
+        for node in 0..cluster.nodes.len() {
+            let mut words = format!(
+                "snapshot restore {} --mark-compacted {common} --data-dir={}",
+                newest.display(),
+                cluster.data_dir(node).display()
+            );
+            let settings = cluster.settings(node);
+            let flags =
+                "name engine initial-cluster initial-cluster-token initial-advertise-peer-urls";
+            for flag in flags.split(' ') {
+                let variable = format!("CONCLAVE_{}", flag.replace('-', "_").to_uppercase());
+                words += &format!(" --{flag}={}", settings[&variable]);
+            }
+            cluster.must(&words).await?;
+        }
+        cluster.start_all().await?;
+        self.achieve(at, &format!("store restore {} {common}", saved.display())).await?;
+        for index in self.stores_in(at, State::Deleted) {
+            self.stores[index].state = State::Purged;
+        }
+        for index in stores {
+            self.stores[index].data.lock().replaced_until = elapsed();
+            self.learn_id(index).await?;
+            // A store can get its former id again.
+            self.stores[index].since = elapsed();
+            self.start_tenant(index);
+        }
+        Ok(())
+    }
+}
+
+#[testbed::test]
+async fn an_added_node_makes_back_ups_like_the_others() -> Result<()> {
+    let mut operator = Operator::with_store(1).await?;
+    operator.begin_backups(1).await?;
+    let node = operator.add_node(1).await?;
+    sleep(INTERVAL).await;
+    let log = operator.clusters[1].nodes[node].errors();
+    ensure!(log.contains("saved a back-up"), "check commands: the new node makes no back-ups");
+    operator.restore_from_backups(1).await?;
+    operator.check_cluster(1).await
+}
+
+#[testbed::test]
+async fn a_store_whose_members_make_no_back_ups_is_a_problem() -> Result<()> {
+    let mut operator = Operator::with_store(0).await?;
+    operator.achieve(0, "node drain a0 --wait").await?;
+    operator.clusters[0].begin_backups_by_hand(0).await?;
+    sleep(AGE_MAX + SECOND).await;
+    operator.check_status(0).await?;
+    let status = operator.clusters[0].run("status").await;
+    ensure!(status.text.contains("backup-missing"), "{}", status.text);
+    operator.clusters[0].begin_backups_by_hand(1).await?;
+    operator.check_cluster(0).await
+}

@@ -1,0 +1,119 @@
+//! The actions that leave the model as it is: settings of the cluster, and a store that soon goes.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use conclave_api::etcdserverpb::{RangeRequest, kv_client::KvClient};
+use testbed::elapsed;
+use tokio::time::sleep;
+
+use crate::{
+    cluster::{SECOND, items},
+    operator::Operator,
+};
+
+impl Operator {
+    pub(crate) async fn change_placement(&mut self, at: usize) -> Result<()> {
+        let node = self.random.pick(&self.clusters[at].names).clone();
+        let weight = self.random.between(500, 2_000);
+        self.achieve(at, "node stop-moves").await?;
+        self.achieve(at, &format!("node weight {node} {weight}")).await?;
+        self.achieve(at, &format!("node set {node} --zone=of-{node}")).await?;
+        let listed = self.achieve(at, "node resume-moves").await?.json;
+        let is_set = items(&listed["nodes"])
+            .iter()
+            .any(|shown| shown["weight"] == weight && shown["zone"] == format!("of-{node}"));
+        ensure!(is_set && listed["moves_stopped"] == false, "check commands: {listed}");
+        Ok(())
+    }
+
+    /// Changes how clients and commands get into the cluster.
+    pub(crate) async fn change_entrance(&mut self, at: usize) -> Result<()> {
+        self.clusters[at].uses_password ^= true;
+        let domain = format!("d{}.localhost", self.random.below(9));
+        self.achieve(at, "upgrade finish").await?;
+        self.achieve(at, &format!("store domain {domain}")).await?;
+        for (words, is_closed) in [("store close-default", true), ("store open-default", false)] {
+            self.achieve(at, words).await?;
+            let listed = self.achieve(at, "store list").await?.json;
+            let is_set = listed["domain"] == domain && listed["default_closed"] == is_closed;
+            ensure!(is_set, "check commands: {listed}");
+        }
+        Ok(())
+    }
+
+    /// A tenant arrives by a file, gets some data, and leaves without a trace.
+    pub(crate) async fn host_guest(&mut self, at: usize) -> Result<()> {
+        self.settle(at).await?;
+        let name = format!("guest-{}", elapsed().as_secs());
+        let [file, dir] = [(); 2].map(|()| self.new_path());
+        fs::write(&file, format!("stores: [{{name: {name}, credentials: {dir:?}}}]"))?;
+        self.achieve(at, &format!("store apply -f {}", file.display())).await?;
+        self.achieve(at, "put guest/key brought").await?;
+        let cluster = &self.clusters[at];
+        let source = format!("--from={} {}", cluster.endpoints()[0], cluster.access("--from-"));
+        let words = format!("import {source} --prefix=guest/ --overwrite --store={name}");
+        self.achieve(at, &words).await?;
+        self.achieve(at, "del guest/key").await?;
+        let cluster = &self.clusters[at];
+        let said = cluster.run_with(&dir, "get guest/key").await;
+        ensure!(said.text.contains("brought"), "check commands: the import is missing: {said:?}");
+        let left = cluster.client(None)?.get("guest/key").await?;
+        ensure!(left.is_none(), "check commands: a deleted key stays");
+
+        let listed = cluster.must("store credentials").await?.json;
+        let own = items(&listed["credentials"]).iter().find(|row| row["store"] == name);
+        let id = own.and_then(|row| row["id"].as_str()).context("no credentials")?;
+        cluster.must(&format!("store revoke {name} --id={id}")).await?;
+        sleep(SECOND).await;
+        let said = cluster.run_with(&dir, "get guest/key").await;
+        ensure!(said.text.contains("revoked"), "check commands: the reason is missing: {said:?}");
+        cluster.must(&format!("store release {id}")).await?;
+        cluster.must(&format!("store delete {name}")).await?;
+        cluster.repeat(&format!("store purge {name}")).await;
+        if cluster.archive_doubtful_until.is_zero() {
+            let url = cluster.archive();
+            sleep(cluster.archive_interval).await;
+            cluster.repeat(&format!("archive erase {url} --store={name}")).await;
+            let words =
+                format!("archive export {url} {}.db --store={name} --at=latest", dir.display());
+            ensure!(!cluster.run(&words).await.is_ok(), "check commands: erased data stays");
+        }
+        Ok(())
+    }
+}
+
+#[testbed::test]
+async fn each_chore_does_what_it_says() -> Result<()> {
+    let mut operator = Operator::with_store(1).await?;
+    operator.host_guest(1).await?;
+    operator.change_entrance(1).await?;
+    operator.change_placement(1).await?;
+    operator.check_cluster(1).await
+}
+
+#[testbed::test]
+async fn a_store_with_a_used_name_gets_another_cluster_id_or_a_warning() -> Result<()> {
+    let mut operator = Operator::with_store(1).await?;
+    let cluster = &mut operator.clusters[1];
+    // The id of a new store, and whether its creation has recommended the upgrade.
+    let create = async |cluster: &crate::cluster::Cluster| -> Result<(u64, bool)> {
+        let said = cluster.must("store create again").await?;
+        let request = RangeRequest { key: "key".into(), ..RangeRequest::default() };
+        let range = |to, request| async { KvClient::new(to).range(request).await };
+        let answer = cluster.client(None)?.in_store("again")?.ask(request, range).await?;
+        cluster.must("store delete again").await?;
+        let id = answer.header.context("no header")?.cluster_id;
+        Ok((id, said.text.contains("conclave upgrade finish")))
+    };
+    ensure!(create(cluster).await?.0 != create(cluster).await?.0, "check order: the id stays");
+
+    // This cluster has had no `init finish`.
+    cluster.replace().await?;
+    let (id, is_warned) = create(cluster).await?;
+    ensure!(!is_warned && create(cluster).await? == (id, true));
+    cluster.must("upgrade finish").await?;
+    let (next, is_warned) = create(cluster).await?;
+    ensure!(next != id && !is_warned);
+    Ok(())
+}

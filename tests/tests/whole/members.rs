@@ -1,0 +1,240 @@
+//! The actions that add, replace and remove nodes.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use conclave_api::etcdserverpb::{MemberRemoveRequest, cluster_client::ClusterClient};
+use testbed::{Process, elapsed, until};
+use tokio::time::sleep;
+use xtask::server::Ports;
+
+use crate::{
+    checks::is_well,
+    cluster::{SECOND, Said, items},
+    faults::{FRAIL, Fault},
+    model::State,
+    operator::Operator,
+};
+
+/// The part of a node's name that its successor has too.
+pub(crate) fn place(node: &Process) -> &str {
+    &node.machine()[..2]
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Old {
+    Runs,
+    IsDead,
+    /// The node runs, and its successor needs its address.
+    HasTheAddress,
+}
+
+impl Operator {
+    fn new_name(&mut self, at: usize, node: usize) -> String {
+        format!("{}{node}-{:x}", self.clusters[at].name, self.random.bits())
+    }
+
+    pub(crate) async fn add_node(&mut self, at: usize) -> Result<usize> {
+        let node = self.clusters[at].nodes.len();
+        let name = self.new_name(at, node);
+        self.clusters[at].names.push(name);
+        self.clusters[at].ports.extend(Ports::free(1));
+        self.achieve(at, &format!("init add {}", self.clusters[at].operand(node))).await?;
+        let cluster = &mut self.clusters[at];
+        cluster.deliver(node)?;
+        cluster.nodes.push(cluster.start_node(node, ""));
+        self.settle(at).await?;
+        Ok(node)
+    }
+
+    pub(crate) async fn grow_and_shrink(&mut self, at: usize) -> Result<()> {
+        self.settle(at).await?;
+        let node = self.add_node(at).await?;
+        sleep(self.random.between(0, 10) as u32 * SECOND).await;
+        if self.one_in(2) && !self.faults.contains(&Fault::DamagedFile) {
+            self.clusters[at].nodes[node].kill();
+            sleep(5 * SECOND).await;
+        }
+        let cluster = &mut self.clusters[at];
+        let machine = cluster.machine_dir(node);
+        let name = cluster.names.remove(node);
+        let process = cluster.nodes.remove(node);
+        cluster.ports.remove(node);
+        self.achieve(at, &format!("init remove {name}")).await?;
+        process.kill();
+        self.clusters[at].check_peer_refused(&machine).await?;
+        self.tell_addresses(at).await
+    }
+
+    pub(crate) async fn replace_any_node(&mut self, at: usize) -> Result<()> {
+        self.settle(at).await?;
+        let old = *self.random.pick(&[Old::Runs, Old::IsDead, Old::HasTheAddress]);
+        let mut node = self.random.index(self.clusters[at].nodes.len());
+        if self.faults.contains(&Fault::DamagedFile) {
+            node = FRAIL;
+        }
+        self.replace_node(at, node, old).await?;
+        self.tell_addresses(at).await
+    }
+
+    async fn replace_node(&mut self, at: usize, node: usize, old: Old) -> Result<()> {
+        let name = self.new_name(at, node);
+        let cluster = &mut self.clusters[at];
+        let machine = cluster.machine_dir(node);
+        let process = cluster.nodes[node].clone();
+        if old == Old::IsDead {
+            process.kill();
+            sleep(5 * SECOND).await;
+        }
+        if old != Old::HasTheAddress {
+            cluster.ports[node] = Ports::free(1)[0];
+        }
+        cluster.names[node] = name;
+        let words = format!("init replace {} {}", process.machine(), cluster.operand(node));
+        let planned = cluster.must(&format!("{words} --dry-run")).await?;
+        if old == Old::Runs {
+            let command = cluster.begin(&words);
+            let asks = async || command.has_ended() || command.errors().contains("Copy each");
+            until("check commands: the new node gets its folder", asks).await;
+            ensure!(!process.has_ended(), "check service: a node leaves before its successor runs");
+            cluster.deliver(node)?;
+            cluster.nodes[node] = cluster.start_node(node, "");
+            let said = Said::by(&command).await;
+            ensure!(
+                said.is_ok() && said.json["steps"] == planned.json["steps"],
+                "check commands: {said:?} follows the dry run {planned:?}"
+            );
+        }
+        self.achieve(at, &words).await?;
+        process.kill();
+        process.wait().await;
+        let cluster = &mut self.clusters[at];
+        if old != Old::Runs {
+            cluster.deliver(node)?;
+            cluster.nodes[node] = cluster.start_node(node, "");
+        }
+        until("check health: a new node gets ready", async || cluster.passes_readyz(node).await)
+            .await;
+        cluster.check_peer_refused(&machine).await
+    }
+
+    /// Gives all machines and tenants the present addresses and authorities.
+    pub(crate) async fn tell_addresses(&mut self, at: usize) -> Result<()> {
+        self.clusters[at].deliver_all()?;
+        let stores = self.stores_in(at, State::Active);
+        for &index in &stores {
+            self.refresh(index).await?;
+            self.start_tenant(index);
+        }
+        for index in 0..self.stores.len() {
+            if self.stores[index].source.is_some() && self.stores[index].state == State::Active {
+                self.stop_user(index);
+                self.catch_up(index).await?;
+            }
+        }
+        self.clusters[at].calm_since = elapsed();
+        self.settle(at).await
+    }
+
+    pub(crate) async fn refresh(&mut self, index: usize) -> Result<()> {
+        let at = self.stores[index].cluster;
+        for dir in self.stores[index].credentials.clone() {
+            self.achieve(at, &format!("store refresh {}", dir.display())).await?;
+            let variables = fs::read_to_string(dir.join("etcdctl.env"))?;
+            ensure!(
+                self.clusters[at].endpoints().iter().all(|url| variables.contains(url)),
+                "check commands: the credentials lack an address: {variables}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Loses two of three machines. In a larger cluster, the last node would lack some stores.
+    pub(crate) async fn force_new_cluster(&mut self, at: usize) -> Result<()> {
+        const SURVIVOR: usize = FRAIL + 1;
+        if self.clusters[at].nodes.len() > 3 {
+            return Ok(());
+        }
+        self.settle(at).await?;
+        let stores = self.stores_in(at, State::Active);
+        // The last node then has all writes.
+        stores.iter().for_each(|index| self.stop_user(*index));
+        sleep(3 * SECOND).await;
+        let cluster = &mut self.clusters[at];
+        cluster.kill_all().await;
+        // The other actions expect one history in the archive.
+        fs::remove_dir_all(cluster.bucket())?;
+        fs::create_dir(cluster.bucket())?;
+        cluster.nodes[SURVIVOR] = cluster.start_node(SURVIVOR, "--force-new-cluster");
+        until("check health: one node serves", async || cluster.passes_readyz(SURVIVOR).await)
+            .await;
+        // The flag works again only after a start without it.
+        cluster.restart(SURVIVOR).await;
+        for node in [FRAIL, SURVIVOR + 1] {
+            self.replace_node(at, node, Old::IsDead).await?;
+        }
+        stores.iter().for_each(|index| self.stores[*index].since = elapsed());
+        self.tell_addresses(at).await
+    }
+}
+
+#[testbed::test]
+async fn a_cluster_outlives_its_founders_and_is_rebuilt_from_its_folder() -> Result<()> {
+    let mut operator = Operator::with_store(1).await?;
+    let founder = operator.clusters[1].machine_dir(0);
+    for (node, old) in [Old::IsDead, Old::Runs, Old::HasTheAddress].into_iter().enumerate() {
+        operator.replace_node(1, node, old).await?;
+        operator.tell_addresses(1).await?;
+    }
+    operator.grow_and_shrink(1).await?;
+    operator.lose_and_restore(1).await?;
+    ensure!(operator.clusters[1].generation == 1, "the cluster is not lost");
+    operator.clusters[1].check_peer_refused(&founder).await?;
+    operator.check_cluster(1).await
+}
+
+#[testbed::test]
+async fn a_node_refuses_a_revoked_peer_after_a_start_without_a_quorum() -> Result<()> {
+    let mut operator = Operator::with_store(1).await?;
+    let stolen = operator.clusters[1].machine_dir(0);
+    operator.replace_node(1, 0, Old::IsDead).await?;
+    let cluster = &mut operator.clusters[1];
+    cluster.kill_all().await;
+    cluster.nodes[1] = cluster.start_node(1, "");
+    sleep(SECOND).await;
+    cluster.check_peer_refused(&stolen).await
+}
+
+#[testbed::test]
+async fn a_forced_new_cluster_gets_new_nodes() -> Result<()> {
+    let mut operator = Operator::with_store(1).await?;
+    operator.force_new_cluster(1).await?;
+    operator.check_cluster(1).await
+}
+
+#[testbed::test]
+async fn credentials_that_are_about_to_lose_their_last_address_are_a_problem() -> Result<()> {
+    let mut operator = Operator::with_store(1).await?;
+    operator.add_node(1).await?;
+    operator.add_node(1).await?;
+    let cluster = &mut operator.clusters[1];
+    let members = cluster.run("status").await.json;
+    for member in &items(&members["members"])[..2] {
+        let id = u64::from_str_radix(member["id"].as_str().context("no id")?, 16)?;
+        cluster.must(&format!("node drain {id:x} --wait")).await?;
+        cluster.names.remove(0);
+        cluster.ports.remove(0);
+        cluster.nodes.remove(0).kill();
+        sleep(10 * SECOND).await;
+        let remove = |to, request| async { ClusterClient::new(to).member_remove(request).await };
+        cluster.client(None)?.ask(MemberRemoveRequest { id }, remove).await?;
+    }
+    sleep(30 * SECOND).await;
+    let status = cluster.run("status").await;
+    ensure!(
+        !is_well(&status) && status.text.contains("conclave store refresh"),
+        "check health: the credentials name dead addresses: {}",
+        status.text
+    );
+    operator.tell_addresses(1).await
+}
