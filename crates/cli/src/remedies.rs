@@ -6,7 +6,7 @@ use conclave_admin::arguments::Arguments;
 
 /// The places where a text only names a command, and the name.
 const NAMES: &[(&str, &str)] = &[
-    ("cli/src/init/", "init"),
+    ("cli/src/init", "init"),
     ("config/src/table.rs", "archive encrypt"),
     ("config/src/table.rs", "node set"),
 ];

@@ -238,7 +238,8 @@ fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut F
                 "{name} {SLOW_DISK} in the last minute, 1 of 100 syncs took up to {} ms.",
                 state.sync_p99_us / 1_000
             ),
-            "Check what else uses the disk, or use a faster one. `conclave check` measures a disk.",
+            "Check what else uses the disk, or use a faster one. `conclave check DATA-DIR` \
+             measures a disk.",
         );
     }
     let expires = state.certificate_expires_ms;
