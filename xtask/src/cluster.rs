@@ -84,6 +84,7 @@ fn run_faults(faults: &[String], node: &Path, wanted: Option<Engine>) -> Result<
         let mut test = test_target();
         test.args(["--", "--exact", "--test-threads=1", "--nocapture"]).args(&its);
         test.env("CONCLAVE_BIN", node).env("CONCLAVE_TEST_ENGINE", engine.name());
+        test.env("CONCLAVE_TEST_EMPTY_DISK", "1");
         let name = format!("scenarios on {}", engine.name());
         (!its.is_empty()).then(|| Stage::new(&name, test).within(LIMIT))
     });

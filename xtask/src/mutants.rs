@@ -98,6 +98,12 @@ const OF_THE_DRILLS: &[(&str, &str)] = &[
     ("silent-connection-kept", "forgotten_connections"),
     ("silent-connection-kept", "stalled_connections"),
     ("sick-node-serves", "a_log_that_hangs"),
+    ("dry-run-skips-replay", "a_dry_run_notices_a_missing_key"),
+    ("unchanged-without-read", "a_repeated_rewind_repairs_repeated_damage"),
+    ("setups-not-reported", "an_added_node_makes_back_ups"),
+    ("revoked-keys-admitted", "a_cluster_outlives_its_founders"),
+    ("growth-unchecked", "each_action_for_room"),
+    ("moves-ignore-disks", "a_drain_stops_before_it_fills"),
 ];
 
 /// A violation that a checker has reported for a mutant.

@@ -165,17 +165,16 @@ fn sizing(text: &mut String, real: &Outcome) -> fmt::Result {
         text,
         "\nA node with {RESERVE} times what {subject} used for {tenants} real tenants:\n"
     )?;
-    writeln!(text, "| stores on a node | cores | memory GiB | disk GB | disk writes MB/s |")?;
-    writeln!(text, "{}|", "|---".repeat(5))?;
+    writeln!(text, "| stores on a node | cores | memory GiB | disk writes MB/s |")?;
+    writeln!(text, "{}|", "|---".repeat(4))?;
     for stores in [20.0, 50.0, 100.0, 200.0] {
         let need = |node: f64| (node * RESERVE * stores / real.tenants as f64).ceil();
         let share = |total: f64| need(total / NODES as f64);
         writeln!(
             text,
-            "| {stores} | {} | {} | {} | {} |",
+            "| {stores} | {} | {} | {} |",
             share(real.cores),
             need(real.peak_bytes as f64 / f64::from(1 << 30)),
-            share(real.disk_bytes as f64 / 1e9),
             share(real.written() / 1e6),
         )?;
     }

@@ -15,6 +15,8 @@ pub mod identities;
 #[doc(hidden)]
 pub mod members;
 #[doc(hidden)]
+pub mod nodes;
+#[doc(hidden)]
 pub mod output;
 #[doc(hidden)]
 pub mod progress;

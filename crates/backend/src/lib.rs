@@ -36,6 +36,8 @@ use thiserror::Error;
 pub use self::change::{Add, Change, Replace, Update};
 pub use self::feature::{Downgrade, FeatureError};
 pub use self::replicas::{Replica, Replicas};
+#[doc(hidden)]
+pub use self::stores::NodeSurvey;
 pub use self::stores::OnlyDefault;
 pub use self::stores::{
     NewStore, NodeChange, NodeList, NodeState, StoreChange, StoreError, Stores,
@@ -293,6 +295,13 @@ pub trait Backend: Send + Sync {
     /// default is false.
     fn others_are_full(&self) -> bool {
         false
+    }
+
+    /// A member whose disk this store would fill, if possible this member. The method must be
+    /// cheap.
+    #[doc(hidden)]
+    fn outgrown_member(&self) -> Option<u64> {
+        None
     }
 
     /// If this store's keys need this much memory, another member with a replica has no memory for

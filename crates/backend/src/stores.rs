@@ -11,6 +11,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use conclave_api::conclave::v1::NodeRoom;
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{
     ClusterChange, Engine, Node, Reader, SettingsChange, Share, Store, StoreSettings,
@@ -308,6 +309,16 @@ pub trait Stores: Send + Sync + fmt::Debug {
         Box::pin(std::future::ready(Ok(NodeList::default())))
     }
 
+    /// Like [`nodes`](Self::nodes), with the room of each member that the node knows.
+    #[doc(hidden)]
+    fn survey(
+        &self,
+        preview: Option<(u64, NodeChange)>,
+    ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
+        let listing = self.nodes(preview);
+        Box::pin(async { Ok(NodeSurvey { list: listing.await?, ..NodeSurvey::default() }) })
+    }
+
     /// Stops or resumes the moves of replicas in the whole cluster. The default implementation
     /// returns an error.
     ///
@@ -378,6 +389,17 @@ pub struct NodeList {
     pub reduced_stores: u32,
 }
 
+/// See [`Stores::survey`].
+#[derive(Clone, Debug, Default)]
+pub struct NodeSurvey {
+    /// The nodes in the catalog.
+    pub list: NodeList,
+    /// The pools and the figures of the members.
+    pub rooms: Vec<NodeRoom>,
+    /// Whether the feature level is too low for the balance of the cluster's large stores.
+    pub ignores_costs: bool,
+}
+
 /// A node with its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeState {
@@ -399,6 +421,9 @@ pub struct NodeChange {
     pub weight: Option<u32>,
     /// Whether to move all replicas away from the node. See [`Node::draining`].
     pub draining: Option<bool>,
+    /// The new pool of the node. The empty text means the default pool.
+    #[doc(hidden)]
+    pub pool: Option<String>,
 }
 
 impl NodeChange {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::{
-    AUTHORITIES_MAX, Changed, ClusterChange, Command, Refusal, STORE_WEIGHT_MAX, SettingsChange,
-    State, TOMBSTONES_MAX, catalog::Catalog, check_replicas, clients::sort_names,
+    AUTHORITIES_MAX, Changed, ClusterChange, Command, Refusal, RoomChange, STORE_WEIGHT_MAX,
+    SettingsChange, State, TOMBSTONES_MAX, catalog::Catalog, check_replicas, clients::sort_names,
     settings::CERTIFICATE_BYTES_MAX,
 };
 
@@ -55,6 +55,9 @@ pub enum Amendment {
         /// Random numbers.
         secret: [u64; 4],
     },
+    /// Changes the pools of nodes, or the costs of stores. It needs the feature level 8.
+    #[doc(hidden)]
+    Room(RoomChange),
 }
 
 /// Why the catalog refused an amendment. A refused amendment has no effect.
@@ -103,6 +106,12 @@ pub enum AmendError {
          and run `conclave store release ID`"
     )]
     Tombstones,
+    /// The name of a pool is not valid.
+    #[error(
+        "the name of a pool has at most 63 lower-case letters, digits and inner hyphens, like the \
+         name of a store"
+    )]
+    Pool,
 }
 
 /// The encoded form of an amendment. `kind` continues the numbers of [`Command`].
@@ -120,6 +129,8 @@ struct Record {
     cluster: Option<ClusterChange>,
     #[prost(fixed64, repeated, tag = "35")]
     histories: Vec<u64>,
+    #[prost(message, optional, tag = "36")]
+    room: Option<RoomChange>,
 }
 
 impl Amendment {
@@ -127,6 +138,7 @@ impl Amendment {
     #[must_use]
     pub fn encode(self) -> Bytes {
         let mut histories = Vec::new();
+        let mut room = None;
         let (kind, group, commands, settings, cluster) = match self {
             Self::Create { create, settings } => (15, 0, vec![create], Some(settings), None),
             Self::Store { group, commands, settings } => {
@@ -145,9 +157,13 @@ impl Amendment {
                 histories = secret.into();
                 (20, 0, Vec::new(), None, None)
             }
+            Self::Room(change) => {
+                room = Some(change);
+                (21, 0, Vec::new(), None, None)
+            }
         };
         let commands = commands.into_iter().map(Command::encode).collect();
-        Record { kind, group, commands, settings, cluster, histories }.encode_to_vec().into()
+        Record { kind, group, commands, settings, cluster, histories, room }.encode_to_vec().into()
     }
 
     fn decode(payload: &[u8]) -> Result<Self, Refusal> {
@@ -162,6 +178,7 @@ impl Amendment {
                 Ok(Self::Store { group: record.group, commands, settings })
             }
             (17, _, _, Some(change)) => Ok(Self::Cluster(change)),
+            (21, ..) => record.room.map(Self::Room).ok_or(Refusal::Invalid),
             (kind, ..) if kind >= 18 => match (kind, &record.histories[..]) {
                 (18, &[old, new]) => Ok(Self::History { old, new }),
                 (19, &[salt]) => Ok(Self::Timelines { salt }),
@@ -200,6 +217,7 @@ impl Catalog {
                     self.check_new_name(name)?;
                 }
                 let mut settings = self.changed_settings(self.next_group, name, settings)?;
+                let replaced = origin.as_ref().map_or(0, |origin| origin.replaces);
                 if let Some(origin) = origin {
                     self.inherit(origin, &mut create, &mut settings)?;
                 }
@@ -207,6 +225,8 @@ impl Catalog {
                 self.set_cluster(None);
                 self.mark_home(home, settings.home_mark);
                 self.set_settings(&store, settings);
+                // Without a cost, a rewound store would count as small for some minutes.
+                self.set_cost(store.group, self.costs.get(&replaced).copied());
                 Ok(Some(store))
             }
             Amendment::Store { settings, .. } if settings.origin.is_some() => {
@@ -249,6 +269,10 @@ impl Catalog {
             }
             Amendment::Encryption { secret } => {
                 self.begin_encryption(secret)?;
+                Ok(None)
+            }
+            Amendment::Room(change) => {
+                self.change_room(change)?;
                 Ok(None)
             }
             Amendment::Cluster(change) => {

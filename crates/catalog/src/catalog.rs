@@ -16,13 +16,14 @@ use conclave_consensus::{GroupId, ReplicaId};
 use rustc_hash::FxHashSet;
 
 use crate::{
-    Changed, ClusterSettings, Command, Encryption, FIRST, Node, Place, REPLICAS_MAX, Refusal,
+    Changed, ClusterSettings, Command, Cost, Encryption, FIRST, Node, Place, REPLICAS_MAX, Refusal,
     Replica, State, Store, StoreSettings, check_domain, check_name, check_replicas,
     clients::{Listed, sort_names},
     layout::Key,
     node::{WEIGHT_MAX, ZONE_BYTES_MAX},
     place::Loads,
     reply::{TOO_MANY_NODES, TOO_MANY_REPLICAS, TOO_MANY_STORES},
+    room::Marks,
     timelines::Timelines,
     tombstones::Tombstones,
 };
@@ -49,6 +50,7 @@ pub(crate) struct Catalog {
     pub(crate) stores: BTreeMap<u64, Arc<Store>>,
     /// The stores that are not deleted, by name. Every request to a store searches this set.
     pub(crate) names: FxHashSet<Named>,
+    /// The small stores on each node.
     pub(crate) loads: Loads,
     /// For each [client name](Store::client_names), the stores that allow it.
     pub(crate) listed: Listed,
@@ -69,6 +71,10 @@ pub(crate) struct Catalog {
     pub(crate) timelines: Option<Timelines>,
     /// `None` until [`Amendment::Encryption`](crate::Amendment::Encryption).
     pub(crate) encryption: Option<Encryption>,
+    /// `None` until [`Amendment::Room`](crate::Amendment::Room).
+    pub(crate) marks: Option<Marks>,
+    /// The costs of the large stores, by group.
+    pub(crate) costs: BTreeMap<u64, Cost>,
     /// Whether the catalog needs a checkpoint so that nodes can remove their traces.
     ///
     /// A *trace* is a mark in a node's log that stops a destroyed replica from starting again. A
@@ -103,6 +109,8 @@ impl Default for Catalog {
             history: 0,
             timelines: None,
             encryption: None,
+            marks: None,
+            costs: BTreeMap::new(),
             has_traces: false,
             changed: BTreeSet::new(),
             untold: Vec::new(),
@@ -125,6 +133,7 @@ impl Catalog {
             Command::SetNode(node) => self.set_node(node)?,
             Command::RemoveNode { id } => {
                 if self.nodes.remove(&id).is_some() {
+                    self.forget_marks(id);
                     self.touch(Key::Node(id));
                 }
             }
@@ -197,8 +206,9 @@ impl Catalog {
                 if store.version != version {
                     return Err(Refusal::Outdated);
                 }
+                self.set_cost(group, None);
                 self.stores.remove(&group);
-                self.loads.remove(&store);
+                self.uncount(&store);
                 self.listed.remove(&store);
                 self.bury_names(&store, false);
                 self.purge_settings(&store);
@@ -326,7 +336,7 @@ impl Catalog {
         match key {
             Key::Store(group) | Key::Settings(group) => self.untold.push(GroupId(group)),
             Key::BuriedAuthority(_) => self.authorities_version = self.version,
-            Key::Node(_) | Key::BuriedName(_) => {}
+            Key::Node(_) | Key::BuriedName(_) | Key::Cost(_) => {}
         }
         self.changed.insert(key);
         self.version
@@ -345,12 +355,12 @@ impl Catalog {
     /// Replaces the entry of a store, unless the new entry is equal to the old entry.
     pub(crate) fn replace(&mut self, mut store: Store) -> Result<Changed, Refusal> {
         let group = store.group;
-        if let Some(old) = self.stores.get(&group) {
-            if **old == store {
+        if let Some(old) = self.stores.get(&group).cloned() {
+            if *old == store {
                 return Ok(Some(store));
             }
-            self.loads.remove(old);
-            self.listed.remove(old);
+            self.uncount(&old);
+            self.listed.remove(&old);
             if old.state() == State::Active {
                 self.names.remove(old.name.as_str());
             }
@@ -363,7 +373,7 @@ impl Catalog {
         // `has_traces`). The node can remove the trace only after this entry is in a checkpoint, so
         // request a checkpoint.
         self.has_traces |= !store.arriving.is_empty();
-        self.loads.add(&store);
+        self.count(&store);
         self.listed.add(&store);
         let entry = Arc::new(store.clone());
         if store.state() == State::Active {

@@ -8,10 +8,11 @@ use conclave_storage::{StateError, StateView};
 use prost::Message;
 
 use crate::{
-    ClusterSettings, Encryption, Engine, Node, REPLICAS_MAX, State, Store, StoreSettings,
+    ClusterSettings, Cost, Encryption, Engine, Node, REPLICAS_MAX, State, Store, StoreSettings,
     Tombstone,
     catalog::{Catalog, Named},
     check_domain, check_name, check_replicas,
+    room::Marks,
     timelines::Timelines,
     tombstones,
 };
@@ -22,12 +23,15 @@ const FORMAT: u32 = 1;
 const FORMAT_AMENDED: u32 = 2;
 /// The number of the layout that also has timelines.
 const FORMAT_TIMELINES: u32 = 3;
+/// The number of the layout that also has pools and costs.
+const FORMAT_ROOM: u32 = 4;
 
 const NODE: u8 = b'n';
 const STORE: u8 = b's';
 const SETTINGS: u8 = b't';
 const BURIED_AUTHORITY: u8 = b'u';
 const BURIED_NAME: u8 = b'v';
+const COST: u8 = b'w';
 
 /// Identifies an entry of the catalog. Keys have the same order as their encoded forms.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +41,7 @@ pub(crate) enum Key {
     Settings(u64),
     BuriedAuthority(Bytes),
     BuriedName(String),
+    Cost(u64),
 }
 
 /// The data of the catalog that belongs to no single store or node.
@@ -64,12 +69,15 @@ struct Record {
     timelines: Option<Timelines>,
     #[prost(message, optional, tag = "11")]
     encryption: Option<Encryption>,
+    #[prost(message, optional, tag = "12")]
+    marks: Option<Marks>,
 }
 
 impl Record {
     /// The oldest layout that can hold the record.
     fn needed_format(&self) -> u32 {
         match (self.timelines, self.cluster) {
+            _ if self.marks.is_some() => FORMAT_ROOM,
             (Some(_), _) => FORMAT_TIMELINES,
             (None, Some(_)) => FORMAT_AMENDED,
             (None, None) => FORMAT,
@@ -86,6 +94,7 @@ impl Key {
             Self::Settings(group) => join(SETTINGS, &group.to_be_bytes()),
             Self::BuriedAuthority(key) => join(BURIED_AUTHORITY, key),
             Self::BuriedName(name) => join(BURIED_NAME, name.as_bytes()),
+            Self::Cost(group) => join(COST, &group.to_be_bytes()),
         }
     }
 
@@ -98,6 +107,7 @@ impl Key {
             SETTINGS => id.map(Self::Settings),
             BURIED_AUTHORITY => Some(Self::BuriedAuthority(Bytes::copy_from_slice(rest))),
             BURIED_NAME => String::from_utf8(rest.to_vec()).ok().map(Self::BuriedName),
+            COST => id.map(Self::Cost),
             _ => None,
         }
     }
@@ -118,6 +128,7 @@ impl Catalog {
             history: self.history,
             timelines: self.timelines,
             encryption: self.encryption.clone(),
+            marks: self.marks.clone(),
         };
         Record { format: record.needed_format(), ..record }.encode_to_vec().into()
     }
@@ -131,6 +142,7 @@ impl Catalog {
             Key::Settings(group) => self.settings.get(group).map(|of| of.encode_to_vec()),
             Key::BuriedAuthority(key) => self.tombstones.keys.get(key).map(Message::encode_to_vec),
             Key::BuriedName(name) => self.tombstones.names.get(name).map(Message::encode_to_vec),
+            Key::Cost(group) => self.costs.get(group).map(Message::encode_to_vec),
         };
         (key.encode(), value.map(Bytes::from))
     }
@@ -149,6 +161,7 @@ impl Catalog {
             history: record.history,
             timelines: record.timelines,
             encryption: record.encryption,
+            marks: record.marks,
             domain: Some(Arc::from(record.domain)).filter(|domain: &Arc<str>| !domain.is_empty()),
             ..Self::default()
         };
@@ -158,6 +171,7 @@ impl Catalog {
                 Some(Key::Node(id)) => catalog.load_node(id, value),
                 Some(Key::Store(group)) => catalog.load_store(group, value),
                 Some(Key::Settings(group)) => catalog.load_settings(group, &value),
+                Some(Key::Cost(group)) => catalog.load_cost(group, &value),
                 Some(key) => Tombstone::decode(&*value).is_ok_and(|tombstone| {
                     tombstones::is_valid(&tombstone) && catalog.tombstones.insert(tombstone) == key
                 }),
@@ -184,6 +198,16 @@ impl Catalog {
             && (settings.mark == 0 || self.homes.insert(settings.mark, group).is_none());
         self.settings.insert(group, Arc::new(settings));
         are_free && self.stores.contains_key(&group)
+    }
+
+    /// The keys of costs come after those of stores.
+    fn load_cost(&mut self, group: u64, value: &[u8]) -> bool {
+        let (Ok(cost), Some(store)) = (Cost::decode(value), self.stores.get(&group)) else {
+            return false;
+        };
+        self.loads.remove(store);
+        self.costs.insert(group, cost);
+        cost.is_large()
     }
 
     fn load_store(&mut self, group: u64, value: Bytes) -> bool {

@@ -13,16 +13,19 @@ mod moves;
 mod name;
 mod node;
 mod place;
+mod planner;
 mod reader;
 mod recipients;
 mod replacing;
 mod reply;
 mod revocations;
+mod room;
 mod settings;
 pub mod steward;
 pub mod store;
 mod timelines;
 mod tombstones;
+mod trends;
 
 pub use absence::{Contact, next_lost};
 pub use amendment::{AmendError, Amendment};
@@ -36,18 +39,24 @@ pub use moves::{Move, Share, due, plan, reduced_by_drains, shares};
 pub use name::{NameError, check_domain, check_name};
 pub use node::{Node, WEIGHT_MAX, ZONE_BYTES_MAX};
 pub use place::{PlaceError, check_replicas};
+#[doc(hidden)]
+pub use planner::{Figures, Situation};
 pub use reader::{CatalogObserver, Listing, Reader};
 #[doc(hidden)]
 pub use recipients::Encryption;
 pub use reply::{read_amendment_reply, read_reply};
 #[doc(hidden)]
 pub use revocations::{revocation, revoked_key};
+#[doc(hidden)]
+pub use room::{Cost, DEFAULT_POOL, Disk, PoolError, RoomChange, check_pool, pool_text, read_pool};
 pub use settings::{AUTHORITIES_MAX, STORE_WEIGHT_MAX, check_settings};
 #[doc(inline)]
 pub use steward::{Action, Here, Step, Steward, member_step, must_change, next_step};
 #[doc(inline)]
 pub use store::{Engine, Place, Replica, Stage, State, Store};
 pub use tombstones::TOMBSTONES_MAX;
+#[doc(hidden)]
+pub use trends::Trends;
 
 pub use conclave_api::conclave::v1::{
     Authority, ClusterChange, ClusterSettings, Retention, SettingsChange, StoreSettings, Tombstone,

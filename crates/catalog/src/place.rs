@@ -67,11 +67,17 @@ impl Loads {
 pub(crate) fn place(
     catalog: &Catalog,
     name: &str,
+    pool: &str,
     replicas: usize,
 ) -> Result<Vec<Place>, PlaceError> {
     let mut nodes: Vec<&Node> = catalog.nodes.values().filter(|node| node.is_usable()).collect();
     if nodes.len() < replicas {
         return Err(PlaceError::TooFewNodes { replicas, nodes: nodes.len() });
+    }
+    // A pool that is too small borrows nodes, as it does in the planner.
+    let is_outside = |node: &Node| catalog.pool_of_node(node.id) != pool;
+    if nodes.iter().filter(|node| !is_outside(node)).count() >= replicas {
+        nodes.retain(|node| !is_outside(node));
     }
     let rank = |counted: u32, node: &Node| {
         // Compare nodes by `(load + 1/2) / weight` (Webster's method). This rule favours neither
@@ -82,7 +88,11 @@ pub(crate) fn place(
         // that are created at the same time would all get the same nodes.
         (relative, KeyHash::of(&[name.as_bytes(), &node.id.to_le_bytes()].concat()).0)
     };
-    nodes.sort_by_cached_key(|node| rank(replicas as u32, node));
+    let is_crowded =
+        |node: &Node| catalog.marks.iter().any(|marks| marks.crowded.contains(&node.id));
+    nodes.sort_by_cached_key(|node| {
+        (is_outside(node), is_crowded(node), rank(replicas as u32, node))
+    });
     let limit = zone_limit(&nodes, replicas);
     let mut used: BTreeMap<&str, usize> = BTreeMap::new();
     nodes.retain(|node| {
@@ -97,7 +107,7 @@ pub(crate) fn place(
 
 /// Maximum number of replicas of a store in one zone. The function returns the lowest limit that
 /// still allows all replicas to be placed.
-fn zone_limit(nodes: &[&Node], replicas: usize) -> usize {
+pub(crate) fn zone_limit(nodes: &[&Node], replicas: usize) -> usize {
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
     for node in nodes {
         *zones.entry(&node.zone).or_default() += 1;

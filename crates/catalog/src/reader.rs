@@ -245,6 +245,17 @@ impl Reader {
     /// # Errors
     /// [`PlaceError::TooFewNodes`].
     pub fn place(&self, name: &str, replicas: usize) -> Result<Vec<Place>, PlaceError> {
-        place::place(&self.shared.read().catalog, name, replicas)
+        self.place_in(name, "", replicas)
+    }
+
+    /// Like [`place`](Self::place), for a store of this pool.
+    #[doc(hidden)]
+    pub fn place_in(
+        &self,
+        name: &str,
+        pool: &str,
+        replicas: usize,
+    ) -> Result<Vec<Place>, PlaceError> {
+        place::place(&self.shared.read().catalog, name, pool, replicas)
     }
 }

@@ -40,6 +40,7 @@ fn errors(owner: &str) -> impl Iterator<Item = AmendError> + use<> {
         AmendError::Home(owner.to_owned()),
         AmendError::NoTombstone,
         AmendError::Tombstones,
+        AmendError::Pool,
     ])
 }
 

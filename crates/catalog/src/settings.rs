@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     AmendError, Refusal, SettingsChange, State, Store, StoreSettings, TOMBSTONES_MAX,
-    catalog::Catalog, layout::Key,
+    catalog::Catalog, layout::Key, read_pool,
 };
 
 /// The highest weight of a store.
@@ -36,6 +36,7 @@ pub fn check_settings(change: &SettingsChange) -> Result<(), AmendError> {
     {
         return Err(AmendError::Retention);
     }
+    read_pool(change.pool())?;
     for authority in &change.add_authorities {
         if authority.certificate.len().max(authority.subject.len()) > CERTIFICATE_BYTES_MAX {
             return Err(AmendError::Authorities);
@@ -70,6 +71,9 @@ impl Catalog {
         {
             self.check_recipients(&keys)?;
             (new.archive_recipients, new.recipients_version) = (keys, self.version + 1);
+        }
+        if let Some(pool) = &change.pool {
+            new.pool = read_pool(pool)?;
         }
         new.had_authority |= change.protect || !change.add_authorities.is_empty();
         if !change.revoke_keys.iter().all(|key| self.owners.get(key) == Some(&group)) {

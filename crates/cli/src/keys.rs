@@ -194,8 +194,29 @@ fn watch(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let now = client.read(Get::new(keys).count_only()).await?.revision;
         let mut watcher =
             client.watch(watch.progress().after(if first > 0 { Revision(first - 1) } else { now }));
-        loop {
-            printer.changes(&watcher.next().await?)?;
+        let printing = async {
+            loop {
+                printer.changes(&watcher.next().await?)?;
+            }
+        };
+        tokio::select! {
+            failed = printing => failed,
+            refusal = refusal(&client, arguments) => Err(refusal?.into()),
         }
     })
+}
+
+/// Waits until the cluster refuses the certificate. A watch would try to connect again for ever.
+async fn refusal(client: &Client, arguments: &Arguments) -> Result<String, Failure> {
+    let connection = Connection::of(arguments)?;
+    let client = client.with_timeout(REQUEST_TIMEOUT);
+    loop {
+        tokio::time::sleep(2 * REQUEST_TIMEOUT).await;
+        let answer = client.read(Get::new("\0").count_only()).await;
+        if answer.is_err_and(|error| error.is_transient())
+            && let Some(refusal) = connection.refusal().await
+        {
+            return Ok(refusal);
+        }
+    }
 }

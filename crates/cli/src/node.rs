@@ -8,18 +8,20 @@ use conclave_admin::{
     advice::with_connection,
     arguments::{Arguments, Flag, UsageError},
     connection::block_on,
-    output::{Format, notice, table},
+    nodes,
+    output::{Format, bytes, notice, table},
     progress::Progress,
-    store::client,
+    store::{calls::explained, client},
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::nodes_client::NodesClient;
-use conclave_catalog::WEIGHT_MAX;
+use conclave_catalog::{WEIGHT_MAX, pool_text, read_pool};
 use serde::Serialize;
 use tokio::time::Instant;
 
 const WEIGHT: &str = "weight";
 const ZONE: &str = "zone";
+const POOL: &str = "pool";
 const WAIT: Flag = Flag::switch("wait", "Wait until the node has no replicas of stores.");
 /// The pause between two looks at a draining node.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -32,7 +34,7 @@ const PREVIEW: Flag = Flag::switch("dry-run", "Only show what would move.");
 pub(super) const LIST: Command = Command {
     name: "node list",
     operands: &[],
-    summary: "List the nodes of a cluster, with their replicas of stores and the moves to do.",
+    summary: "List the nodes of a cluster, with their replicas, moves, disks, memory and load.",
     connects: true,
     flags: &[],
     run: Run::Plain(list),
@@ -74,6 +76,11 @@ pub(super) const SET: Command = Command {
     flags: &[
         Flag::new(WEIGHT, "NUMBER", "The node's share of replicas. The usual weight is 1000."),
         Flag::new(ZONE, "NAME", "The node's zone. Stores have their replicas in different zones."),
+        Flag::new(
+            POOL,
+            "NAME",
+            "The node's pool, or default. It serves only the stores of this pool.",
+        ),
         PREVIEW,
     ],
     run: Run::Plain(set),
@@ -113,6 +120,14 @@ struct Node {
     /// The number of stores that the node leads. `None` if the node does not answer.
     leaders: Option<u32>,
     lost: bool,
+    pool: String,
+    /// Each of the following figures is `None` if the node does not report it.
+    disk_used_bytes: Option<u64>,
+    disk_free_bytes: Option<u64>,
+    stores_bytes: Option<u64>,
+    memory_used_bytes: Option<u64>,
+    memory_limit_bytes: Option<u64>,
+    load: Option<f64>,
 }
 
 #[derive(Serialize)]
@@ -123,8 +138,8 @@ struct List {
     reduced_stores: u32,
 }
 
-impl From<pb::Node> for Node {
-    fn from(node: pb::Node) -> Self {
+impl Node {
+    fn new(node: pb::Node, room: &pb::NodeRoom) -> Self {
         Self {
             name: node.name,
             id: format!("{:x}", node.id),
@@ -136,18 +151,31 @@ impl From<pb::Node> for Node {
             leaving: node.leaving,
             leaders: node.leaders,
             lost: node.lost,
+            pool: pool_text(&room.pool).to_owned(),
+            disk_used_bytes: room.disk_used_bytes,
+            disk_free_bytes: room.disk_free_bytes,
+            stores_bytes: room.stores_bytes,
+            memory_used_bytes: room.memory_used_bytes,
+            memory_limit_bytes: room.memory_limit_bytes,
+            load: room.load,
         }
     }
-}
 
-impl Node {
-    fn row(&self) -> [String; 9] {
+    fn row(&self) -> [String; 14] {
         let state = match self {
             Node { lost: true, .. } => "lost",
             Node { draining: true, .. } => "draining",
             Node { .. } => "active",
         };
         let or_none = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
+        let part = |used: u64, all: u64| {
+            format!("{:.0}% of {}", 100.0 * used as f64 / all.max(1) as f64, bytes(all))
+        };
+        let disk = self.disk_used_bytes.zip(self.disk_free_bytes);
+        let memory = match (self.memory_used_bytes, self.memory_limit_bytes) {
+            (Some(used), Some(limit)) => part(used, limit),
+            (used, _) => used.map(bytes).unwrap_or_default(),
+        };
         [
             or_none(&self.name),
             self.id.clone(),
@@ -158,13 +186,22 @@ impl Node {
             self.replicas.to_string(),
             self.arriving.to_string(),
             self.leaving.to_string(),
+            self.pool.clone(),
+            or_none(&self.stores_bytes.map(bytes).unwrap_or_default()),
+            or_none(
+                &disk.map(|(used, free)| part(used, used.saturating_add(free))).unwrap_or_default(),
+            ),
+            or_none(&memory),
+            or_none(&self.load.map(|load| format!("{load:.2}")).unwrap_or_default()),
         ]
     }
 }
 
 fn text(nodes: &[Node]) -> String {
-    let header =
-        ["NAME", "ID", "ZONE", "WEIGHT", "STATE", "LEADERS", "REPLICAS", "ARRIVING", "LEAVING"];
+    let header = [
+        "NAME", "ID", "ZONE", "WEIGHT", "STATE", "LEADERS", "REPLICAS", "ARRIVING", "LEAVING",
+        "POOL", "DATA", "DISK", "MEMORY", "LOAD",
+    ];
     let rows: Vec<_> =
         [header.map(str::to_owned)].into_iter().chain(nodes.iter().map(Node::row)).collect();
     table(&rows)
@@ -172,21 +209,25 @@ fn text(nodes: &[Node]) -> String {
 
 fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    let found = block_on(async {
-        let ask = |channel, request| async move { NodesClient::new(channel).list(request).await };
-        Ok(client(arguments).await?.ask(pb::ListNodesRequest {}, ask).await?)
-    })?;
-    show(found, arguments, format)
+    let found = block_on(async { Ok(nodes::survey(&client(arguments).await?, None).await?) })?;
+    show(&found, arguments, format)
 }
 
 fn show(
-    found: pb::ListNodesResponse,
+    found: &pb::SurveyResponse,
     arguments: &Arguments,
     format: Format,
 ) -> Result<ExitCode, Failure> {
-    warn_of_reduced(&found, arguments);
-    let pb::ListNodesResponse { nodes, moves_stopped, reduced_stores } = found;
-    let nodes = nodes.into_iter().map(Node::from).collect();
+    let listed = found.list.clone().unwrap_or_default();
+    warn_of_drains(&listed, arguments);
+    nodes::zone_warnings(found).iter().for_each(|warning| notice(warning));
+    if found.ignores_costs {
+        let note = "note: the cluster spreads its large stores only by their number; to spread them \
+                    by size and load, run `conclave upgrade finish`";
+        notice(&with_connection(note, arguments));
+    }
+    let pb::ListNodesResponse { moves_stopped, reduced_stores, .. } = listed;
+    let nodes = nodes::rooms(found).map(|(node, room)| Node::new(node.clone(), room)).collect();
     let list = List { nodes, moves_stopped, reduced_stores };
     format.print(&list, || {
         let hint = match moves_stopped {
@@ -198,15 +239,26 @@ fn show(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Warns the operator if some stores lose replicas because nodes are draining.
-fn warn_of_reduced(found: &pb::ListNodesResponse, arguments: &Arguments) {
+/// Warns the operator if a drain cannot end, or if some stores lose replicas because of it.
+fn warn_of_drains(found: &pb::ListNodesResponse, arguments: &Arguments) {
+    let draining = || found.nodes.iter().filter(|node| node.draining && !node.lost);
+    if found.nodes.iter().any(|node| !node.draining && !node.lost) {
+        for node in draining().filter(|node| node.replicas > node.leaving) {
+            let warning = format!(
+                "warning: {} of the replicas on {} cannot move now, for example because no other \
+                 disk has room: see `conclave status`",
+                node.replicas - node.leaving,
+                node.name
+            );
+            notice(&with_connection(&warning, arguments));
+        }
+    }
     let stores = match found.reduced_stores {
         0 => return,
         1 => "1 store".to_owned(),
         stores => format!("{stores} stores"),
     };
-    let draining = found.nodes.iter().find(|node| node.draining && !node.lost);
-    let node = draining.map_or("NODE".to_owned(), |node| format!("{:x}", node.id));
+    let node = draining().next().map_or("NODE".to_owned(), |node| format!("{:x}", node.id));
     let warning = format!(
         "warning: too few nodes remain, so the drain reduces the replicas of {stores}; add a \
          member, or run `conclave node undrain {node}`"
@@ -229,39 +281,48 @@ fn set_moves(arguments: &Arguments, stopped: bool) -> Result<ExitCode, Failure> 
 /// nodes as they would be after the change.
 fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    let request = pb::SetNodeRequest { node: arguments.operands()[0].clone(), ..change };
+    let waits = change.draining == Some(true) && arguments.is_on(WAIT.name);
+    let mut settings = pb::NodeSettings::default();
+    settings.node = Some(pb::SetNodeRequest { node: arguments.operands()[0].clone(), ..change });
+    let invalid = |text: &str, why: conclave_catalog::AmendError| UsageError::InvalidValue {
+        flag: POOL,
+        value: text.to_owned(),
+        expected: why.to_string(),
+    };
+    let pool = arguments.text(POOL).map(|text| read_pool(text).map_err(|why| invalid(text, why)));
+    settings.pool = pool.transpose()?;
     // The command needs this preview to warn about stores that lose replicas. Request the preview
     // before the change. If the preview failed after the change, the operator would think that the
     // change had failed.
     let preview = block_on(async {
-        let ask =
-            |channel, request| async move { NodesClient::new(channel).preview(request).await };
-        Ok(client(arguments).await?.ask(request.clone(), ask).await?)
+        nodes::survey(&client(arguments).await?, Some(settings.clone())).await.map_err(explained)
     })?;
     if arguments.is_on(PREVIEW.name) {
-        return show(preview, arguments, format);
+        return show(&preview, arguments, format);
     }
-    let waits = request.draining == Some(true) && arguments.is_on(WAIT.name);
-    let mut node = block_on(async {
-        let set = |channel, request| async move { NodesClient::new(channel).set(request).await };
-        Ok(client(arguments).await?.ask_once(request, set).await?)
-    })?;
-    warn_of_reduced(&preview, arguments);
+    let mut node = block_on(async { nodes::set(&client(arguments).await?, settings).await })?;
+    preview.list.iter().for_each(|list| warn_of_drains(list, arguments));
+    nodes::zone_warnings(&preview).iter().for_each(|warning| notice(warning));
+    let mut survey = preview;
     if waits {
-        node = block_on(await_empty(arguments, node.id))?;
+        survey = block_on(await_empty(arguments, node.id))?;
     }
-    let node = Node::from(node);
+    let found = nodes::rooms(&survey).find(|(listed, _)| listed.id == node.id);
+    if let Some((listed, _)) = found.filter(|_| waits) {
+        node = listed.clone();
+    }
+    let node = Node::new(node, &found.map(|(_, room)| room.clone()).unwrap_or_default());
     format.print(&node, || text(std::slice::from_ref(&node)))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Waits until a draining node has no replicas. Fails if an operator must act first.
-async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::Node, Failure> {
+async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::SurveyResponse, Failure> {
     let progress = Progress::begin("waiting for the cluster");
     let (client, mut moved_at) = (client(arguments).await?, Instant::now());
     loop {
-        let ask = |channel, request| async move { NodesClient::new(channel).list(request).await };
-        let found: pb::ListNodesResponse = client.ask(pb::ListNodesRequest {}, ask).await?;
+        let survey = nodes::survey(&client, None).await?;
+        let found = survey.list.clone().unwrap_or_default();
         let node = found.nodes.iter().find(|node| node.id == id);
         let node = node.ok_or("the node has left the cluster: see `conclave node list`")?;
         if !node.draining {
@@ -269,7 +330,7 @@ async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::Node, Failure
         }
         let left = node.replicas + node.arriving;
         if left == 0 {
-            return Ok(node.clone());
+            return Ok(survey);
         }
         if found.moves_stopped {
             return Err("the drain cannot end: first run `conclave node resume-moves`".into());
@@ -303,8 +364,8 @@ fn set_weight(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (weight, zone) = (arguments.value(WEIGHT)?, arguments.text(ZONE).map(str::to_owned));
-    if weight.is_none() && zone.is_none() {
-        let hint = "there is nothing to change: use --weight or --zone";
+    if weight.is_none() && zone.is_none() && arguments.text(POOL).is_none() {
+        let hint = "there is nothing to change: use --weight, --zone or --pool";
         return Err(UsageError::Contradiction(hint).into());
     }
     change(arguments, pb::SetNodeRequest { weight, zone, ..pb::SetNodeRequest::default() })

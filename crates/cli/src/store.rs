@@ -41,6 +41,7 @@ pub(super) const CREATE: Command = Command {
         CLIENTS,
         settings::HOME,
         REPLICAS,
+        settings::POOL,
         WEIGHT,
         CONNECTIONS,
         WATCHES,
@@ -93,6 +94,7 @@ pub(super) const SET: Command = Command {
         CLIENTS,
         settings::HOME,
         REPLICAS,
+        settings::POOL,
         WEIGHT,
         CONNECTIONS,
         WATCHES,
@@ -297,7 +299,7 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, request) = (Format::of(arguments)?, settings::of(arguments)?);
     if SET.flags.iter().all(|flag| arguments.text(flag.name).is_none()) {
         let why = "there is nothing to change: use --quota-bytes, --client-cert-name, --replicas, \
-                   --weight, --max-connections, --max-watches, --compaction, --archive, \
+                   --pool, --weight, --max-connections, --max-watches, --compaction, --archive, \
                    --clients-of, --archive-recipient, --archive-interval or --archive-keep";
         return Err(UsageError::Contradiction(why).into());
     }

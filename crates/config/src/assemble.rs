@@ -132,6 +132,7 @@ impl Config {
             // effect.
             max_learners: number("max-learners")?.min(MEMBERS_MAX as u64) as u32,
             repair_after: Some(span("repair-after")).filter(|time| !time.is_zero()),
+            balance_after: Some(span("balance-after")).filter(|time| !time.is_zero()),
             zone: some_text("zone"),
             heartbeat_interval: millis("heartbeat-interval")?,
             election_timeout: millis("election-timeout")?,

@@ -206,6 +206,10 @@ pub struct Config {
     /// member. With `None`, the cluster never replaces replicas. Only the leader of the catalog
     /// uses this setting. Default: 15 min.
     pub repair_after: Option<Duration>,
+    /// Time for which the size or the load of a store must have changed before the change counts
+    /// for the balance. With `None`, no change counts. Only the leader of the catalog uses this
+    /// setting. Default: 5 min.
+    pub balance_after: Option<Duration>,
     /// The zone that this member takes if it has none yet. Default: none.
     pub zone: Option<String>,
     /// Time between two heartbeats of a leader. Default: 100 ms.

@@ -2,10 +2,16 @@
 //! a private key that was given in place of its file.
 
 const HIDDEN: &str = "(hidden)";
-/// The beginnings of secrets that are one word. All but the first are in Base64, as in a Secret of
-/// Kubernetes: a PEM file, a key of `age`, and the two comments that can begin its file.
-const WORDS: [&str; 5] =
-    ["AGE-SECRET-KEY-", "LS0tLS1CRUdJTi", "QUdFLVNFQ1JFVC1L", "IyBjcmVhdGVk", "IyBwdWJsaWMg"];
+/// The beginnings of secrets that are one word. All but the first two are in Base64, as in a Secret
+/// of Kubernetes: a PEM file, a key of `age`, and the two comments that can begin its file.
+const WORDS: [&str; 6] = [
+    "AGE-SECRET-KEY-",
+    "age-secret-key-",
+    "LS0tLS1CRUdJTi",
+    "QUdFLVNFQ1JFVC1L",
+    "IyBjcmVhdGVk",
+    "IyBwdWJsaWMg",
+];
 /// The end of the first and of the last line of a private key in PEM form.
 const PEM: &str = "PRIVATE KEY-----";
 

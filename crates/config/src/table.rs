@@ -331,6 +331,14 @@ pub static FLAGS: &[Flag] = &[
          member. 0 turns this off.",
     ),
     served(
+        "balance-after",
+        Clustering,
+        Span,
+        "5m",
+        "Time for which the size or the load of a store must have changed before replicas move \
+         because of it. 0 turns this off.",
+    ),
+    served(
         "zone",
         Clustering,
         Text,

@@ -43,4 +43,16 @@ mutants! {
     SilentConnectionKept = "silent-connection-kept",
     /// A sick node keeps its clients and its leaderships.
     SickNodeServes = "sick-node-serves",
+    /// A dry run does not replay the archive, so it misses a key that is not there.
+    DryRunSkipsReplay = "dry-run-skips-replay",
+    /// A repeated rewind says "unchanged" without a look at the store's data.
+    UnchangedWithoutRead = "unchanged-without-read",
+    /// `init add` does not learn the settings with which the members run.
+    SetupsNotReported = "setups-not-reported",
+    /// The nodes do not learn of revoked keys.
+    RevokedKeysAdmitted = "revoked-keys-admitted",
+    /// No store is stopped before it fills a disk.
+    GrowthUnchecked = "growth-unchecked",
+    /// The planner does not know the disks.
+    MovesIgnoreDisks = "moves-ignore-disks",
 }

@@ -2,7 +2,7 @@
 //! HTTP annotations of etcd's services.
 
 /// The gRPC method of each path. The paths in this list are without the prefix `/v3/`.
-pub(super) const ROUTES: [(&str, &str); 81] = [
+pub(super) const ROUTES: [(&str, &str); 83] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -71,6 +71,8 @@ pub(super) const ROUTES: [(&str, &str); 81] = [
     ("nodes/set", "/conclave.v1.Nodes/Set"),
     ("nodes/preview", "/conclave.v1.Nodes/Preview"),
     ("nodes/moves", "/conclave.v1.Nodes/SetMoves"),
+    ("room/survey", "/conclave.v1.Room/Survey"),
+    ("room/node", "/conclave.v1.Room/SetNode"),
     ("transactions/txn", "/conclave.v1.Transactions/Txn"),
     ("transactions/list", "/conclave.v1.Transactions/List"),
     ("console/caller", "/conclave.v1.Console/Caller"),

@@ -200,10 +200,8 @@ impl Import {
         source: &Connection,
         target: &Connection,
     ) -> Result<Self, Failure> {
-        let source = source.client_of(source.endpoints().to_vec(), REQUEST_TIMEOUT).await?;
-        let target = target.client_of(target.endpoints().to_vec(), REQUEST_TIMEOUT).await?;
-        let source_id = cluster_id(&source, SOURCE, "--from").await?;
-        let target_id = cluster_id(&target, TARGET, "--endpoints").await?;
+        let (source, source_id) = reach(source, SOURCE, "--from").await?;
+        let (target, target_id) = reach(target, TARGET, "--endpoints").await?;
         if source_id == target_id && !options.has_two_stores {
             return Err("--from and --endpoints name the same cluster: to copy between two of \
                         its stores, give both --from-store and --store"
@@ -302,17 +300,19 @@ async fn newest_revision(source: &Client) -> Result<Revision, Stop> {
     Ok(found.map_err(|error| Stop::of(SOURCE, &error))?.revision)
 }
 
-/// Asks a cluster for its id. This is the first request to the cluster, so a failure probably means
-/// a wrong address. The error therefore names `flag`, which sets the address.
-async fn cluster_id(client: &Client, name: &str, flag: &str) -> Result<u64, Failure> {
+/// Connects to a cluster, and asks for its id. A failure probably means a wrong address, so the
+/// error names `flag`, which sets the address.
+async fn reach(cluster: &Connection, name: &str, flag: &str) -> Result<(Client, u64), Failure> {
+    let client = cluster.client_of(cluster.endpoints().to_vec(), REQUEST_TIMEOUT).await?;
     let request = MemberListRequest { linearizable: false };
-    let client = client.with_timeout(ANSWER_TIMEOUT);
-    let list = client.ask(request, |channel, request| async move {
-        ClusterClient::new(channel).member_list(request).await
-    });
-    let list = list.await.map_err(|error| match Stop::of(name, &error) {
-        Stop::Again(why) => format!("{why}: check {flag}, and whether it needs https"),
-        stop => stop.to_string(),
-    })?;
-    Ok(list.header.unwrap_or_default().cluster_id)
+    let list = |way, request| async move { ClusterClient::new(way).member_list(request).await };
+    let error = match client.with_timeout(ANSWER_TIMEOUT).ask(request, list).await {
+        Ok(list) => return Ok((client, list.header.unwrap_or_default().cluster_id)),
+        Err(error) => error,
+    };
+    let advice = |why| format!("{why}: check {flag}, and whether it needs https");
+    Err(match Stop::of(name, &error) {
+        Stop::Again(why) => cluster.refusal().await.unwrap_or_else(|| advice(why)).into(),
+        stop => stop.to_string().into(),
+    })
 }

@@ -50,6 +50,8 @@ pub enum Feature {
     Timelines,
     /// Revoked keys of operators and nodes, and the addresses in the credentials of stores.
     Revocations,
+    /// Pools, and the balance by the size and the load of stores.
+    Pools,
 }
 
 impl Feature {
@@ -63,7 +65,7 @@ impl Feature {
             Self::Transactions => 5,
             Self::Tenants => 6,
             Self::Timelines => 7,
-            Self::Revocations => 8,
+            Self::Revocations | Self::Pools => 8,
         }
     }
 }

@@ -10,8 +10,8 @@
 //! - It measures the round trip time. This works because members answer immediately.
 //! - It compares clocks, using the time that each answer contains. Members with different clocks
 //!   can refuse each other's tokens and certificates.
-//! - It reports whether the sender's disk or memory is almost full. If this state changes, a member
-//!   immediately tells all others.
+//! - It reports whether the sender's disk or memory is almost full, and which stores would fill its
+//!   disk. If this state changes, a member immediately tells all others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use conclave_runtime::utc::{self, CLOCK_DIFFERENCE_MAX};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 use super::wire::{Introduction, PeerRequest};
 
@@ -40,6 +40,8 @@ const REFRESH: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(500);
 /// Maximum size of an introduction in bytes. The receiving member ignores a larger introduction.
 const INTRODUCTION_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of stopped stores in an introduction, so that it stays below its maximum size.
+const STOPPED_MAX: usize = 1024;
 /// Maximum time to wait for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member is absent if requests have failed for this long. One failure proves little, because the
@@ -57,6 +59,10 @@ pub(super) struct Introductions {
     any_disk_full: AtomicBool,
     /// The same for the memory.
     any_memory_full: AtomicBool,
+    /// Whether any member, including this one, has stopped stores.
+    any_stopped: AtomicBool,
+    /// Tells the exchange that this member's stopped stores have changed.
+    pub(super) stops_changed: Notify,
     budget: Budget,
     /// The members that did not answer the last request, and have sent no request since then.
     /// Each has the times of its first and its last failure.
@@ -75,6 +81,8 @@ impl Introductions {
             own,
             any_disk_full: AtomicBool::default(),
             any_memory_full: AtomicBool::default(),
+            any_stopped: AtomicBool::default(),
+            stops_changed: Notify::new(),
             budget: Budget::default(),
             silent: Mutex::default(),
             round_trips: Mutex::default(),
@@ -94,7 +102,36 @@ impl Introductions {
 
     fn own_with(&self, room: Room) -> Introduction {
         let keys_bytes_max = self.budget.keys_bytes_max().map(|bytes| bytes as u64);
-        Introduction { disk_full: room != Room::Enough, keys_bytes_max, ..self.own.clone() }
+        let Introduction { stopped_stores, stops_alone, .. } = self.of(self.this);
+        let disk_full = room != Room::Enough;
+        Introduction { disk_full, keys_bytes_max, stopped_stores, stops_alone, ..self.own.clone() }
+    }
+
+    pub(super) fn stop_stores(&self, mut stores: Vec<u64>, is_alone: bool) {
+        stores.truncate(STOPPED_MAX);
+        stores.sort_unstable();
+        let mut received = self.received.lock();
+        let own = received.entry(self.this).or_default();
+        let is_alone = is_alone && !stores.is_empty();
+        if own.stopped_stores != stores || own.stops_alone != is_alone {
+            own.stopped_stores = stores;
+            own.stops_alone = is_alone;
+            self.update_any_full(&received);
+            self.stops_changed.notify_one();
+        }
+    }
+
+    /// The members that answer and want to stop this store, each with whether it decides alone.
+    /// This is cheap if no store is stopped.
+    pub(super) fn stoppers(&self, store: u64) -> BTreeMap<u64, bool> {
+        if !self.any_stopped.load(Ordering::Relaxed) {
+            return BTreeMap::new();
+        }
+        let silent = self.silent();
+        let received = self.received.lock();
+        let answering = received.iter().filter(|(id, _)| !silent.contains(*id));
+        let stoppers = answering.filter(|(_, said)| said.stopped_stores.contains(&store));
+        stoppers.map(|(id, said)| (*id, said.stops_alone)).collect()
     }
 
     /// Returns the answer to a request from another member. `room` says whether this member's disks
@@ -130,6 +167,8 @@ impl Introductions {
         self.any_disk_full.store(any, Ordering::Relaxed);
         let any = received.values().any(|said| said.keys_bytes_max.is_some());
         self.any_memory_full.store(any, Ordering::Relaxed);
+        let any = received.values().any(|said| !said.stopped_stores.is_empty());
+        self.any_stopped.store(any, Ordering::Relaxed);
     }
 
     /// The other members that answer and whose memory is almost full, each with its limit for the
@@ -243,6 +282,7 @@ impl Introductions {
         // moment. When they answer again, this member must notice it quickly.
         let is_calm = !self.any_disk_full.load(Ordering::Relaxed)
             && !self.any_memory_full.load(Ordering::Relaxed)
+            && !self.any_stopped.load(Ordering::Relaxed)
             && !self.is_memory_full()
             && !answered.contains(&false);
         if is_calm && others.iter().all(|id| received.contains_key(id)) { REFRESH } else { RETRY }

@@ -429,6 +429,26 @@ impl Members {
         full.filter_map(|(id, bytes)| has_replica(id).then_some(bytes)).min()
     }
 
+    /// Asks all members to refuse new data for these stores, and no longer for the earlier ones.
+    /// The most important stores come first, because the number is limited. Without `is_alone`, a
+    /// store continues while its other replicas are a quorum.
+    #[doc(hidden)]
+    pub fn stop_stores(&self, stores: Vec<u64>, is_alone: bool) {
+        self.introductions.stop_stores(stores, is_alone);
+    }
+
+    /// A member that has [stopped](Self::stop_stores) this store, if possible this member.
+    #[doc(hidden)]
+    pub fn stopper(&self, store: u64, membership: &watch::Receiver<Membership>) -> Option<u64> {
+        let stoppers = self.introductions.stoppers(store);
+        let stopper = stoppers.keys().copied().min_by_key(|id| *id != self.own().0)?;
+        let membership = membership.borrow();
+        let accepts = |node: &NodeId| !stoppers.contains_key(&node.0);
+        let has_quorum = membership
+            .is_commit_quorum(|replica| membership.nodes.get(&replica).is_some_and(accepts));
+        (!has_quorum || stoppers.values().any(|is_alone| *is_alone)).then_some(stopper)
+    }
+
     /// Exchanges names and addresses with the other members. Runs until the task is aborted.
     async fn refresh_introductions(self: Arc<Self>) {
         let mut changes = self.registry.0.subscribe();
@@ -443,12 +463,13 @@ impl Members {
             // End the pause early in two cases:
             //
             // - The registry changes, so there may be a new member.
-            // - This member's disk or memory becomes full, or has space again. The others must
-            //   learn this soon.
+            // - This member's disk or memory becomes full, or has space again, or it stops other
+            //   stores. The others must learn this soon.
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 Ok(()) = changes.changed() => {}
                 () = self.until_room_differs(told) => {}
+                () = self.introductions.stops_changed.notified() => {}
             }
         }
     }

@@ -70,6 +70,13 @@ pub(super) struct Introduction {
     /// must not grow. Older versions do not send this field.
     #[prost(uint64, optional, tag = "5")]
     pub(super) keys_bytes_max: Option<u64>,
+    /// The stores that must not grow, because they would fill the member's disk. Older versions do
+    /// not send this field.
+    #[prost(uint64, repeated, tag = "32")]
+    pub(super) stopped_stores: Vec<u64>,
+    /// Whether these stores stop even if the other replicas would be a quorum.
+    #[prost(bool, tag = "33")]
+    pub(super) stops_alone: bool,
 }
 
 /// The answer to an enquiry at a member's peer address.

@@ -62,6 +62,34 @@ pub struct StoreFacts {
     #[doc(hidden)]
     #[prost(bool, tag = "52")]
     pub has_outdated_credentials: bool,
+    /// Whether this member refuses new data for the store, to keep its disk for the other stores.
+    #[doc(hidden)]
+    #[prost(bool, tag = "53")]
+    pub outgrows_disk: bool,
+    /// The name of the store's pool, if a node outside this pool has a replica.
+    #[doc(hidden)]
+    #[prost(string, optional, tag = "54")]
+    pub outside_pool: Option<String>,
+    /// Whether that pool has too few usable nodes.
+    #[doc(hidden)]
+    #[prost(bool, tag = "55")]
+    pub pool_lacks_nodes: bool,
+}
+
+/// What one member knows about disk space.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[non_exhaustive]
+pub struct DiskFacts {
+    /// The used space on the file system of the data directory.
+    #[prost(uint64, tag = "1")]
+    pub used_bytes: u64,
+    /// The free space. Both are 0 if the member does not know them.
+    #[prost(uint64, tag = "2")]
+    pub free_bytes: u64,
+    /// For each member that the others could not replace, the size of the replicas that would find
+    /// no room. Only the leader of the catalog knows this.
+    #[prost(btree_map = "uint64, uint64", tag = "3")]
+    pub shortages: std::collections::BTreeMap<u64, u64>,
 }
 
 /// The state of a running replica.

@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 pub use self::exposition::Exposition;
+#[doc(hidden)]
+pub use self::facts::DiskFacts;
 pub use self::facts::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts};
 
 /// A counter that only grows.
@@ -302,6 +304,9 @@ pub struct StoresMetrics {
     pub facts: Vec<StoreFacts>,
     /// The work for the archive, or `None` if this member has no archive.
     pub archive: Option<ArchiveMetrics>,
+    /// The disk of this member.
+    #[doc(hidden)]
+    pub disk: DiskFacts,
 }
 
 /// Metrics of one store on this member.

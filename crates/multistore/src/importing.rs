@@ -35,11 +35,13 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 pub(crate) use self::replacing::Replacement;
-use self::replicating::add_replicas;
+use self::replicating::{add_replicas, nodes_with_room};
 use super::NodeStores;
 
 /// The name of the snapshot in error messages.
 const SNAPSHOT: &str = "the snapshot";
+const NO_ROOM: &str = "too few disks have room for its replicas beside the old store: enlarge them, \
+                       or purge deleted stores; with --force, it begins with fewer replicas";
 
 fn unusable(error: impl ToString) -> StoreError {
     StoreError::Snapshot(error.to_string())
@@ -74,7 +76,7 @@ impl Imports {
     pub(super) async fn create_from_snapshot(
         &self,
         stores: &NodeStores,
-        request: NewStore,
+        mut request: NewStore,
         snapshot: File,
         revision_bump: u64,
     ) -> Result<Store, StoreError> {
@@ -110,14 +112,31 @@ impl Imports {
         };
         if old.is_some() {
             stores.node.features.require(Feature::Tenants).await?;
+            // A successor gets the pool of the old store.
+            request.settings.pool = None;
+        } else {
+            stores.prepare_pool(None, replica_count, &mut request.settings).await?;
         }
         let is_forced = revision_bump > 0;
-        let (bump, snapshot) = match &old {
+        if let Some(old) = old.as_ref().filter(|_| !is_forced) {
+            let replicas = old.wanted_replicas().min(catalog.usable_nodes());
+            if nodes_with_room(stores, size_bytes).await.len() < replicas {
+                return Err(unusable(NO_ROOM));
+            }
+        }
+        let (own, bump, snapshot) = match &old {
             Some(old) if source.is_none() => {
                 replacement.bump_above(old, snapshot, is_forced || request.is_held).await?
             }
-            _ => (0, snapshot),
+            _ => (0, 0, snapshot),
         };
+        // Older members would drop the field, and their catalogs would then differ.
+        let level = stores.default.store.group.reader.feature_level();
+        let is_recorded = bump > 0 && level >= Feature::Revocations.level();
+        if let Some(origin) = &mut request.settings.origin {
+            let first = own.saturating_add_unsigned(bump.max(revision_bump));
+            origin.first_revision = if is_recorded { first } else { 0 };
+        }
         let create = Command::Create {
             name,
             engine: engine.unwrap_or(stores.node.config.engine.into()),

@@ -12,6 +12,7 @@
 //! - Transactions across stores find the replicas of a store by its id (`across`).
 //! - Each node saves, compares and compacts its stores regularly (`duties`).
 //! - Each node judges whether its replicas can serve as well as others (`fitness`).
+//! - Each node measures its disk and its stores for the planner (`room`).
 //! - Each node uploads the changes of the groups that it leads (`archive`).
 //! - A node creates stores from snapshots (`importing`), and has its damaged replicas rebuilt
 //!   (`replicas::repair`).
@@ -44,6 +45,7 @@ mod recovery;
 mod replicas;
 mod reports;
 mod requests;
+mod room;
 mod settings;
 mod tasks;
 mod usage;
@@ -138,13 +140,13 @@ pub struct NodeStores {
     readiness: Mutex<Readiness>,
     fitness: Arc<Fitness>,
     usage: Mutex<usage::Usage>,
+    gauges: room::Gauges,
     hash_checks: Arc<HashChecks>,
     repairs: Arc<replicas::Repairs>,
     backups: Option<Arc<Backups>>,
     imports: Imports,
     archive: Option<Arc<Archive>>,
-    /// The cached result of `current_shares`, with the catalog version for which it was computed.
-    shares: Mutex<Option<(u64, nodes::Shares)>>,
+    shares: Mutex<Option<nodes::CachedShares>>,
 }
 
 /// Why a replica could not be started or destroyed.
@@ -227,6 +229,7 @@ impl NodeStores {
             readiness: Mutex::new(Readiness::new(Instant::now())),
             fitness: Arc::clone(&fitness),
             usage: Mutex::default(),
+            gauges: room::Gauges::default(),
             hash_checks: Arc::new(HashChecks::new(local.clone())),
             repairs: Arc::default(),
             backups: Backups::new(local.clone()).map(Arc::new),
@@ -247,6 +250,7 @@ impl NodeStores {
             handle.spawn_vital("catalog-leader", CatalogLeader::run(Arc::clone(&stores))),
             handle.spawn_vital("zone", Arc::clone(&stores).set_own_zone()),
             handle.spawn_vital("repair", Arc::clone(&stores.repairs).run(Arc::clone(&stores))),
+            handle.spawn_vital("disk", Arc::clone(&stores).watch_disk()),
             handle.spawn_vital("accounts", Arc::clone(&stores).update_accounts()),
         ];
         if let Some(archive) = stores.archive.clone() {

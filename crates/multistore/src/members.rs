@@ -21,7 +21,7 @@ use conclave_membership::Departures;
 use conclave_tasks::{self as tasks, Deletions, Moves};
 use tokio::time::{Instant, timeout};
 
-use super::{NodeStores, catalog::CatalogGroup, reports::ReportRequest};
+use super::{NodeStores, catalog::CatalogGroup, reports::ReportRequest, room::surveys::Surveys};
 
 /// Interval at which the leader compares the catalog with the cluster.
 const TICK: Duration = Duration::from_millis(500);
@@ -97,17 +97,21 @@ impl<'a> CatalogLeader<'a> {
         let Self { stores, catalog, .. } = self;
         let mut changes = stores.node.members.changes();
         let ids = || catalog.reader.nodes().iter().map(|node| node.id).collect();
+        let mut surveys = Surveys::new(stores);
         loop {
             // Ignore errors, because the next pass of the loop repeats this step.
             let _ = timeout(stores.node.config.request_timeout(), self.keep_members()).await;
             if let Err(error) = self.keep_entries().await {
                 tracing::debug!(%error, "the catalog is not up to date yet");
             }
+            if surveys.update(stores, &catalog.reader).await {
+                self.moves.forget_plan();
+            }
             if let Err(error) = self.moves.begin_due(stores, &catalog.reader).await {
                 tracing::debug!(%error, "not all due moves have begun");
             }
             self.end_departures(Instant::now()).await;
-            let short = ReportRequest { is_short: true, awaited: Vec::new() };
+            let short = ReportRequest { is_short: true, ..ReportRequest::default() };
             let pause = timeout(TICK, changes.changed());
             let (_, reports) = futures::join!(pause, stores.ask_nodes(ids(), short));
             self.moves.update(

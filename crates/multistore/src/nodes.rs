@@ -3,25 +3,54 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use conclave_api::errors::EtcdError;
-use conclave_backend::{NodeChange, NodeList, NodeState, StoreError};
-use conclave_catalog::{Command, Node, Reader, Refusal, Share, reduced_by_drains, shares};
+use conclave_api::{conclave::v1::NodeRoom, errors::EtcdError};
+use conclave_backend::{NodeChange, NodeList, NodeState, NodeSurvey, StoreError};
+use conclave_catalog::{
+    Amendment, Command, Cost, Disk, Node, Refusal, RoomChange, Share, Situation, Store,
+    reduced_by_drains, shares,
+};
 use conclave_kv::feature::Feature;
 use tokio::time::{sleep, timeout};
 
-use super::{NodeStores, reports::ReportRequest, tasks::plan_moves};
+use super::{
+    NodeStores,
+    reports::{Report, ReportRequest},
+    room::surveys::{differ, figures},
+    tasks::plan_moves,
+};
 
 /// Maximum number of attempts to change a catalog entry that other clients are changing too. After
 /// that, the client gets an error, and must repeat the request.
 const ATTEMPTS_MAX: usize = 10;
 
 /// The replicas of each node, by the node's id.
-pub(super) type Shares = BTreeMap<u64, Share>;
+type Shares = BTreeMap<u64, Share>;
 
-async fn planned_shares(catalog: &Reader, nodes: &[Node]) -> Shares {
-    let stores = catalog.stores();
-    let moves = plan_moves(stores.clone(), nodes.to_vec()).await;
-    shares(&stores, nodes, &moves)
+/// The shares of the last list, with the inputs for which they were computed.
+#[derive(Clone)]
+pub(super) struct CachedShares {
+    version: u64,
+    disks: BTreeMap<u64, Disk>,
+    shares: Shares,
+}
+
+async fn planned_shares(situation: &Arc<Situation>) -> Shares {
+    let moves = plan_moves(Arc::clone(situation)).await;
+    shares(&situation.stores, &situation.nodes, &moves)
+}
+
+fn room_of(id: u64, report: Option<&Report>) -> NodeRoom {
+    let mut room = NodeRoom::default();
+    room.id = id;
+    if let Some(uses) = report.and_then(|report| report.uses.as_ref()) {
+        room.disk_used_bytes = uses.disk.map(|disk| disk.used_bytes);
+        room.disk_free_bytes = uses.disk.map(|disk| disk.free_bytes);
+        room.stores_bytes = Some(uses.total.bytes);
+        room.memory_used_bytes = Some(uses.memory_used_bytes);
+        room.memory_limit_bytes = uses.memory_limit_bytes;
+        room.load = Some(uses.total.load_us as f64 / 1e6);
+    }
+    room
 }
 
 impl NodeStores {
@@ -44,54 +73,93 @@ impl NodeStores {
         }
     }
 
-    /// Returns each node's share of the replicas. The result is cached per catalog version, because
-    /// an open console requests it every few seconds. The caller must read `version` before
-    /// `nodes`.
-    async fn current_shares(&self, catalog: &Reader, version: u64, nodes: &[Node]) -> Shares {
-        let known = self.shares.lock().clone().filter(|(cached, _)| *cached == version);
-        if let Some((_, shares)) = known {
-            return shares;
+    /// Returns each node's share of the replicas. The result is cached, because an open console
+    /// requests it every few seconds. The caller must read `version` before `situation`.
+    async fn current_shares(&self, version: u64, situation: &Arc<Situation>) -> Shares {
+        let disks = &situation.figures.disks;
+        let cached = self.shares.lock().clone();
+        if let Some(cached) = cached
+            && cached.version == version
+            && !differ(&cached.disks, disks)
+        {
+            return cached.shares;
         }
-        let shares = planned_shares(catalog, nodes).await;
-        *self.shares.lock() = Some((version, shares.clone()));
+        let shares = planned_shares(situation).await;
+        let cached = CachedShares { version, disks: disks.clone(), shares: shares.clone() };
+        *self.shares.lock() = Some(cached);
         shares
     }
 
     /// Lists the nodes with their replicas, and the moves that are still necessary. If `preview`
     /// contains a change, the result shows the state after this change.
-    pub(crate) async fn list_nodes(
+    pub(crate) async fn survey_nodes(
         &self,
         preview: Option<(u64, NodeChange)>,
-    ) -> Result<NodeList, StoreError> {
-        let Some(catalog) = self.current_catalog().await? else { return Ok(NodeList::default()) };
-        let (version, mut nodes) = (catalog.reader.version(), catalog.reader.nodes());
-        let ids = nodes.iter().map(|node| node.id).collect();
+    ) -> Result<NodeSurvey, StoreError> {
+        let catalog = self.current_catalog().await?.map(|catalog| &catalog.reader);
+        let members = Vec::from_iter(self.node.members.list().iter().map(|member| member.id));
+        let request = ReportRequest { wants_uses: true, ..ReportRequest::default() };
+        let listed = catalog.map(|catalog| catalog.stores()).unwrap_or_default();
+        let reports = self.ask_nodes(members.clone(), request).await;
+        let version = catalog.map_or(0, |catalog| catalog.version());
+        let situation =
+            catalog.map(|catalog| catalog.situation(figures(catalog, &listed, &reports)));
+        let mut situation = situation.unwrap_or_default();
         let is_preview = preview.is_some();
-        if let Some((id, change)) = preview {
-            if id == NodeChange::NEW_NODE {
-                nodes.insert(0, Node { id, ..Node::default() });
+        if let Some((id, mut change)) = preview {
+            if let Some(pool) = change.pool.take() {
+                catalog.map_or(Ok(()), |catalog| catalog.check_pool_of_node(id, &pool))?;
+                situation.node_pools.insert(id, pool);
             }
-            if let Some(node) = nodes.iter_mut().find(|node| node.id == id) {
+            if id == NodeChange::NEW_NODE && catalog.is_some() {
+                situation.nodes.insert(0, Node { id, ..Node::default() });
+            }
+            if let Some(node) = situation.nodes.iter_mut().find(|node| node.id == id) {
                 *node = change.apply(node.clone());
             }
         }
-        let planning = async {
-            match is_preview {
-                true => planned_shares(&catalog.reader, &nodes).await,
-                false => self.current_shares(&catalog.reader, version, &nodes).await,
-            }
+        let situation = Arc::new(situation);
+        let shares = match is_preview {
+            true => planned_shares(&situation).await,
+            false => self.current_shares(version, &situation).await,
         };
-        let asking = self.ask_nodes(ids, ReportRequest { is_short: false, awaited: Vec::new() });
-        let (shares, reports) = futures::join!(planning, asking);
-        let state = |node: Node| NodeState {
+        let state = |node: &Node| NodeState {
             share: shares.get(&node.id).copied().unwrap_or_default(),
             leads: reports.get(&node.id).map(|report| report.leads),
-            node,
+            node: node.clone(),
         };
-        let moves_are_stopped = catalog.reader.moves_are_stopped();
-        let reduced_stores = reduced_by_drains(&catalog.reader.stores(), &nodes) as u32;
-        let nodes = nodes.into_iter().map(state).collect();
-        Ok(NodeList { nodes, moves_are_stopped, reduced_stores })
+        let list = NodeList {
+            nodes: situation.nodes.iter().map(state).collect(),
+            moves_are_stopped: catalog.is_some_and(|catalog| catalog.moves_are_stopped()),
+            reduced_stores: reduced_by_drains(&situation.stores, &situation.nodes) as u32,
+        };
+        let room = |id: u64| {
+            let mut room = room_of(id, reports.get(&id));
+            room.pool = situation.node_pools.get(&id).cloned().unwrap_or_default();
+            room
+        };
+        let rooms = members.into_iter().chain([NodeChange::NEW_NODE]).map(room).collect();
+        // The load is left out, because a single look cannot tell whether it lasts.
+        let could_move = |store: &Arc<Store>| {
+            let bytes = situation.figures.stores.get(&store.group).map_or(0, |cost| cost.bytes);
+            Cost { bytes, load_us: 0 }.is_large() && store.replicas.len() < situation.nodes.len()
+        };
+        let ignores_costs = situation.stores.iter().any(could_move)
+            && self.default.store.group.reader.feature_level() < Feature::Pools.level();
+        Ok(NodeSurvey { list, rooms, ignores_costs })
+    }
+
+    /// Gives a member another pool. The member need not have started.
+    async fn change_pool(&self, id: u64, pool: String) -> Result<(), StoreError> {
+        let catalog = self.current_catalog().await?.map(|catalog| &catalog.reader);
+        // A request without an effect must not raise the feature level.
+        if catalog.map(|catalog| catalog.pool_of_node(id)).unwrap_or_default() == pool {
+            return Ok(());
+        }
+        catalog.map_or(Ok(()), |catalog| catalog.check_pool_of_node(id, &pool))?;
+        self.node.features.require(Feature::Pools).await?;
+        let change = RoomChange { pools: [(id, pool)].into(), ..RoomChange::default() };
+        self.propose_change(Amendment::Room(change).encode()).await.map(drop)
     }
 
     /// Changes the settings of a member, which must not be a learner. Returns the member's updated
@@ -99,8 +167,16 @@ impl NodeStores {
     pub(super) async fn change_node(
         &self,
         id: u64,
-        change: NodeChange,
+        mut change: NodeChange,
     ) -> Result<Node, StoreError> {
+        if let Some(pool) = change.pool.take() {
+            self.change_pool(id, pool).await?;
+            if change == NodeChange::default() {
+                let nodes = self.catalog.get().map(|catalog| catalog.reader.nodes());
+                let known = nodes.into_iter().flatten().find(|node| node.id == id);
+                return Ok(known.unwrap_or(Node { id, ..Node::default() }));
+            }
+        }
         // Without stores, there is nothing to drain. Return before `require` raises the feature
         // level, because the higher level would prevent all later downgrades.
         if change.draining.is_some() && self.current_catalog().await?.is_none() {

@@ -142,7 +142,10 @@ impl NodeStores {
             return false;
         }
         let reports = self
-            .ask_nodes(Vec::from_iter(reachable.clone()), ReportRequest { is_short: true, awaited })
+            .ask_nodes(
+                Vec::from_iter(reachable.clone()),
+                ReportRequest { is_short: true, awaited, wants_uses: false },
+            )
             .await;
         reachable.iter().any(|node| reports.get(node).is_none_or(|report| !report.serves_none))
     }

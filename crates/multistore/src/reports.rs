@@ -8,7 +8,7 @@ use conclave_membership::calls::{self, Call, Field};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::{NodeStores, readiness::is_receiving};
+use super::{NodeStores, readiness::is_receiving, room::Use};
 
 /// Maximum time to wait for an answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
@@ -21,6 +21,9 @@ pub(super) struct ReportRequest {
     /// The stores for which the caller waits before it becomes ready.
     #[prost(uint64, repeated, tag = "2")]
     pub(super) awaited: Vec<u64>,
+    /// Whether the caller needs [`Report::uses`], which takes a look at each store too.
+    #[prost(bool, tag = "3")]
+    pub(super) wants_uses: bool,
 }
 
 impl Call for ReportRequest {
@@ -29,7 +32,7 @@ impl Call for ReportRequest {
 }
 
 /// A report of a node about its stores.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Report {
     /// The number of stores that the node leads.
     #[prost(uint32, tag = "14")]
@@ -41,6 +44,9 @@ pub(super) struct Report {
     /// this out, and so counts as serving.
     #[prost(bool, tag = "16")]
     pub(super) serves_none: bool,
+    /// An older node leaves this out.
+    #[prost(message, optional, tag = "17")]
+    pub(super) uses: Option<Use>,
 }
 
 impl NodeStores {
@@ -48,6 +54,7 @@ impl NodeStores {
         let serves_any =
             request.awaited.iter().any(|group| self.serves(GroupId(*group))) && self.was_ready();
         let mut report = Report { serves_none: !serves_any, ..Report::default() };
+        report.uses = request.wants_uses.then(|| self.own_use());
         let all = self.hosted.read();
         self.unfilled.lock().retain(|group| {
             let Some(hosted) = all.get(group) else { return false };

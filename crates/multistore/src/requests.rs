@@ -10,8 +10,8 @@ use std::{
 
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_backend::{
-    Backend, BoxFuture, NewStore, NodeChange, NodeList, Replicas, StoreChange, StoreError, Stores,
-    fitness::Verdicts,
+    Backend, BoxFuture, NewStore, NodeChange, NodeList, NodeSurvey, Replicas, StoreChange,
+    StoreError, Stores, fitness::Verdicts,
 };
 use conclave_catalog::{
     ClusterChange, Command, DEFAULT_NAME, Node, PlaceError, REPLICAS_DEFAULT, Reader, Refusal,
@@ -145,8 +145,8 @@ impl NodeStores {
     }
 
     async fn create_store(&self, request: NewStore) -> Result<Store, StoreError> {
-        let NewStore { name, engine, quota_bytes, client_names, replica_count, settings, .. } =
-            request;
+        let NewStore { name, engine, quota_bytes, client_names, replica_count, .. } = request;
+        let mut settings = request.settings;
         if name == DEFAULT_NAME {
             return Err(StoreError::Default);
         }
@@ -154,13 +154,14 @@ impl NodeStores {
         check_replicas(replica_count)?;
         self.node.features.require(Feature::Stores).await?;
         self.confirm_timelines().await?;
+        let pool = self.prepare_pool(None, replica_count, &mut settings).await?;
         let engine = engine.unwrap_or(self.node.config.engine.into());
         let deadline = Instant::now() + self.node.config.request_timeout();
         let store = loop {
             let count = self.possible_replicas(replica_count).await?;
             // If the nodes have changed in the meantime, there can be fewer than `count` nodes, and
             // `place` fails. The loop then tries again.
-            if let Ok(places) = self.catalog().await.reader.place(&name, count) {
+            if let Ok(places) = self.catalog().await.reader.place_in(&name, &pool, count) {
                 let create = Command::Create {
                     name: name.clone(),
                     engine,
@@ -200,7 +201,7 @@ impl NodeStores {
     /// Returns the number of nodes that can host replicas. After a change of the members, the
     /// catalog's leader updates the catalog's list of nodes with a short delay. So this call waits
     /// until the list is current.
-    async fn usable_nodes(&self) -> Result<usize, EtcdError> {
+    pub(super) async fn usable_nodes(&self) -> Result<usize, EtcdError> {
         let find = || {
             let nodes = self.catalog.get()?.reader.nodes();
             let members = self.node.members.list();
@@ -533,7 +534,14 @@ impl Stores for NodeStores {
         &self,
         preview: Option<(u64, NodeChange)>,
     ) -> BoxFuture<'_, Result<NodeList, StoreError>> {
-        Box::pin(self.list_nodes(preview))
+        Box::pin(async { Ok(self.survey_nodes(preview).await?.list) })
+    }
+
+    fn survey(
+        &self,
+        preview: Option<(u64, NodeChange)>,
+    ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
+        Box::pin(self.survey_nodes(preview))
     }
 
     fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use conclave_backend::{StoreChange, StoreError};
 use conclave_catalog::{
     AmendError, Amendment, CATALOG, Changed, ClusterChange, Command, Listing, Refusal,
-    SettingsChange, Store, check_replicas, check_settings, concerns_homes, revoked_key,
+    SettingsChange, Store, check_pool, check_replicas, check_settings, concerns_homes, read_pool,
+    revoked_key,
 };
 use conclave_consensus::GroupId;
 use conclave_encryption::Secret;
@@ -93,6 +94,31 @@ impl NodeStores {
         self.begin_timelines().await
     }
 
+    /// Checks that the pool of a store has enough nodes for `replica_count`, and raises the feature
+    /// level if the store gets another pool. `store` is `None` for a new store. Returns the pool.
+    pub(super) async fn prepare_pool(
+        &self,
+        store: Option<&Store>,
+        replica_count: u32,
+        change: &mut SettingsChange,
+    ) -> Result<String, StoreError> {
+        self.usable_nodes().await?;
+        let catalog = &self.catalog().await.reader;
+        let old =
+            store.map(|store| catalog.pool_of_store(GroupId(store.group))).unwrap_or_default();
+        let pool = change.pool.as_deref().map_or(Ok(old.clone()), read_pool)?;
+        if !std::mem::take(&mut change.pool_may_lack_nodes) {
+            check_pool(&catalog.usable_pools(), &pool, replica_count)?;
+        }
+        if pool == old {
+            // Older members would drop the field.
+            change.pool = None;
+        } else {
+            self.node.features.require(Feature::Pools).await?;
+        }
+        Ok(pool)
+    }
+
     /// Adds a store to the catalog. One log entry has the store and its settings, so no member ever
     /// sees the store without its authorities.
     pub(super) async fn add_entry(
@@ -114,10 +140,15 @@ impl NodeStores {
         change: StoreChange,
     ) -> Result<Store, StoreError> {
         let mut store = Store::clone(&*self.entry_to_change(name).await?);
-        let (group, settings) = (store.group, change.settings);
+        let group = store.group;
+        let mut settings = change.settings;
         if let Some(replica_count) = change.replica_count {
             check_replicas(replica_count)?;
             self.possible_replicas(replica_count).await?;
+        }
+        if change.replica_count.is_some() || settings.pool.is_some() {
+            let replica_count = change.replica_count.unwrap_or(store.replica_count);
+            self.prepare_pool(Some(&store), replica_count, &mut settings).await?;
         }
         let quota = |quota_bytes| Command::SetQuota { group, quota_bytes };
         let clients = |client_names| Command::SetClients { group, client_names };
@@ -185,6 +216,10 @@ impl NodeStores {
     #[doc(hidden)]
     pub async fn revoked_keys_after(&self, seen: u64) -> (u64, Vec<[u8; 32]>) {
         let reader = &self.catalog().await.reader;
+        #[cfg(feature = "mutants")]
+        if conclave_consensus::NodeMutant::RevokedKeysAdmitted.is_on() {
+            return std::future::pending().await;
+        }
         let changed = || Some(reader.authorities_version()).filter(|version| *version != seen);
         (self.changes.wait_for(changed).await, reader.revoked_keys())
     }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_backend::{BoxFuture, StoreError};
-use conclave_catalog::{self as catalog, Changed, Command, Move, Node, Store, plan};
+use conclave_catalog::{self as catalog, Changed, Command, Move, Situation, Store};
 use conclave_consensus::{
     ChangeError, GroupId, Membership, MembershipChange, NodeId, ReplicaId, Status,
 };
@@ -25,8 +25,8 @@ pub const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// Plans the moves on a separate thread, because this takes some milliseconds if there are
 /// thousands of stores.
-pub(super) async fn plan_moves(stores: Vec<Arc<Store>>, nodes: Vec<Node>) -> Vec<Move> {
-    match spawn_blocking(move || plan(&stores, &nodes)).await {
+pub(super) async fn plan_moves(situation: Arc<Situation>) -> Vec<Move> {
+    match spawn_blocking(move || situation.plan()).await {
         Ok(Ok(moves)) => moves,
         failed => {
             tracing::warn!(?failed, "cannot plan where the replicas of the stores should be");
@@ -104,7 +104,8 @@ impl tasks::Node for NodeStores {
     }
 
     fn plan(&self, catalog: &catalog::Reader) -> BoxFuture<'_, Vec<Move>> {
-        Box::pin(plan_moves(catalog.stores(), catalog.nodes()))
+        let figures = self.gauges.figures.lock().clone();
+        Box::pin(plan_moves(Arc::new(catalog.situation(figures))))
     }
 
     fn replica(&self, group: GroupId) -> Option<Arc<dyn Replica>> {

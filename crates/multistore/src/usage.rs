@@ -128,6 +128,7 @@ impl NodeStores {
         }
         let mut metrics = self.usage.lock().collect(all, Instant::now());
         metrics.archive = self.archive.as_ref().map(|archive| archive.metrics(&facts));
+        metrics.disk = self.disk_facts();
         metrics.facts = facts;
         metrics.wrong_replicas = self.hash_checks.wrong_replicas.value();
         metrics.backups = self.backups.as_ref().map(|backups| backups.metrics());

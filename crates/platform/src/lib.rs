@@ -4,6 +4,8 @@
 #[doc(hidden)]
 pub mod clock;
 #[doc(hidden)]
+pub mod disk;
+#[doc(hidden)]
 pub mod net;
 #[doc(hidden)]
 pub mod process;
@@ -18,6 +20,7 @@ use std::{
     fs::File,
     io,
     net::{IpAddr, SocketAddr},
+    path::Path,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -64,6 +67,9 @@ pub trait Platform: Send + Sync + fmt::Debug {
     fn is_disk_full(&self) -> bool {
         false
     }
+
+    /// See [`disk::used_and_free`].
+    fn disk(&self, directory: &Path) -> (u64, u64);
 
     /// Looks up a host name.
     fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>>;

@@ -12,13 +12,14 @@ use conclave_admin::{
     arguments::Arguments,
     output::notice,
     store::{
+        observe,
         restore::{keep_rules, restore_cluster, tombstones},
-        settings::as_change,
+        settings::as_restored,
     },
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_archive::HistoryId;
-use conclave_catalog::{DEFAULT, DEFAULT_NAME, Reader, State, Store};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME, Node, Reader, State, Store};
 use conclave_config::engine::Engine;
 use conclave_consensus::GroupId;
 use conclave_kv::following::Batch;
@@ -65,7 +66,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let steps = plan(fate, &facts, options)?;
     if steps.contains(&Step::AllRules) {
         let tombstones = rules(&history, history.newest()?).restore;
-        source.wait(conclave_admin::store::observe::spare_members(target.client(), &tombstones))?;
+        observe::spare_caller(arguments, &tombstones)?;
+        source.wait(observe::spare_members(target.client(), &tombstones))?;
     }
     if !options.dry_run {
         execute(&transfer, &steps, first, named, batch.as_ref(), &facts)?;
@@ -115,8 +117,9 @@ fn find_jobs(
     transfer.find_cuts(&mut jobs);
     transfer.check_room(&mut jobs)?;
     let nodes = catalog.nodes();
-    if nodes.iter().any(|node| !node.zone.is_empty() || node.weight != nodes[0].weight) {
-        notice("the zones and weights of the lost nodes are not restored: set them again");
+    let has_pool = |node: &Node| !catalog.pool_of_node(node.id).is_empty();
+    if nodes.iter().any(|of| !of.zone.is_empty() || of.weight != nodes[0].weight || has_pool(of)) {
+        notice("the zones, weights and pools of the lost nodes are not restored: set them again");
     }
     Ok((jobs, others))
 }
@@ -276,7 +279,7 @@ fn job(
     let settings = Arc::unwrap_or_clone(catalog.settings(GroupId(store.group)).unwrap_or_default());
     let stores = lineage(store.group, Some(&settings));
     let mut request = pb::CreateTenantRequest::default();
-    request.settings = Some(as_change(settings));
+    request.settings = Some(as_restored(settings));
     request.store = Some(pb::CreateRequest {
         name: store.name.clone(),
         engine: Engine::from(store.engine()).name().to_owned(),

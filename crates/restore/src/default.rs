@@ -6,7 +6,7 @@
 use std::io::BufWriter;
 use std::path::Path;
 
-use conclave_admin::{Failure, store::upload::SAME_ID};
+use conclave_admin::{Failure, connection::Connection, store::upload::SAME_ID};
 use conclave_api::conclave::v1::following_client::FollowingClient;
 use conclave_api::conclave::v1::{FollowPosition, FollowPositionRequest};
 use conclave_api::etcdserverpb::RangeRequest;
@@ -14,6 +14,7 @@ use conclave_archive::Restored;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_datadir::identity::new_incarnation;
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
+use conclave_kv::auth::Caller;
 use conclave_kv::following::{BATCH_BYTES_MAX, Batch, Restore, Users};
 use conclave_kv::snapshot_file::read_users;
 use prost::Message as _;
@@ -57,6 +58,9 @@ pub(super) fn prepare(
         is_same: position.restored_history == history.id.0
             && history.is_same(position.restored_slot, cut),
         requires_users: latest.reader().auth_status().enabled,
+        admits_caller: Connection::of(transfer.arguments)?
+            .user_name()
+            .is_some_and(|user| is_root(latest, user)),
     };
     let fate = fate(&archived, facts)?;
     if fate == Fate::Unchanged {
@@ -85,6 +89,12 @@ pub(super) fn prepare(
         return Err(Refusal::DefaultTooLarge(history.id).into());
     }
     Ok((fate, Some(batch)))
+}
+
+fn is_root(store: &Restored, user: String) -> bool {
+    let caller = Caller { user, auth_revision: store.reader().auth_status().revision };
+    let roles = store.reader().roles_of(Some(&caller), &caller.user);
+    roles.is_ok_and(|roles| roles.iter().any(|role| role == "root"))
 }
 
 pub(super) fn send(

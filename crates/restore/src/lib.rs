@@ -29,7 +29,7 @@ use conclave_admin::{
     store::{
         DRY_RUN,
         credentials::{CA_FLAG, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
-        settings::{ARCHIVE, CLIENTS, QUOTA, RECIPIENT, REPLICAS},
+        settings::{ARCHIVE, CLIENTS, POOL, QUOTA, RECIPIENT, REPLICAS},
     },
 };
 
@@ -117,6 +117,7 @@ pub const COPY: Command = Command {
         QUOTA,
         CLIENTS,
         REPLICAS,
+        POOL,
         ARCHIVE,
         RECIPIENT,
         DIR_FLAG,

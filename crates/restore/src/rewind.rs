@@ -138,7 +138,11 @@ fn observe_store(transfer: &Transfer<'_>, tenant: &pb::Tenant) -> Result<(Store,
     let needs_read = condition != Condition::Silent && !options.again;
     let earlier = transfer.earlier(&name).filter(|origin| origin.replaces != 0).map(|origin| {
         let is_readable = needs_read && transfer.is_readable(&name);
-        Earlier { reached: Time(origin.reached_ms), is_readable }
+        #[cfg(feature = "mutants")]
+        let is_readable =
+            is_readable || conclave_consensus::NodeMutant::UnchangedWithoutRead.is_on();
+        let first_revision = Some(origin.first_revision).filter(|revision| *revision > 0);
+        Earlier { reached: Time(origin.reached_ms), first_revision, is_readable }
     });
 
     let mut job = Job::new(&name, from, pb::CreateTenantRequest::default());

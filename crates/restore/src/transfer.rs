@@ -257,7 +257,8 @@ impl Transfer<'_> {
         let nodes = self.history.source.wait(observe::nodes(self.target.client()))?;
         for job in jobs.iter_mut().filter(|job| job.cut.is_some() && job.name != DEFAULT_NAME) {
             let replicas = job.request.store.as_ref().map_or(0, |store| store.replica_count);
-            if let Err(error) = nodes.check_room(replicas) {
+            let pool = observe::checked_pool(job.request.settings.as_ref());
+            if let Err(error) = nodes.check_room(replicas, pool) {
                 job.fail(error);
             }
         }
@@ -354,6 +355,10 @@ impl Transfer<'_> {
     pub(super) fn prepare(&self, job: &mut Job) -> Result<(), Failure> {
         let (Some(cut), source) = (&job.cut, self.history.source) else { return Ok(()) };
         let _turn = source.turn();
+        #[cfg(feature = "mutants")]
+        if self.options.dry_run && conclave_consensus::NodeMutant::DryRunSkipsReplay.is_on() {
+            return Ok(());
+        }
         let last = job.above.and_then(|group| self.history.last_revision(&job.name, group));
         let store = self.history.replay(&job.name, cut)?;
         let follows = self.source_of(job, &store)?;

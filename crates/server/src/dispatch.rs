@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use conclave_api::conclave::v1::archive_server::ArchiveServer;
 use conclave_api::conclave::v1::nodes_server::NodesServer;
+use conclave_api::conclave::v1::room_server::RoomServer;
 use conclave_api::conclave::v1::stores_server::StoresServer;
 use conclave_api::conclave::v1::tenants_server::TenantsServer;
 use conclave_api::conclave::v1::transactions_server::TransactionsServer;
@@ -131,12 +132,14 @@ impl Dispatch {
         };
         spawn(vital(&context.backend, "console", Arc::clone(&console).measure(stopping.clone())));
         let administration = Arc::new(administration);
+        let nodes = Arc::new(NodesService::new(context.clone(), Arc::clone(&stores)));
         let node = NodeServers {
             health: HealthServer::new(HealthService::new(stopping.clone())),
             stores: StoresServer::from_arc(Arc::clone(&administration)),
             archive: ArchiveServer::from_arc(Arc::clone(&administration)),
             tenants: TenantsServer::from_arc(administration),
-            nodes: NodesServer::new(NodesService::new(context.clone(), Arc::clone(&stores))),
+            nodes: NodesServer::from_arc(Arc::clone(&nodes)),
+            room: RoomServer::from_arc(nodes),
             transactions: TransactionsServer::from_arc(Arc::clone(&transactions))
                 .max_decoding_message_size(config.message_bytes_max()),
             console: console.clone(),

@@ -10,6 +10,7 @@ use conclave_api::conclave::v1::archive_server::ArchiveServer;
 use conclave_api::conclave::v1::console_server::ConsoleServer;
 use conclave_api::conclave::v1::following_server::FollowingServer;
 use conclave_api::conclave::v1::nodes_server::NodesServer;
+use conclave_api::conclave::v1::room_server::RoomServer;
 use conclave_api::conclave::v1::stores_server::StoresServer;
 use conclave_api::conclave::v1::tenants_server::TenantsServer;
 use conclave_api::conclave::v1::transactions_server::TransactionsServer;
@@ -121,6 +122,7 @@ pub(super) struct NodeServers {
     pub(super) tenants: TenantsServer<StoresService>,
     pub(super) archive: ArchiveServer<StoresService>,
     pub(super) nodes: NodesServer<NodesService>,
+    pub(super) room: RoomServer<NodesService>,
     pub(super) transactions: TransactionsServer<TransactionsService>,
     pub(super) console: Arc<Console>,
 }
@@ -242,6 +244,9 @@ impl Servers {
                 self.node.archive.clone().call(request)
             }
             Server::Stores => self.node.stores.clone().call(request),
+            Server::Nodes if METHODS[method].path.starts_with("/conclave.v1.Room/") => {
+                self.node.room.clone().call(request)
+            }
             Server::Nodes => self.node.nodes.clone().call(request),
             Server::Transactions if is_txn() => {
                 self.answer_txn(self.node.transactions.clone(), request)

@@ -339,7 +339,14 @@ impl ServiceContext {
         if !self.backend.room().admits(|| takes_space(command)) {
             return Some(DISK_FULL);
         }
-        (self.backend.others_are_full() && takes_space(command)).then_some(OTHERS_FULL)
+        // Released clients know only these two texts.
+        let text = match self.backend.outgrown_member() {
+            Some(member) if member == self.backend.identity().member_id => DISK_FULL,
+            Some(_) => OTHERS_FULL,
+            None if self.backend.others_are_full() => OTHERS_FULL,
+            None => return None,
+        };
+        takes_space(command).then_some(text)
     }
 
     async fn apply_as(

@@ -54,7 +54,7 @@ pub enum Server {
     Auth,
     /// `conclave.v1.Stores`, `conclave.v1.Tenants` and `conclave.v1.Archive`
     Stores,
-    /// `conclave.v1.Nodes`
+    /// `conclave.v1.Nodes` and `conclave.v1.Room`
     Nodes,
     /// `conclave.v1.Transactions`
     Transactions,
@@ -124,7 +124,7 @@ use Server::{
 };
 
 /// All methods. The most frequent ones come first.
-pub static METHODS: [Method; 87] = [
+pub static METHODS: [Method; 89] = [
     method("/etcdserverpb.KV/Put", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Range", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Txn", Kv, Request, UNARY),
@@ -198,6 +198,8 @@ pub static METHODS: [Method; 87] = [
     method("/conclave.v1.Nodes/Set", Nodes, Admin, UNARY),
     method("/conclave.v1.Nodes/Preview", Nodes, Admin, UNARY),
     method("/conclave.v1.Nodes/SetMoves", Nodes, Admin, UNARY),
+    method("/conclave.v1.Room/Survey", Nodes, Overview, UNARY),
+    method("/conclave.v1.Room/SetNode", Nodes, Admin, UNARY),
     method("/conclave.v1.Transactions/Txn", Transactions, Parts, UNARY),
     method("/conclave.v1.Transactions/List", Transactions, Overview, UNARY),
     method("/conclave.v1.Console/Caller", Console, Nothing, UNARY),

@@ -1,20 +1,20 @@
-//! `conclave.v1.Nodes`: lists the nodes of the cluster, and changes the settings that decide which
-//! nodes get replicas of stores.
+//! `conclave.v1.Nodes` and `conclave.v1.Room`: list the nodes of the cluster, and change the
+//! settings that decide which nodes get replicas of stores.
 
 use std::sync::Arc;
 
 use conclave_api::conclave::v1 as pb;
-use conclave_api::conclave::v1::nodes_server;
+use conclave_api::conclave::v1::{nodes_server, room_server};
 use conclave_api::etcdserverpb::Member;
-use conclave_backend::{NodeChange, NodeList, NodeState, Stores};
-use conclave_catalog::{WEIGHT_MAX, ZONE_BYTES_MAX};
+use conclave_backend::{NodeChange, NodeList, NodeState, StoreError, Stores};
+use conclave_catalog::{WEIGHT_MAX, ZONE_BYTES_MAX, pool_text, read_pool};
 use conclave_config::flags::clean;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
 use super::stores::{Actor, Details};
 
-/// Serves `conclave.v1.Nodes`.
+/// Serves `conclave.v1.Nodes` and `conclave.v1.Room`.
 pub struct NodesService {
     /// The store `default`. Its members are the members of the cluster.
     context: Arc<ServiceContext>,
@@ -51,7 +51,11 @@ impl NodesService {
     }
 
     /// Returns the member that a request names, and the new settings for this member.
-    fn read(&self, request: pb::SetNodeRequest) -> Result<(Member, NodeChange), Status> {
+    fn read(
+        &self,
+        request: pb::SetNodeRequest,
+        pool: Option<String>,
+    ) -> Result<(Member, NodeChange), Status> {
         let pb::SetNodeRequest { node, zone, weight, draining, is_new } = request;
         let zone = zone.map(|zone| clean(&zone).to_owned());
         let member = match is_new {
@@ -62,8 +66,61 @@ impl NodesService {
         change.zone = zone;
         change.weight = weight;
         change.draining = draining;
+        change.pool =
+            pool.map(|pool| read_pool(clean(&pool))).transpose().map_err(StoreError::from)?;
         check(&member, &change)?;
         Ok((member, change))
+    }
+
+    async fn change(
+        &self,
+        actor: Actor,
+        request: pb::SetNodeRequest,
+        pool: Option<String>,
+    ) -> Result<Response<pb::Node>, Status> {
+        if request.is_new {
+            return Err(Status::invalid_argument(
+                "is_new is only for a preview: use MemberAdd to add a node",
+            ));
+        }
+        let (member, change) = self.read(request, pool)?;
+        // Read this list before the change. If the read failed after the change, the client would
+        // think that the change had failed.
+        let list = self.stores.nodes(Some((member.id, change.clone()))).await?;
+        let (stores, id) = (Arc::clone(&self.stores), member.id);
+        let details = Details::default()
+            .with("id", [format!("{id:x}")])
+            .with("zone", &change.zone)
+            .with("pool", change.pool.as_deref().map(pool_text))
+            .with("weight", change.weight)
+            .with("draining", change.draining);
+        let work = async move { stores.set_node(id, change).await };
+        let node = actor.record("node set", member.name.clone(), details.0, work).await?;
+        let settings = pb::Node { weight: node.share(), zone: node.zone, ..shown(member, &list) };
+        Ok(Response::new(pb::Node { draining: node.draining, ..settings }))
+    }
+
+    /// Lists the members and the nodes, as they would be after the change in `preview`.
+    async fn list_with(
+        &self,
+        preview: Option<(Member, NodeChange)>,
+    ) -> Result<pb::SurveyResponse, Status> {
+        let (member, change) = preview.unzip();
+        let survey = self.stores.survey(member.as_ref().map(|of| of.id).zip(change)).await?;
+        let mut list = self.show(&survey.list);
+        let new = member.filter(|member| member.id == NodeChange::NEW_NODE);
+        list.nodes.extend(new.map(|member| shown(member, &survey.list)));
+        let room = |node: &pb::Node| {
+            let known = survey.rooms.iter().find(|room| room.id == node.id);
+            let mut room = known.cloned().unwrap_or_default();
+            room.id = node.id;
+            room
+        };
+        let mut answer = pb::SurveyResponse::default();
+        answer.rooms = list.nodes.iter().map(room).collect();
+        answer.list = Some(list);
+        answer.ignores_costs = survey.ignores_costs;
+        Ok(answer)
     }
 
     fn show(&self, list: &NodeList) -> pb::ListNodesResponse {
@@ -127,39 +184,16 @@ impl nodes_server::Nodes for NodesService {
         &self,
         request: Request<pb::SetNodeRequest>,
     ) -> Result<Response<pb::Node>, Status> {
-        if request.get_ref().is_new {
-            return Err(Status::invalid_argument(
-                "is_new is only for a preview: use MemberAdd to add a node",
-            ));
-        }
         let actor = Actor::of(&self.context, &request);
-        let (member, change) = self.read(request.into_inner())?;
-        // Read this list before the change. If the read failed after the change, the client would
-        // think that the change had failed.
-        let list = self.stores.nodes(Some((member.id, change.clone()))).await?;
-        let (stores, id) = (Arc::clone(&self.stores), member.id);
-        let details = Details::default()
-            .with("id", [format!("{id:x}")])
-            .with("zone", &change.zone)
-            .with("weight", change.weight)
-            .with("draining", change.draining);
-        let work = async move { stores.set_node(id, change).await };
-        let node = actor.record("node set", member.name.clone(), details.0, work).await?;
-        let settings = pb::Node { weight: node.share(), zone: node.zone, ..shown(member, &list) };
-        Ok(Response::new(pb::Node { draining: node.draining, ..settings }))
+        self.change(actor, request.into_inner(), None).await
     }
 
     async fn preview(
         &self,
         request: Request<pb::SetNodeRequest>,
     ) -> Result<Response<pb::ListNodesResponse>, Status> {
-        let (member, change) = self.read(request.into_inner())?;
-        let list = self.stores.nodes(Some((member.id, change))).await?;
-        let mut preview = self.show(&list);
-        if member.id == NodeChange::NEW_NODE {
-            preview.nodes.push(shown(member, &list));
-        }
-        Ok(Response::new(preview))
+        let preview = self.read(request.into_inner(), None)?;
+        Ok(Response::new(self.list_with(Some(preview)).await?.list.unwrap_or_default()))
     }
 
     async fn set_moves(
@@ -173,5 +207,26 @@ impl nodes_server::Nodes for NodesService {
             .record("cluster set", String::new(), format!("moves-stopped={stopped}"), work)
             .await?;
         Ok(Response::new(pb::SetMovesResponse { stopped }))
+    }
+}
+
+#[async_trait]
+impl room_server::Room for NodesService {
+    async fn survey(
+        &self,
+        request: Request<pb::SurveyRequest>,
+    ) -> Result<Response<pb::SurveyResponse>, Status> {
+        let read = |new: pb::NodeSettings| self.read(new.node.unwrap_or_default(), new.pool);
+        let preview = request.into_inner().preview.map(read).transpose()?;
+        Ok(Response::new(self.list_with(preview).await?))
+    }
+
+    async fn set_node(
+        &self,
+        request: Request<pb::NodeSettings>,
+    ) -> Result<Response<pb::Node>, Status> {
+        let actor = Actor::of(&self.context, &request);
+        let pb::NodeSettings { node, pool, .. } = request.into_inner();
+        self.change(actor, node.unwrap_or_default(), pool).await
     }
 }

@@ -474,6 +474,10 @@ impl Backend for ReplicatedBackend {
         self.node.members.have_full_disks(&self.store.group.membership)
     }
 
+    fn outgrown_member(&self) -> Option<u64> {
+        self.node.members.stopper(self.store_id(), &self.store.group.membership)
+    }
+
     fn others_keys_bytes_max(&self) -> Option<u64> {
         self.node.members.keys_bytes_max(&self.store.group.membership)
     }

@@ -56,6 +56,12 @@ impl Moves {
         self.reports.extend(reports.into_iter().map(|(node, report)| (node, (now, report))));
     }
 
+    /// Lets the next call plan again, although the catalog has not changed.
+    #[doc(hidden)]
+    pub fn forget_plan(&mut self) {
+        self.version = 0;
+    }
+
     /// Records when this leader first saw each node of the catalog. Without this record, a node
     /// that has just joined the cluster would count as lost, because it has not answered yet.
     fn find(&mut self, nodes: &[Node], now: Instant) {

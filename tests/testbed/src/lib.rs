@@ -26,6 +26,7 @@
 ))]
 mod c_library;
 mod coroutine;
+mod disk;
 mod log;
 mod network;
 mod process;
@@ -40,6 +41,7 @@ pub use conclave_ports::free_port;
 pub use testbed_macros::test;
 
 pub use self::{
+    disk::set_disk,
     log::has_logged,
     network::{Stall, connections, cut, heal, listen, set_link_speed, stall},
     process::{Main, Process, fill_disk, set_clock_error},

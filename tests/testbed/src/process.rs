@@ -273,6 +273,10 @@ impl Platform for Process {
         world().full_disks.lock().contains(&self.0.machine)
     }
 
+    fn disk(&self, directory: &Path) -> (u64, u64) {
+        crate::disk::measure(self.machine(), directory)
+    }
+
     fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         match host.rsplit('.').next() {
             Some("localhost") => Ok(vec![Ipv4Addr::LOCALHOST.into()]),

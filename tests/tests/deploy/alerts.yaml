@@ -335,3 +335,54 @@ tests:
             exp_annotations:
               summary: A member has a wrong clock.
               description: "The clocks of a and of Prometheus differ. Synchronize them."
+  - interval: 1m
+    input_series:
+      - series: 'conclave_disk_used_bytes{instance="a"}'
+        values: 80+0x30
+      - series: 'conclave_disk_free_bytes{instance="a"}'
+        values: 20+0x30
+      - series: 'conclave_disk_used_bytes{instance="b"}'
+        values: 79+0x30
+      - series: 'conclave_disk_free_bytes{instance="b"}'
+        values: 21+0x30
+      - series: 'conclave_store_size_bytes{instance="a",store="t"}'
+        values: 1024+0x30
+      - series: 'conclave_store_size_bytes{instance="a",store="u"}'
+        values: 2048+0x30
+      - series: 'conclave_store_size_bytes{instance="b",store="v"}'
+        values: 4096+0x30
+      - series: 'conclave_disk_shortage_bytes{instance="a"}'
+        values: 2048+0x30
+      - series: 'conclave_store_problem{instance="a",store="t",problem="outgrows-disk"}'
+        values: 1+0x30
+      - series: 'conclave_store_problem{instance="a",store="u",problem="outside-pool"}'
+        values: 1+0x30
+    alert_rule_test:
+      - alertname: ConclaveDiskCrowded
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: A disk is 80 % full.
+              description: "The disk of a is 80% full. Its largest stores: u (2kiB) t (1kiB)"
+      - alertname: ConclaveNoSpareRoom
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The other nodes could not take over the replicas of a lost one.
+              description: "Up to 2kiB would find no room. Add a node, or enlarge the disks."
+      - alertname: ConclaveStoreOutgrowsDisk
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: critical, store: t}
+            exp_annotations:
+              summary: A store would fill a disk, and refuses new data.
+              description: "Compact the store t, enlarge the disks, or add nodes."
+      - alertname: ConclaveStoreOutsidePool
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: u}
+            exp_annotations:
+              summary: A store has replicas outside its pool.
+              description: "The pool of the store u lacks nodes or room. Run `conclave status`."

@@ -46,6 +46,9 @@ pub(crate) enum Action {
     ChangePlacement,
     ChangeEntrance,
     HostGuest,
+    GrowTenant,
+    LendPool,
+    FillDisks,
     /// Runs a drill with one or two sicknesses.
     Sicken,
     Run(Drill),
@@ -84,6 +87,9 @@ pub(crate) const WEIGHTS: &[(Action, usize)] = &[
     (ChangePlacement, 1),
     (ChangeEntrance, 1),
     (HostGuest, 1),
+    (GrowTenant, 2),
+    (LendPool, 1),
+    (FillDisks, 1),
     (Sicken, 2),
     (Run(Drill::RestartAll), 1),
     (Run(Drill::RollingRestart), 1),
@@ -146,6 +152,9 @@ impl Operator {
             ChangePlacement => Box::pin(self.change_placement(at)).await,
             ChangeEntrance => Box::pin(self.change_entrance(at)).await,
             HostGuest => Box::pin(self.host_guest(at)).await,
+            GrowTenant => Box::pin(self.grow_tenant(store)).await,
+            LendPool => Box::pin(self.lend_pool(store)).await,
+            FillDisks => Box::pin(self.fill_disks(at)).await,
             Sicken => {
                 let drills =
                     [Drill::SickTwice, Drill::Sick(*self.random.pick(&crate::sickness::ALL))];

@@ -111,7 +111,10 @@ impl Operator {
             cluster.must(&words).await?;
         }
         cluster.start_all().await?;
-        self.achieve(at, &format!("store restore {} {common}", saved.display())).await?;
+        let restore = format!("store restore {} {common}", saved.display());
+        let prediction = self.predict(at, &restore).await?;
+        let said = self.achieve(at, &restore).await?;
+        self.check_prediction(at, prediction, &said)?;
         for index in self.stores_in(at, State::Deleted) {
             self.stores[index].state = State::Purged;
         }

@@ -74,9 +74,12 @@ impl Operator {
         if cluster.archive_doubtful_until.is_zero() {
             let url = cluster.archive();
             sleep(cluster.archive_interval).await;
-            cluster.repeat(&format!("archive erase {url} --store={name}")).await;
-            let words =
-                format!("archive export {url} {}.db --store={name} --at=latest", dir.display());
+            let erase = format!("archive erase {url} --store={name}");
+            cluster.repeat(&format!("{erase} --dry-run")).await;
+            let export = format!("archive export {url} --store={name} --at=latest");
+            cluster.must(&format!("{export} {}-kept.db", dir.display())).await?;
+            cluster.must(&erase).await?;
+            let words = format!("{export} {}.db", dir.display());
             ensure!(!cluster.run(&words).await.is_ok(), "check commands: erased data stays");
         }
         Ok(())

@@ -134,7 +134,7 @@ impl Cluster {
         let words = format!(
             "--data-dir={} --archive-url={} --archive-interval={}s --snapshot-count=20 \
              --snapshot-catchup-entries=10 --corrupt-check-time=30s --memory-limit={MEMORY_BYTES} \
-             --bcrypt-cost=4 {flags}",
+             --bcrypt-cost=4 --balance-after=30s {flags}",
             self.data_dir(node).display(),
             self.archive(),
             self.archive_interval.as_secs(),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use conclave_api::etcdserverpb::{AuthUserListRequest, auth_client::AuthClient};
 use testbed::elapsed;
 
 use crate::{
@@ -29,14 +30,22 @@ impl Operator {
     async fn dry_run(&self, at: usize, words: &str) -> Result<Said> {
         let cluster = &self.clusters[at];
         let states = async || {
-            let stores = cluster.stores().await?;
-            let states = stores.iter().map(|shown| format!("{} {}", shown["id"], shown["state"]));
-            anyhow::Ok(Vec::from_iter(states))
+            let listed = cluster.must("store list").await?.json;
+            let stores = items(&listed["stores"]).iter();
+            let states = stores.map(|shown| format!("{} {}", shown["id"], shown["state"]));
+            let rules = ["domain", "default_closed"].map(|field| listed[field].to_string());
+            let root = cluster.client(None)?;
+            let users = |to, request| async { AuthClient::new(to).user_list(request).await };
+            let users = root.ask(AuthUserListRequest {}, users).await?.users;
+            anyhow::Ok(Vec::from_iter(states.chain(rules).chain(users)))
         };
         let before = states().await?;
         let said = cluster.run(&format!("{words} --dry-run")).await;
         ensure!(said.code != Some(2), "the command line is wrong: {}", said.text);
-        ensure!(states().await? == before, "check commands: a dry run changes stores: {words}");
+        ensure!(
+            states().await? == before,
+            "check commands: a dry run changes the cluster: {words}"
+        );
         Ok(said)
     }
 

@@ -28,7 +28,8 @@
 //! - `leaks`: When all stores are purged, tasks, connections and memory accounts are back where
 //!   they began.
 //! - `isolation`: Beside a greedy tenant, the other stores accept writes, and each node stays
-//!   within its memory limit.
+//!   within its memory limit and its disk.
+//! - `placement`: Stores are in their pools, and steady tenants come to rest.
 //!
 //! `cargo xtask sim --whole` runs any seeds.
 
@@ -52,6 +53,7 @@ mod overloads;
 mod recoveries;
 mod remedies;
 mod restores;
+mod room;
 mod service;
 mod sickness;
 mod tenants;

@@ -184,6 +184,7 @@ impl Operator {
 
 async fn run(recovery: Recovery) -> Result<()> {
     let mut operator = Operator::start(testbed::seed()).await?;
+    operator.clusters[1].uses_password = recovery == Recovery::Advice;
     operator.recover(1, recovery).await?;
     operator.check_cluster(1).await
 }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use conclave_tests::processes::OPERATOR;
+use conclave_tests::{access::PASSWORD, processes::OPERATOR};
 use testbed::Process;
 
 use crate::{cluster::Said, operator::Operator, recoveries::SCRATCH};
@@ -21,6 +21,10 @@ pub(crate) fn begin(text: &str, start: &str, choices: &[(&str, &str)]) -> Result
     }
     tracing::info!("remedy$ conclave {words}");
     let mut command = Command::new("conclave");
+    // A remedy names the user, but never has the password.
+    if words.contains("--user=") {
+        command.env("ETCDCTL_PASSWORD", PASSWORD);
+    }
     Ok(Process::of_command(OPERATOR, conclave_node::program, command.args(words.split(' '))))
 }
 

@@ -27,7 +27,8 @@ const PROGRAMS: [(&str, &str); 11] = [
 ];
 
 /// The programs with tests of the tier `search`. Each one makes the build of the gate longer.
-const SEARCHES: [&str; 7] = [
+const SEARCHES: [&str; 8] = [
+    "conclave-catalog/catalog",
     "conclave-hashring/suite",
     "conclave-paxos/suite",
     "conclave-raft/suite",

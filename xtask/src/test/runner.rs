@@ -71,6 +71,7 @@ impl Queue<'_> {
         for test in tests {
             let mut command = program.command();
             command.args(["--include-ignored", "--nocapture", "--quiet", "--exact", test]);
+            command.env("CONCLAVE_TEST_EMPTY_DISK", "1");
             // The zeros in new segments only make the log faster. The other tiers keep them.
             let tests_storage = ["conclave-storage", "conclave-wal"].contains(&&*program.package);
             if *tier == Tier::Test && !tests_storage {

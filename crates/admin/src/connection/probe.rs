@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use conclave_config::url::Url;
 use conclave_platform::net::TcpStream;
-use conclave_tls::{Client, ClientSettings, ClientStream, Failure, KeyPair, Protocol, Trust};
+use conclave_tls::{
+    Certificate, Client, ClientSettings, ClientStream, Failure, KeyPair, Protocol, Trust,
+};
 use futures::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -29,6 +31,14 @@ impl Connection {
         let url = Url::parse(url).ok()?;
         let stream = TcpStream::connect(address.to_owned()).await.ok()?;
         Client::new(settings, &[]).ok()?.connect(stream, url.host()).await.ok()
+    }
+
+    /// The user of the requests, if the cluster requires one.
+    pub fn user_name(&self) -> Option<String> {
+        match &self.user {
+            Some((name, _)) => Some(name.clone()),
+            None => Certificate::read(&self.tls.certificate.as_ref()?.0).ok()?.common_name(),
+        }
     }
 
     /// Whether a server with a trusted certificate answers at this URL.

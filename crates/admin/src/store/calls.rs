@@ -14,8 +14,8 @@ const LIST_BYTES_MAX: usize = 256 << 20;
 pub const TOO_OLD: &str =
     "a member runs a version that lacks this feature: first upgrade all members";
 
-/// Whether the member lacks the service `Tenants`.
-fn is_older(error: &Error) -> bool {
+/// Whether the member lacks the service.
+pub(crate) fn is_older(error: &Error) -> bool {
     matches!(error, Error::Answered { code: Code::Unimplemented, .. })
 }
 
@@ -30,12 +30,20 @@ pub fn is_empty(settings: Option<&pb::SettingsChange>) -> bool {
     settings.is_none_or(|settings| *settings == pb::SettingsChange::default())
 }
 
-pub(crate) fn recipients(settings: Option<&pb::SettingsChange>) -> &str {
-    settings.map_or("", |settings| settings.archive_recipients())
+/// An older member would ignore the newest settings, and report a success.
+pub(crate) async fn require_settings(
+    client: &Client,
+    settings: Option<&pb::SettingsChange>,
+) -> Result<(), Failure> {
+    let Some(settings) = settings else { return Ok(()) };
+    if !settings.pool().is_empty() {
+        list(client, conclave_catalog::DEFAULT_NAME).await?.feature_level.ok_or(TOO_OLD)?;
+    }
+    require_encryption(client, settings.archive_recipients()).await
 }
 
 /// An older member would ignore the recipients of a request, and report a success.
-pub(crate) async fn require_encryption(client: &Client, recipients: &str) -> Result<(), Failure> {
+async fn require_encryption(client: &Client, recipients: &str) -> Result<(), Failure> {
     if !recipients.is_empty() {
         list(client, conclave_catalog::DEFAULT_NAME).await?.archive_recipients.ok_or(TOO_OLD)?;
     }
@@ -70,7 +78,7 @@ pub async fn create(
     client: &Client,
     request: pb::CreateTenantRequest,
 ) -> Result<pb::Tenant, Failure> {
-    require_encryption(client, recipients(request.settings.as_ref())).await?;
+    require_settings(client, request.settings.as_ref()).await?;
     let new = |channel, request| async move { TenantsClient::new(channel).create(request).await };
     let old = |channel, request| async move { StoresClient::new(channel).create(request).await };
     match client.ask_once(request.clone(), new).await {
@@ -89,7 +97,7 @@ pub async fn set(
     if let Some(change) = request.settings.as_mut().filter(|new| !new.clients_of().is_empty()) {
         change.protect = false;
     }
-    require_encryption(client, recipients(request.settings.as_ref())).await?;
+    require_settings(client, request.settings.as_ref()).await?;
     let new = |channel, request| async move { TenantsClient::new(channel).set(request).await };
     let old = |channel, request| async move { StoresClient::new(channel).set(request).await };
     match client.ask_once(request.clone(), new).await {

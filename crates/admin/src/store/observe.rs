@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::console_client::ConsoleClient;
-use conclave_api::conclave::v1::{following_client::FollowingClient, nodes_client::NodesClient};
+use conclave_api::conclave::v1::following_client::FollowingClient;
 use conclave_api::etcdserverpb::{
     HashKvRequest, Member, MemberListRequest, cluster_client::ClusterClient,
     maintenance_client::MaintenanceClient,
 };
-use conclave_catalog::{PlaceError, check_replicas};
+use conclave_catalog::{PlaceError, PoolError, check_pool, check_replicas};
 use conclave_client::{Client, Error, EtcdError};
+use conclave_tls::Certificate;
 use tonic::Code;
 
-use crate::Failure;
+use crate::{Failure, arguments::Arguments};
 
 /// A store that does not answer for this time has no quorum.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -84,10 +85,10 @@ fn is_denied(error: &Error) -> bool {
 }
 
 /// The room for new replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Nodes {
-    /// The number of nodes that can take a replica.
-    pub usable: u32,
+    /// The pool of each node that can take a replica.
+    pub usable: Vec<String>,
     pub moves_stopped: bool,
 }
 
@@ -98,45 +99,82 @@ pub enum NoRoom {
     Count(#[from] conclave_catalog::Refusal),
     #[error(transparent)]
     Place(#[from] PlaceError),
+    #[error(transparent)]
+    Pool(#[from] PoolError),
     #[error("the store needs new replicas: first run `conclave node resume-moves`")]
     MovesStopped,
 }
 
 impl Nodes {
-    /// Repeats the checks of the members. 0 is the default number of replicas.
-    pub fn check_room(self, replicas: u32) -> Result<(), NoRoom> {
-        check_replicas(replicas)?;
-        if replicas > self.usable {
-            let nodes = self.usable as usize;
-            return Err(PlaceError::TooFewNodes { replicas: replicas as usize, nodes }.into());
-        }
-        if self.moves_stopped && replicas != 1 && self.usable > 1 {
+    /// Repeats the checks of the members for a store from a snapshot. 0 is the default number of
+    /// replicas. `pool` is `None` if the members do not check the pool.
+    pub fn check_room(&self, replicas: u32, pool: Option<&str>) -> Result<(), NoRoom> {
+        self.check_nodes(replicas, pool)?;
+        if self.moves_stopped && replicas != 1 && self.usable.len() > 1 {
             return Err(NoRoom::MovesStopped);
         }
         Ok(())
     }
+
+    /// Like [`check_room`](Self::check_room), for a store that needs no move.
+    pub fn check_nodes(&self, replicas: u32, pool: Option<&str>) -> Result<(), NoRoom> {
+        check_replicas(replicas)?;
+        let nodes = self.usable.len();
+        if replicas as usize > nodes {
+            return Err(PlaceError::TooFewNodes { replicas: replicas as usize, nodes }.into());
+        }
+        Ok(pool.map_or(Ok(()), |pool| check_pool(&self.usable, pool, replicas))?)
+    }
+}
+
+/// The pool that the members check for a new store with these settings.
+pub fn checked_pool(settings: Option<&pb::SettingsChange>) -> Option<&str> {
+    match settings {
+        Some(settings) if settings.pool_may_lack_nodes => None,
+        Some(settings) => Some(settings.pool()),
+        None => Some(""),
+    }
 }
 
 pub async fn nodes(client: &Client) -> Result<Nodes, Failure> {
-    let list = |way, request| async move { NodesClient::new(way).list(request).await };
-    let listed = match client.ask(pb::ListNodesRequest {}, list).await {
-        Err(Error::Answered { code: Code::Unimplemented, .. }) => pb::ListNodesResponse::default(),
+    let survey = match crate::nodes::survey(client, None).await {
+        Err(Error::Answered { code: Code::Unimplemented, .. }) => pb::SurveyResponse::default(),
         answer => answer?,
     };
     // The catalog lists a new member a moment later, and a new cluster has no catalog.
-    let members = members(client).await?;
-    let is_out = |id| listed.nodes.iter().any(|node| node.id == id && (node.draining || node.lost));
-    let usable = members.iter().filter(|member| !member.is_learner && !is_out(member.id)).count();
-    Ok(Nodes { usable: usable as u32, moves_stopped: listed.moves_stopped })
+    let mut usable = Vec::new();
+    for member in members(client).await?.iter().filter(|member| !member.is_learner) {
+        match crate::nodes::rooms(&survey).find(|(node, _)| node.id == member.id) {
+            Some((node, _)) if node.draining || node.lost => {}
+            found => usable.push(found.map(|(_, room)| room.pool.clone()).unwrap_or_default()),
+        }
+    }
+    Ok(Nodes { usable, moves_stopped: survey.list.is_some_and(|list| list.moves_stopped) })
 }
 
 /// What the members run with. Those that are down or have an older version are missing.
 pub async fn setups(client: &Client) -> Result<Vec<pb::MemberSetup>, Error> {
+    #[cfg(feature = "mutants")]
+    if conclave_consensus::NodeMutant::SetupsNotReported.is_on() {
+        return Ok(Vec::new());
+    }
     let mut request = pb::FleetRequest::default();
     request.only_setups = true;
     request.only_problems = true;
     let ask = |way, request| async move { ConsoleClient::new(way).fleet(request).await };
     Ok(client.ask(request, ask).await?.setups)
+}
+
+/// Fails if these tombstones would lock the command itself out.
+pub fn spare_caller(arguments: &Arguments, tombstones: &[pb::Tombstone]) -> Result<(), Failure> {
+    let own = arguments.text("cert").and_then(|file| Certificate::read(file.as_ref()).ok());
+    let mut revoked = tombstones.iter().filter_map(conclave_catalog::revoked_key);
+    if own.is_some_and(|own| revoked.any(|key| key == own.key_id())) {
+        return Err("the lost cluster has revoked the key of --cert: use the newest copy of the \
+                    cluster's folder, or first run `conclave init revoke admin`"
+            .into());
+    }
+    Ok(())
 }
 
 /// Fails if these tombstones would cut a member off. It would still count for the quorums.

@@ -155,7 +155,7 @@ async fn observe<'a>(
     name: &'a str,
     snapshot: Snapshot,
 ) -> Result<Facts<'a>, Failure> {
-    let room = observe::nodes(client).await?.check_room(0);
+    let room = observe::nodes(client).await?.check_room(0, None);
     let holder = match holder(&calls::list(client, "").await?, name) {
         Some(tenant) => Some((id(tenant), observe::condition(client, tenant).await?)),
         None => None,

@@ -118,7 +118,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let outcomes = block_on(async {
         let clients = clients(arguments).await?;
         let present = calls::list(&clients[0], "").await?;
-        let steps = Steps::of(plan, &present, observe::nodes(&clients[0]).await?);
+        let steps = Steps::of(plan, &present, &observe::nodes(&clients[0]).await?);
+        observe::spare_caller(arguments, &steps.rules.restore)?;
         observe::spare_members(&clients[0], &steps.rules.restore).await?;
         steps.warnings.iter().for_each(|warning| notice(warning));
         for (name, found) in &steps.skipped {
@@ -216,7 +217,7 @@ impl Creation<'_> {
         }
         let Listed { name, engine, quota_bytes, client_names, replica_count, settings, .. } = store;
         let mut request = pb::CreateTenantRequest::default();
-        request.settings = Some(super::settings::as_change(settings));
+        request.settings = Some(super::settings::as_restored(settings));
         request.store = Some(pb::CreateRequest {
             name: name.clone(),
             engine,

@@ -1,7 +1,7 @@
 //! Reads the settings of a store as people write them.
 
 use conclave_api::conclave::v1 as pb;
-use conclave_catalog::{STORE_WEIGHT_MAX, check_name};
+use conclave_catalog::{STORE_WEIGHT_MAX, check_name, read_pool};
 use conclave_config::flags::{parse_duration, yaml_bool};
 use conclave_config::sizes::{SIZE_EXPECTED, parse_size};
 use conclave_config::{PERIOD_EXPECTED, format_period, parse_period};
@@ -32,6 +32,9 @@ pub const REPLICAS: Flag = Flag::new(
     "NUMBER",
     "Number of replicas: 1, 3, 5 or 7. 0 means three, or fewer in a smaller cluster.",
 );
+#[doc(hidden)]
+pub const POOL: Flag =
+    Flag::new("pool", "NAME", "The pool of nodes that has the replicas. Default: default.");
 pub const WEIGHT: Flag = Flag::new(
     "weight",
     "NUMBER",
@@ -118,6 +121,8 @@ pub fn read(
     if settings.protect {
         check_name(settings.clients_of()).map_err(|error| (HOME.name, error.to_string()))?;
     }
+    let pool = |text: String| read_pool(&text).map_err(|error| (POOL.name, error.to_string()));
+    settings.pool = value(POOL.name).map(pool).transpose()?;
     settings.weight = number(WEIGHT, 1, STORE_WEIGHT_MAX)?;
     settings.connections_max = number(CONNECTIONS, 0, u32::MAX)?;
     settings.watches_max = number(WATCHES, 0, u32::MAX)?;
@@ -192,6 +197,7 @@ pub fn as_change(settings: pb::StoreSettings) -> pb::SettingsChange {
     change.weight = chosen(settings.weight);
     change.connections_max = chosen(settings.connections_max);
     change.watches_max = chosen(settings.watches_max);
+    change.pool = Some(settings.pool).filter(|pool| !pool.is_empty());
     change.retention = settings.retention;
     change.add_authorities = settings.authorities;
     (change.mark, change.home_mark) = (settings.mark, settings.home_mark);
@@ -200,6 +206,14 @@ pub fn as_change(settings: pb::StoreSettings) -> pb::SettingsChange {
     change.archive_off = settings.archive_off.then_some(true);
     change.archive_interval_seconds = chosen(settings.archive_interval_seconds);
     change.archive_keep_seconds = chosen(settings.archive_keep_seconds);
+    change
+}
+
+/// Like [`as_change`], for a restore. The nodes of the new cluster may have no pools yet.
+#[doc(hidden)]
+pub fn as_restored(settings: pb::StoreSettings) -> pb::SettingsChange {
+    let mut change = as_change(settings);
+    change.pool_may_lack_nodes = change.pool.is_some();
     change
 }
 
@@ -220,6 +234,7 @@ pub fn unmet(change: &pb::SetTenantRequest, tenant: &pb::Tenant) -> Option<&'sta
         (REPLICAS, differs(store.replica_count, &tenant.own_replica_count)),
         (CLIENTS, store.client_cert_names.iter().any(is_missing)),
         (HOME, differs(wanted.clients_of, &tenant.clients_of)),
+        (POOL, differs(wanted.pool, &present.pool)),
         (WEIGHT, differs(wanted.weight, &present.weight)),
         (CONNECTIONS, differs(wanted.connections_max, &present.connections_max)),
         (WATCHES, differs(wanted.watches_max, &present.watches_max)),

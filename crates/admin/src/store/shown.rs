@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
-use conclave_catalog::DEFAULT_NAME;
+use conclave_catalog::{DEFAULT_NAME, DEFAULT_POOL, pool_text};
 use conclave_encryption::shortened;
 use conclave_fair::Weight;
 use conclave_runtime::utc;
@@ -36,6 +36,7 @@ struct Store {
     clients_of: Option<String>,
     /// Whether the store refuses all clients that it does not know.
     closed: bool,
+    pool: String,
     weight: u32,
     /// `None` if the default applies.
     max_connections: Option<u32>,
@@ -112,6 +113,7 @@ impl From<pb::Tenant> for Store {
             authorities: settings.authorities.into_iter().map(authority).collect(),
             clients_of,
             closed: settings.had_authority || !store.client_cert_names.is_empty(),
+            pool: pool_text(&settings.pool).to_owned(),
             weight: Weight::new(settings.weight).unwrap_or_default().get(),
             max_connections: Some(settings.connections_max).filter(|max| *max > 0),
             max_watches: Some(settings.watches_max).filter(|max| *max > 0),
@@ -170,6 +172,7 @@ impl Store {
     fn settings(&self) -> String {
         let own = |flag, value: &str| (value != "default").then(|| format!("{flag}={value}"));
         let settings = [
+            (self.pool != DEFAULT_POOL).then(|| format!("pool={}", self.pool)),
             (self.weight != Weight::DEFAULT.get()).then(|| format!("weight={}", self.weight)),
             self.max_connections.map(|max| format!("max-connections={max}")),
             self.max_watches.map(|max| format!("max-watches={max}")),

@@ -36,11 +36,18 @@ pub const SAME_ID: &str = "the cluster_id is unchanged, because a member is down
 pub fn warnings(tenant: &pb::Tenant) -> Vec<String> {
     let missing = tenant.missing_replicas;
     let short = format!(
-        "the store serves without {missing} of its replicas: start all members, and wait until \
-         `conclave status` is well"
+        "the store serves without {missing} of its replicas: start all members, check their \
+         disks, and wait until `conclave status` is well"
     );
     let same_id = (!tenant.has_own_cluster_id).then(|| SAME_ID.to_owned());
-    same_id.into_iter().chain((missing > 0).then_some(short)).collect()
+    let pool = tenant.settings.as_ref().filter(|_| tenant.pool_lacks_nodes).map(|settings| {
+        format!(
+            "its pool has too few nodes, so other nodes have its replicas: run `conclave node set \
+             NODE --pool={}`",
+            conclave_catalog::pool_text(&settings.pool)
+        )
+    });
+    same_id.into_iter().chain((missing > 0).then_some(short)).chain(pool).collect()
 }
 
 /// The note for a restored standby.
@@ -120,7 +127,7 @@ impl Upload {
         hold: bool,
         progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
-        calls::require_encryption(client, calls::recipients(store.settings.as_ref())).await?;
+        calls::require_settings(client, store.settings.as_ref()).await?;
         let size_bytes = self.file.metadata()?.len();
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
         let client = client.with_timeout(limit);

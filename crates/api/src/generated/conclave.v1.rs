@@ -3213,6 +3213,419 @@ pub mod nodes_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// New settings of a node.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeSettings {
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<SetNodeRequest>,
+    /// The name of the pool. `default` and the empty text mean the default pool.
+    #[prost(string, optional, tag = "2")]
+    pub pool: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// Requests all nodes.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SurveyRequest {
+    /// Shows the nodes as they would be after this change. The call itself changes nothing.
+    #[prost(message, optional, tag = "1")]
+    pub preview: ::core::option::Option<NodeSettings>,
+}
+/// All nodes.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SurveyResponse {
+    #[prost(message, optional, tag = "1")]
+    pub list: ::core::option::Option<ListNodesResponse>,
+    /// One entry for each node in the list, in the same order.
+    #[prost(message, repeated, tag = "2")]
+    pub rooms: ::prost::alloc::vec::Vec<NodeRoom>,
+    /// Whether large stores are spread only by their number, because the feature level is below 8.
+    #[prost(bool, tag = "3")]
+    pub ignores_costs: bool,
+}
+/// The pool of a node, and what the node uses. A figure is missing if the node does not report it.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeRoom {
+    /// The id of the member.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Empty for the default pool.
+    #[prost(string, tag = "2")]
+    pub pool: ::prost::alloc::string::String,
+    /// The file system of the data directory.
+    #[prost(uint64, optional, tag = "3")]
+    pub disk_used_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub disk_free_bytes: ::core::option::Option<u64>,
+    /// The sum of the sizes of the node's replicas, without `default`.
+    #[prost(uint64, optional, tag = "5")]
+    pub stores_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "6")]
+    pub memory_used_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "7")]
+    pub memory_limit_bytes: ::core::option::Option<u64>,
+    /// The seconds of work for all stores in each second, over about half a minute.
+    #[prost(double, optional, tag = "8")]
+    pub load: ::core::option::Option<f64>,
+}
+/// Generated client implementations.
+#[cfg(feature = "clients")]
+pub mod room_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Shows how much room the nodes have, and gives them pools.
+    #[derive(Debug, Clone)]
+    pub struct RoomClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> RoomClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RoomClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RoomClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Like `Nodes.List`, with the pool, the disk, the memory and the load of each node.
+        pub async fn survey(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SurveyRequest>,
+        ) -> std::result::Result<tonic::Response<super::SurveyResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ExactCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/conclave.v1.Room/Survey");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Room", "Survey"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Like `Nodes.Set`, and can also change the pool. The first pool needs the feature level 8.
+        pub async fn set_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NodeSettings>,
+        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ExactCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/conclave.v1.Room/SetNode");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Room", "SetNode"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "services")]
+pub mod room_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RoomServer.
+    #[async_trait]
+    pub trait Room: std::marker::Send + std::marker::Sync + 'static {
+        /// Like `Nodes.List`, with the pool, the disk, the memory and the load of each node.
+        async fn survey(
+            &self,
+            request: tonic::Request<super::SurveyRequest>,
+        ) -> std::result::Result<tonic::Response<super::SurveyResponse>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Like `Nodes.Set`, and can also change the pool. The first pool needs the feature level 8.
+        async fn set_node(
+            &self,
+            request: tonic::Request<super::NodeSettings>,
+        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+    }
+    /// Shows how much room the nodes have, and gives them pools.
+    #[derive(Debug)]
+    pub struct RoomServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RoomServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RoomServer<T>
+    where
+        T: Room,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/conclave.v1.Room/Survey" => {
+                    #[allow(non_camel_case_types)]
+                    struct SurveySvc<T: Room>(pub Arc<T>);
+                    impl<T: Room> tonic::server::UnaryService<super::SurveyRequest>
+                    for SurveySvc<T> {
+                        type Response = super::SurveyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SurveyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Room>::survey(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SurveySvc(inner);
+                        let codec = crate::codec::ExactCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conclave.v1.Room/SetNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetNodeSvc<T: Room>(pub Arc<T>);
+                    impl<T: Room> tonic::server::UnaryService<super::NodeSettings>
+                    for SetNodeSvc<T> {
+                        type Response = super::Node;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::NodeSettings>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Room>::set_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetNodeSvc(inner);
+                        let codec = crate::codec::ExactCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RoomServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "conclave.v1.Room";
+    impl<T> tonic::server::NamedService for RoomServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// A store.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Store {
@@ -4264,6 +4677,9 @@ pub struct Tenant {
     /// The name of the store's home. Empty if it has none, or if the home is deleted.
     #[prost(string, tag = "20")]
     pub clients_of: ::prost::alloc::string::String,
+    /// Whether the store's pool has too few usable nodes, so that other nodes must have replicas.
+    #[prost(bool, tag = "50")]
+    pub pool_lacks_nodes: bool,
 }
 /// The settings of a store, except those in `Store`. For each number, 0 selects the default. The
 /// catalog stores this message.
@@ -4318,6 +4734,9 @@ pub struct StoreSettings {
     /// The version of the catalog after the last change of `archive_recipients`.
     #[prost(uint64, tag = "41")]
     pub recipients_version: u64,
+    /// The pool of nodes that should have the replicas. Empty for the default pool.
+    #[prost(string, tag = "50")]
+    pub pool: ::prost::alloc::string::String,
 }
 /// The place in an archive from which a store was restored. With it, a repeated command recognises
 /// its own work.
@@ -4351,6 +4770,10 @@ pub struct Origin {
     /// `bump_revision`, the member also replaces a store that does not answer.
     #[prost(uint64, tag = "8")]
     pub replaces: u64,
+    /// The revision at which a store with `replaces` has begun. The member sets it from the feature
+    /// level 8 on. It is 0 otherwise, and for a standby.
+    #[prost(int64, tag = "9")]
+    pub first_revision: i64,
 }
 /// The history that automatic compaction keeps. At most one field can be set. If none is set, only
 /// clients compact the store.
@@ -4427,6 +4850,12 @@ pub struct SettingsChange {
     pub archive_keep_seconds: ::core::option::Option<u32>,
     #[prost(string, optional, tag = "40")]
     pub archive_recipients: ::core::option::Option<::prost::alloc::string::String>,
+    /// The pool needs the feature level 8, and enough nodes for the replicas.
+    #[prost(string, optional, tag = "50")]
+    pub pool: ::core::option::Option<::prost::alloc::string::String>,
+    /// For restores: accepts a pool that lacks nodes. Other nodes have the replicas meanwhile.
+    #[prost(bool, tag = "51")]
+    pub pool_may_lack_nodes: bool,
 }
 /// A certificate name or an authority that no longer has a store. Its clients are refused, so that
 /// they do not reach the store `default` by mistake.

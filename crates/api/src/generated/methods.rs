@@ -53,6 +53,8 @@
     "/conclave.v1.Nodes/Set",
     "/conclave.v1.Nodes/Preview",
     "/conclave.v1.Nodes/SetMoves",
+    "/conclave.v1.Room/Survey",
+    "/conclave.v1.Room/SetNode",
     "/conclave.v1.Stores/Create",
     "/conclave.v1.Stores/CreateFromSnapshot",
     "/conclave.v1.Stores/List",

@@ -1,7 +1,7 @@
 //! Defines why a store cannot be used or changed, and the gRPC code of each reason.
 
 use conclave_api::errors::EtcdError;
-use conclave_catalog::{AmendError, PlaceError, Refusal};
+use conclave_catalog::{AmendError, PlaceError, PoolError, Refusal};
 use thiserror::Error;
 use tonic::Status;
 
@@ -110,11 +110,21 @@ pub enum StoreError {
     /// One of etcd's errors, for example because the catalog has no leader.
     #[error(transparent)]
     Etcd(#[from] EtcdError),
+    /// A pool cannot take a store, or cannot spare a node.
+    #[doc(hidden)]
+    #[error("etcdserver: {0}")]
+    Pool(PoolError),
 }
 
 impl From<PlaceError> for StoreError {
     fn from(error: PlaceError) -> Self {
         Self::Place(error)
+    }
+}
+
+impl From<PoolError> for StoreError {
+    fn from(error: PoolError) -> Self {
+        Self::Pool(error)
     }
 }
 
@@ -144,7 +154,7 @@ impl From<StoreError> for Status {
                 Self::unavailable(text)
             }
             StoreError::Snapshot(_)
-            | StoreError::Settings(AmendError::Weight | AmendError::Retention)
+            | StoreError::Settings(AmendError::Weight | AmendError::Retention | AmendError::Pool)
             | StoreError::Refused(
                 Refusal::Name(_) | Refusal::ClientNames | Refusal::ReplicaCount | Refusal::Invalid,
             ) => Self::invalid_argument(text),
@@ -166,6 +176,7 @@ impl From<StoreError> for Status {
             | StoreError::NoStores
             | StoreError::MovesStopped
             | StoreError::Place(_)
+            | StoreError::Pool(_)
             | StoreError::Refused(Refusal::Exists | Refusal::DomainInUse) => {
                 Self::failed_precondition(text)
             }

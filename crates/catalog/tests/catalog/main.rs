@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a helper that fails is a test that fails")]
 
 mod bad_input;
+mod balance;
 mod checkpoints;
 mod clients;
 mod commands;
@@ -10,6 +11,7 @@ mod harness;
 mod largest;
 mod moves;
 mod places;
+mod room;
 mod settings;
 mod size;
 mod steward;

@@ -37,6 +37,8 @@ pub(super) struct Folder {
     _lock: Option<File>,
 }
 
+const ADVERTISED: &str = "CONCLAVE_ADVERTISE_CLIENT_URLS=";
+
 fn absolute(dir: &str) -> Result<PathBuf, Failure> {
     Ok(std::path::absolute(dir).map_err(|_| "--dir needs the path of a folder")?)
 }
@@ -160,6 +162,15 @@ impl Folder {
     /// Adds to the plan what must be known after a node has left, or a directory is lost.
     fn remember(&mut self) {
         self.plan.addresses.extend(self.plan.nodes.iter().map(|node| node.urls()[0].clone()));
+        // A plan of 0.1.2 has forgotten the nodes that have left, but their directories remain.
+        let mut former = self.below("nodes");
+        former.retain(|dir| self.plan.nodes.iter().all(|node| node.folder() != *dir));
+        for dir in former {
+            let text = self.read(&format!("{dir}/conclave.env")).unwrap_or_default();
+            let own = text.lines().filter_map(|line| line.strip_prefix(ADVERTISED));
+            // Several addresses are the operator's own, and can include a load balancer.
+            self.plan.addresses.extend(own.filter(|urls| !urls.contains(',')).map(str::to_owned));
+        }
         self.remember_keys();
     }
 

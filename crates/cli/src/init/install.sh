@@ -20,6 +20,7 @@ place() {
 
 [ -w /etc ] || fail "run this script with sudo"
 [ -x /usr/local/bin/conclave ] || fail "first copy the program to /usr/local/bin/conclave"
+grep -q '^CONCLAVE_NAME=' conclave.env || fail "conclave.env is incomplete: copy the folder again"
 for key in server.key peer.key; do
   if [ -e "$etc/$key" ] || [ -e "$etc/conclave.env" ]; then
     cmp -s "$key" "$etc/$key" || fail "$etc belongs to another node: check the folder and the machine"
@@ -48,12 +49,13 @@ settings=$(mktemp)
 merged=$(mktemp)
 trap 'rm -f "$settings" "$merged"' EXIT
 sed "s|_FILE=\./|_FILE=$etc/|" conclave.env > "$settings"
-[ -e "$etc/conclave.env" ] || place "$settings" "$etc/conclave.env" 640
+# A failed copy can have left an empty file.
+grep -qs '^[A-Z_]*=' "$etc/conclave.env" || place "$settings" "$etc/conclave.env" 640
 block='/^# BEGIN settings.env/,/^# END settings.env/'
 members='^CONCLAVE_INITIAL_CLUSTER(_STATE)?='
 {
   sed -n "${block}p" "$settings"
-  sed "${block}d" "$etc/conclave.env" | grep -vE "$members"
+  sed "${block}d" "$etc/conclave.env" | grep -vE "$members" || true
   grep -E "$members" "$settings" || true
 } > "$merged"
 if [ "$(sort "$merged")" != "$(sort "$etc/conclave.env")" ]; then
@@ -64,8 +66,9 @@ fi
 if grep -qxE 'CONCLAVE_BACKUP_DIR=/backup(/.*)?' "$merged" && [ ! -e /backup ]; then
   install -d --mode=700 --owner=conclave --group=conclave /backup
 fi
-if grep -vxFf "$etc/conclave.env" "$settings" >&2; then
-  echo "install: $etc/conclave.env lacks the lines above, and does not get them" >&2
+# The values can be secrets.
+if grep -vxFf "$etc/conclave.env" "$settings" | cut -d= -f1 | grep . >&2; then
+  echo "install: $etc/conclave.env lacks the folder's lines above, and does not get them" >&2
 fi
 
 # A renewal must not start a node that has stopped because of its disk.

@@ -11,11 +11,14 @@ use conclave_admin::{
     Command, Failure, Run,
     arguments::{Arguments, Flag},
     connection::block_on,
+    nodes,
     output::{Format, notice},
     progress::Progress,
     store::{calls, credentials::Written},
 };
-use conclave_api::conclave::v1::{ListNodesRequest, nodes_client::NodesClient};
+use conclave_api::conclave::v1::{
+    ListNodesRequest, NodeSettings, SetNodeRequest, nodes_client::NodesClient,
+};
 use conclave_api::etcdserverpb::{
     Member, MemberAddRequest, MemberRemoveRequest, cluster_client::ClusterClient,
 };
@@ -28,7 +31,7 @@ use self::steps::{Facts, Step, Wish};
 use super::folder::Folder;
 use super::plan::{Node, is_name};
 use super::running::{has_started, setups};
-use super::{DAYS, DIR, days, dir, how_to_start, how_to_tell_clients, report_steps};
+use super::{DAYS, DIR, days, dir, how_to_start, how_to_tell_clients, places, report_steps};
 
 const DRY_RUN: Flag = Flag::switch("dry-run", "Only show the steps.");
 const FORCE: Flag =
@@ -85,7 +88,7 @@ fn run(
     let days = days(arguments)?.unwrap_or(folder.plan.days);
     let facts = block_on(observe(&folder, &wish))?;
     let steps = steps::plan(&wish, &facts)?;
-    folder.shared_files()?;
+    folder.inherited(&facts.variables)?;
     // The old node must not leave if the folder cannot make the new one.
     if let (Some(new), true) = (wish.new, steps.contains(&Step::Add)) {
         folder.signer(days)?;
@@ -101,7 +104,7 @@ fn run(
         })?;
         return Ok(ExitCode::SUCCESS);
     }
-    let text = block_on(execute(&mut folder, &wish, &steps, days))?;
+    let text = block_on(execute(&mut folder, &wish, &steps, days, &facts))?;
     report_steps(format, &folder, &text, &told)
 }
 
@@ -130,12 +133,16 @@ async fn observe(folder: &Folder, wish: &Wish<'_>) -> Result<Facts, Failure> {
             facts.down.push(member.id);
         }
     }
+    facts.variables = running.into_iter().flat_map(|setup| setup.variables).collect();
     let Some(name) = wish.old else { return Ok(facts) };
     facts.knows_old_keys = folder.plan.keys.knows(&format!("nodes/{name}"));
     let Some(old) = member_of(name, &facts.nodes, &facts.members) else { return Ok(facts) };
     if let Some(url) = old.client_ur_ls.first() {
         facts.is_old_ready = folder.connection()?.is_ready(url).await;
     }
+    let survey = nodes::survey(&client, None).await.unwrap_or_default();
+    let room = survey.rooms.iter().find(|room| room.id == old.id);
+    facts.old_pool = room.map(|room| room.pool.clone()).unwrap_or_default();
     let problems = crate::top::fleet(&client, true).await?.unwrap_or_default().problems;
     let stuck = problems.into_iter().filter(|problem| problem.kind == "no-quorum");
     let stuck = Vec::from_iter(stuck.flat_map(|problem| problem.stores));
@@ -162,14 +169,18 @@ async fn execute(
     wish: &Wish<'_>,
     steps: &[Step],
     days: u32,
+    facts: &Facts,
 ) -> Result<String, Failure> {
     if let (Some(new), []) = (wish.new, steps) {
         return Ok(format!("{} is a member already, so nothing has changed.\n", new.name));
     }
     // The old node can be the last one that has a setting.
-    let running = setups(&folder.client().await?).await?;
-    folder
-        .inherit_settings(&Vec::from_iter(running.into_iter().flat_map(|setup| setup.variables)))?;
+    folder.inherit_settings(&facts.variables)?;
+    // After an interruption, the cluster may no longer know the old node.
+    if let Some(new) = wish.new.filter(|_| !facts.old_pool.is_empty()) {
+        folder.plan.pools.insert(new.name.clone(), facts.old_pool.clone());
+        folder.save()?;
+    }
     let mut shared = folder.share_revocations().await;
     let mut text = String::new();
     for step in steps {
@@ -199,6 +210,16 @@ async fn execute(
         Err(error) if wish.old.is_some() => return Err(format!("{text}{error}").into()),
         Err(error) => notice(&format!("warning: {error}")),
         Ok(()) => {}
+    }
+    if wish.old.is_some() {
+        let others = Vec::from_iter(
+            folder.plan.nodes.iter().filter(|node| Some(*node) != wish.new).cloned(),
+        );
+        text += &format!(
+            "\nThe other nodes need the new list of members if they ever lose their disks.\n\
+             Copy conclave.env from each folder to its machine, and run `sudo ./install` there:\n{}",
+            places(folder, &others)
+        );
     }
     Ok(format!("{text}\n{}", how_to_tell_clients(folder)))
 }
@@ -233,11 +254,25 @@ async fn add(folder: &mut Folder, new: &Node, days: u32) -> Result<String, Failu
         let add = |way, request| async move { ClusterClient::new(way).member_add(request).await };
         client.ask_once(MemberAddRequest { peer_ur_ls, is_learner: false }, add).await?;
     }
+    if let Some(pool) = folder.plan.pools.remove(&new.name) {
+        join_pool(folder, new, &pool).await?;
+        folder.save()?;
+    }
     let mut text = how_to_start(folder, std::slice::from_ref(new));
     if calls::list(&client, conclave_catalog::DEFAULT_NAME).await?.archive_history != 0 {
         text += "If the other machines have /etc/conclave/archive.env, copy this file first.\n";
     }
     Ok(text)
+}
+
+/// Gives a new member its pool before it starts, so that it gets no replicas of other pools.
+async fn join_pool(folder: &Folder, new: &Node, pool: &str) -> Result<(), Failure> {
+    let (client, members) = folder.reach().await?;
+    let member = member_of(&new.name, &folder.plan.nodes, &members).ok_or("the member is gone")?;
+    let mut settings = NodeSettings::default();
+    settings.node = Some(SetNodeRequest { node: format!("{:x}", member.id), ..Default::default() });
+    settings.pool = Some(pool.to_owned());
+    nodes::set(&client, settings).await.map(drop)
 }
 
 /// The value of `--initial-cluster` for these members, as a word for a shell.

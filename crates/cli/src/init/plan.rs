@@ -1,6 +1,6 @@
 //! The names and addresses of a cluster's nodes, and the settings that follow from them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use conclave_admin::arguments::UsageError;
@@ -32,6 +32,9 @@ pub(super) struct Plan {
     pub(super) also_trusted: Option<Authorities>,
     /// The token of the cluster, if it is not the id of the signing authority for the client port.
     pub(super) token: Option<String>,
+    /// The pools that new nodes must still get, by their names.
+    #[serde(default)]
+    pub(super) pools: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use conclave_admin::{
     Command, Failure, Run, arguments::Arguments, connection::block_on, output::Format,
 };
+use futures::future::join_all;
 
 use super::folder::Folder;
 use super::plan::{Node, Plan};
@@ -28,14 +29,20 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     let mut folder = Folder::open(dir(arguments))?;
     let signer = folder.signer(folder.plan.days)?;
-    // A member that refuses an expired administrator runs too.
+    // A node can run without a quorum, or refuse an expired administrator.
     let runs = async {
-        Ok(folder.reach().await.is_ok() || folder.connection()?.refusal().await.is_some())
+        let connection = folder.connection()?;
+        let urls = Vec::from_iter(folder.plan.nodes.iter().map(|node| node.urls()[0].clone()));
+        let answers = join_all(urls.iter().map(|url| connection.answers(url))).await;
+        Ok(answers.contains(&true) || folder.reach().await.is_ok())
     };
     if block_on(runs)? {
-        let remedy =
-            format!("stop all its nodes first, or use {}", folder.command("replace OLD NEW=HOST"));
-        return Err(format!("the cluster of this folder runs: {remedy}").into());
+        return Err(format!(
+            "the cluster of this folder runs: stop all its nodes first, or use {}; if it has only \
+             lost its quorum, see docs/operations/lost-quorum.md",
+            folder.command("replace OLD NEW=HOST")
+        )
+        .into());
     }
     let former = folder.plan.nodes.clone();
     let nodes = if wanted.nodes.is_empty() { former.clone() } else { wanted.nodes };
@@ -55,7 +62,6 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         folder.check_node(&signer, node)?;
     }
     folder.inherit_settings(&[])?;
-    folder.shared_files()?;
     // A new node must not get the keys of an earlier one with the same name.
     for node in former.iter().chain(&nodes).filter(|node| !is_kept(node)) {
         folder.retire(&node.folder())?;

@@ -49,7 +49,7 @@ pub(super) struct Keys {
     pub(super) are_unsent: bool,
     /// Whether an administrator's key was lost before the folder has recorded it.
     pub(super) has_unknown: bool,
-    /// Whether the folder is from 0.1.2, whose `init renew` has replaced lost keys without a record.
+    /// Whether the folder is from 0.1.2, whose `init renew` replaced lost keys without a record.
     pub(super) began_late: bool,
 }
 

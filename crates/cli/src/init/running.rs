@@ -87,7 +87,11 @@ impl Folder {
             Ok(all) => Ok((client, all)),
             Err(error) => {
                 let why = self.connection()?.refusal().await.unwrap_or_else(|| error.reason());
-                Err(format!("cannot reach the cluster: {why}; check --dir and the nodes").into())
+                Err(format!(
+                    "cannot reach the cluster: {why}; check --dir and the nodes; if most of them \
+                     are lost, see docs/operations/lost-quorum.md"
+                )
+                .into())
             }
         }
     }

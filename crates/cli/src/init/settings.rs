@@ -40,7 +40,9 @@ fn checked(line: &str) -> Option<String> {
         Some(file) if file.strip_prefix("./").is_some_and(is_name) => {
             Some(format!("{name}={file}\n"))
         }
-        None if value.contains([' ', '\t', '"', '\'']) => None,
+        None if value.contains(|letter| " \t\"'\\$&;|<>()`".contains(letter)) => None,
+        Some(inner) if value.starts_with('"') && inner.contains(['\\', '$', '`', '"']) => None,
+        Some(inner) if value.starts_with('\'') && inner.contains('\'') => None,
         _ => Some(format!("{line}\n")),
     }
 }
@@ -95,7 +97,7 @@ impl Folder {
         let text = self.read(SHARED)?;
         let check = |(line, number)| {
             checked(line).ok_or_else(|| {
-                let form = "write NAME=value, with quotes around a value that has spaces";
+                let form = "write NAME=value, or NAME='value' if it has spaces or signs such as $";
                 format!("line {number} of {} is invalid: {form}", self.shown(SHARED)).into()
             })
         };
@@ -104,17 +106,21 @@ impl Folder {
 
     /// The names and the contents of the files that `settings.env` names.
     pub(super) fn shared_files(&self) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+        self.files_in(&self.shared()?)
+    }
+
+    fn files_in(&self, shared: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         let Some(node) = self.plan.nodes.first() else { return Ok(Vec::new()) };
         let generated = self.plan.settings(node, "", "");
         let dirs = [vec![".".to_owned()], self.below("nodes")].concat();
         let mut files = Vec::new();
-        for line in self.shared()?.lines() {
+        for line in shared.lines() {
             if name(line).is_some_and(|name| !sets(&generated, name))
                 && let Some((_, file)) = line.split_once("_FILE=./")
             {
                 let bytes = dirs.iter().find_map(|dir| fs::read(self.file(dir).join(file)).ok());
                 let missing =
-                    || format!("{SHARED} names the file {file}: put it into {}", self.shown(""));
+                    || format!("the nodes need the file {file}: put it into {}", self.shown(""));
                 files.push((file.to_owned(), bytes.ok_or_else(missing)?));
             }
         }
@@ -135,7 +141,11 @@ impl Folder {
             }
         }
         let file = file_of(node);
-        let old = if self.file(&file).exists() { self.read(&file)? } else { generated.clone() };
+        let mut old = if self.file(&file).exists() { self.read(&file)? } else { String::new() };
+        // With only the shared block, a node would start alone and without TLS.
+        if without_block(&old).lines().all(|line| name(line).is_none()) {
+            old.clone_from(&generated);
+        }
         self.write(&file, merged(&old, &shared, &generated, start))
     }
 
@@ -154,7 +164,18 @@ impl Folder {
     /// Adds the settings to `settings.env` that the operator has made elsewhere: the lines that the
     /// folders of all nodes have, and those that `running` members report.
     pub(super) fn inherit_settings(&self, running: &[String]) -> Result<(), Failure> {
-        let Some(node) = self.plan.nodes.first() else { return Ok(()) };
+        let old = self.shared()?;
+        let new = self.inherited(running)?;
+        for name in new[old.len()..].lines().filter_map(name) {
+            notice(&format!("{SHARED} now has {name}, as other nodes do"));
+        }
+        self.write(SHARED, new)
+    }
+
+    /// The text that [`inherit_settings`](Self::inherit_settings) would write. Fails if the folder
+    /// lacks a file that it names.
+    pub(super) fn inherited(&self, running: &[String]) -> Result<String, Failure> {
+        let Some(node) = self.plan.nodes.first() else { return self.shared() };
         let generated = self.plan.settings(node, "", "");
         let texts = self.plan.nodes.iter().flat_map(|node| self.read(&file_of(node)));
         let texts = Vec::from_iter(texts.map(|text| without_block(&text)));
@@ -169,10 +190,10 @@ impl Folder {
             let is_own = sets(&generated, name) || OWN.iter().any(|end| name.ends_with(end));
             if !is_own && !sets(&shared, name) {
                 shared.extend([line, "\n"]);
-                notice(&format!("{SHARED} now has {name}, as other nodes do"));
             }
         }
-        self.write(SHARED, shared)
+        self.files_in(&shared)?;
+        Ok(shared)
     }
 }
 
@@ -182,7 +203,9 @@ mod tests {
 
     #[test]
     fn a_line_must_suit_a_shell_and_systemd() {
-        for line in ["A = 3", "export A=3", "A=3 # three", "A='3", "A"] {
+        for line in
+            ["A = 3", "export A=3", "A=3 # three", "A='3", "A", "A=b&c", "A=b\\c", "A=\"$b\""]
+        {
             assert_eq!(checked(line), None, "{line}");
         }
         assert_eq!(checked(" A='b c'\r").unwrap(), "A='b c'\n");

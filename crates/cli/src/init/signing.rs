@@ -2,10 +2,10 @@
 
 use std::io;
 
-use conclave_admin::{Failure, store::credentials};
+use conclave_admin::{Failure, output::notice, store::credentials};
 use conclave_tls::{Authority, Certificate, Subject, Usage, private_key};
 
-use super::folder::{Folder, TRUSTED};
+use super::folder::{Folder, TRUSTED, VARIABLES};
 use super::plan::{Authorities, Node};
 use super::revoke::ADMIN;
 
@@ -72,6 +72,11 @@ impl Folder {
         } else if !self.file("admin/tls.key").exists() {
             self.plan.keys.has_unknown |= !self.plan.keys.knows(ADMIN);
             self.retire(ADMIN)?;
+            notice(&format!(
+                "the directory admin was missing, so its key is revoked, also in all copies; to \
+                 use the new one: . {}",
+                self.shown(VARIABLES)
+            ));
         }
         for node in &self.plan.nodes {
             self.write_settings(node, None)?;

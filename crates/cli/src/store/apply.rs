@@ -4,6 +4,7 @@ mod file;
 mod plan;
 mod yaml;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
@@ -17,6 +18,7 @@ use conclave_admin::{
     store::{
         calls, client,
         credentials::{DAYS_FLAG, Issuer, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
+        observe,
     },
 };
 use conclave_api::conclave::v1::{self as pb, stores_client::StoresClient};
@@ -67,6 +69,24 @@ pub fn names_in_file(bytes: &[u8], dir: &Path) -> Result<Vec<String>, String> {
     Ok(file::read(bytes, dir)?.stores.into_iter().map(|store| store.name).collect())
 }
 
+/// Refuses a pool or a number of replicas that the cluster would refuse, before the first change.
+async fn check_nodes(client: &Client, file: &file::File, steps: &[Step]) -> Result<(), Failure> {
+    let placed =
+        BTreeSet::from_iter(steps.iter().filter(|step| step.places()).map(|step| &step.store));
+    if placed.is_empty() {
+        return Ok(());
+    }
+    let nodes = observe::nodes(client).await?;
+    for wanted in file.stores.iter().filter(|wanted| placed.contains(&wanted.name)) {
+        let replicas = wanted.change.store.as_ref().map_or(0, |store| store.replica_count());
+        let pool = observe::checked_pool(wanted.change.settings.as_ref());
+        nodes
+            .check_nodes(replicas, pool)
+            .map_err(|why| format!("cannot place the store {}: {why}", wanted.name))?;
+    }
+    Ok(())
+}
+
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, is_dry) = (Format::of(arguments)?, arguments.is_on("dry-run"));
     let path = arguments.text("file").ok_or(UsageError::Contradiction("name the file with -f"))?;
@@ -84,6 +104,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             )
             .into());
         }
+        check_nodes(&client, &file, &steps).await?;
         let issuer = match steps.iter().any(|step| step.credentials.is_some()) {
             true => Some(Issuer::new(arguments, &client).await?),
             false => None,

@@ -35,12 +35,12 @@ pub(super) async fn complete(
         if !taken.is_empty() {
             notice(&format!("the store takes these settings of its source: {}", taken.join(", ")));
         }
-        if request.settings.iter().all(|own| own.retention.is_none() && !own.reset_retention) {
-            notice(MEMBERS_COMPACT);
-        }
         if loses_protection(request, tenant) {
             notice(OPEN);
         }
+    }
+    if request.settings.iter().all(|own| own.retention.is_none() && !own.reset_retention) {
+        notice(MEMBERS_COMPACT);
     }
     let has_keys = !cluster.archive_recipients().is_empty()
         || request.settings.iter().any(|own| !own.archive_recipients().is_empty());

@@ -8,7 +8,7 @@ import { button, el } from '../parts/dom.js';
 import { problem } from '../parts/problem.js';
 import { call, now, repeat } from '../parts/request.js';
 import { table, tableText, update } from '../parts/table.js';
-import { byName, count, moment, some, span } from '../parts/units.js';
+import { byName, count, moment, size, some, span } from '../parts/units.js';
 import { addNode, changeMoves, drain, reducedWarning, resume } from './nodes.js';
 
 const SECONDS = 3;
@@ -57,6 +57,37 @@ function nodeTable(reload, mayChange) {
     ],
   });
 }
+
+/** A used amount as a part of its limit. From `warning` on, the part is a problem. */
+function part(used, all, warning) {
+  const text = `${Math.round((100 * used) / all)} % of ${size(all)}`;
+  return used >= warning * all ? el('span', { class: 'warn' }, `▲ ${text}`) : text;
+}
+
+/** A column with a figure that a silent or older node does not report. */
+const figure = (title, field, format) => ({
+  title,
+  isNumber: true,
+  cell: (room) => (room[field] === undefined ? '–' : format(Number(room[field]), room)),
+});
+
+const roomTable = () =>
+  table({
+    title: 'Room',
+    empty: '',
+    columns: [
+      { title: 'Node', cell: (room) => el('strong', null, nameOf(room)) },
+      { title: 'Pool', cell: (room) => room.pool || 'default' },
+      figure('Data', 'stores_bytes', size),
+      figure('Disk', 'disk_used_bytes', (used, room) =>
+        part(used, used + Number(room.disk_free_bytes), 0.8),
+      ),
+      figure('Memory', 'memory_used_bytes', (used, { memory_limit_bytes: limit }) =>
+        limit ? part(used, Number(limit), 0.75) : size(used),
+      ),
+      figure('Load', 'load', (load) => load.toFixed(2)),
+    ],
+  });
 
 /** What a node does for a store: a symbol and a word. */
 function cell(store, id) {
@@ -184,6 +215,7 @@ export function open({ main, signal }) {
   /** The columns of the picture come from the nodes, or else from the members. */
   const known = { nodes: null, members: [], stores: null };
   const reload = () => Promise.all([loadNodes(), loadStores()]);
+  const room = roomTable();
   const nodes = nodeTable(reload, () => isRoot);
   const moves = el('p', { role: 'status' });
   const toggle = button('', () => changeMoves(!isStopped).then(reload));
@@ -211,6 +243,7 @@ export function open({ main, signal }) {
     el('header', { class: 'section' }, el('h1', null, 'Cluster'), actions),
     moves,
     nodes.element,
+    room.element,
     placement,
     prepared.element,
     saved.element,
@@ -244,6 +277,10 @@ export function open({ main, signal }) {
     nodes.show(known.nodes);
     draw();
   });
+  const loadRoom = loader(room.element, signal, async () => {
+    const { list, rooms = [] } = await call('room/survey', {}, { signal });
+    room.show(byName(rooms.map((figures, at) => ({ ...figures, name: list.nodes[at].name }))));
+  });
   const loadStores = loader(placement, signal, async () => {
     let [stores, page, total] = [[], '', 0];
     for (let number = 0; number < pages && (number === 0 || page); number += 1) {
@@ -272,7 +309,7 @@ export function open({ main, signal }) {
   // panels stop too.
   const ended = new AbortController();
   const running = AbortSignal.any([signal, ended.signal]);
-  const panels = [loadNodes, loadStores, loadPrepared, loadBackups];
+  const panels = [loadNodes, loadRoom, loadStores, loadPrepared, loadBackups];
   return Promise.all(panels.map((load) => repeat(SECONDS, running, load))).finally(() =>
     ended.abort(),
   );

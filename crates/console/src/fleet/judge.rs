@@ -109,15 +109,19 @@ pub(super) fn judge(views: &[View], names: &Names, now: u64) -> Vec<Finding> {
         case.add(
             Kind::Lost,
             "All replicas are lost. The settings and credentials stay for 24 hours.",
-            "From the archive: `conclave archive rewind URL --store=NAME --at=latest --force`. \
-             From a back-up: `conclave store replace NAME FILE`. If a new store has taken the \
-             name, first delete and purge it. To give the lost store up: `conclave store purge \
-             NAME --force`",
+            format!(
+                "From the archive: `conclave archive rewind URL --store={0} --at=latest --force`. \
+                 From a back-up: `conclave store replace {0} FILE`. If a new store has taken the \
+                 name, first delete and purge it. To give the lost store up: `conclave store purge \
+                 {1} --force`",
+                store.name, store.id
+            ),
         );
         return case.found;
     }
     case.replicas();
     case.data();
+    case.room();
     views.iter().for_each(|view| case.machine(view));
     case.refusals();
     case.archive();
@@ -227,6 +231,36 @@ impl Case<'_> {
                 self.add(Kind::AlmostFull, format!("The store {}.", used(quota)), remedy());
             }
             (false, None) => {}
+        }
+    }
+
+    fn room(&mut self) {
+        let outgrown = self.views.iter().filter(|view| view.facts.outgrows_disk);
+        let members = self.names.of(outgrown.map(|view| view.member));
+        if !members.is_empty() {
+            self.add(
+                Kind::OutgrowsDisk,
+                format!(
+                    "New data is refused, because the store would fill the disks of {members}."
+                ),
+                "Enlarge the disks or add nodes. Or let the tenant delete most of the data, compact \
+                 and defragment. See docs/operations/disks.md.",
+            );
+        }
+        let Some(pool) = &self.store.outside_pool else { return };
+        if self.store.pool_lacks_nodes {
+            self.add(
+                Kind::OutsidePool,
+                format!("The pool {pool} has too few usable nodes, so other nodes have replicas."),
+                format!("Give it more nodes: `conclave node set NODE --pool={pool}`"),
+            );
+        } else {
+            self.add(
+                Kind::OutsidePool,
+                format!("Some replicas have not moved to the pool {pool} yet."),
+                "Wait for the moves. If they are stopped, or the disks of the pool lack room, \
+                 `conclave node list` shows it.",
+            );
         }
     }
 

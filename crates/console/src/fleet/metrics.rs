@@ -72,6 +72,7 @@ impl Console {
         if let Some(limit) = report.memory_limit_bytes {
             out.gauge("conclave_memory_limit_bytes", "The value of --memory-limit.", limit);
         }
+        super::room::expose(out, &report.disk);
         let store = |view: View| {
             let mut findings = judge(slice::from_ref(&view), &Names::default(), now);
             findings.dedup_by_key(|finding| finding.kind);

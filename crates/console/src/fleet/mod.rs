@@ -7,6 +7,7 @@
 mod judge;
 mod metrics;
 mod report;
+mod room;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -26,7 +27,7 @@ use self::report::Report;
 pub(crate) use self::usage::Meters;
 use self::usage::Usage;
 use crate::peer_requests::Topic;
-use crate::problems::{CRITICAL, MACHINE, MEMBER, WARNING, bytes, of_machines, problems};
+use crate::problems::{CRITICAL, MACHINE, MEMBER, of_machines, problems};
 use crate::{Console, count, now_ms};
 
 /// Time that a store gets to finish an election before it counts as leaderless.
@@ -40,14 +41,14 @@ type Views = BTreeMap<u64, Vec<View>>;
 /// The answers of all members.
 struct Gathered {
     views: Views,
-    /// The problems with the members' memory, without and with the names of stores.
-    memory: Vec<[pb::FleetProblem; 2]>,
+    /// The problems with the members' memory and disks.
+    room: Vec<room::Forms>,
 }
 
 impl Console {
     /// The whole cluster. Unless `sees_all` is true, the answer names only the store `default`.
     pub(crate) async fn fleet(&self, sees_all: bool) -> (pb::NowResponse, pb::FleetResponse) {
-        let (mut now, Gathered { views, memory }) = join(self.members(), self.gather(ALL)).await;
+        let (mut now, Gathered { views, room }) = join(self.members(), self.gather(ALL)).await;
         // The problems of the members describe most problems of `default` in more detail. But an
         // alarm that a client has raised need not name a member.
         let mut shown = vec![Kind::NoQuorum, Kind::MissingReplicas, Kind::AlmostFull];
@@ -55,7 +56,7 @@ impl Console {
             shown.push(if alarm == "NOSPACE" { Kind::Full } else { Kind::Corrupt });
         }
         let mut fleet = overview(&views, &self.names(), &shown, |id| sees_all || id == DEFAULT.0);
-        fleet.problems.extend(memory.iter().map(|both| both[usize::from(sees_all)].clone()));
+        fleet.problems.extend(room.iter().map(|both| both[usize::from(sees_all)].clone()));
         let (of_members, of_machines) =
             (problems(&now.members), of_machines(&now.members, now_ms()));
         now.problems = [&of_members[..], &of_machines].concat();
@@ -115,9 +116,10 @@ impl Console {
         };
         let (reports, _): (Vec<(Report, Member)>, _) = self.ask_all(ask).await;
         let own = self.default.backend.identity().member_id;
-        let mut all = Gathered { views: Views::new(), memory: Vec::new() };
+        let mut all = Gathered { views: Views::new(), room: Vec::new() };
+        let names = self.names();
         for (report, member) in reports {
-            all.memory.extend(of_memory(&member.name, &report));
+            all.room.extend(room::problems(&member.name, &report, &names));
             for view in report.views {
                 all.views.entry(view.facts.id).or_default().push(view);
             }
@@ -133,24 +135,6 @@ fn problem(kind: &str, severity: &str, cause: String, remedy: String) -> pb::Fle
     (problem.kind, problem.severity) = (kind.to_owned(), severity.to_owned());
     (problem.cause, problem.remedy) = (cause, remedy);
     problem
-}
-
-/// The problem of a member that is short of memory, without and with its largest stores.
-fn of_memory(member: &str, report: &Report) -> Option<[pb::FleetProblem; 2]> {
-    let (used, limit) = (report.memory_used_bytes, report.memory_limit_bytes?);
-    if used <= limit / 4 * 3 {
-        return None;
-    }
-    let sizes = report.views.iter().map(|view| (view.usage.memory_bytes, &view.facts.name));
-    let sizes: BTreeSet<_> = sizes.collect();
-    let largest = sizes.iter().rev().take(3).map(|(of, name)| format!("{name} ({})", bytes(*of)));
-    let largest = format!(" These stores use most: {}.", largest.collect::<Vec<_>>().join(", "));
-    let (used, limit) = (bytes(used), bytes(limit));
-    Some(["", &largest].map(|largest| {
-        let cause = format!("Member {member} uses {used} of its memory limit of {limit}.{largest}");
-        let remedy = "Raise --memory-limit, add nodes, or compact the largest stores.";
-        problem("memory", WARNING, cause, remedy.to_owned())
-    }))
 }
 
 /// Judges each store. Problems of a store that is not `visible` are only counted. The list of

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_metrics::StoresMetrics;
+use conclave_metrics::{DiskFacts, StoresMetrics};
 use tokio::time::Instant;
 
 use super::{ALL, View};
@@ -29,6 +29,8 @@ pub(crate) struct Report {
     pub(super) memory_used_bytes: u64,
     #[prost(uint64, optional, tag = "3")]
     pub(super) memory_limit_bytes: Option<u64>,
+    #[prost(message, required, tag = "4")]
+    pub(super) disk: DiskFacts,
 }
 
 impl Console {
@@ -77,6 +79,7 @@ impl Console {
             views: views.collect(),
             memory_used_bytes: budget.used_bytes() as u64,
             memory_limit_bytes: (limit != usize::MAX).then_some(limit as u64),
+            disk: stores.disk.clone(),
         }
     }
 }

@@ -43,7 +43,7 @@ use self::users::{HAS_AUTH_STATUS, UserChecks};
 use super::events::Events;
 use super::progress::Progress;
 use super::stop::{SOURCE, Stop};
-use super::{PAUSE, REQUEST_TIMEOUT, SOURCE_FLAGS, cluster_id};
+use super::{PAUSE, SOURCE_FLAGS, reach};
 
 /// Maximum pause between attempts. The pause grows, because an attempt can download a snapshot.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
@@ -176,9 +176,9 @@ impl Standby {
                 UsageError::Contradiction("--from needs the client URLs of the source").into()
             );
         }
-        let source = connection.client_of(connection.endpoints().to_vec(), REQUEST_TIMEOUT).await?;
+        let (source, cluster_id) = reach(&connection, SOURCE, "--from").await?;
         let mut description = Source::default();
-        description.id = source_id(cluster_id(&source, SOURCE, "--from").await?, &flags);
+        description.id = source_id(cluster_id, &flags);
         if flags.remove("from-password").is_none()
             && let Some(user) = flags.get_mut("from-user")
         {

@@ -78,19 +78,23 @@ impl<'a> Replacement<'a> {
         entry.ok_or_else(|| StoreError::NotFound(id.to_string()))
     }
 
-    /// The number to add to the revision of a snapshot, so that the snapshot continues `old`.
+    /// The revision of a snapshot, and the number to add so that the snapshot continues `old`.
     pub(super) async fn bump_above(
         &self,
         old: &Store,
         snapshot: SnapshotFile,
         is_forced: bool,
-    ) -> Result<(u64, SnapshotFile), StoreError> {
+    ) -> Result<(i64, u64, SnapshotFile), StoreError> {
         let (own, snapshot) = read_revision(snapshot).await?;
         let Some(present) = self.old_position(old, is_forced).await? else {
             // Each earlier replacement can have skipped as many revisions since the snapshot.
             let settings = self.stores.catalog().await.reader.settings(GroupId(old.group));
             let earlier = settings.and_then(|it| Some(it.origin.as_ref()?.ancestors.len()));
-            return Ok((DISTANCE.unsigned_abs() * (1 + earlier.unwrap_or(0) as u64), snapshot));
+            return Ok((
+                own,
+                DISTANCE.unsigned_abs() * (1 + earlier.unwrap_or(0) as u64),
+                snapshot,
+            ));
         };
         let opens_standby = present.is_following == Some(true);
         #[cfg(feature = "mutants")]
@@ -104,7 +108,7 @@ impl<'a> Replacement<'a> {
             )));
         }
         let later = present.revision.saturating_sub(own).max(0);
-        Ok((later.saturating_add(DISTANCE).unsigned_abs(), snapshot))
+        Ok((own, later.saturating_add(DISTANCE).unsigned_abs(), snapshot))
     }
 
     /// Adds the entry of a store that will replace `old`.

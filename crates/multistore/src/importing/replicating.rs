@@ -8,7 +8,7 @@ use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::feature::Feature;
 use tokio::time::{Instant, sleep};
 
-use crate::{NodeStores, PAUSE};
+use crate::{NodeStores, PAUSE, reports::ReportRequest, room::surveys::figures};
 
 /// The replicas get this time, plus the time to copy the data at [`BYTES_PER_SECOND_MIN`].
 const WAIT_MIN: Duration = Duration::from_secs(30);
@@ -16,6 +16,7 @@ const WAIT_MIN: Duration = Duration::from_secs(30);
 const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 
 /// The places for a store that has its data at `own`. `is_able` says which nodes can take part.
+/// If `own` is outside the store's pool, the catalog's leader moves that replica later.
 fn places(
     catalog: &Reader,
     store: &Store,
@@ -26,14 +27,16 @@ fn places(
     let own_zone = nodes.iter().find(|node| node.place() == own).map(|node| node.zone.clone());
     nodes.retain(|node| node.is_usable());
     let count = store.wanted_replicas().min(nodes.len());
-    let best = catalog.place(&store.name, count).unwrap_or_default();
+    let pool = catalog.pool_of_store(GroupId(store.group));
+    let best = catalog.place_in(&store.name, &pool, count).unwrap_or_default();
     nodes.retain(|node| node.id != own.node && is_able(node.id));
     let (mut places, mut zones) = (vec![own], Vec::from_iter(own_zone));
     while places.len() < count {
         let rank = |at: &usize| {
             let zone = &nodes[*at].zone;
             let neighbours = zones.iter().filter(|of| !zone.is_empty() && *of == zone).count();
-            (neighbours, !best.contains(&nodes[*at].place()))
+            let is_outside = catalog.pool_of_node(nodes[*at].id) != pool;
+            (is_outside, neighbours, !best.contains(&nodes[*at].place()))
         };
         let Some(at) = (0..nodes.len()).min_by_key(rank) else { break };
         let node = nodes.swap_remove(at);
@@ -41,6 +44,16 @@ fn places(
         zones.push(node.zone);
     }
     places
+}
+
+/// The nodes whose disks could take a replica of this size.
+pub(super) async fn nodes_with_room(stores: &NodeStores, size_bytes: u64) -> Vec<u64> {
+    let catalog = &stores.catalog().await.reader;
+    let listed = catalog.stores();
+    let reachable = Vec::from_iter(stores.reachable());
+    let request = ReportRequest { is_short: true, wants_uses: true, awaited: Vec::new() };
+    let reports = stores.ask_nodes(reachable, request).await;
+    catalog.situation(figures(catalog, &listed, &reports)).nodes_with_room(size_bytes)
 }
 
 /// Waits until an incomplete store has voting replicas on all nodes that it can get, but only
@@ -56,7 +69,9 @@ pub(super) async fn add_replicas(stores: &NodeStores, store: &Store, size_bytes:
     // An older member would take the store for an interrupted import of its own, and purge it.
     let able = stores.node.features.supporters(Feature::Timelines).await;
     let catalog = &stores.catalog().await.reader;
-    let mut places = places(catalog, store, stores.place, |node| able.contains(&NodeId(node)));
+    let roomy = nodes_with_room(stores, size_bytes).await;
+    let is_able = |node| able.contains(&NodeId(node)) && roomy.contains(&node);
+    let mut places = places(catalog, store, stores.place, is_able);
     let patience = WAIT_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
     let deadline = Instant::now() + patience;
     while let Some(store) = catalog.store(GroupId(store.group))

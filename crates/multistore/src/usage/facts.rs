@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use conclave_api::etcdserverpb::AlarmType;
 use conclave_backend::{Backend as _, Stage, Standing};
-use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Node, Store};
+use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Node, Store, check_pool, pool_text};
 use conclave_config::Quota;
 use conclave_consensus::GroupId;
 use conclave_kv::following::{Following, Source};
@@ -102,9 +102,11 @@ impl<'a> Survey<'a> {
 
     pub(super) fn of_store(&self, store: &Store, hosted: Option<&HostedReplica>) -> StoreFacts {
         let (id, own) = (GroupId(store.group), self.stores.place.node);
-        let has_failed =
-            self.stores.damage(id).is_some() || hosted.is_some_and(|hosted| !hosted.runs());
-        let group = hosted.filter(|_| !has_failed).map(|hosted| &hosted.group);
+        let has_ended = hosted.is_some_and(|hosted| !hosted.runs());
+        // A removed replica ends before the catalog learns of its removal.
+        let is_leaving = store.leaving.iter().any(|replica| replica.node == own);
+        let has_failed = self.stores.damage(id).is_some() || has_ended && !is_leaving;
+        let group = hosted.filter(|_| !has_failed && !has_ended).map(|hosted| &hosted.group);
         let mut facts = self.of_group(id, &store.name, group);
         // Without a replica that knows the membership, the catalog says who votes.
         if facts.voters == 0 {
@@ -127,6 +129,7 @@ impl<'a> Survey<'a> {
             add_data(&mut facts, group, quota, store.place_count.max(possible));
         }
         facts.is_catching_up = !has_failed
+            && !has_ended
             && store.voting().any(|replica| replica.place() == self.stores.place)
             && self.is_catching_up(hosted.map(HostedReplica::standing));
         facts.awaits_snapshot = store.awaits_snapshot;
@@ -135,7 +138,23 @@ impl<'a> Survey<'a> {
         facts.has_outdated_credentials =
             authorities.clone().any(|authority| self.are_outdated(&authority.endpoints));
         facts.credentials_expire_at = authorities.map(|authority| authority.expires_at).min();
+        self.add_pool(&mut facts, store);
         facts
+    }
+
+    fn add_pool(&self, facts: &mut StoreFacts, store: &Store) {
+        let Some(catalog) = self.stores.catalog.get().map(|catalog| &catalog.reader) else {
+            return;
+        };
+        let pool = catalog.pool_of_store(GroupId(store.group));
+        // A node that has left the cluster has no pool.
+        let is_outside = |node: &Node| catalog.pool_of_node(node.id) != pool;
+        let holds = |node: &&Node| store.replicas.iter().any(|replica| replica.node == node.id);
+        if self.nodes.iter().filter(holds).any(is_outside) {
+            facts.pool_lacks_nodes =
+                check_pool(&catalog.usable_pools(), &pool, store.replica_count).is_err();
+            facts.outside_pool = Some(pool_text(&pool).to_owned());
+        }
     }
 
     /// Whether so many of these addresses have left the cluster that the failure of one more node
@@ -170,6 +189,8 @@ impl<'a> Survey<'a> {
             self.stores.backups.as_ref().and_then(|all| all.counts.errors.lock().get(&id).cloned());
         if let Some(group) = group {
             facts.sickness = self.stores.fitness.sickness(id).map(str::to_owned);
+            let stopper = self.stores.node.members.stopper(id.0, &group.membership);
+            facts.outgrows_disk = stopper == Some(self.stores.place.node);
             let mut replica = ReplicaFacts::default();
             replica.leader = group.role().leader.map(|node| node.0);
             replica.disk_stall_seconds = self.disk_stall_seconds;

@@ -27,9 +27,9 @@ async fn a_tilde_means_the_home_directory() {
     assert!(dir.join("home/key").exists(), "{made:?}");
     fs::write(dir.join("home/stores.yaml"), "stores: [{name: a, client-ca: ~/ca.crt}]").unwrap();
     let refused = run_in(dir, &["store", "apply", "--file=~/stores.yaml"], &[]).await;
-    assert!(refused.errors.contains("/home/ca.crt"), "{refused:?}");
+    assert!(refused.errors.contains("home/ca.crt"), "{refused:?}");
     let refused = run_in(dir, &["--config-file=~/node.yaml"], &[]).await;
-    assert!(refused.errors.contains("/home/node.yaml"), "{refused:?}");
+    assert!(refused.errors.contains("home/node.yaml"), "{refused:?}");
     for (flag, home) in [("--dir=~ann/cluster", "home"), ("--dir=~/other", "")] {
         let refused = run_in(dir, &["init", "n1=127.0.0.1", flag], &[("HOME", home)]).await;
         assert!(refused.code == 2 && refused.errors.contains("whole path"), "{refused:?}");

@@ -15,8 +15,10 @@ async fn nodes_are_listed_changed_and_drained() {
         async |line: &str| conclave(&format!("{line} --endpoints {}", cluster.endpoint(0))).await;
     for (line, code, hint) in [
         ("node", 2, "use one of: conclave node list, conclave node drain"),
-        ("node set n0", 2, "use --weight or --zone"),
+        ("node set n0", 2, "use --weight, --zone or --pool"),
         ("node set n0 --weight 0", 1, "the weight must be from 1 to 1000000"),
+        ("node set n0 --pool=Big", 2, "the name of a pool has at most 63"),
+        ("store create t0 --pool=big", 1, "no node is in the pool big"),
         ("node weight n0", 2, "expected: conclave node weight NODE WEIGHT"),
         ("node weight n0 heavy", 2, "WEIGHT must be a number from 1 to 1000000"),
         ("node weight n0 0", 1, "the weight must be from 1 to 1000000"),

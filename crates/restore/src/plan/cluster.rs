@@ -25,6 +25,8 @@ pub(crate) struct Archived {
     /// Whether it has the keys that an earlier attempt has restored.
     pub(crate) is_same: bool,
     pub(crate) requires_users: bool,
+    /// Whether the command runs as one of its administrators.
+    pub(crate) admits_caller: bool,
     /// What is wrong with the present store, in case an earlier attempt has restored it.
     pub(crate) flaw: Option<Occupant>,
 }
@@ -54,6 +56,10 @@ pub(crate) enum Step {
 pub(crate) fn fate(archived: &Archived, facts: &Facts<'_>) -> Result<Fate, Refusal> {
     let Facts { history, position, .. } = facts;
     if position.revision <= UNUSED_REVISION {
+        // The users apply at once, so the command would fail before the first named store.
+        if archived.requires_users && !archived.admits_caller {
+            return Err(Refusal::NoAdministrator);
+        }
         let keeps_users = position.auth_enabled && !archived.requires_users;
         return Ok(if keeps_users { Fate::GetsKeys } else { Fate::GetsKeysAndUsers });
     }

@@ -49,7 +49,7 @@ pub(crate) enum Refusal {
     )]
     OtherSetting { name: String, flag: &'static str },
     #[error(
-        "at this moment, the standby had only a part of a new copy of its source: choose an \
+        "at this moment, the standby had only a part of a new copy of its source; choose an \
          earlier --at"
     )]
     PartialStandby,
@@ -140,6 +140,11 @@ pub(crate) enum Refusal {
         .store.as_ref().map_or("users".to_owned(), |name| format!("the store {name}"))
     )]
     InService { store: Option<String> },
+    #[error(
+        "the lost cluster required users: repeat this command as an administrator of the lost \
+         cluster, with --user or --cert"
+    )]
+    NoAdministrator,
     #[error("the cluster has a store with this name and other data: delete it first")]
     NameTaken,
     #[error("it has no archive, because of --archive=off")]

@@ -55,6 +55,8 @@ pub(crate) enum Descent {
 #[derive(Clone, Copy)]
 pub(crate) struct Earlier {
     pub(crate) reached: Time,
+    /// The revision at which the rewound store has begun, if the catalog has recorded it.
+    pub(crate) first_revision: Option<i64>,
     /// Whether the store has just read all its data.
     pub(crate) is_readable: bool,
 }
@@ -127,14 +129,15 @@ fn verdict(
     if is_silent && !options.force {
         return Err(Refusal::Silent(name));
     }
-    if let Some(Earlier { reached, is_readable }) = store.earlier
+    if let Some(Earlier { reached, first_revision, is_readable }) = store.earlier
         && !is_silent
         && !options.again
     {
-        // A rewound store begins with its whole history compacted.
+        // A rewound store begins with its whole history compacted. That is the weaker sign, because
+        // a later compaction of an idle store looks the same.
         let is_unused = matches!(
             &store.condition,
-            Condition::Serves(position) if position.revision == position.compact_revision
+            Condition::Serves(position) if position.revision == first_revision.unwrap_or(position.compact_revision)
         );
         if is_readable && (is_unused || moment.is_exact || is_unfinished) {
             return Ok(Verdict::Unchanged);

@@ -71,6 +71,7 @@ fn plan_rewind(case: &str) -> Result<rewind::Plan, Refusal> {
     let store = |(words, name): (&str, &str)| {
         let mut position = pb::FollowPosition::default();
         position.revision = has(words, "written").into();
+        position.compact_revision = has(words, "compacted").into();
         let mut condition = Condition::Serves(position);
         let mut descent = Descent::Proven;
         for word in words.split(' ') {
@@ -82,7 +83,9 @@ fn plan_rewind(case: &str) -> Result<rewind::Plan, Refusal> {
                 _ => {}
             }
         }
-        let earlier = Earlier { reached: THEN, is_readable: !has(words, "damaged") };
+        let first_revision = has(words, "recorded").then_some(0);
+        let earlier =
+            Earlier { reached: THEN, first_revision, is_readable: !has(words, "damaged") };
         let earlier = has(words, "rewound").then_some(earlier);
         Store { name: name.to_owned(), condition, descent, earlier }
     };
@@ -109,6 +112,8 @@ fn a_rewind_is_left_out_only_for_a_store_that_still_has_its_data() {
         ("rewound written --at=time", Ok(vec![Unchanged])),
         ("rewound written --at=ago", Err(WrittenSince(a(), THEN))),
         ("rewound written --force", Err(WrittenSince(a(), THEN))),
+        ("rewound recorded", Ok(vec![Unchanged])),
+        ("rewound recorded written compacted", Err(WrittenSince(a(), THEN))),
         ("rewound silent --force", Ok(vec![Rewind])),
         ("rewound damaged", Err(UnreadableSince(a(), THEN))),
         ("rewound damaged --force", Ok(vec![Rewind])),
@@ -208,10 +213,23 @@ fn only_an_unused_store_default_is_filled() {
             flaw: has(case, "damaged").then_some(Occupant::Damage),
             is_same: !has(case, "other-moment"),
             requires_users: !has(case, "was-open"),
+            admits_caller: true,
         };
         let expected = expected.map_err(|occupant| DefaultInUse(occupant, HISTORY));
         assert_eq!(cluster::fate(&archived, &new_cluster(case)), expected, "{case}");
     }
+}
+
+#[test]
+fn users_that_would_lock_the_command_out_are_not_restored() {
+    let archived = cluster::Archived {
+        bumped_revision: 100,
+        flaw: None,
+        is_same: true,
+        requires_users: true,
+        admits_caller: false,
+    };
+    assert_eq!(cluster::fate(&archived, &new_cluster("")), Err(NoAdministrator));
 }
 
 #[test]

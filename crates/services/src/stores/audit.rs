@@ -106,6 +106,7 @@ impl Details {
             .with("clients-of", &settings.clients_of)
             .with("replicas", change.replica_count)
             .with("weight", settings.weight)
+            .with("pool", settings.pool.as_deref().map(conclave_catalog::pool_text))
             .with("max-connections", settings.connections_max)
             .with("max-watches", settings.watches_max)
             .with("compaction", retention)

@@ -9,7 +9,7 @@ use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::Member;
 use conclave_backend::StoreError;
 use conclave_catalog::{
-    AUTHORITIES_MAX, AmendError, CATALOG, DEFAULT_NAME, Reader, STORES_MAX, Store,
+    AUTHORITIES_MAX, AmendError, CATALOG, DEFAULT_NAME, Reader, STORES_MAX, Store, check_pool,
 };
 use conclave_consensus::GroupId;
 use conclave_encryption::Recipients;
@@ -42,6 +42,9 @@ impl StoresService {
             tenant.has_own_cluster_id = catalog.timeline(GroupId(store.group)) != 0;
             let home = catalog.home(GroupId(store.group));
             tenant.clients_of = home.map(|home| home.name.clone()).unwrap_or_default();
+            let pool = catalog.pool_of_store(GroupId(store.group));
+            tenant.pool_lacks_nodes =
+                check_pool(&catalog.usable_pools(), &pool, store.replica_count).is_err();
             let possible = store.wanted_replicas().min(catalog.usable_nodes());
             tenant.missing_replicas = possible.saturating_sub(store.voting().count()) as u32;
         }

@@ -80,6 +80,14 @@ impl Directory {
         DiskSpace::of(&self.path).map_or(u64::MAX, |space| space.free_bytes)
     }
 
+    /// The bytes that an ordinary merge may write. A large merge stays well away from the reserve,
+    /// because the node would refuse the writes of all stores meanwhile. A small one may use it.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        let free_bytes = self.free_bytes();
+        let reserve_bytes = DiskSpace::of(&self.path).map_or(0, |space| space.reserve_bytes());
+        free_bytes.saturating_sub(2 * reserve_bytes).max(free_bytes.min(reserve_bytes))
+    }
+
     fn group(&self, group: GroupId) -> PathBuf {
         self.path.join(format!("group-{}", group.0))
     }

@@ -371,8 +371,12 @@ impl Generation {
         let before = self.position();
         self.effort.begin_merge(before.next_table);
         let oldest = self.oldest_instant().saturating_sub(1);
-        let free_bytes = || self.claim.group.directory.free_bytes();
-        let merged = match merging.step(&self.tree, oldest, free_bytes) {
+        let directory = &self.claim.group.directory;
+        let room_bytes = |is_reclaiming| match is_reclaiming {
+            true => directory.free_bytes(),
+            false => directory.spare_bytes(),
+        };
+        let merged = match merging.step(&self.tree, oldest, room_bytes) {
             Ok(merged) => merged,
             Err(error) => {
                 let error = from_read(error);

@@ -199,6 +199,16 @@ fn look_at(tree: &AnyTree) -> (Levels, Tables) {
     (levels, tables)
 }
 
+/// Estimates the size of the tree without its removed pairs. Each mark of a removal is taken to
+/// remove a pair of the mean size.
+fn live_bytes(levels: &Levels, tables: &Tables) -> u64 {
+    let bytes: u64 = levels.iter().map(|level| level.bytes).sum();
+    let removals: u64 = tables.values().map(|pairs| pairs.removals).sum();
+    let values = tables.values().map(|pairs| pairs.count).sum::<u64>().saturating_sub(removals);
+    let live = u128::from(values.saturating_sub(removals));
+    (u128::from(bytes) * live / u128::from(values.max(1))) as u64
+}
+
 /// Whether a merge found many replaced or removed pairs. `None` if nothing was merged. New tables
 /// in level 0 do not count, because they come from concurrent ingestions and not from the merge.
 fn replaced_much(before: &Tables, after: &Tables) -> Option<bool> {
@@ -273,7 +283,8 @@ impl Merging {
     }
 
     /// Runs one step if necessary. Returns whether it changed the tree. Drops the pairs that were
-    /// replaced before the sequence number `oldest`.
+    /// replaced before the sequence number `oldest`. `room_bytes` learns whether the step belongs
+    /// to a reclamation.
     ///
     /// # Errors
     /// Errors of the crate `lsm_tree`. If the merged tables would not fit on the disk, the step
@@ -283,12 +294,19 @@ impl Merging {
         &mut self,
         tree: &AnyTree,
         oldest: SeqNo,
-        free_bytes: impl FnOnce() -> u64,
+        room_bytes: impl FnOnce(bool) -> u64,
     ) -> lsm_tree::Result<bool> {
         let (levels, before) = look_at(tree);
+        let is_reclaiming = self.is_reclaiming() && !is_full(&levels, 0);
         let Some(step) = self.choose(&levels) else { return Ok(false) };
         self.needed_bytes = written_bytes(&levels, step);
-        if self.needed_bytes > free_bytes() {
+        let mut likely_bytes = self.needed_bytes;
+        if is_reclaiming {
+            // A store that has deleted most of its data must shrink even on a crowded disk. If the
+            // estimate is too low, the step fails, and the next attempt waits for `needed_bytes`.
+            likely_bytes = likely_bytes.min(2 * live_bytes(&levels, &before) + 1);
+        }
+        if likely_bytes > room_bytes(is_reclaiming) {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         let level = |level: usize| u8::try_from(level).unwrap_or_default();
@@ -357,6 +375,16 @@ mod tests {
             assert!(left <= runs_max, "{runs} runs: {left} are left");
             assert_eq!(levels.iter().map(|level| level.bytes).sum::<u64>(), runs);
         }
+    }
+
+    #[test]
+    fn removed_pairs_need_no_room_in_a_reclamation() {
+        let mut levels = Levels::default();
+        levels[BOTTOM] = Level { runs: 1, bytes: 1_000 };
+        let mut tables = Tables::from([((BOTTOM, 1), Pairs { count: 100, removals: 0 })]);
+        assert_eq!(live_bytes(&levels, &tables), 1_000);
+        tables.insert((0, 2), Pairs { count: 90, removals: 90 });
+        assert_eq!(live_bytes(&levels, &tables), 100);
     }
 
     #[test]
@@ -436,7 +464,7 @@ mod tests {
             ingestion.finish().unwrap();
             let first_table = tree.next_table_id();
             let mut written = BTreeMap::new();
-            while merging.step(&tree, SeqNo::MAX, || u64::MAX).unwrap() {
+            while merging.step(&tree, SeqNo::MAX, |_| u64::MAX).unwrap() {
                 let new = look_at(&tree).1.into_iter().filter(|(of, _)| of.1 >= first_table);
                 written.extend(new.map(|((_, table), pairs)| (table, pairs.count)));
             }

@@ -325,3 +325,37 @@ groups:
         annotations:
           summary: A member has a wrong clock.
           description: "The clocks of {{ $labels.instance }} and of Prometheus differ. Synchronize them."
+      - alert: ConclaveDiskCrowded
+        expr: conclave_disk_used_bytes / (conclave_disk_used_bytes + conclave_disk_free_bytes) >= 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A disk is 80 % full.
+          description: >-
+            The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full. Its largest stores:
+            {{- range printf "sort_desc(topk(3, conclave_store_size_bytes{instance=%q}))" $labels.instance | query }}
+            {{ .Labels.store }} ({{ .Value | humanize1024 }}B){{ end }}
+      - alert: ConclaveNoSpareRoom
+        expr: max by (cluster, namespace, job) (conclave_disk_shortage_bytes) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The other nodes could not take over the replicas of a lost one.
+          description: "Up to {{ $value | humanize1024 }}B would find no room. Add a node, or enlarge the disks."
+      - alert: ConclaveStoreOutgrowsDisk
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="outgrows-disk"})
+        labels:
+          severity: critical
+        annotations:
+          summary: A store would fill a disk, and refuses new data.
+          description: "Compact the store {{ $labels.store }}, enlarge the disks, or add nodes."
+      - alert: ConclaveStoreOutsidePool
+        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="outside-pool"})
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: A store has replicas outside its pool.
+          description: "The pool of the store {{ $labels.store }} lacks nodes or room. Run `conclave status`."

@@ -7,7 +7,10 @@ use conclave_catalog::DEFAULT_NAME;
 use conclave_datadir::backup_list::Listed;
 
 use super::{NOT_ENCRYPTED, plan::Plan, refusal::Refusal};
-use crate::store::observe::Nodes;
+use crate::store::{
+    observe::{Nodes, checked_pool},
+    settings::as_restored,
+};
 
 /// Stores that can be created at the same time, by name.
 pub(super) type Wave = BTreeMap<String, Result<(Listed, PathBuf), Refusal>>;
@@ -26,7 +29,7 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    pub(super) fn of(plan: Plan, present: &pb::ListTenantsResponse, nodes: Nodes) -> Self {
+    pub(super) fn of(plan: Plan, present: &pb::ListTenantsResponse, nodes: &Nodes) -> Self {
         let Plan { mut domain, cluster: mut rules, mut stores, .. } = plan;
         let active = present.tenants.iter().flat_map(|tenant| &tenant.store);
         let active: Vec<&str> =
@@ -44,7 +47,9 @@ impl Steps {
         let skipped = stores.extract_if(.., |name, _| active.contains(&&**name)).collect();
         for found in stores.values_mut() {
             if let Ok((store, _)) = found
-                && let Err(error) = nodes.check_room(store.replica_count)
+                && let settings = as_restored(store.settings.clone())
+                && let Err(error) =
+                    nodes.check_room(store.replica_count, checked_pool(Some(&settings)))
             {
                 *found = Err(Refusal::NoRoom(error));
             }

@@ -155,7 +155,11 @@ fn only_a_cluster_without_other_stores_gets_the_saved_rules() {
         let mut present = pb::ListTenantsResponse::default();
         let store = pb::Store { name: name.into(), state: state.into(), ..Default::default() };
         present.tenants.push(calls::plain(store));
-        let steps = Steps::of(plan, &present, observe::Nodes { usable: 3, moves_stopped: false });
+        let steps = Steps::of(
+            plan,
+            &present,
+            &observe::Nodes { usable: vec![String::new(); 3], moves_stopped: false },
+        );
         assert_eq!(steps.skipped.len() + steps.waves.iter().flatten().count(), 3);
         let rules = [steps.domain.is_some(), steps.rules.default_closed(), steps.closes_default];
         assert_eq!(rules, [gets_rules; 3], "{name} is {state}");

@@ -21,6 +21,10 @@ pub(super) struct Facts {
     pub(super) down: Vec<u64>,
     pub(super) cannot_revoke: bool,
     pub(super) is_old_ready: bool,
+    /// The settings that the members report.
+    pub(super) variables: Vec<String>,
+    /// The pool of the old node, which the new node gets. Empty for the default pool.
+    pub(super) old_pool: String,
     pub(super) knows_old_keys: bool,
     /// The stores without a quorum that have a replica on the old node.
     pub(super) endangered: Vec<String>,

@@ -22,7 +22,7 @@ use conclave_config::{flags::yaml_bool, home};
 use super::yaml::{self, Node, at, entries, items, text};
 
 /// The settings that return to their defaults if the file leaves them out.
-pub(super) const PLAIN: [&str; 9] = [
+pub(super) const PLAIN: [&str; 10] = [
     QUOTA.name,
     REPLICAS.name,
     WEIGHT.name,
@@ -32,6 +32,7 @@ pub(super) const PLAIN: [&str; 9] = [
     ARCHIVE.name,
     ARCHIVE_INTERVAL.name,
     ARCHIVE_KEEP.name,
+    settings::POOL.name,
 ];
 const OTHERS: [&str; 7] = [
     "name",

@@ -8,7 +8,7 @@ use conclave_admin::store::{
     settings::{self, CLIENTS, as_change, compaction_text, period_text},
 };
 use conclave_api::conclave::v1 as pb;
-use conclave_catalog::DEFAULT_NAME;
+use conclave_catalog::{DEFAULT_NAME, pool_text};
 use conclave_config::sizes::{format_size, parse_size};
 use serde::Serialize;
 
@@ -46,6 +46,18 @@ impl Step {
             Request::Delete => "delete",
         };
         Self { store: store.to_owned(), action, details, request, credentials: None }
+    }
+
+    /// Whether the step chooses the pool or the number of replicas.
+    pub(super) fn places(&self) -> bool {
+        match &self.request {
+            Request::Create(_) => true,
+            Request::Set(set) => {
+                set.store.iter().any(|store| store.replica_count.is_some())
+                    || set.settings.iter().any(|settings| settings.pool.is_some())
+            }
+            _ => false,
+        }
     }
 }
 
@@ -111,7 +123,7 @@ fn check(wanted: &Wanted, all: &pb::ListTenantsResponse) -> Result<(), String> {
 }
 
 /// The values of the [`PLAIN`] settings, in a form that reads back exactly.
-fn texts(quota_bytes: u64, replicas: Option<u32>, of: &pb::SettingsChange) -> [String; 9] {
+fn texts(quota_bytes: u64, replicas: Option<u32>, of: &pb::SettingsChange) -> [String; 10] {
     let number = |number: u64| if number == 0 { "default".to_owned() } else { number.to_string() };
     let size = Some(format_size(quota_bytes))
         .filter(|text| quota_bytes > 0 && parse_size(text) == Some(quota_bytes));
@@ -126,6 +138,7 @@ fn texts(quota_bytes: u64, replicas: Option<u32>, of: &pb::SettingsChange) -> [S
         if of.archive_off() { "off" } else { "on" }.to_owned(),
         period_text(of.archive_interval_seconds()),
         period_text(of.archive_keep_seconds()),
+        pool_text(of.pool()).to_owned(),
     ]
 }
 

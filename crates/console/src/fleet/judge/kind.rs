@@ -22,6 +22,7 @@ kinds! {
     NoQuorum: "no-quorum", "ConclaveStoresWithoutLeader";
     Corrupt: "corrupt", "ConclaveStoreCorrupt";
     Full: "full", "ConclaveStoresAlarm";
+    OutgrowsDisk: "outgrows-disk", "ConclaveStoreOutgrowsDisk";
     CredentialsExpired: "credentials-expired", "ConclaveCredentialsExpired";
     DamagedReplica: "damaged-replica", "ConclaveReplicaDamaged";
     SickMember: "sick-member", "ConclaveMemberSick";
@@ -36,6 +37,7 @@ kinds! {
     AlmostFull: "almost-full", "ConclaveStoresSpaceLow";
     MissingReplicas: "missing-replicas", "ConclaveStoresLackReplicas";
     CatchingUp: "catching-up", "ConclaveMemberCatchesUpSlowly";
+    OutsidePool: "outside-pool", "ConclaveStoreOutsidePool";
     CredentialsExpire: "credentials-expire", "ConclaveCredentialsExpire";
     CredentialsOutdated: "credentials-outdated", "ConclaveCredentialsOutdated";
     Incomplete: "incomplete", "ConclaveStoreIncomplete";

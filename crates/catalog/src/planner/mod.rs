@@ -1,0 +1,320 @@
+//! Computes where the replicas and the leaders of all stores should be.
+//!
+//! The planner has a *row* for each store, with a *seat* for each replica. It fills and changes the
+//! seats by these rules. An earlier rule wins over a later one:
+//!
+//! 1. No replica moves to a node whose disk has no room for it (`space`).
+//! 2. Replicas leave the nodes that are draining, gone or [lost](Node::lost).
+//! 3. The replicas of a store are in its pool. If the pool cannot take them, other nodes do.
+//! 4. They are in different zones, or spread over the zones as evenly as possible. A node without a
+//!    zone counts as its own zone.
+//! 5. In each pool, a node gets a share that is proportional to its weight. [Large](Cost::is_large)
+//!    stores count with their size and their load (`costs`). Small stores all count alike
+//!    (`counts`). The same holds for the stores that a node leads (`leaders`).
+//!
+//! The two kinds of stores do not see each other, so their balances cannot work against each other.
+
+mod costs;
+mod counts;
+mod leaders;
+mod space;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use conclave_hashring::PlanError;
+
+use self::{
+    costs::{Scale, Tally},
+    space::{Need, Space},
+};
+use crate::{Cost, Disk, Move, Node, Reader, Replica, Store, place::zone_limit};
+
+/// What the nodes have measured a moment ago. An older node reports nothing, and counts as having
+/// room.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Figures {
+    /// By node.
+    pub disks: BTreeMap<u64, Disk>,
+    /// By group.
+    pub stores: BTreeMap<u64, Cost>,
+    /// The stores whose replicas have not answered, or had no data yet.
+    pub unmeasured: BTreeSet<u64>,
+    /// The stores from this group on are newer than the figures.
+    pub next_group: Option<u64>,
+}
+
+impl Figures {
+    /// Whether the size of a store is unknown. Such a store could fill any disk.
+    fn lack(&self, group: u64) -> bool {
+        self.unmeasured.contains(&group) || self.next_group.is_some_and(|next| group >= next)
+    }
+}
+
+/// All inputs of the planner.
+#[derive(Clone, Debug, Default)]
+pub struct Situation {
+    /// Deleted stores still have their replicas.
+    pub stores: Vec<Arc<Store>>,
+    /// All nodes.
+    pub nodes: Vec<Node>,
+    /// By node. The nodes of the default pool can be missing.
+    pub node_pools: BTreeMap<u64, String>,
+    /// By group. The stores of the default pool can be missing.
+    pub store_pools: BTreeMap<u64, String>,
+    /// The lasting costs of the large stores, by group. They decide the balance.
+    pub costs: BTreeMap<u64, Cost>,
+    /// The nodes whose disks have been crowded for some time.
+    pub crowded: BTreeSet<u64>,
+    /// They decide only where a replica fits.
+    pub figures: Figures,
+}
+
+impl Reader {
+    /// The inputs of the planner, from one version of the catalog.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn situation(&self, figures: Figures) -> Situation {
+        let catalog = &self.shared.read().catalog;
+        let marks = catalog.marks.clone().unwrap_or_default();
+        let pooled = catalog.settings.iter().filter(|(_, settings)| !settings.pool.is_empty());
+        Situation {
+            stores: catalog.stores.values().cloned().collect(),
+            nodes: catalog.nodes.values().cloned().collect(),
+            node_pools: marks.pools,
+            store_pools: pooled.map(|(group, settings)| (*group, settings.pool.clone())).collect(),
+            costs: catalog.costs.clone(),
+            crowded: marks.crowded.into_iter().collect(),
+            figures,
+        }
+    }
+}
+
+impl Situation {
+    /// Computes the moves. The most urgent ones come first.
+    ///
+    /// # Errors
+    /// See [`PlanError`].
+    pub fn plan(&self) -> Result<Vec<Move>, PlanError> {
+        if !self.nodes.iter().any(Node::is_usable) {
+            return Ok(Vec::new());
+        }
+        let mut planner = Planner::new(self);
+        let mut proposed = planner.propose_by_count()?;
+        for row in 0..planner.rows.len() {
+            let is_placed =
+                proposed.remove(&row).is_some_and(|changes| planner.follow(row, changes));
+            if !is_placed {
+                planner.mend(row);
+            }
+        }
+        planner.relieve_disks();
+        planner.balance_costs();
+        planner.spread_leaders();
+        Ok(planner.moves())
+    }
+
+    /// The index of the node that has this replica's data directory.
+    fn holder(&self, replica: &Replica) -> Option<usize> {
+        self.nodes.iter().position(|node| node.place() == replica.place())
+    }
+
+    /// The space that a further replica of a store needs.
+    fn size_bytes(&self, store: &Store) -> u64 {
+        let known = self.figures.stores.get(&store.group).or(self.costs.get(&store.group));
+        known.map_or(0, |cost| cost.bytes)
+    }
+}
+
+/// The plan for one store. Nodes appear as indexes into [`Situation::nodes`].
+struct Row<'a> {
+    store: &'a Arc<Store>,
+    /// An index into [`Planner::pools`].
+    pool: usize,
+    /// `None` for a small store.
+    cost: Option<Cost>,
+    size_bytes: u64,
+    /// The node of each replica. The first one should lead.
+    seats: Vec<Option<usize>>,
+    /// The number of its replicas that exist, and of those that may stay.
+    urgency: (usize, usize),
+    /// Whether a replica moves already, or in this plan. The balance leaves such a store alone.
+    is_busy: bool,
+}
+
+struct Pool<'a> {
+    name: &'a str,
+    /// Its usable nodes.
+    nodes: Vec<usize>,
+    scale: Scale,
+}
+
+struct Planner<'a> {
+    situation: &'a Situation,
+    nodes: &'a [Node],
+    pools: Vec<Pool<'a>>,
+    /// The most urgent rows come first.
+    rows: Vec<Row<'a>>,
+    space: Space,
+    /// What the rows put on each node.
+    tallies: Vec<Tally>,
+    /// The result of [`zone_limit`] for each pool and number of replicas.
+    zone_limits: BTreeMap<(usize, usize), usize>,
+}
+
+impl<'a> Planner<'a> {
+    fn new(situation: &'a Situation) -> Self {
+        let nodes = &situation.nodes[..];
+        let mut planner = Self {
+            situation,
+            nodes,
+            pools: Vec::new(),
+            rows: Vec::new(),
+            space: Space::new(situation),
+            tallies: vec![Tally::default(); nodes.len()],
+            zone_limits: BTreeMap::new(),
+        };
+        let usable = Vec::from_iter(nodes.iter().filter(|node| node.is_usable()));
+        for store in &situation.stores {
+            planner.add_row(store, &usable);
+        }
+        // Large stores are harder to fit, so they choose first.
+        let bytes = |row: &Row<'_>| Reverse(row.cost.map(|cost| cost.bytes));
+        planner.rows.sort_by_key(|row| (row.urgency, bytes(row), row.store.group));
+        planner.tally_all();
+        planner
+    }
+
+    fn add_row(&mut self, store: &'a Arc<Store>, usable: &[&Node]) {
+        let Self { situation, nodes, .. } = *self;
+        let alive = |replica: &Replica| situation.holder(replica).filter(|at| !nodes[*at].lost);
+        // A new replica would have no source to copy the data from.
+        if store.awaits_snapshot || store.voting().all(|replica| alive(replica).is_none()) {
+            return;
+        }
+        let (kept, drained): (Vec<usize>, Vec<usize>) =
+            store.replicas.iter().filter_map(alive).partition(|at| !nodes[*at].draining);
+        let length = store.wanted_replicas().min(usable.len());
+        let mut seats = Vec::from_iter(kept.iter().chain(&drained).copied().map(Some));
+        seats.resize(length, None);
+        let pool = self.pool_named(situation.store_pools.get(&store.group).map_or("", |name| name));
+        let own = &self.pools[pool].nodes;
+        self.zone_limits.entry((pool, length)).or_insert_with(|| {
+            let own = Vec::from_iter(own.iter().map(|at| &nodes[*at]));
+            zone_limit(if own.len() >= length { &own } else { usable }, length)
+        });
+        self.rows.push(Row {
+            store,
+            pool,
+            cost: situation.costs.get(&store.group).copied(),
+            size_bytes: situation.size_bytes(store),
+            seats,
+            urgency: (kept.len() + drained.len(), kept.len()),
+            is_busy: store.is_moving(),
+        });
+    }
+
+    fn pool_named(&mut self, name: &'a str) -> usize {
+        if let Some(at) = self.pools.iter().position(|pool| pool.name == name) {
+            return at;
+        }
+        let pools = &self.situation.node_pools;
+        let is_member = |at: &usize| {
+            let node = &self.nodes[*at];
+            node.is_usable() && pools.get(&node.id).map_or("", |pool| pool) == name
+        };
+        let nodes = (0..self.nodes.len()).filter(is_member).collect();
+        self.pools.push(Pool { name, nodes, scale: Scale::default() });
+        self.pools.len() - 1
+    }
+
+    /// How badly a node suits a seat by the rules 2, 3 and 4. The best value is all zeros.
+    fn flaws(&self, row: usize, seat: usize, node: Option<usize>) -> [usize; 3] {
+        let Some(node) = node.filter(|at| self.nodes[*at].is_usable()) else { return [1, 0, 0] };
+        let Row { pool, ref seats, .. } = self.rows[row];
+        let zone = &self.nodes[node].zone;
+        let is_neighbour = |(at, other): &(usize, &Option<usize>)| {
+            let other = other.map(|other| &self.nodes[other]).filter(|other| other.is_usable());
+            *at != seat && !zone.is_empty() && other.is_some_and(|other| other.zone == *zone)
+        };
+        let in_zone = 1 + seats.iter().enumerate().filter(is_neighbour).count();
+        let is_outside = self.pools[pool].nodes.binary_search(&node).is_err();
+        [0, is_outside.into(), in_zone.saturating_sub(self.zone_limits[&(pool, seats.len())])]
+    }
+
+    /// Whether a node could get a further replica of a store, apart from its flaws.
+    fn is_open(&self, row: usize, node: usize, need: Need) -> bool {
+        let Row { store, ref seats, size_bytes, .. } = self.rows[row];
+        self.nodes[node].is_usable()
+            && !seats.contains(&Some(node))
+            && (self.space.fits(node, size_bytes, need) || holds(store, &self.nodes[node]))
+    }
+
+    /// Moves the replicas of a store until no seat can have fewer flaws.
+    fn mend(&mut self, row: usize) {
+        let better = |planner: &Self, seat: usize| {
+            let present = planner.flaws(row, seat, planner.rows[row].seats[seat]);
+            if present == [0; 3] {
+                return None;
+            }
+            let open = (0..planner.nodes.len()).filter(|at| planner.is_open(row, *at, Need::Must));
+            let rated = open.map(|node| (planner.flaws(row, seat, Some(node)), node));
+            let best =
+                rated.filter(|(flaws, _)| *flaws < present).min_by(|(a, one), (b, other)| {
+                    a.cmp(b).then_with(|| planner.compare_burdens(row, *one, *other))
+                });
+            best.map(|(_, node)| (Reverse(present), Reverse(seat), node))
+        };
+        // The worst seat chooses first. Each step lowers the flaws of the row, so the loop ends.
+        while let Some((_, Reverse(seat), node)) =
+            (0..self.rows[row].seats.len()).filter_map(|seat| better(self, seat)).min()
+        {
+            self.transfer(row, seat, node);
+        }
+    }
+
+    fn transfer(&mut self, row: usize, seat: usize, to: usize) {
+        let from = self.rows[row].seats[seat].replace(to);
+        self.rows[row].is_busy = true;
+        let Row { store, size_bytes, .. } = self.rows[row];
+        if let Some(from) = from {
+            self.space.give_up(from, size_bytes, holds(store, &self.nodes[from]));
+            self.tally(row, from, -1.0);
+        }
+        self.space.take(to, size_bytes, holds(store, &self.nodes[to]));
+        self.tally(row, to, 1.0);
+    }
+
+    fn moves(self) -> Vec<Move> {
+        let mut moves = Vec::new();
+        for Row { store, seats, .. } in self.rows {
+            let mut places =
+                Vec::from_iter(seats.iter().flatten().map(|at| self.nodes[*at].place()));
+            // Keep a replica on its lost node if no other node can take it. If the lost node
+            // returns, the replica still has its data.
+            let holders = store.replicas.iter().filter_map(|of| self.situation.holder(of));
+            let lost = holders.map(|at| &self.nodes[at]).filter(|node| node.lost && !node.draining);
+            let missing = store.wanted_replicas().saturating_sub(places.len());
+            places.extend(lost.take(missing).map(Node::place));
+            // A move that only lowers `place_count` is needed if no node can take a missing
+            // replica. Without it, the store would keep waiting for that replica, and its other
+            // replicas could not move.
+            let stays = places.len() == store.place_count as usize
+                && places.iter().copied().eq(store.replicas.iter().map(Replica::place));
+            let is_unchecked = self.situation.figures.lack(store.group)
+                && seats.iter().flatten().any(|at| !holds(store, &self.nodes[*at]));
+            if !places.is_empty() && !stays && !is_unchecked {
+                moves.push(Move { store: Arc::clone(store), places });
+            }
+        }
+        moves
+    }
+}
+
+/// Whether the disk of a node has the data of a store now, or is getting it.
+fn holds(store: &Store, node: &Node) -> bool {
+    store.replicas.iter().chain(&store.leaving).any(|replica| replica.place() == node.place())
+}
