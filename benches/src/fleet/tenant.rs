@@ -12,7 +12,6 @@ use conclave_api::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use futures::future::try_join_all;
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -82,8 +81,13 @@ impl Tenant {
             Kind::Real => (PREFIXES as usize, PREFIXES as usize),
         };
         // As etcd's clients do, the tenant renews its lease as soon as one member is reachable.
-        let mut dials: FuturesUnordered<_> = (0..count).map(|index| self.dial(index)).collect();
-        let mut connections = vec![dials.next().await.context("no connection")??];
+        // The other handshakes go on meanwhile, because a node closes a connection that stalls.
+        let mut dials = JoinSet::new();
+        for index in 0..count {
+            let tenant = Arc::clone(&self);
+            dials.spawn(async move { tenant.dial(index).await });
+        }
+        let mut connections = vec![dials.join_next().await.context("no connection")???];
         let mut token = None;
         if self.options.passwords {
             let login = || async {
@@ -99,12 +103,11 @@ impl Tenant {
         }
         let (mut tasks, known) = (JoinSet::new(), Sender::new(connections.clone()));
         tasks.spawn(Arc::clone(&self).keep_lease(known.subscribe(), began));
-        while let Some(mut connection) = dials.next().await.transpose()? {
+        while let Some(mut connection) = dials.join_next().await.transpose()?.transpose()? {
             sign(&mut connection)?;
             connections.push(connection);
             known.send_replace(connections.clone());
         }
-        drop(dials);
         let tenant = &*self;
         let lists = (0..PREFIXES).zip(connections.iter().cycle()).map(|(prefix, connection)| {
             tenant.insist("list", move || tenant.list(connection.clone(), prefix))

@@ -115,7 +115,7 @@ fn a_reader_of_all_keys_sees_the_cluster_but_cannot_change_it() -> Result<()> {
     site.open("cluster")?;
     // A user who may read only some keys can see only one panel: the back-ups.
     log_in(&site, "ann", "ann's")?;
-    site.page.until("document.querySelectorAll('.panel .notice').length === 3")?;
+    site.page.until("document.querySelectorAll('.panel .notice').length === 4")?;
     site.page.until("pick('.empty', 'No member makes scheduled back-ups.')")?;
     site.page.click("#user button", "Log out")?;
     log_in(&site, "eve", "eve's")?;

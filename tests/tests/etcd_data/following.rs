@@ -211,7 +211,7 @@ async fn a_standby_of_another_cluster_opens_far_above_its_lost_source() -> Resul
     check_equal(&source, &store, Revision(2)).await?;
     ensure!(anybody.get("k").await.is_err(), "the store has no users");
     drop(following);
-    run("create spare")?.ends(1, "the store follows the cluster").await?;
+    run("create spare --from-store=default")?.ends(1, "the store follows the cluster").await?;
 
     // The source gets another history under the same name, with the same revisions.
     trial.conclave(&["store", "delete", STORE])?;

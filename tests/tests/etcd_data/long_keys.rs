@@ -63,7 +63,9 @@ async fn a_key_that_is_too_long_is_named_and_nothing_is_restored() -> Result<()>
     let refused = restore_with(&format!("{longest}x")).err().context("the key was accepted")?;
     let refused = refused.to_string();
     let named = format!("{:?} has {} bytes", &longest[..40], KEY_BYTES_MAX + 1);
-    ensure!(refused.contains(&named) && refused.lines().count() == 1, "{refused}");
+    // A slow restore also reports its progress.
+    let errors = refused.lines().filter(|line| !line.starts_with("conclave: restoring "));
+    ensure!(refused.contains(&named) && errors.count() == 1, "{refused}");
 
     // A restore needs an empty data directory. So this restore succeeds only if the refused restore
     // has left no files.

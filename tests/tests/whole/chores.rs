@@ -30,7 +30,8 @@ impl Operator {
     /// Changes how clients and commands get into the cluster.
     pub(crate) async fn change_entrance(&mut self, at: usize) -> Result<()> {
         self.clusters[at].uses_password ^= true;
-        let domain = format!("d{}.localhost", self.random.below(9));
+        // A cluster with stores refuses another domain.
+        let domain = "stores.localhost";
         self.achieve(at, "upgrade finish").await?;
         self.achieve(at, &format!("store domain {domain}")).await?;
         for (words, is_closed) in [("store close-default", true), ("store open-default", false)] {

@@ -14,9 +14,10 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Status, body::Body, client::Grpc, metadata::AsciiMetadataValue, transport::Channel};
 
 /// The beginnings of the paths that the page calls. The relay refuses all others.
-const PATHS: [&str; 8] = [
+const PATHS: [&str; 9] = [
     "/v3/console/",
     "/v3/nodes/",
+    "/v3/room/survey",
     "/v3/kv/range",
     "/v3/kv/txn",
     "/v3/stores/list",

@@ -70,6 +70,8 @@ pub(crate) const REMOVE: Command = Command {
 /// A command fails if the new node is not ready after this time, or if no replica has left the old
 /// one for so long. Its repetition goes on.
 const PATIENCE: Duration = Duration::from_secs(600);
+/// A removal stops waiting if no replica of a dead node was rebuilt for so long.
+const REPAIR_PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
 
 fn run(
@@ -211,6 +213,9 @@ async fn execute(
         Err(error) => notice(&format!("warning: {error}")),
         Ok(()) => {}
     }
+    if wish.new.is_none() && facts.endangered.is_empty() {
+        text += &await_repairs(&client, &members).await?;
+    }
     if wish.old.is_some() {
         let others = Vec::from_iter(
             folder.plan.nodes.iter().filter(|node| Some(*node) != wish.new).cloned(),
@@ -335,6 +340,32 @@ async fn remove(folder: &Folder, id: u64) -> Result<(), Failure> {
             moved_at = Instant::now();
         }
         progress.set(&format!("replicas that must still leave the member: {left}"));
+        sleep(PAUSE).await;
+    }
+}
+
+/// The cluster rebuilds the replicas of a dead member only after its removal. Until then, the next
+/// failure can cost a store its quorum. Returns a warning if this work goes on.
+async fn await_repairs(client: &Client, members: &[Member]) -> Result<String, Failure> {
+    let progress = Progress::begin("rebuilding the member's replicas");
+    let is_member = |id| members.iter().any(|member| member.id == id);
+    let mut fewest = usize::MAX;
+    let mut rebuilt_at = Instant::now();
+    loop {
+        let stores = calls::list(client, "").await?.tenants.into_iter().flat_map(|it| it.store);
+        let replicas = stores.flat_map(|store| store.replicas);
+        let left = replicas.filter(|replica| !is_member(replica.node_id)).count();
+        if left == 0 {
+            return Ok(String::new());
+        } else if left < fewest {
+            (fewest, rebuilt_at) = (left, Instant::now());
+        } else if rebuilt_at.elapsed() > REPAIR_PATIENCE {
+            return Ok(format!(
+                "Replicas that the cluster must still rebuild: {left}. Stop no other node until \
+                 `conclave node list` shows no move.\n"
+            ));
+        }
+        progress.set(&format!("replicas that the cluster must still rebuild: {left}"));
         sleep(PAUSE).await;
     }
 }
