@@ -249,9 +249,14 @@ impl Operator {
         // both counts.
         for _ in 0..2 {
             sleep(2 * SECOND).await;
-            for node in clusters().flat_map(|cluster| &cluster.nodes) {
-                let least = used.entry(format!("tasks of {}", place(node))).or_insert(usize::MAX);
-                *least = node.tasks().min(*least);
+            for cluster in clusters() {
+                // The back-ups have a lasting task, and the operator can turn them on in the run.
+                let of_backups = usize::from(cluster.backups_since.is_some());
+                for node in &cluster.nodes {
+                    let what = format!("tasks of {}", place(node));
+                    let least = used.entry(what).or_insert(usize::MAX);
+                    *least = (node.tasks() - of_backups).min(*least);
+                }
             }
         }
         for cluster in clusters() {
