@@ -26,6 +26,10 @@ impl Reader {
     #[doc(hidden)]
     #[must_use]
     pub fn revoked_keys(&self) -> Vec<[u8; 32]> {
+        #[cfg(feature = "mutants")]
+        if conclave_consensus::NodeMutant::RevokedKeysAdmitted.is_on() {
+            return Vec::new();
+        }
         self.shared.read().catalog.tombstones.keys.values().filter_map(revoked_key).collect()
     }
 }

@@ -216,10 +216,6 @@ impl NodeStores {
     #[doc(hidden)]
     pub async fn revoked_keys_after(&self, seen: u64) -> (u64, Vec<[u8; 32]>) {
         let reader = &self.catalog().await.reader;
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::RevokedKeysAdmitted.is_on() {
-            return std::future::pending().await;
-        }
         let changed = || Some(reader.authorities_version()).filter(|version| *version != seen);
         (self.changes.wait_for(changed).await, reader.revoked_keys())
     }
