@@ -55,4 +55,14 @@ mutants! {
     GrowthUnchecked = "growth-unchecked",
     /// The planner does not know the disks.
     MovesIgnoreDisks = "moves-ignore-disks",
+    /// A follower sleeps again although it holds an undecided entry.
+    SleepsUndecided = "sleeps-undecided",
+    /// A leader sleeps again although its work is not done.
+    SleepsUnfinished = "sleeps-unfinished",
+    /// A leader sends no heartbeats after work, although a follower needs them.
+    LightSleepAssumed = "light-sleep-assumed",
+    /// A leader in a light sleep serves reads without a round.
+    SleepConfirmsReads = "sleep-confirms-reads",
+    /// A late read round asks no further followers.
+    LateRoundWaits = "late-round-waits",
 }

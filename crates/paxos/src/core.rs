@@ -363,7 +363,7 @@ impl Paxos {
 
     fn accept_run(&mut self, entries: Entries) {
         let Some(first) = entries.first().map(|entry| entry.slot) else { return };
-        self.wake();
+        self.stir();
         for entry in &entries {
             if entry.kind == Kind::Config {
                 self.stops.insert(entry.slot);
@@ -428,6 +428,7 @@ impl Paxos {
             Role::Follower if self.now >= self.election_due => self.look_for_leader(),
             Role::Follower => {}
         }
+        self.remind_leader();
         self.reads().ask_late_again();
         self.retry_catch_up();
         self.report_doubtful();
@@ -461,15 +462,21 @@ impl Consensus for Paxos {
 
     fn next_deadline(&self) -> Option<Time> {
         let role = match &self.role {
-            _ if self.is_asleep() => self.sleep.deadline(),
+            _ if self.is_asleep() => None,
             Role::Leader(leader) => leader.deadline(None, &self.settings),
             Role::Candidate(candidate) => Some(candidate.beat_due),
             Role::Follower => self.members.current().is_voter(self.id).then_some(self.election_due),
         };
-        [role, self.asking.late_at(&self.settings), self.catch_up.due(), self.doubt_until]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            role,
+            self.sleep.deadline(),
+            self.asking.late_at(&self.settings),
+            self.catch_up.due(),
+            self.doubt_until,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn drain(&mut self, out: &mut Vec<Effect>) {
@@ -486,6 +493,7 @@ impl Consensus for Paxos {
         }
         self.flush_acknowledgement();
         self.flush();
+        self.resume_sleep();
         self.deliver();
         self.outbox.report_role(self.ballot(), self.leader, self.is_serving());
         self.release();

@@ -185,10 +185,10 @@ impl Paxos {
     /// Follows the leader of the promised ballot. Called when a message from this leader arrives.
     pub(crate) fn follow(&mut self, leader: ReplicaId) {
         self.suspicion = None;
-        self.wake();
         if self.leader != Some(leader) || !matches!(self.role, Role::Follower) {
             self.become_follower(Some(leader));
         }
+        self.stir();
         self.heard_until = self.heard_until.max(self.now.after(self.settings.timing.election));
         self.candidate_until = Time(0);
         self.seek.was_hasty = false;
@@ -366,6 +366,7 @@ impl Paxos {
             priority,
             search: true,
             asleep: false,
+            light: false,
         };
         let message = self.message(from, Body::BeatReply(reply));
         self.outbox.send_after_meta(message);
@@ -560,6 +561,7 @@ impl Paxos {
             return;
         }
         self.give_up_late_transfer();
+        self.widen_late_round();
         self.beat_if_due();
     }
 

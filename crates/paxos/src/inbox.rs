@@ -41,8 +41,11 @@ impl Paxos {
         if body.is_answer() && !self.is_known(from) {
             return Err(bad("an answer from a non-member"));
         }
-        if self.is_leader() && !matches!(&body, Body::BeatReply(reply) if reply.asleep) {
-            self.wake();
+        match &body {
+            _ if !self.is_leader() => {}
+            Body::BeatReply(reply) if reply.asleep || reply.light => {}
+            Body::Accepted(_) | Body::ReadAsk(_) if ballot == self.ballot() => self.stir(),
+            _ => self.wake(),
         }
         match body {
             Body::Beat(beat) => match beat.stage {
@@ -91,6 +94,7 @@ impl Paxos {
             Body::Tell(tell) => self.on_tell(from, tell, &message.entries),
             Body::SnapshotOffer(offer) => {
                 if self.accept_leader(from, ballot) {
+                    self.wake();
                     self.on_snapshot_offer(from, Slot(offer.at_least));
                 }
             }
@@ -108,10 +112,7 @@ impl Paxos {
                 }
             }
             Body::ReadReply(ReadReply { life, number, at, refused }) => {
-                if !refused
-                    && ballot == self.ballot()
-                    && self.suspicion.is_some_and(|of| of.leader() == from)
-                {
+                if !refused && ballot == self.ballot() && self.waits_for(from) {
                     self.follow(from);
                 }
                 let at = (!refused).then_some(Slot(at));

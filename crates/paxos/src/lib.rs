@@ -160,6 +160,11 @@
 //!     has died, or reads are stale (`golden::idle_group_goes_to_sleep`,
 //!     `sleep::another_replica_leads_after_the_leaders_node_dies`,
 //!     `sleep::a_lease_does_not_outlive_the_beats_that_renewed_it`).
+//! 17. **Unfinished work wakes the group.** Other work only interrupts a
+//!     [light sleep](conclave_consensus::parts::Sleep#light-sleep). *Else* a lost message is never
+//!     repeated, or a leader with a hanging disk stays
+//!     (`few_messages::a_sleeping_group_finishes_its_work_whatever_messages_are_lost`,
+//!     `few_messages::a_leader_whose_disk_hangs_in_a_light_sleep_is_replaced`).
 //!
 //! # Driving it
 //!

@@ -164,6 +164,7 @@ impl Paxos {
     }
 
     fn propose_stop(&mut self, id: ProposalId, membership: &Membership) {
+        self.wake();
         self.append(Kind::Config, id, membership.encode());
         let at = self.log.last();
         if !id.is_none() {

@@ -31,6 +31,7 @@
 use conclave_consensus::Mutant;
 use conclave_consensus::{
     Ballot, Entries, Entry, LogReadId, LogSlice, ReplicaId, Slot, SlotRange, StepError,
+    parts::ReadRounds,
 };
 
 use crate::{
@@ -276,12 +277,21 @@ impl Paxos {
             self.chosen_to(Slot(beat.chosen).min(self.received));
         }
         self.note_settled(beat.settled);
-        let asleep = beat.sleep && self.sleep_if_idle(Slot(beat.chosen));
-        self.answer_beat(from, beat.round, asleep);
+        if !beat.sleep {
+            self.wake();
+        } else if self.sleep_if_idle(Slot(beat.chosen)) || self.sleep.is_light() {
+            self.sleep.make_light(&self.settings);
+        }
+        self.answer_beat(from, beat.round, self.is_asleep(), self.sleep.is_light());
     }
 
-    /// Answers the leader's heartbeat of `round`. `asleep` says whether this replica sleeps now.
-    pub(crate) fn answer_beat(&mut self, leader: ReplicaId, round: u64, asleep: bool) {
+    /// Sends the answer of an awake follower, although the leader has sent no heartbeat.
+    pub(crate) fn wake_leader(&mut self, leader: ReplicaId) {
+        self.answer_beat(leader, 0, false, false);
+    }
+
+    /// Answers the leader's heartbeat of `round`, and reports whether and how this replica sleeps.
+    fn answer_beat(&mut self, leader: ReplicaId, round: u64, asleep: bool, light: bool) {
         let reply = BeatReply {
             round,
             free: true,
@@ -292,6 +302,7 @@ impl Paxos {
             priority: u32::from(self.settings.priority),
             search: false,
             asleep,
+            light,
         };
         let message = self.message(leader, Body::BeatReply(reply));
         self.outbox.send_after_meta(message);
@@ -309,8 +320,9 @@ impl Paxos {
             return Err("answers a round that never began");
         }
         let Some(peer) = leader.peers.get_mut(from) else { return Ok(()) };
-        let BeatReply { round, priority, asleep, .. } = reply;
+        let BeatReply { round, priority, asleep, light, .. } = reply;
         peer.contact.answered(now, round, &leader.lease, priority, asleep);
+        leader.idle_progress.answered(from, round, light);
         peer.follows = true;
         peer.knows = peer.knows.max(Slot(reply.chosen));
         let received = Slot(reply.received).min(last);
@@ -370,6 +382,11 @@ impl Paxos {
 
     /// Sends a heartbeat to every peer.
     pub(crate) fn beat(&mut self) {
+        self.beat_where(|_, _| true);
+    }
+
+    /// Sends a heartbeat to each peer for which `gets_it` returns true.
+    pub(crate) fn beat_where(&mut self, gets_it: fn(&ReadRounds, ReplicaId) -> bool) {
         let Role::Leader(leader) = &self.role else { return };
         let beat = Beat {
             round: leader.reads.last(),
@@ -382,7 +399,7 @@ impl Paxos {
             priority: u32::from(self.settings.priority),
             sleep: leader.idle_progress.asks(),
         };
-        for to in leader.peers.replicas() {
+        for to in leader.peers.replicas().filter(|to| gets_it(&leader.reads, *to)) {
             self.outbox.send(wire::message(
                 self.id,
                 to,

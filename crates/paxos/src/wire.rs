@@ -176,6 +176,10 @@ pub(crate) struct BeatReply {
     /// Whether the sender has obeyed the leader's request to sleep.
     #[prost(bool, tag = "7")]
     pub(crate) asleep: bool,
+    /// Whether the sender's sleep is light, even if the sender is stirred now. Replicas of earlier
+    /// releases never set this field, and ignore it.
+    #[prost(bool, tag = "8")]
+    pub(crate) light: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]

@@ -329,6 +329,7 @@ impl Raft {
             _ if self.now >= self.election_due => self.election_timeout(),
             _ => {}
         }
+        self.remind_leader();
         self.reads().ask_late_again();
     }
 }
@@ -360,11 +361,14 @@ impl Consensus for Raft {
 
     fn next_deadline(&self) -> Option<Time> {
         let role = match &self.role {
-            _ if self.is_asleep() => self.sleep.deadline(),
+            _ if self.is_asleep() => None,
             Role::Leader(leader) => leader.deadline(None, &self.settings),
             _ => self.may_campaign().then_some(self.election_due),
         };
-        [role, self.asking.late_at(&self.settings)].into_iter().flatten().min()
+        [role, self.sleep.deadline(), self.asking.late_at(&self.settings)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn drain(&mut self, out: &mut Vec<Effect>) {
@@ -381,6 +385,7 @@ impl Consensus for Raft {
         }
         self.flush_acknowledgement();
         self.outbox.flush(self.ballot(), self.now);
+        self.resume_sleep();
         self.deliver();
         self.outbox.report_role(self.ballot(), self.leader, self.is_serving());
         self.release();

@@ -99,8 +99,8 @@ impl Raft {
     /// Becomes a follower in the given term, which can be the current term. This ends the replica's
     /// role as a leader or candidate.
     pub(crate) fn become_follower(&mut self, term: u64, leader: Option<ReplicaId>) {
+        self.wake();
         if term > self.meta.term {
-            self.wake();
             self.meta.term = term;
             self.meta.vote = None;
             self.suspicion = None;
@@ -125,10 +125,10 @@ impl Raft {
     /// election timeout.
     pub(crate) fn follow(&mut self, leader: ReplicaId) {
         self.suspicion = None;
-        self.wake();
         if self.leader != Some(leader) || !matches!(self.role, Role::Follower) {
             self.become_follower(self.meta.term, Some(leader));
         }
+        self.stir();
         self.quiet_until = self.quiet_until.max(self.now.after(self.vote_refusal_time()));
         self.called = false;
         self.rearm_election();
@@ -219,14 +219,13 @@ impl Raft {
     /// - The candidate is this replica's leader. The request shows that the candidate no longer
     ///   leads, although its node is alive.
     pub(crate) fn wake_by_candidate(&mut self, from: ReplicaId, term: u64) {
-        if !self.is_asleep() || term < self.meta.term {
+        if !(self.is_asleep() || self.sleep.is_light()) || term < self.meta.term {
             return;
         }
         if self.is_leader() {
             self.wake();
         } else if self.leader == Some(from) {
             self.become_follower(self.meta.term, None);
-            self.wake();
         }
     }
 
@@ -358,6 +357,7 @@ impl Raft {
         }
         self.give_up_late_transfer();
         self.leave_joint_if_committed();
+        self.widen_late_round();
         self.beat_if_due();
     }
 }

@@ -99,8 +99,11 @@ impl Raft {
                 self.outbox.send_after_meta(message);
             }
         }
-        if self.is_leader() && !matches!(body, Body::BeatReply(_)) {
-            self.wake();
+        match body {
+            _ if !self.is_leader() => {}
+            Body::BeatReply(_) => {}
+            Body::AppendReply(_) | Body::ReadAsk(_) => self.stir(),
+            _ => self.wake(),
         }
         match body {
             Body::PreVote(_) | Body::PreVoteReply(_) | Body::Stale(_) => Ok(()),
@@ -132,6 +135,7 @@ impl Raft {
             }
             Body::SnapshotOffer(offer) => {
                 self.follow(from);
+                self.wake();
                 self.on_snapshot_offer(from, offer);
                 Ok(())
             }
@@ -144,7 +148,7 @@ impl Raft {
                 Ok(())
             }
             Body::ReadReply(ReadReply { life, number, at, refused }) => {
-                if !refused && self.suspicion.is_some_and(|of| of.leader() == from) {
+                if !refused && self.waits_for(from) {
                     self.follow(from);
                 }
                 let at = (!refused).then_some(Slot(at));

@@ -51,7 +51,7 @@ impl Raft {
             unapplied_entries: self.log.last().0 - self.delivery.applied().0,
         };
         backlog.check_room(&batch, &self.settings)?;
-        self.wake();
+        self.stir();
         let (from, ballot) = (self.log.last().next(), self.ballot());
         let command = |(slot, Proposal { id, payload })| Entry {
             slot: Slot(slot),

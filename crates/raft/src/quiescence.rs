@@ -50,7 +50,8 @@ impl Raft {
     /// Wakes the replica. From now on, its timeouts apply again, and a leader sends heartbeats
     /// again.
     pub(crate) fn wake(&mut self) {
-        if !self.sleep.end() {
+        let has_delayed_beats = self.sleep.is_light() && self.is_leader();
+        if !self.sleep.end() && !has_delayed_beats {
             return;
         }
         let (now, election) = (self.now, self.settings.timing.election);
@@ -63,6 +64,55 @@ impl Raft {
             self.election_due =
                 now.after(self.random.between(Duration::ZERO, election)).max(self.quiet_until);
         }
+    }
+
+    /// Prepares the replica for entries, reads or their answers. Interrupts a light sleep, and ends
+    /// any other sleep.
+    pub(crate) fn stir(&mut self) {
+        if !self.sleep.is_light() {
+            self.wake();
+        }
+        let (now, heartbeat) = (self.now, self.settings.timing.heartbeat);
+        if let Role::Leader(leader) = &mut self.role {
+            leader.stir(now, self.members.current(), &mut self.sleep, heartbeat);
+        } else {
+            self.sleep.stir_follower(now, &self.settings);
+        }
+    }
+
+    /// Lets a stirred replica sleep again if it is idle.
+    pub(crate) fn resume_sleep(&mut self) {
+        if !self.sleep.may_resume(&self.settings) {
+            return;
+        }
+        let Role::Leader(leader) = &self.role else {
+            self.sleep_if_idle();
+            return;
+        };
+        let is_idle = self.is_idle(leader);
+        #[cfg(feature = "mutants")]
+        let is_idle = is_idle
+            || (conclave_consensus::NodeMutant::SleepsUnfinished.is_on()
+                && self.committed == self.log.last());
+        if is_idle && leader.followers_sleep_lightly(&self.sleeper(), &self.sleep, &self.settings) {
+            self.sleep.begin();
+        }
+    }
+
+    /// Wakes the leader if this follower has waited too long for it.
+    pub(crate) fn remind_leader(&mut self) {
+        if self.sleep.take_reminder(self.now, &self.settings)
+            && let Some(leader) = self.leader
+        {
+            self.wake_leader(leader);
+        }
+    }
+
+    /// Whether this follower waits for a sign that `leader` still leads: it suspects this leader,
+    /// or it gets no heartbeats because its sleep is light.
+    pub(crate) fn waits_for(&self, leader: ReplicaId) -> bool {
+        self.suspicion.is_some_and(|of| of.leader() == leader)
+            || (self.sleep.is_light() && self.leader == Some(leader))
     }
 
     /// Call this after sending the leader a message that needs an answer. If the answer does not
@@ -78,16 +128,20 @@ impl Raft {
         let leader = self.leader.filter(|leader| self.is_asleep() && *leader != self.id);
         let Some(leader) = leader else { return };
         self.expect_leader();
-        // An answer with `asleep = false` wakes the leader.
-        self.answer_beat(leader, 0, false);
+        self.wake_leader(leader);
     }
 
-    /// Handles the leader's request to sleep. Returns whether this replica sleeps now.
+    /// Lets this follower sleep if it is idle. Returns whether it sleeps now.
     pub(crate) fn sleep_if_idle(&mut self) -> bool {
+        let is_decided = self.committed == self.log.last();
+        #[cfg(feature = "mutants")]
+        let is_decided = is_decided
+            || (conclave_consensus::NodeMutant::SleepsUndecided.is_on() && self.sleep.is_light());
         let idle = self.settings.quiesce
-            && self.committed == self.log.last()
+            && is_decided
             && self.persisted.slot() == self.log.last()
             && self.fetch.is_idle()
+            && self.asking.is_empty()
             && self.leader.is_some_and(|leader| self.is_alive(leader));
         if idle {
             self.sleep.begin();
@@ -110,6 +164,7 @@ impl Raft {
     pub(crate) fn count_idle_beat(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let is_idle = self.is_idle(leader);
+        self.sleep.end(); // The work of a stirred leader has taken too long.
         if let Role::Leader(leader) = &mut self.role {
             leader.idle_progress.on_beat(is_idle, &mut leader.reads);
         }
@@ -122,6 +177,9 @@ impl Raft {
         if leader.followers_sleep(&self.sleeper(), &self.sleep, &self.settings)
             && self.is_idle(leader)
         {
+            if leader.followers_sleep_lightly(&self.sleeper(), &self.sleep, &self.settings) {
+                self.sleep.make_light(&self.settings);
+            }
             self.sleep.begin();
         }
     }

@@ -5,7 +5,7 @@
 
 use conclave_consensus::{
     Entries, Message, ReadId, ReadMode, ReplicaId, StepError,
-    parts::{ReadMessage, Reads},
+    parts::{ReadMessage, ReadRounds, Reads},
 };
 
 use crate::{
@@ -40,9 +40,14 @@ impl Raft {
 
     pub(crate) fn read_barrier(&mut self, id: ReadId, mode: ReadMode) -> Result<(), StepError> {
         let has_lease = mode == ReadMode::Lease && self.holds_lease();
+        #[cfg(feature = "mutants")]
+        let has_lease = has_lease
+            || (conclave_consensus::NodeMutant::SleepConfirmsReads.is_on()
+                && self.is_leader()
+                && self.is_asleep());
         self.reads().add(id, mode, has_lease)?;
         if self.is_leader() && !has_lease {
-            self.wake();
+            self.stir();
         } else if mode == ReadMode::Follower {
             self.expect_leader();
         }
@@ -53,8 +58,18 @@ impl Raft {
     /// leads. Sends no heartbeats while too many earlier rounds are unanswered.
     pub(crate) fn begin_read_round(&mut self) {
         if self.reads().begin_round() {
-            self.beat();
+            self.reads().narrow_round();
+            self.beat_where(ReadRounds::asks);
             self.reads().confirm();
+        }
+    }
+
+    /// Asks all followers to confirm the reads, if the round that has asked only some is late.
+    pub(crate) fn widen_late_round(&mut self) {
+        if let Role::Leader(leader) = &mut self.role
+            && leader.reads.take_late(self.now)
+        {
+            self.beat();
         }
     }
 }

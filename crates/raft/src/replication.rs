@@ -9,7 +9,8 @@
 use conclave_consensus::Mutant;
 use conclave_consensus::{
     Ballot, Effect, Entries, Entry, LogOp, LogReadId, LogSlice, ReplicaId, Slot, SlotRange,
-    StepError, parts::Inflight,
+    StepError,
+    parts::{Inflight, ReadRounds},
 };
 
 use crate::{
@@ -311,15 +312,24 @@ impl Raft {
         if !self.fetch.is_installing() {
             self.commit_to(Slot(beat.committed).min(self.log.last()));
         }
-        let asleep = beat.sleep && self.sleep_if_idle();
-        self.answer_beat(from, beat.round, asleep);
+        if !beat.sleep {
+            self.wake();
+        } else if self.sleep_if_idle() || self.sleep.is_light() {
+            self.sleep.make_light(&self.settings);
+        }
+        self.answer_beat(from, beat.round, self.is_asleep(), self.sleep.is_light());
     }
 
-    /// Answers the leader's heartbeat whose number is `round`. `asleep` says whether this replica
-    /// now sleeps because the group is idle.
-    pub(crate) fn answer_beat(&mut self, leader: ReplicaId, round: u64, asleep: bool) {
+    /// Sends the answer of an awake follower, although the leader has sent no heartbeat.
+    pub(crate) fn wake_leader(&mut self, leader: ReplicaId) {
+        self.answer_beat(leader, 0, false, false);
+    }
+
+    /// Answers the leader's heartbeat of `round`, and reports whether and how this replica sleeps.
+    fn answer_beat(&mut self, leader: ReplicaId, round: u64, asleep: bool, light: bool) {
         let priority = u32::from(self.settings.priority);
-        let message = self.message(leader, Body::BeatReply(BeatReply { round, priority, asleep }));
+        let message =
+            self.message(leader, Body::BeatReply(BeatReply { round, priority, asleep, light }));
         self.outbox.send_after_meta(message);
     }
 
@@ -327,8 +337,9 @@ impl Raft {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(peer) = leader.peers.get_mut(from) else { return };
-        let BeatReply { round, priority, asleep } = reply;
+        let BeatReply { round, priority, asleep, light } = reply;
         peer.contact.answered(now, round, &leader.lease, priority, asleep);
+        leader.idle_progress.answered(from, round, light);
         peer.has_answered = true;
         match &mut peer.mode {
             Mode::Probe { paused } => *paused &= peer.round_before_probe >= Some(round),
@@ -336,9 +347,9 @@ impl Raft {
             Mode::Snapshot => {}
         }
         self.reads().on_round_answered(from, reply.round);
-        if reply.asleep {
+        if asleep {
             self.sleep_if_followers_sleep();
-        } else {
+        } else if !light {
             self.wake();
         }
     }
@@ -385,11 +396,16 @@ impl Raft {
 
     /// Sends a heartbeat to every peer.
     pub(crate) fn beat(&mut self) {
+        self.beat_where(|_, _| true);
+    }
+
+    /// Sends a heartbeat to each peer for which `gets_it` returns true.
+    pub(crate) fn beat_where(&mut self, gets_it: fn(&ReadRounds, ReplicaId) -> bool) {
         let Role::Leader(leader) = &self.role else { return };
         let (round, sleep) = (leader.reads.last(), leader.idle_progress.asks());
         let promise_us =
             u64::try_from(self.settings.lease_promise().as_micros()).unwrap_or(u64::MAX);
-        for (to, peer) in leader.peers.iter() {
+        for (to, peer) in leader.peers.iter().filter(|(to, _)| gets_it(&leader.reads, *to)) {
             let beat =
                 Beat { committed: self.committed.min(peer.matched).0, round, promise_us, sleep };
             let message =

@@ -165,6 +165,10 @@ pub(crate) struct BeatReply {
     /// Whether the sender has obeyed the leader's request to sleep.
     #[prost(bool, tag = "3")]
     pub(crate) asleep: bool,
+    /// Whether the sender's sleep is light, even if the sender is stirred now. Replicas of earlier
+    /// releases never set this field, and ignore it.
+    #[prost(bool, tag = "4")]
+    pub(crate) light: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -269,10 +273,10 @@ pub(crate) fn message(
                 [term, committed, round, promise_us, sleep.into()],
             )
         }
-        Body::BeatReply(BeatReply { round, priority, asleep }) => {
+        Body::BeatReply(BeatReply { round, priority, asleep, light }) => {
             conclave_consensus::Head::Numbers(
                 BEAT_REPLY,
-                [term, round, priority.into(), asleep.into(), 0],
+                [term, round, priority.into(), asleep.into(), light.into()],
             )
         }
         body => {
@@ -307,7 +311,8 @@ fn read_numbers(kind: u8, numbers: &[u64; HEAD_NUMBERS]) -> Result<(u64, Body), 
         }
         BEAT_REPLY => {
             let priority = u32::try_from(second).map_err(|_| "priority out of range")?;
-            Body::BeatReply(BeatReply { round: first, priority, asleep: third != 0 })
+            let (asleep, light) = (third != 0, fourth != 0);
+            Body::BeatReply(BeatReply { round: first, priority, asleep, light })
         }
         _ => return Err("unknown kind of message"),
     };
@@ -407,7 +412,7 @@ mod tests {
                     hint_term: 4,
                 }),
                 Body::Beat(Beat { committed: number, round: 7, promise_us: 8, sleep: yes }),
-                Body::BeatReply(BeatReply { round: number, priority: 3, asleep: yes }),
+                Body::BeatReply(BeatReply { round: number, priority: 3, asleep: yes, light: !yes }),
             ];
             for body in bodies {
                 let short = message(ReplicaId(1), ReplicaId(2), 9, body, Entries::default());

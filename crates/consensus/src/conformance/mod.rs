@@ -16,6 +16,8 @@
 #![allow(missing_docs)] // The names of the tests describe them.
 #![allow(clippy::unwrap_used)] // A failed unwrap shows where the test failed.
 
+#[doc(hidden)]
+pub mod few_messages;
 pub mod garbage;
 pub mod lease;
 pub mod membership;
@@ -48,6 +50,24 @@ use proptest::{
 /// brackets before the other arguments apply to these tests, for example `[#[ignore]]`.
 #[macro_export]
 macro_rules! conformance {
+    // Other engines are free to send other messages, so these tests are for Conclave's own.
+    ([$(#[$search:meta])*] @own $engine:expr) => {
+        $crate::conformance! { $engine;
+            few_messages:
+                work_in_a_sleeping_group_needs_no_heartbeat
+                a_follower_that_missed_the_notice_of_a_commit_asks_for_it
+                a_leader_repeats_a_lost_entry_after_one_heartbeat_interval
+                a_leader_whose_disk_hangs_in_a_light_sleep_is_replaced
+                heartbeats_of_nodes_confirm_no_read
+                a_follower_without_light_sleep_gets_heartbeats_after_work
+                a_follower_that_woke_alone_keeps_its_leader
+                work_tells_the_leader_of_a_changed_priority
+                a_late_read_round_asks_all_followers
+                read_rounds_find_the_quickest_follower_again
+                $(#[$search])*
+                a_sleeping_group_finishes_its_work_whatever_messages_are_lost;
+        }
+    };
     ([$(#[$search:meta])*] optional $engine:expr) => {
         pub(crate) mod optional {
             $crate::conformance! { $engine;

@@ -13,12 +13,12 @@ use proptest::{
 };
 
 use super::{
-    lease, partitions, priority,
+    few_messages, lease, partitions, priority,
     schedules::{act_or_change, play, settings},
     wounds,
 };
 use crate::{
-    Mutant, Settings,
+    Mutant, NodeMutant, Settings,
     cluster::{Cluster, Engine},
 };
 
@@ -27,11 +27,11 @@ const SEEDS: u64 = 3_000;
 type Test = fn(Engine);
 
 /// Whether the test fails when the bug is switched on.
-fn fails(mutant: Mutant, test: impl Fn()) -> bool {
+fn fails<M>(choose: fn(Option<M>), mutant: M, test: impl Fn()) -> bool {
     std::panic::set_hook(Box::new(|_| {}));
-    Mutant::choose_here(Some(mutant));
+    choose(Some(mutant));
     let failed = catch_unwind(AssertUnwindSafe(test)).is_err();
-    Mutant::choose_here(None);
+    choose(None);
     let _ = std::panic::take_hook();
     failed
 }
@@ -54,7 +54,9 @@ fn run(engine: Engine, seed: u64) {
 pub fn are_caught_by_chance(engine: Engine, mutants: &[Mutant]) {
     let mut survived = Vec::new();
     for mutant in mutants {
-        let Some(seed) = (0..SEEDS).find(|seed| fails(*mutant, || run(engine, *seed))) else {
+        let Some(seed) =
+            (0..SEEDS).find(|seed| fails(Mutant::choose_here, *mutant, || run(engine, *seed)))
+        else {
             survived.push(mutant.name());
             continue;
         };
@@ -90,11 +92,29 @@ pub fn are_caught_by_tests(engine: Engine, own: &[(Mutant, fn())]) {
     let mut survived = Vec::new();
     let mut check = |mutant: Mutant, test: &dyn Fn()| {
         test();
-        if !fails(mutant, test) {
+        if !fails(Mutant::choose_here, mutant, test) {
             survived.push(mutant.name());
         }
     };
     common.iter().for_each(|(mutant, test)| check(*mutant, &|| test(engine)));
     own.iter().for_each(|(mutant, test)| check(*mutant, test));
     assert!(survived.is_empty(), "survived: {survived:?}");
+}
+
+/// Like [`are_caught_by_tests`], for the bugs in the rules that save messages.
+#[doc(hidden)]
+pub fn of_few_messages_are_caught(engine: &Engine) {
+    use few_messages::*;
+    let pairs: [(NodeMutant, Test); 6] = [
+        (NodeMutant::SleepsUndecided, a_follower_that_missed_the_notice_of_a_commit_asks_for_it),
+        (NodeMutant::SleepsUnfinished, a_leader_repeats_a_lost_entry_after_one_heartbeat_interval),
+        (NodeMutant::SleepsUnfinished, a_leader_whose_disk_hangs_in_a_light_sleep_is_replaced),
+        (NodeMutant::LightSleepAssumed, a_follower_without_light_sleep_gets_heartbeats_after_work),
+        (NodeMutant::SleepConfirmsReads, heartbeats_of_nodes_confirm_no_read),
+        (NodeMutant::LateRoundWaits, a_late_read_round_asks_all_followers),
+    ];
+    for (mutant, test) in pairs {
+        test(*engine);
+        assert!(fails(NodeMutant::choose_here, mutant, || test(*engine)), "{mutant:?} survived");
+    }
 }

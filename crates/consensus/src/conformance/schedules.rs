@@ -86,7 +86,7 @@ fn changes(cluster: &Cluster, of: &[(u8, u64)]) -> Vec<MembershipChange> {
     of.iter().map(change).collect()
 }
 
-fn perform(cluster: &mut Cluster, act: &Act) {
+pub(super) fn perform(cluster: &mut Cluster, act: &Act) {
     let ids = cluster.ids();
     let member = |id: u64| ids[usize::try_from(id - 1).unwrap() % ids.len()];
     let place = |cluster: &Cluster, at: usize| at % cluster.network.len().max(1);

@@ -209,9 +209,10 @@ pub fn a_follower_that_missed_the_request_to_sleep_causes_no_election(engine: En
     assert_eq!((cluster.serving(), cluster.status(replica(1)).ballot), (Some(replica(1)), term));
 }
 
-/// In this test, replica 3 first reports that it sleeps. Then a proposal wakes replica 3.
+/// In this test, replica 3 first reports that it sleeps. Then a proposal wakes replica 3. With
+/// leases, its sleep is not light.
 pub fn a_leader_waits_until_woken_followers_sleep_again(engine: Engine) {
-    let mut cluster = cluster(engine, 3, settings());
+    let mut cluster = cluster(engine, 3, Settings { lease_drift_ppm: Some(0), ..settings() });
     while !sleeps(&cluster, replica(3)) {
         tick_without_requests(&mut cluster, engine, replica(2));
     }

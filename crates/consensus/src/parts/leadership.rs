@@ -1,5 +1,7 @@
 //! The state of a leader that is the same in every engine, and the rules that need only this state.
 
+use std::time::Duration;
+
 use super::{Contact, IdleProgress, Lease, LiveFollower, ReadRounds, Sleep, Sleeper, Transfers};
 use crate::{Membership, Peers, Progress, ReplicaId, Settings, Slot, Time};
 
@@ -57,7 +59,7 @@ impl<F: Follower, P> Leadership<F, P> {
     pub fn deadline(&self, waits_since: Option<Time>, settings: &Settings) -> Option<Time> {
         let beat = (!self.peers.is_empty()).then_some(self.beat_due);
         let stall = waits_since.map(|since| since.after(settings.timing.election));
-        [beat, stall, self.transfers.due()].into_iter().flatten().min()
+        [beat, stall, self.transfers.due(), self.reads.late_at()].into_iter().flatten().min()
     }
 
     /// Whether another voter has stored more than the leader, whose log is durable up to
@@ -128,25 +130,58 @@ impl<F: Follower, P> Leadership<F, P> {
 
     /// Whether all followers that answer or are on live nodes sleep at this leader's request.
     pub fn followers_sleep(&self, own: &Sleeper<'_>, sleep: &Sleep, settings: &Settings) -> bool {
-        let sleeps = |(replica, peer): (ReplicaId, &F)| {
-            let is_present = sleep.is_alive(own.membership, replica, own.now)
-                || peer.contact().is_active(own.now, settings);
-            !is_present || self.idle_progress.is_granted(peer.contact().sleeps_since)
-        };
-        self.idle_progress.asks() && self.peers.iter().all(sleeps)
+        let sleeps =
+            |(_, peer): (_, &F)| self.idle_progress.is_granted(peer.contact().sleeps_since);
+        self.idle_progress.asks() && self.present(own, sleep, settings).all(sleeps)
+    }
+
+    /// Whether the sleep of all these followers is [light](Sleep#light-sleep).
+    pub fn followers_sleep_lightly(
+        &self,
+        own: &Sleeper<'_>,
+        sleep: &Sleep,
+        settings: &Settings,
+    ) -> bool {
+        let sleeps = |(replica, _)| self.idle_progress.sleeps_lightly(replica);
+        self.idle_progress.asks() && self.present(own, sleep, settings).all(sleeps)
+    }
+
+    /// The followers that answer or are on live nodes.
+    fn present(
+        &self,
+        own: &Sleeper<'_>,
+        sleep: &Sleep,
+        settings: &Settings,
+    ) -> impl Iterator<Item = (ReplicaId, &F)> {
+        self.peers.iter().filter(|(replica, peer)| {
+            sleep.is_alive(own.membership, *replica, own.now)
+                || peer.contact().is_active(own.now, settings)
+        })
     }
 
     /// Continues with heartbeats after a sleep.
     pub fn wake(&mut self, now: Time, membership: &Membership, sleep: &Sleep) {
+        self.hear_live_nodes(now, membership, sleep);
+        self.idle_progress = IdleProgress::default();
+        self.beat_due = now;
+    }
+
+    /// Interrupts a light sleep. The heartbeats continue if the work takes a whole interval.
+    pub fn stir(&mut self, now: Time, membership: &Membership, sleep: &mut Sleep, beat: Duration) {
+        if sleep.is_asleep() {
+            sleep.stir();
+            self.hear_live_nodes(now, membership, sleep);
+            self.beat_due = now.after(beat);
+        }
+    }
+
+    /// A sleeping leader gets no answers from followers, only the host's reports about nodes. So it
+    /// treats each follower as if it had just answered, unless its node was last reported as silent.
+    fn hear_live_nodes(&mut self, now: Time, membership: &Membership, sleep: &Sleep) {
         for (replica, peer) in self.peers.iter_mut() {
-            // While asleep, this leader got no answers from followers, only the host's reports
-            // about nodes. So treat each follower as if it had just answered, unless its node was
-            // last reported as silent.
             if sleep.was_alive(membership, replica) {
                 peer.contact_mut().heard = now;
             }
         }
-        self.idle_progress = IdleProgress::default();
-        self.beat_due = now;
     }
 }

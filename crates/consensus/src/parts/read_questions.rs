@@ -52,6 +52,13 @@ impl ReadQuestions {
         Self { life, last: 0, waiting: Vec::new(), asked: VecDeque::new(), count: 0 }
     }
 
+    /// Whether no read is waiting.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
     /// Adds a read.
     ///
     /// # Errors

@@ -7,11 +7,17 @@ use std::collections::VecDeque;
 
 use super::Question;
 use super::ends::pop_front_if;
-use crate::{Effect, ReadError, ReadId, ReplicaId, Settings, Slot, StepError};
+use crate::{Effect, ReadError, ReadId, ReplicaId, Settings, Slot, StepError, Time};
 
 /// Maximum number of unanswered questions that a leader keeps for each follower. The leader drops
 /// further questions, and the follower repeats them later.
 const QUESTIONS_MAX: usize = 64;
+
+/// One in this many rounds asks all followers, so that the leader finds the quickest ones again.
+const WIDE_EVERY: u64 = 16;
+
+/// A narrow round is late after a heartbeat interval divided by this number.
+const LATE_PER_BEAT: u32 = 4;
 
 /// The origin of a read that the leader has not confirmed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +38,11 @@ pub(super) enum Reader {
 ///
 /// All reads that arrive before a round begins share this round. A follower's answer to the
 /// heartbeat of one round also counts for all earlier rounds.
+///
+/// A round needs the answers of only some followers. So in Conclave's engines, a round is *narrow*
+/// if no other round is open: it asks only the followers that have confirmed the last round. If a
+/// narrow round is late, the leader asks all followers. The rule for confirming a round is the same
+/// for all rounds, so the choice of the followers affects only the time of a read.
 #[derive(Clone, Debug, Default)]
 pub struct ReadRounds {
     /// The readers that wait for the next round.
@@ -42,6 +53,10 @@ pub struct ReadRounds {
     /// The number of unconfirmed reads that began on the leader itself. Followers' questions do not
     /// count.
     locals: usize,
+    /// The followers whose answers have confirmed the last round with reads.
+    quickest: Vec<ReplicaId>,
+    /// While the last round with reads is narrow and open: the time at which it is late.
+    late_at: Option<Time>,
 }
 
 #[derive(Clone, Debug)]
@@ -114,7 +129,43 @@ impl ReadRounds {
         let number = self.begin();
         let readers = std::mem::take(&mut self.waiting);
         self.open.push_back(Round { number, at, readers, answered: Vec::new() });
+        self.late_at = None;
         true
+    }
+
+    /// Makes the round that has just begun narrow, if the rules allow this.
+    pub(super) fn narrow(
+        &mut self,
+        now: Time,
+        settings: &Settings,
+        are_enough: impl FnOnce(&[ReplicaId]) -> bool,
+    ) {
+        if self.open.len() == 1
+            && !self.last.is_multiple_of(WIDE_EVERY)
+            && are_enough(&self.quickest)
+        {
+            self.late_at = Some(now.after(settings.timing.heartbeat / LATE_PER_BEAT));
+        }
+    }
+
+    /// Whether the last round with reads asks this follower.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn asks(&self, follower: ReplicaId) -> bool {
+        self.late_at.is_none() || self.quickest.contains(&follower)
+    }
+
+    pub(super) fn late_at(&self) -> Option<Time> {
+        self.late_at
+    }
+
+    /// Whether a narrow round is late. The leader must then send a heartbeat to all followers.
+    #[doc(hidden)]
+    pub fn take_late(&mut self, now: Time) -> bool {
+        let is_late = self.late_at.take_if(|late_at| *late_at <= now).is_some();
+        #[cfg(feature = "mutants")]
+        let is_late = is_late && !crate::NodeMutant::LateRoundWaits.is_on();
+        is_late
     }
 
     /// Records that a follower has answered a heartbeat of `round`.
@@ -135,6 +186,7 @@ impl ReadRounds {
         let round = pop_front_if(&mut self.open, |round| are_enough(&round.answered))?;
         self.locals -=
             round.readers.iter().filter(|reader| matches!(reader, Reader::Local(_))).count();
+        (self.quickest, self.late_at) = (round.answered, None);
         Some((round.at, round.readers))
     }
 

@@ -1,6 +1,6 @@
 //! Linearizable reads without a log entry: ReadIndex (Ongaro's thesis, section 6.4), in batches.
 //!
-//! To confirm reads, the leader sends a heartbeat to every follower and waits for the answers of a
+//! To confirm reads, the leader sends heartbeats to its followers and waits for the answers of a
 //! quorum. This is a *round* ([`ReadRounds`]). A new leader might not know every chosen entry yet.
 //! Once it knows all of them, the leader is *serving*. Only a serving leader begins rounds for
 //! reads.
@@ -102,6 +102,15 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
                 .is_some_and(|rounds| rounds.begin_for_reads(self.committed, self.settings))
     }
 
+    /// Lets the round that has just begun ask [only some followers](ReadRounds::asks), if possible.
+    #[doc(hidden)]
+    pub fn narrow_round(&mut self) {
+        let are_enough = confirm_reads(self.replica, self.membership);
+        if let Some(rounds) = &mut self.rounds {
+            rounds.narrow(self.now, self.settings, are_enough);
+        }
+    }
+
     /// Handles a follower's answer to a heartbeat of `round`.
     pub fn on_round_answered(&mut self, from: ReplicaId, round: u64) {
         if let Some(rounds) = &mut self.rounds {
@@ -112,12 +121,7 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
 
     /// Serves the reads of all heartbeat rounds that a quorum has answered.
     pub fn confirm(&mut self) {
-        let (leader, membership) = (self.replica, self.membership);
-        let are_enough = |answered: &[ReplicaId]| {
-            membership.meets_every_elect_quorum(|replica| {
-                replica == leader || answered.contains(&replica)
-            })
-        };
+        let are_enough = confirm_reads(self.replica, self.membership);
         while let Some((at, readers)) =
             self.rounds.as_deref_mut().and_then(|rounds| rounds.take_confirmed(are_enough))
         {
@@ -185,5 +189,16 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
         if self.leader == Some(from) {
             self.outbox.extend(self.questions.answered(question, at));
         }
+    }
+}
+
+/// Returns a function that tells whether the answers of some followers confirm the leader's reads.
+fn confirm_reads(
+    leader: ReplicaId,
+    membership: &Membership,
+) -> impl Fn(&[ReplicaId]) -> bool + Copy {
+    move |answered| {
+        membership
+            .meets_every_elect_quorum(|replica| replica == leader || answered.contains(&replica))
     }
 }

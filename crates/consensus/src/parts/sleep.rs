@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::ReadRounds;
-use crate::{Epoch, MEMBERS_MAX, Membership, NodeId, ReplicaId, Time};
+use crate::{Epoch, MEMBERS_MAX, Membership, NodeId, ReplicaId, Settings, Time, Timing};
 
 /// The leader asks its followers to sleep once it has found the group idle at this many successive
 /// heartbeats.
@@ -71,6 +71,31 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///    Its lease ends on time, because no heartbeat renews the lease. Without the lease, every read
 ///    needs the answers of other replicas.
 ///
+/// # Light sleep
+///
+/// A group with a few requests a second would send more heartbeats than entries, if each request
+/// woke it. So the sleep of Conclave's engines is *light*: a write or a read only *stirs* a
+/// replica. A stirred replica follows the rules of an awake one, but the leader delays its first
+/// heartbeat by one interval. Each replica sleeps again as soon as it is idle, without a message.
+/// Invariants 8 to 12 replace invariants 1, 2, 4 and 6 for entries, reads and their answers.
+/// Everything else still wakes a replica, and a replica that wakes is no longer in a light sleep.
+///
+/// 8. A follower reports that its sleep is light when it answers the request to sleep. The leader's
+///    sleep is light only if all followers for which it waits (invariant 2) have reported this. So
+///    a replica of an earlier release gets its heartbeats after each request.
+/// 9. A stirred leader sleeps again only if the group is idle. A follower counts as informed of a
+///    commit once the leader has sent the notice. If the group is not idle within one heartbeat
+///    interval, the leader wakes, and its heartbeat wakes the followers. So a lost entry, a slow
+///    follower and a hanging disk are handled as in a group that never sleeps.
+/// 10. A stirred follower sleeps again only if it knows that all its entries are committed, no read
+///     waits, and the leader knows its priority. Otherwise it sends a *reminder* after each
+///     heartbeat interval without a message from the leader. The reminder wakes the leader. So a
+///     lost notice of a commit delays the follower by one interval.
+/// 11. The sleep of a replica that uses leases is never light, because only heartbeats renew a
+///     lease.
+/// 12. A follower can wake without its leader's knowledge. So an awake follower sends one reminder
+///     if no heartbeat follows the leader's last message within half an election timeout.
+///
 /// # The host's duties
 ///
 /// * The host sends `Input::Peer` in three cases: it hears from a node for the first time, the
@@ -85,7 +110,11 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 #[derive(Clone, Debug, Default)]
 pub struct Sleep {
     is_asleep: bool,
-    /// The time at which a sleeping follower wakes, unless the leader answers earlier.
+    /// `Some` if the sleep is light, also while the replica is stirred. Holds the priority that the
+    /// replica had when it last reported or began this sleep.
+    light: Option<u8>,
+    /// The time at which a sleeping follower wakes, or another follower sends a reminder, unless
+    /// the leader answers earlier.
     leader_due: Option<Time>,
     nodes: BTreeMap<NodeId, NodeReport>,
 }
@@ -127,7 +156,7 @@ impl Sleep {
         self.is_asleep
     }
 
-    /// The time at which a sleeping replica needs a tick.
+    /// The time at which a follower needs a tick, because it has waited too long for its leader.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         self.leader_due
@@ -141,8 +170,55 @@ impl Sleep {
     /// Wakes the replica. Returns whether it was asleep.
     #[inline]
     pub fn end(&mut self) -> bool {
-        self.leader_due = None;
+        (self.light, self.leader_due) = (None, None);
         std::mem::take(&mut self.is_asleep)
+    }
+
+    /// Makes the sleep [light](Self#light-sleep), if the settings allow this.
+    #[doc(hidden)]
+    pub fn make_light(&mut self, settings: &Settings) {
+        self.light = settings.lease_drift_ppm.is_none().then_some(settings.priority);
+    }
+
+    /// Whether the replica is in a light sleep, or is stirred from one.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn is_light(&self) -> bool {
+        self.light.is_some()
+    }
+
+    /// Interrupts a light sleep.
+    pub(super) fn stir(&mut self) {
+        self.is_asleep = false;
+    }
+
+    /// Must be called when a follower gets a message from its leader, unless it is in a sleep that
+    /// is not light. Interrupts a light sleep, and plans the reminder.
+    #[doc(hidden)]
+    pub fn stir_follower(&mut self, now: Time, settings: &Settings) {
+        let Timing { heartbeat, election } = settings.timing;
+        let patience = if self.is_light() { heartbeat } else { election / 2 };
+        self.stir();
+        self.leader_due = settings.quiesce.then(|| now.after(patience));
+    }
+
+    /// Whether the replica is stirred, and may sleep again as soon as it is idle.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn may_resume(&self, settings: &Settings) -> bool {
+        !self.is_asleep && self.light == Some(settings.priority)
+    }
+
+    /// Whether a follower must send a reminder now. A stirred follower then plans the next one.
+    #[doc(hidden)]
+    pub fn take_reminder(&mut self, now: Time, settings: &Settings) -> bool {
+        let is_due = !self.is_asleep && self.leader_due.is_some_and(|due| due <= now);
+        if is_due {
+            self.leader_due = self.is_light().then(|| now.after(settings.timing.heartbeat));
+        }
+        is_due
     }
 
     /// Must be called when a sleeping follower has sent its leader a message. The follower wakes if
@@ -207,7 +283,7 @@ impl Sleep {
         // leader's node is silent. A leader wakes if the nodes of too many followers are silent. A
         // report that has merely expired does not count, because the host may be delaying a newer
         // report.
-        self.is_asleep
+        (self.is_asleep || self.is_light())
             && (concerns || !sleeper.relies_on(|replica| self.was_alive(membership, replica)))
     }
 }
@@ -235,6 +311,8 @@ pub struct IdleProgress {
     /// The number of the first heartbeat round in which the leader asked the followers to sleep.
     /// Answers to earlier rounds do not count.
     asked: Option<u64>,
+    /// The followers that have reported a light sleep since then.
+    light_sleepers: Vec<ReplicaId>,
 }
 
 impl IdleProgress {
@@ -263,6 +341,23 @@ impl IdleProgress {
     #[must_use]
     pub fn is_granted(&self, sleeps_since: Option<u64>) -> bool {
         self.asked.is_some_and(|asked| sleeps_since.is_some_and(|round| round >= asked))
+    }
+
+    /// Handles a follower's answer to the heartbeat of `round`.
+    #[doc(hidden)]
+    pub fn answered(&mut self, from: ReplicaId, round: u64, sleeps_lightly: bool) {
+        self.light_sleepers.retain(|follower| *follower != from);
+        if sleeps_lightly && self.is_granted(Some(round)) {
+            self.light_sleepers.push(from);
+        }
+    }
+
+    pub(super) fn sleeps_lightly(&self, follower: ReplicaId) -> bool {
+        #[cfg(feature = "mutants")]
+        if crate::NodeMutant::LightSleepAssumed.is_on() {
+            return true;
+        }
+        self.light_sleepers.contains(&follower)
     }
 }
 

@@ -5,6 +5,7 @@
 mod conformance {
     conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] crate::PAXOS }
     conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] optional crate::PAXOS }
+    conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] @own crate::PAXOS }
 }
 mod golden;
 mod lease;

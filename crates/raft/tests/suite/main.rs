@@ -5,6 +5,7 @@
 mod conformance {
     conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] crate::RAFT }
     conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] optional crate::RAFT }
+    conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] @own crate::RAFT }
 }
 mod golden;
 mod lease;

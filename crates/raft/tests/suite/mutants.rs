@@ -37,3 +37,8 @@ fn every_mutant_is_caught_by_its_test() {
         ],
     );
 }
+
+#[test]
+fn every_mutant_of_the_rules_that_save_messages_is_caught() {
+    conclave_consensus::conformance::mutants::of_few_messages_are_caught(&RAFT);
+}

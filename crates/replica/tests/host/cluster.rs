@@ -47,6 +47,8 @@ pub(crate) struct Cluster {
     pub(crate) now: Time,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) tally: Tally,
+    /// If this is `Some`, it gets a copy of each packet.
+    pub(crate) packets: Option<Vec<Packet>>,
     in_flight: BTreeMap<(Time, u64), (NodeId, HostInput)>,
     pub(crate) payload: Bytes,
     sent: u64,
@@ -85,6 +87,7 @@ impl Cluster {
             now: Time(0),
             nodes: (1..=nodes).map(one).collect(),
             tally: Tally::default(),
+            packets: None,
             in_flight: BTreeMap::new(),
             payload: Bytes::from_static(b"a command of some length"),
             sent: 0,
@@ -128,6 +131,9 @@ impl Cluster {
     /// Passes an input to a node's host, and carries out the resulting effects.
     pub(crate) fn step(&mut self, id: NodeId, input: HostInput) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) else { return };
+        if let (Some(copies), HostInput::Packets { packets, .. }) = (&mut self.packets, &input) {
+            copies.extend_from_slice(packets);
+        }
         node.host.step(self.now, input);
         let mut effects = Vec::new();
         let mut packets: BTreeMap<NodeId, Vec<Packet>> = BTreeMap::new();

@@ -11,6 +11,7 @@ mod forwards;
 mod gathering;
 mod liveness;
 mod many;
+mod messages;
 mod net;
 mod proposals;
 mod removal;
