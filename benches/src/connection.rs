@@ -313,13 +313,24 @@ impl Connection {
 
     /// Fails unless `/readyz` says that the node is ready.
     pub(crate) async fn check_ready(&mut self) -> Result<()> {
+        self.fetch("/readyz").await.context("a node is not ready")?;
+        Ok(())
+    }
+
+    /// The answer to a `GET` request.
+    pub(crate) async fn fetch(&mut self, path: &str) -> Result<String> {
         let mut uri = self.uris[0].clone().into_parts();
-        uri.path_and_query = Some("/readyz".parse()?);
+        uri.path_and_query = Some(path.parse()?);
         let mut ready = self.sender.clone().ready().await?;
         let mut answer = ready.send_request(Request::get(uri).body(())?, true)?.0.await?;
-        let text = answer.body_mut().data().await;
-        anyhow::ensure!(answer.status().is_success(), "a node is not ready: {text:?}");
-        Ok(())
+        let mut text = Vec::new();
+        while let Some(chunk) = answer.body_mut().data().await.transpose()? {
+            answer.body_mut().flow_control().release_capacity(chunk.len())?;
+            text.extend_from_slice(&chunk);
+        }
+        let text = String::from_utf8(text)?;
+        ensure!(answer.status().is_success(), "{path} answers {}: {text}", answer.status());
+        Ok(text)
     }
 
     async fn begin(

@@ -30,6 +30,7 @@ const FILL_OPS: u64 = 100;
 const FILL_CLIENTS: u64 = 8;
 /// Number of lease grants in progress at the same time.
 const GRANT_CLIENTS: u64 = 256;
+const PEER_MESSAGES: &str = "conclave_network_peer_sent_messages_total";
 
 /// A program that supports etcd's API and flags.
 #[derive(Clone, Debug)]
@@ -172,6 +173,19 @@ impl Running {
         self.dialer().connect_to(node).await
     }
 
+    /// The number of messages that all nodes have sent to each other. `None` for a single node.
+    pub(crate) async fn peer_messages(&self) -> Result<Option<u64>> {
+        let mut total = None;
+        for mut connection in self.connect(1).await? {
+            let metrics = connection.fetch("/metrics").await?;
+            let samples = metrics.lines().filter(|line| line.starts_with(PEER_MESSAGES));
+            for (_, value) in samples.filter_map(|line| line.rsplit_once(' ')) {
+                *total.get_or_insert(0) += value.parse::<u64>()?;
+            }
+        }
+        Ok(total)
+    }
+
     pub(crate) fn dialer(&self) -> Dialer {
         Dialer { endpoints: self.cluster.endpoints(), tls: self.tls.clone() }
     }
@@ -303,7 +317,8 @@ pub struct Programs {
     /// The engines on which Conclave is measured, one after the other.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Engine::Raft])]
     engine: Vec<Engine>,
-    /// Measure only this subject: `conclave` or `etcd`.
+    /// Measure only this subject: `conclave` or `etcd`. With `conclave-tls` or `etcd-tls`, it runs
+    /// only with TLS.
     #[arg(long, value_name = "NAME")]
     subject: Option<String>,
     /// Measure each subject a second time, with TLS for clients and between the nodes.
@@ -317,8 +332,10 @@ impl Programs {
     /// # Errors
     /// Fails if there is no subject, or if a program does not exist.
     pub fn subjects(&self) -> Result<Vec<Subject>> {
+        let secured = self.subject.as_deref().and_then(|name| name.strip_suffix("-tls"));
+        let only = secured.or(self.subject.as_deref());
         let given = |name: &str, program: &Option<PathBuf>| match program {
-            Some(_) if self.subject.as_deref().is_some_and(|only| only != name) => Ok(None),
+            Some(_) if only.is_some_and(|only| only != name) => Ok(None),
             Some(program) if !program.is_file() => bail!("no program at {}", program.display()),
             other => Ok(other.clone()),
         };
@@ -337,7 +354,9 @@ impl Programs {
         // Turn off the quota, because a long run writes more than the default quota of 2 GiB.
         let unlimited = "--quota-backend-bytes=-1".to_owned();
         subjects.iter_mut().for_each(|subject| subject.flags.push(unlimited.clone()));
-        if self.tls {
+        if secured.is_some() {
+            subjects = subjects.iter().map(Subject::secured).collect();
+        } else if self.tls {
             subjects = subjects.iter().flat_map(|it| [it.clone(), it.secured()]).collect();
         }
         if subjects.is_empty() {

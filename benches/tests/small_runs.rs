@@ -9,13 +9,19 @@ fn run(arguments: &[&str]) -> String {
 
 /// Runs a program of this package, and returns its output.
 fn output_of(program: &str, arguments: &[&str]) -> String {
+    output_and_notes_of(program, arguments).0
+}
+
+/// Runs a program of this package, and returns its standard output and its standard error.
+fn output_and_notes_of(program: &str, arguments: &[&str]) -> (String, String) {
     let node = xtask::workspace::tested_node().expect("the node is built");
     let mut command = Command::new(program);
     let output = command.arg("--conclave").arg(node).args(arguments).output();
     let output = output.expect("the program starts");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
-    text
+    let notes = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{text}{notes}");
+    (text, notes)
 }
 
 /// The cells of the table rows that begin with `start`.
@@ -44,6 +50,19 @@ fn a_tiny_giant_writes_watches_compacts_and_lists_in_both_ways() {
     let row = &rows(&text, "| conclave | 55 |")[0];
     assert!(row[2..7].iter().all(|time| time.parse::<f64>().unwrap() > 0.0), "{text}");
     assert_eq!(row[12..14], ["1", "0"], "{text}");
+}
+
+#[test]
+fn a_tiny_giant_with_tls_and_an_archive_reports_each_interval() {
+    let command = "--only giant --subject conclave-tls --archive --pods 600 --load 0.05 \
+                   --seconds 2 --interval-seconds 1";
+    let arguments: Vec<_> = command.split(' ').collect();
+    let (text, notes) = output_and_notes_of(env!("CARGO_BIN_EXE_conclave-benches"), &arguments);
+    assert_eq!(rows(&text, "| conclave").len(), 1, "{text}");
+    let lines: Vec<_> = notes.lines().filter(|line| line.contains(" s: node ")).collect();
+    assert_eq!(lines.len(), 2, "{notes}");
+    assert!(lines.iter().all(|line| line.starts_with("conclave-tls: ")), "{notes}");
+    assert!(lines.iter().all(|line| line.contains(", keys 6")), "{notes}");
 }
 
 #[test]

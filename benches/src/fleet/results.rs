@@ -43,6 +43,8 @@ pub(super) struct Outcome {
     pub(super) loader_cores: f64,
     /// Number of times that a thread of a server went to sleep.
     pub(super) waits: u64,
+    /// Number of messages between the nodes, including those for leases and heartbeats.
+    pub(super) messages: Option<u64>,
     /// Cores by thread name.
     pub(super) threads: BTreeMap<String, f64>,
     /// Resident memory at the end.
@@ -76,6 +78,9 @@ impl Outcome {
             ),
             format!("cores: {}; load generator {:.3}", threads.join(", "), self.loader_cores),
         ];
+        if let Some(messages) = self.messages {
+            lines.push(format!("each update: {:.1} messages between nodes", each(messages as f64)));
+        }
         if let Some(cores) = self.threads.get(ENGINES).filter(|cores| **cores > 0.0) {
             let rate = self.updates as f64 / self.seconds / (cores / NODES as f64);
             lines.push(format!("the engines' thread fills a core at {rate:.0} updates/s per node"));

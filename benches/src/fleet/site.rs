@@ -84,6 +84,7 @@ impl Site {
 
     pub(super) async fn measure(&mut self, duration: Duration) -> Result<Outcome> {
         sleep(SETTLING.min(duration / 4)).await;
+        let messages_before = self.peer_messages().await?;
         self.tally.take();
         let (pids, dir) = (self.pids(), self.clusters[0].dir().to_owned());
         let (before, own_us) = (Sample::of(&pids)?, process::own_cpu_us()?);
@@ -91,6 +92,7 @@ impl Site {
         let (written, began) = (process::written_bytes(&dir), Instant::now());
         let counts = self.work(duration).await?;
         let (used, seconds) = (Sample::of(&pids)?.since(&before), began.elapsed().as_secs_f64());
+        let messages = self.peer_messages().await?.zip(messages_before);
         let rate = |now: Option<u64>, then: Option<u64>| Some((now? - then?) as f64 / seconds);
         let cores = |cpu_us: f64| cpu_us / 1e6 / seconds;
         Ok(Outcome {
@@ -110,6 +112,7 @@ impl Site {
             lost_leases: counts.lost_leases.len(),
             cores: cores(used.total.cpu_us),
             loader_cores: cores(process::own_cpu_us()? - own_us),
+            messages: messages.map(|(now, then)| now.saturating_sub(then)),
             waits: used.threads.values().map(|thread| thread.waits).sum(),
             threads: used.threads.into_iter().map(|(name, it)| (name, cores(it.cpu_us))).collect(),
             memory_bytes: process::resident_bytes(&pids)?.iter().sum(),
@@ -118,6 +121,14 @@ impl Site {
             dirtied_bytes_per_second: rate(process::dirtied_bytes(&pids), dirtied),
             disk_bytes: self.clusters.iter().map(|it| process::disk_bytes(it.dir())).sum(),
         })
+    }
+
+    /// etcd does not count the messages between its members.
+    async fn peer_messages(&self) -> Result<Option<u64>> {
+        if self.name.starts_with("etcd") {
+            return Ok(None);
+        }
+        self.clusters[0].peer_messages().await
     }
 
     /// Kills and restarts all nodes. The tenants do not wait until the nodes are ready.

@@ -1,13 +1,13 @@
 //! Sends the requests of three API servers, in an open loop.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_api::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, LeaseGrantResponse, RequestOp, request_op::Request,
-    response_op::Response,
+    CompactionRequest, LeaseGrantRequest, LeaseGrantResponse, RangeRequest, RangeResponse,
+    RequestOp, request_op::Request, response_op::Response,
 };
 use conclave_consensus::Random;
 use futures::future::try_join_all;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::connection::{Call, Connection, Framed};
 use crate::fleet::aside::Aside;
 use crate::fleet::objects::{self, POD_BYTES};
-use crate::fleet::tally::Tally;
+use crate::fleet::tally::{Tally, Times};
 use crate::fleet::work::{fraction, patiently};
 use crate::fleet::{requests, tenant};
 use crate::subject::Dialer;
@@ -31,7 +31,8 @@ const NODE_LEASES: Resource = Resource { prefix: 1, bytes: 500, rate: 500.0 };
 const EVENTS: Resource = Resource { prefix: 2, bytes: 800, rate: 300.0 };
 const PODS_PER_NODE: u64 = 30;
 const EVENTS_PER_LEASE: u64 = 1_000;
-const EVENT_SECONDS: i64 = 3_600;
+/// As in Kubernetes, a lease gets new events for at most this part of its time.
+const LEASE_REUSE: f64 = 0.05;
 /// An API server gives up a request after this time.
 const LIST_LIMIT: Duration = Duration::from_secs(60);
 
@@ -58,6 +59,9 @@ pub(super) struct Load {
     cache: Vec<Vec<AtomicI64>>,
     /// The highest known revision.
     revision: AtomicI64,
+    event_seconds: u32,
+    /// The times of the writes in the current interval.
+    recent_writes: Mutex<Times>,
 }
 
 impl Load {
@@ -65,9 +69,17 @@ impl Load {
         dialer: Dialer,
         store: Option<String>,
         pods: u64,
+        event_seconds: u32,
     ) -> Result<Arc<Self>> {
-        let (tally, revision) = (Tally::default(), 0.into());
-        let mut load = Self { tally, dialer, store, cache: Vec::new(), revision };
+        let mut load = Self {
+            tally: Tally::default(),
+            dialer,
+            store,
+            cache: Vec::new(),
+            revision: 0.into(),
+            event_seconds,
+            recent_writes: Mutex::default(),
+        };
         let via = load.dial(0).await?;
         for (resource, count) in [(PODS, pods), (NODE_LEASES, pods.div_ceil(PODS_PER_NODE))] {
             let revisions =
@@ -81,6 +93,26 @@ impl Load {
     async fn dial(&self, node: usize) -> Result<Connection> {
         let connection = self.dialer.connect_to(node).await?;
         self.store.as_ref().map_or(Ok(connection.clone()), |store| connection.in_store(store))
+    }
+
+    fn recent_writes(&self) -> MutexGuard<'_, Times> {
+        self.recent_writes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The times of the writes that have ended since the last call.
+    pub(super) fn take_recent_writes(&self) -> Times {
+        std::mem::take(&mut self.recent_writes())
+    }
+
+    pub(super) async fn count_keys(&self) -> Result<i64> {
+        let all = RangeRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let answer: RangeResponse = patiently(self.dial(0).await?.ask(Call::Range, &all)).await?;
+        Ok(answer.count)
     }
 
     /// Dropping the result ends the watches.
@@ -113,26 +145,31 @@ impl Load {
         let connections = try_join_all((0..API_SERVERS).map(|server| self.dial(server))).await?;
         let (mut due, mut running) = (Instant::now(), JoinSet::new());
         let (mut random, mut lease) = (random_of(resource.prefix), Arc::new(OnceCell::new()));
+        let reuse = Duration::from_secs_f64(f64::from(self.event_seconds) * LEASE_REUSE);
+        let mut lease_ends = due;
         for (turn, mut via) in (0_u64..).zip(connections.into_iter().cycle()) {
             due += Duration::from_secs_f64(-fraction(&mut random).ln() / (resource.rate * factor));
             if due >= end {
                 break;
             }
             sleep_until(due).await;
-            if turn.is_multiple_of(EVENTS_PER_LEASE) {
+            if turn.is_multiple_of(EVENTS_PER_LEASE) || due >= lease_ends {
                 lease = Arc::default();
+                lease_ends = due + reuse;
             }
             let turn = if resource == PODS { random.number() } else { turn };
             let (load, lease, random) =
                 (Arc::clone(self), Arc::clone(&lease), random_of(random.number()));
             running.spawn(async move {
                 let done = if resource == EVENTS {
-                    patiently(create_event(&mut via, turn, &lease, random)).await
+                    patiently(create_event(&mut via, turn, &lease, load.event_seconds, random))
+                        .await
                 } else {
                     patiently(load.update(&mut via, resource, turn, random)).await
                 };
                 load.tally.check("write", done);
                 load.tally.counts().updates.add(due.elapsed());
+                load.recent_writes().add(due.elapsed());
             });
             while running.try_join_next().is_some() {}
         }
@@ -226,9 +263,10 @@ async fn create_event(
     via: &mut Connection,
     number: u64,
     lease: &OnceCell<LeaseGrantResponse>,
+    lease_seconds: u32,
     mut random: Random,
 ) -> Result<()> {
-    let grant = LeaseGrantRequest { ttl: EVENT_SECONDS, id: 0 };
+    let grant = LeaseGrantRequest { ttl: lease_seconds.into(), id: 0 };
     let lease = lease.get_or_try_init(|| via.ask(Call::LeaseGrant, &grant)).await?;
     // The keys of real events do not ascend. Ascending keys would need fewer merges.
     let object = number.reverse_bits();

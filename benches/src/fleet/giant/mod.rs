@@ -1,12 +1,15 @@
 //! Measures the largest Kubernetes cluster as one tenant.
 
+mod intervals;
 mod load;
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use self::intervals::Servers;
 use self::load::{API_SERVERS, Load, WRITES_PER_SECOND};
 use super::results::Outcome;
 use super::{Options, SECONDS, positive, requests};
@@ -39,6 +42,15 @@ pub struct Giant {
     /// Search the highest rate that each system holds without errors, beginning at `--load`.
     #[arg(long)]
     search: bool,
+    /// Time after which an event expires.
+    #[arg(long, default_value_t = 3_600, value_parser = clap::value_parser!(u32).range(1..))]
+    event_seconds: u32,
+    /// Time between two lines with the memory, the disk space and the times of writes.
+    #[arg(long, default_value_t = 300.0, value_parser = positive)]
+    interval_seconds: f64,
+    /// Give Conclave an archive in a directory. `--node-flag=--archive-keep=10m` limits its size.
+    #[arg(long)]
+    archive: bool,
 }
 
 impl Giant {
@@ -90,6 +102,10 @@ impl Giant {
         if store.is_some() {
             subject.flags.insert(0, "--memory-limit=2GiB".to_owned());
         }
+        let archive = (self.archive && store.is_some()).then(archive_directory).transpose()?;
+        if let Some(archive) = &archive {
+            subject.flags.push(format!("--archive-url=file://{}", archive.path().display()));
+        }
         let mut running = subject.start()?;
         if store.is_some() {
             stores::create(&running.connect(1).await?, 0..1).await?;
@@ -97,7 +113,7 @@ impl Giant {
         }
         eprintln!("{name}: filling");
         let (pids, began) = (running.pids(), Instant::now());
-        let load = Load::fill(running.dialer(), store, self.pods).await?;
+        let load = Load::fill(running.dialer(), store, self.pods, self.event_seconds).await?;
         eprintln!("{name}: filled in {:.1?}; waiting for the merges", began.elapsed());
         await_merges(&pids, QUIET.min(duration)).await?;
         load.list(0).await;
@@ -109,18 +125,25 @@ impl Giant {
         let written = || [process::written_bytes(running.dir()), process::dirtied_bytes(&pids)];
         let sample = || anyhow::Ok((Sample::of(&pids)?, process::own_cpu_us()?, written()));
         let (before, own_before, written_before) = sample()?;
+        let servers = Servers {
+            name,
+            pids: pids.clone(),
+            data: running.dir().to_owned(),
+            archive: archive.as_ref().map(|archive| archive.path().to_owned()),
+        };
         let end = Instant::now() + duration;
         let results = tokio::try_join!(
             async { load.writes(factor, end).await.map(|()| end.elapsed()) },
             load.lists(Duration::from_secs_f64(self.list_seconds), end),
             load.compactions(Duration::from_secs_f64(fleet.compact_seconds), end),
+            servers.report(&load, Duration::from_secs_f64(self.interval_seconds), end),
             async {
                 sleep_until(end).await;
                 sample()
             },
         );
         running.cluster.check_alive()?;
-        let (backlog, (), (), (after, own_after, written_after)) = results?;
+        let (backlog, (), (), (), (after, own_after, written_after)) = results?;
         load.tally.await_events(API_SERVERS as u64).await;
 
         let (counts, used) = (load.tally.take(), after.since(&before));
@@ -167,6 +190,12 @@ impl Giant {
         );
         Ok(holds)
     }
+}
+
+fn archive_directory() -> Result<TempDir> {
+    let parent = xtask::workspace::target().join("bench");
+    std::fs::create_dir_all(&parent)?;
+    Ok(tempfile::Builder::new().prefix("archive").tempdir_in(parent)?)
 }
 
 async fn await_merges(pids: &[u32], quiet: Duration) -> Result<()> {
