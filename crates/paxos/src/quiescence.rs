@@ -58,7 +58,7 @@ impl Paxos {
         } else {
             // This follower does not wait for a full election timeout, because the leader has
             // already been silent for long enough. The delay is random, so that the followers do
-            // not search at the same time.
+            // not search at the same time. Its range is that of an awake follower's timeout.
             let drawn = self.random.between(Duration::ZERO, election / 2);
             self.election_due = now.after(drawn).max(self.promised_until);
         }
@@ -171,7 +171,7 @@ impl Paxos {
     /// Must be called at each heartbeat. Decides whether the heartbeat asks the followers to sleep.
     pub(crate) fn count_idle_beat(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        let is_idle = self.is_idle(leader, |peer| peer.knows);
+        let is_idle = self.is_idle(leader, |peer| peer.told);
         self.sleep.end(); // The work of a stirred leader has taken too long.
         if let Role::Leader(leader) = &mut self.role {
             leader.idle_progress.on_beat(is_idle, &mut leader.reads);

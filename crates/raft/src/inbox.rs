@@ -89,9 +89,9 @@ impl Raft {
             return Err(bad("terms decrease along the log"));
         }
         if term > self.meta.term {
-            let slept_by = self
-                .leader
-                .filter(|leader| self.is_asleep() && *leader != self.id && *leader != from);
+            let has_slept = self.is_asleep() || self.sleep.is_light();
+            let slept_by =
+                self.leader.filter(|leader| has_slept && *leader != self.id && *leader != from);
             self.become_follower(term, None);
             if let Some(leader) = slept_by {
                 // Wake the old leader, which may still be asleep and believe that it leads.

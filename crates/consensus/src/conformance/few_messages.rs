@@ -80,6 +80,30 @@ pub fn a_follower_that_missed_the_notice_of_a_commit_asks_for_it(engine: Engine)
     }
 }
 
+pub fn answers_to_reads_do_not_postpone_a_reminder(engine: Engine) {
+    let mut cluster = asleep(engine, 3);
+    write(&mut cluster);
+    let is_notice = |message: &Message| (engine.describe)(message).ends_with("[]");
+    run_losing(&mut cluster, |message| message.to == replica(3) && is_notice(message));
+    for _ in 0..3 {
+        cluster.read(replica(3), ReadMode::Follower);
+        cluster.run(HEARTBEAT / 2);
+    }
+    assert!(has_all(&cluster, replica(3)));
+}
+
+pub fn a_woken_group_sleeps_again_between_regular_writes(engine: Engine) {
+    let mut cluster = asleep(engine, 3);
+    write(&mut cluster);
+    run_losing(&mut cluster, |message| message.to == replica(3));
+    for _ in 0..4 {
+        cluster.run(HEARTBEAT * 2);
+        write(&mut cluster);
+    }
+    cluster.run_until_idle();
+    assert!(all_sleep(&cluster));
+}
+
 pub fn a_leader_repeats_a_lost_entry_after_one_heartbeat_interval(engine: Engine) {
     let mut cluster = asleep(engine, 3);
     write(&mut cluster);

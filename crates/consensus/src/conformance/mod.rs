@@ -56,6 +56,8 @@ macro_rules! conformance {
             few_messages:
                 work_in_a_sleeping_group_needs_no_heartbeat
                 a_follower_that_missed_the_notice_of_a_commit_asks_for_it
+                answers_to_reads_do_not_postpone_a_reminder
+                a_woken_group_sleeps_again_between_regular_writes
                 a_leader_repeats_a_lost_entry_after_one_heartbeat_interval
                 a_leader_whose_disk_hangs_in_a_light_sleep_is_replaced
                 heartbeats_of_nodes_confirm_no_read

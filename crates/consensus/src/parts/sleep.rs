@@ -88,9 +88,9 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///    interval, the leader wakes, and its heartbeat wakes the followers. So a lost entry, a slow
 ///    follower and a hanging disk are handled as in a group that never sleeps.
 /// 10. A stirred follower sleeps again only if it knows that all its entries are committed, no read
-///     waits, and the leader knows its priority. Otherwise it sends a *reminder* after each
-///     heartbeat interval without a message from the leader. The reminder wakes the leader. So a
-///     lost notice of a commit delays the follower by one interval.
+///     waits, and the leader knows its priority. As long as it stays stirred, it sends a *reminder*
+///     after each heartbeat interval. The reminder wakes the leader. So a lost notice of a commit
+///     delays the follower by one interval.
 /// 11. The sleep of a replica that uses leases is never light, because only heartbeats renew a
 ///     lease.
 /// 12. A follower can wake without its leader's knowledge. So an awake follower sends one reminder
@@ -197,6 +197,9 @@ impl Sleep {
     /// is not light. Interrupts a light sleep, and plans the reminder.
     #[doc(hidden)]
     pub fn stir_follower(&mut self, now: Time, settings: &Settings) {
+        if self.is_light() && !self.is_asleep && self.leader_due.is_some() {
+            return; // Otherwise a stream of reads would postpone the reminder forever.
+        }
         let Timing { heartbeat, election } = settings.timing;
         let patience = if self.is_light() { heartbeat } else { election / 2 };
         self.stir();

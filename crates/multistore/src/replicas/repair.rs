@@ -209,8 +209,8 @@ impl Repairs {
         let Some(hosted) = hosted.filter(|hosted| hosted.replica.0 == replica) else {
             return false;
         };
-        // The barrier wakes a sleeping group. It also shows that this replica can apply the entry
-        // at which the other replica may have failed.
+        // The barrier makes a sleeping group replace a failed leader. It also shows that this
+        // replica can apply the entry at which the other replica may have failed.
         timeout(3 * stores.node.config.election_timeout, catch_up(&hosted.group)).await == Ok(true)
             && hosted.condition.cause.get().is_none()
     }
