@@ -24,6 +24,12 @@ pub const VALUE_BYTES_MAX: usize = (1 << 30) - (1 << 16);
 /// inside its entry in the root tree.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
+/// A leaf grows beyond its pages while more than this part of them would stay empty, as a divisor.
+/// Otherwise each value of 5 KB would take 8 KB of the file.
+const EMPTY_SHARE: usize = 16;
+/// A leaf grows at most to this size, unless it has only one entry.
+const LEAF_BYTES_MAX: usize = EMPTY_SHARE * PAGE_BYTES;
+
 /// The number of the page with the list of free pages. In a new file this list is empty.
 const FREE_LIST_PAGE: u64 = 2;
 
@@ -206,6 +212,19 @@ impl Level {
     fn new(is_leaf: bool) -> Self {
         Self { full: None, filling: Node::new(is_leaf) }
     }
+
+    /// Whether `filling` takes another element, which needs this many bytes.
+    fn has_room(&self, is_leaf: bool, element_bytes: usize) -> bool {
+        let used_bytes = self.filling.size_bytes();
+        let grown_bytes = used_bytes + element_bytes;
+        if !is_leaf {
+            return grown_bytes <= PAGE_BYTES || self.filling.count() < 2;
+        }
+        let pages_bytes = used_bytes.next_multiple_of(PAGE_BYTES);
+        let is_sparse = pages_bytes - used_bytes > pages_bytes / EMPTY_SHARE;
+        let limit_bytes = if is_sparse { LEAF_BYTES_MAX } else { LEAF_BYTES_MAX.min(pages_bytes) };
+        self.filling.count() == 0 || grown_bytes <= limit_bytes
+    }
 }
 
 impl Tree {
@@ -244,10 +263,8 @@ impl Tree {
             self.levels.push(Level::new(false));
         }
         let level = &mut self.levels[at];
-        let count_min = if is_leaf { 1 } else { 2 };
-        let size_bytes = level.filling.size_bytes() + ELEMENT_BYTES + key.len() + value.len();
         let mut written = None;
-        if size_bytes > PAGE_BYTES && level.filling.count() >= count_min {
+        if !level.has_room(is_leaf, ELEMENT_BYTES + key.len() + value.len()) {
             let full = std::mem::replace(&mut level.filling, Node::new(is_leaf));
             written = level.full.replace(full);
         }

@@ -41,6 +41,19 @@ fn a_written_file_has_the_bytes_that_bbolt_has_accepted() {
 }
 
 #[test]
+fn a_file_is_not_much_larger_than_its_entries() {
+    for value_bytes in [100, 1_400, 2_100, 5_000, 9_000, 20_000] {
+        let entries = numbered(200, 17, &vec![7; value_bytes]);
+        let contents = Contents::from([(b"a".to_vec(), entries)]);
+        let file = write(&contents);
+        assert!(read(&file).unwrap() == contents);
+        // Each entry has 16 bytes in the head of its leaf. A few pages belong to no leaf.
+        let limit_bytes = 200 * (16 + 17 + value_bytes) * 11 / 10 + 6 * 4096;
+        assert!(file.len() <= limit_bytes, "{} bytes with values of {value_bytes}", file.len());
+    }
+}
+
+#[test]
 fn every_branch_has_at_least_two_children() {
     // When bbolt deletes entries, it expects at least two children in each branch. The keys of this
     // test are so long that a branch has room for only two or three children. So for some values of

@@ -146,7 +146,7 @@ impl Reader {
                     lease: numbers.lease,
                 }
             };
-            sorter.add(change, |out| out.extend(pair.encode_to_vec()))?;
+            sorter.add(change, |out| pair.encode(out).expect("a vector grows as needed"))?;
         }
         if revision > shown {
             // An imported store can have a newest revision without a change. `etcdutl` marks such
