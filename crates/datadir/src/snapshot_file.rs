@@ -1,5 +1,7 @@
 //! Reads and writes the file of an etcd snapshot: the database, followed by its SHA-256.
 
+mod early_hash;
+
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, BufWriter, Read, Seek, SeekFrom, Write},
@@ -15,13 +17,16 @@ use conclave_storage::DiskSpace;
 use ring::digest::{Context, SHA256};
 use thiserror::Error;
 
-use crate::large_file::{LastHandle, Pace};
+use self::early_hash::{EarlyHash, Prefix};
+use crate::large_file::{LastHandle, Pace, paced};
 
 /// Length of the checksum at the end of a snapshot's file, in bytes.
 const HASH_BYTES: usize = 32;
 /// The length of a database is always a multiple of `UNIT_BYTES`. So if the length of a file is not
 /// such a multiple, the file must end with a checksum.
 const UNIT_BYTES: u64 = 512;
+/// The check of a file reads it in blocks of this many bytes.
+const READ_BYTES: usize = 256 << 10;
 /// The name of a file for data that does not fit into memory. The name begins with a dot, because
 /// nodes ignore hidden files in a data directory.
 const SCRATCH: &str = ".snapshot.tmp";
@@ -35,7 +40,8 @@ const SCRATCH: &str = ".snapshot.tmp";
 /// # Errors
 /// Errors of the store and of the file.
 pub fn export(reader: &Reader, log: LogPosition, directory: &Path) -> Result<Export, ExportError> {
-    reader.export(log, &mut || Ok(Box::new(Bounded::scratch(directory)?) as Box<dyn Scratch>))
+    reader
+        .export(log, &mut || Ok(Box::new(Bounded::scratch_of_task(directory)?) as Box<dyn Scratch>))
 }
 
 /// A file that refuses to grow beyond a limit.
@@ -59,12 +65,21 @@ impl Bounded {
     }
 
     /// Like [`scratch`](Self::scratch), but dropping the file does not wait until its space is
-    /// free. A task that shares its thread with clients needs this.
+    /// free. A task that shares its thread with clients needs this. Only
+    /// [`into_file`](Self::into_file) keeps the contents.
     #[doc(hidden)]
     pub fn scratch_of_task(directory: &Path) -> io::Result<Self> {
         let mut new = Self::scratch(directory)?;
         new.last.0.replace(new.file.try_clone()?);
         Ok(new)
+    }
+
+    /// The file with its contents.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_file(mut self) -> File {
+        self.last.0 = None;
+        self.file
     }
 }
 
@@ -143,6 +158,32 @@ pub fn save<E: From<SnapshotFileError>>(
     file: &Path,
     write: impl FnOnce(&mut BufWriter<File>) -> Result<(), E>,
 ) -> Result<u64, E> {
+    save_with(file, |out, _| write(out).map(|()| Prefix::default()))
+}
+
+/// Like [`save`], for a file that can be large. Syncs the file in small pieces, and begins its
+/// check on another thread while `write` runs.
+///
+/// # Errors
+/// The errors of [`save`].
+#[doc(hidden)]
+pub fn save_large<E: From<SnapshotFileError>>(
+    file: &Path,
+    write: impl FnOnce(&mut dyn Write) -> Result<(), E>,
+) -> Result<u64, E> {
+    save_with(file, |out, unfinished| {
+        let failed = |source| SnapshotFileError::Read { path: unfinished.to_owned(), source };
+        let mut out = EarlyHash::new(paced(out), File::open(unfinished).map_err(failed)?);
+        write(&mut out)?;
+        Ok(out.prefix())
+    })
+}
+
+/// `write` gets the file and its temporary name, and returns the part that it has hashed.
+fn save_with<E: From<SnapshotFileError>>(
+    file: &Path,
+    write: impl FnOnce(&mut BufWriter<File>, &Path) -> Result<Prefix, E>,
+) -> Result<u64, E> {
     let mut unfinished = file.as_os_str().to_owned();
     unfinished.push(".part");
     let unfinished = PathBuf::from(unfinished);
@@ -158,7 +199,7 @@ pub fn save<E: From<SnapshotFileError>>(
 fn save_as<E: From<SnapshotFileError>>(
     unfinished: &Path,
     file: &Path,
-    write: impl FnOnce(&mut BufWriter<File>) -> Result<(), E>,
+    write: impl FnOnce(&mut BufWriter<File>, &Path) -> Result<Prefix, E>,
 ) -> Result<u64, E> {
     let failed = |source| SnapshotFileError::Write { path: unfinished.to_owned(), source };
     let mut options = File::options();
@@ -168,11 +209,13 @@ fn save_as<E: From<SnapshotFileError>>(
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let mut out = BufWriter::new(options.open(unfinished).map_err(failed)?);
-    write(&mut out)?;
+    let prefix = write(&mut out, unfinished)?;
     let out = out.into_inner().map_err(|error| failed(error.into_error()))?;
     out.sync_all().map_err(failed)?;
     let size_bytes = out.metadata().map_err(failed)?.len();
-    match SnapshotFile::open(unfinished, HashCheck::Required) {
+    let unreadable = |source| SnapshotFileError::Read { path: unfinished.to_owned(), source };
+    let written = File::open(unfinished).map_err(unreadable)?;
+    match SnapshotFile::after(prefix, written, unfinished, HashCheck::Required) {
         // Only the owner of a private key can check such a file.
         Err(SnapshotFileError::Encrypted { .. }) => {}
         opened => opened?.check_entries(unfinished)?,
@@ -300,7 +343,17 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// See [`SnapshotFileError`].
-    pub fn of(mut file: File, path: &Path, check: HashCheck) -> Result<Self, SnapshotFileError> {
+    pub fn of(file: File, path: &Path, check: HashCheck) -> Result<Self, SnapshotFileError> {
+        Self::after(Prefix::default(), file, path, check)
+    }
+
+    /// Like [`of`](Self::of), for a file whose first bytes are hashed already.
+    fn after(
+        mut prefix: Prefix,
+        mut file: File,
+        path: &Path,
+        check: HashCheck,
+    ) -> Result<Self, SnapshotFileError> {
         let read = |source| SnapshotFileError::Read { path: path.to_owned(), source };
         if conclave_encryption::is_encrypted(&file) {
             return Err(SnapshotFileError::Encrypted { path: path.to_owned() });
@@ -315,11 +368,10 @@ impl SnapshotFile {
             return Err(SnapshotFileError::NoHash { path: path.to_owned() });
         }
         let hashed = if has_hash { length - HASH_BYTES as u64 } else { length };
-        let mut hashing = Hashing { out: &mut io::sink(), hash: Context::new(&SHA256) };
-        file.seek(SeekFrom::Start(0)).map_err(read)?;
-        io::copy(&mut (&file).take(hashed), &mut hashing).map_err(read)?;
+        prefix.extend(&file, hashed).map_err(read)?;
+        file.seek(SeekFrom::Start(hashed)).map_err(read)?;
         let mut hash = [0; HASH_BYTES];
-        hash.copy_from_slice(hashing.hash.finish().as_ref());
+        hash.copy_from_slice(prefix.hash.finish().as_ref());
         if has_hash && check != HashCheck::Skipped {
             let mut expected = [0; HASH_BYTES];
             file.read_exact(&mut expected).map_err(read)?;
@@ -351,6 +403,30 @@ fn hexadecimal(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_file_gets_its_name_only_with_the_right_checksum() {
+        let fill = |out: &mut dyn Write, layout| {
+            let mut writer = conclave_bolt::Writer::new(out, layout).unwrap();
+            writer.bucket(b"key").unwrap();
+            writer.put(b"large", &vec![7; 9 << 20]).unwrap();
+            writer.finish().unwrap()
+        };
+        let mut bytes = Vec::new();
+        fill(&mut bytes, fill(&mut io::sink(), conclave_bolt::Layout::default()));
+        bytes.extend_from_slice(ring::digest::digest(&SHA256, &bytes).as_ref());
+        let directory = tempfile::tempdir().unwrap();
+        let save = |name: &str, bytes: &[u8]| {
+            save_large(&directory.path().join(name), |out| {
+                bytes.chunks(100_000).for_each(|piece| out.write_all(piece).unwrap());
+                Ok::<_, SnapshotFileError>(())
+            })
+        };
+        assert_eq!(save("good.db", &bytes).unwrap(), bytes.len() as u64);
+        bytes[1 << 20] ^= 1;
+        assert!(matches!(save("bad.db", &bytes), Err(SnapshotFileError::Changed { .. })));
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
 
     #[test]
     fn a_scratch_file_leaves_space_on_the_disk() {

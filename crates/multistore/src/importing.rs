@@ -23,7 +23,10 @@ use conclave_catalog::{
     Command, DEFAULT_NAME, Refusal, SettingsChange, Store, check_name, check_replicas,
 };
 use conclave_consensus::{Ballot, GroupId, Slot, SnapshotMeta};
-use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
+use conclave_datadir::{
+    large_file::LastHandle,
+    snapshot_file::{HashCheck, SnapshotFile},
+};
 use conclave_kv::{
     feature::Feature,
     following::{self, Source},
@@ -80,6 +83,7 @@ impl Imports {
         snapshot: File,
         revision_bump: u64,
     ) -> Result<Store, StoreError> {
+        let space = LastHandle(Some(snapshot.try_clone().map_err(unusable)?));
         let NewStore { name, engine, quota_bytes, client_names, replica_count, .. } = request;
         if name == DEFAULT_NAME {
             return Err(StoreError::Default);
@@ -149,7 +153,8 @@ impl Imports {
         let store = self.begin(stores, create, request.settings, old.as_deref()).await?;
         let group = GroupId(store.group);
         let created = async {
-            let imported = import(stores, &store, snapshot, bump.max(revision_bump), source).await;
+            let bump = bump.max(revision_bump);
+            let imported = import(stores, &store, snapshot, space, bump, source).await;
             self.end(stores, group);
             imported?;
             add_replicas(stores, &store, size_bytes).await;
@@ -238,10 +243,12 @@ async fn take_name(stores: &NodeStores, store: &Store) -> Result<Store, StoreErr
 }
 
 /// Writes a snapshot to the log and the state of this node's replica, and starts the replica.
+/// `space` frees the snapshot's file.
 async fn import(
     stores: &NodeStores,
     store: &Store,
     mut snapshot: SnapshotFile,
+    space: LastHandle,
     revision_bump: u64,
     source: Option<Source>,
 ) -> Result<(), StoreError> {
@@ -258,6 +265,7 @@ async fn import(
         let state = node.storage.group(group).map_err(unusable)?.state;
         let (database, level) = (&mut snapshot.database, first_feature(source.as_ref()).level());
         import_at_level(database, &state, meta, revision_bump, level).map_err(unusable)?;
+        drop(space);
         let follow = |source| following::begin(&*state, source, utc::now().as_secs());
         source.map(follow).transpose().map_err(unusable)
     });

@@ -9,7 +9,7 @@ use conclave_admin::{
 };
 use conclave_archive::Error;
 use conclave_consensus::GroupId;
-use conclave_datadir::{large_file::paced, snapshot_file};
+use conclave_datadir::snapshot_file;
 use serde::Serialize;
 
 use super::moment::Moment;
@@ -178,8 +178,8 @@ pub(super) fn export(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let store = history.replay(name, &cut)?;
     // This text appears when the steps of `write` have ended.
     source.progress.set("checking the file");
-    snapshot_file::save(arguments.operands()[1].as_ref(), |out| {
-        source.write(name, &store, &mut paced(out))
+    snapshot_file::save_large(arguments.operands()[1].as_ref(), |out| {
+        source.write(name, &store, out)
     })?;
     let mut outcome = Outcome::planned(name, &cut, &history, &moment);
     (outcome.result, outcome.revision) = ("exported", Some(store.revision()));

@@ -19,6 +19,7 @@ use conclave_archive::{Archive, At, Bucket, Cut, Error, HistoryId, Restored};
 use conclave_bucket::Patience;
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Listing, Reader};
 use conclave_consensus::{GroupId, Slot};
+use conclave_datadir::large_file::Temporary;
 use conclave_datadir::snapshot_file::{self, Bounded};
 use conclave_encryption::Identities;
 use conclave_kv::snapshot_file::Scratch;
@@ -157,7 +158,12 @@ impl Source {
         out: &mut dyn Write,
     ) -> Result<(), Failure> {
         let step = self.progress.step(&format!("{name}: sorting the data"));
-        let mut export = store.export(&mut || Ok(Box::new(self.scratch()?) as Box<dyn Scratch>))?;
+        let mut _sorted = None;
+        let mut export = store.export(&mut || {
+            let scratch = self.scratch()?;
+            _sorted = Some(Temporary(scratch.file.try_clone()?));
+            Ok(Box::new(scratch) as Box<dyn Scratch>)
+        })?;
         step.count(&format!("{name}: wrote"), 0, export.size_bytes());
         snapshot_file::write(&mut export, &mut step.counting(out))?;
         Ok(())

@@ -26,6 +26,7 @@ use conclave_archive::{At, Cut, HistoryId, Restored, Time};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_client::Client;
 use conclave_consensus::GroupId;
+use conclave_datadir::large_file::Temporary;
 use conclave_platform::thread;
 use futures::future::try_join_all;
 use prost::Message as _;
@@ -404,6 +405,7 @@ impl Transfer<'_> {
     /// Creates a store from its prepared snapshot.
     pub(super) fn send(&self, job: &mut Job, result: &'static str) -> Result<(), Failure> {
         let Some(upload) = job.upload.take() else { return Ok(()) };
+        let _space = Temporary(upload.file.try_clone()?);
         notice(&format!("{}: sending {}", job.name, bytes(upload.file.metadata()?.len())));
         let (client, source) = (self.target.client(), self.history.source);
         // This call finds a member that answers, and renews the login. The upload has one attempt.

@@ -40,7 +40,7 @@ pub(super) async fn receive(
         file = work(move || file.write_all(&blob).map(|()| file)).await?;
         match next(pieces).await? {
             Some(piece) => blob = piece.blob,
-            None => return Ok(file.file),
+            None => return Ok(file.into_file()),
         }
     }
 }

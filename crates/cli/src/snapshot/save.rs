@@ -13,7 +13,7 @@ use conclave_admin::{
 };
 use conclave_api::etcdserverpb::SnapshotRequest;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
-use conclave_datadir::{large_file::paced, snapshot_file};
+use conclave_datadir::snapshot_file;
 use serde::Serialize;
 
 pub(crate) const COMMAND: Command = Command {
@@ -37,8 +37,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let file = Path::new(&arguments.operands()[0]);
     let mut progress = None;
-    let size_bytes = snapshot_file::save(file, |out| {
-        progress.insert(receive(&connection, &mut paced(out))?).set("checking the file");
+    let size_bytes = snapshot_file::save_large(file, |out| {
+        progress.insert(receive(&connection, out)?).set("checking the file");
         Ok::<_, Failure>(())
     })?;
     let saved = Saved { file, size_bytes };
