@@ -20,12 +20,18 @@
 //! strategy of the crate `lsm_tree`. That strategy requires at most one run in each level below
 //! level 0.
 //!
-//! Each merge counts how often a newer pair replaces or removes an older pair. The engine uses this
-//! count to choose the strategy. In a tree below [`LEVEL_BYTES_MIN`], each levelled merge rewrites
-//! all data. So such a tree stacks its runs until they are half as large as the old data.
+//! Each merge measures how many bytes it frees. The engine uses this figure to choose the strategy.
+//! A count of pairs would mislead: a small index entry is replaced whenever a large value is added.
 //!
-//! On request, a *reclamation* moves all data down to the last level, one level after the other. A
-//! reclamation frees the space of all replaced and removed pairs.
+//! A levelled merge rewrites a whole level for a few new runs. A tree below [`WHOLE_BYTES_MAX`]
+//! therefore stacks its runs until they are half as large as the old data, and then merges all
+//! levels in one step. If the disk has no room for a copy of the tree, the tree uses the smaller
+//! steps of the levelled strategy. Below [`LEVEL_BYTES_MIN`], even these steps rewrite all data, so
+//! they also wait until the new runs are half as large as the old data.
+//!
+//! On request, a *reclamation* moves all data down to the last level. It frees the space of all
+//! replaced and removed pairs. It takes one step under the same conditions as above, and otherwise
+//! goes one level after the other. Afterwards no such pairs are left, and the tree stacks its runs.
 //!
 //! # Levels
 //!
@@ -67,10 +73,13 @@ const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// data, the engine merges them into one level before it uses the levelled strategy. The value is
 /// the size of the strategy's first level.
 const LEVEL_BYTES_MIN: u64 = LEVELLED_RUNS as u64 * TABLE_BYTES;
-/// Threshold for the levelled strategy. A merge combines newer pairs with older pairs. It measures
-/// which fraction of the newer pairs replace or remove an older pair. The tree uses the levelled
-/// strategy only if the last merge measured at least `1 / REPLACED_SHARE`.
-const REPLACED_SHARE: u64 = 8;
+/// Size of the last level from which the engine no longer merges the whole tree in one step. No
+/// other merge of the tree runs during a step, so a long step lets ingested runs pile up.
+const WHOLE_BYTES_MAX: u64 = 2 << 30;
+/// Threshold for the levelled strategy. A merge combines newer pairs with older pairs. The tree
+/// uses the levelled strategy only if the pairs that the last merge found replaced or removed had
+/// at least `1 / REPLACED_SHARE` of the size of the newer pairs.
+const REPLACED_SHARE: u64 = 4;
 /// The index of the last level.
 const BOTTOM: usize = 6;
 
@@ -93,6 +102,8 @@ enum Step {
     /// Rewrites the last level to drop replaced and removed pairs. The previous merge had to keep
     /// these pairs, because a reader still used an old view of the data.
     Rewrite,
+    /// Merges all runs of all levels into one run in the last level.
+    Whole,
     /// Lets the levelled strategy choose what to merge.
     Level,
 }
@@ -117,8 +128,19 @@ fn next_step(levels: &Levels, is_levelled: bool) -> Option<Step> {
 
 /// Whether a levelled merge would rewrite the whole tree for a small amount of new data.
 fn has_little_new_data(levels: &Levels) -> bool {
-    let new_bytes: u64 = levels[..BOTTOM].iter().map(|level| level.bytes).sum();
+    let new_bytes = total_bytes(&levels[..BOTTOM]);
     levels[BOTTOM].bytes < LEVEL_BYTES_MIN && new_bytes < levels[BOTTOM].bytes / 2
+}
+
+/// Whether a tree whose data is often replaced has enough new data for [`Step::Whole`].
+fn has_much_new_data(levels: &Levels) -> bool {
+    let has_many_runs = levels[0].runs >= usize::from(LEVELLED_RUNS);
+    let has_stack = levels[1..BOTTOM].iter().any(|level| level.runs > 0);
+    (has_many_runs || has_stack) && total_bytes(&levels[..BOTTOM]) >= levels[BOTTOM].bytes / 2
+}
+
+fn total_bytes(levels: &[Level]) -> u64 {
+    levels.iter().map(|level| level.bytes).sum()
 }
 
 /// Whether a level has so many runs that they must be merged.
@@ -135,6 +157,7 @@ fn written_bytes(levels: &Levels, step: Step) -> u64 {
         Step::Merge(from, to) => levels[from].bytes + levels[to].bytes,
         Step::Move(..) => 0,
         Step::Rewrite => levels[BOTTOM].bytes,
+        Step::Whole => total_bytes(levels),
         Step::Level => 2 * levels[0].bytes,
     }
 }
@@ -182,6 +205,17 @@ struct Pairs {
     count: u64,
     /// Number of pairs that mark a removed key.
     removals: u64,
+    bytes: u64,
+}
+
+impl Pairs {
+    fn sum<'a>(tables: impl Iterator<Item = (&'a (usize, TableId), &'a Self)>) -> Self {
+        tables.fold(Self::default(), |sum, (_, pairs)| Self {
+            count: sum.count + pairs.count,
+            removals: sum.removals + pairs.removals,
+            bytes: sum.bytes + pairs.bytes,
+        })
+    }
 }
 
 fn look_at(tree: &AnyTree) -> (Levels, Tables) {
@@ -192,6 +226,7 @@ fn look_at(tree: &AnyTree) -> (Levels, Tables) {
             let pairs = Pairs {
                 count: table.metadata.item_count,
                 removals: table.metadata.tombstone_count,
+                bytes: table.metadata.file_size,
             };
             tables.insert((at, table.id()), pairs);
         }
@@ -202,32 +237,34 @@ fn look_at(tree: &AnyTree) -> (Levels, Tables) {
 /// Estimates the size of the tree without its removed pairs. Each mark of a removal is taken to
 /// remove a pair of the mean size.
 fn live_bytes(levels: &Levels, tables: &Tables) -> u64 {
-    let bytes: u64 = levels.iter().map(|level| level.bytes).sum();
+    let bytes = total_bytes(levels);
     let removals: u64 = tables.values().map(|pairs| pairs.removals).sum();
     let values = tables.values().map(|pairs| pairs.count).sum::<u64>().saturating_sub(removals);
     let live = u128::from(values.saturating_sub(removals));
     (u128::from(bytes) * live / u128::from(values.max(1))) as u64
 }
 
-/// Whether a merge found many replaced or removed pairs. `None` if nothing was merged. New tables
+/// Whether a merge found much replaced or removed data. `None` if nothing was merged. New tables
 /// in level 0 do not count, because they come from concurrent ingestions and not from the merge.
 fn replaced_much(before: &Tables, after: &Tables) -> Option<bool> {
     let gone = || before.iter().filter(|(table, _)| !after.contains_key(*table));
-    let newest = gone().map(|((level, _), _)| *level).min()?;
-    let newer: u64 =
-        gone().filter(|((level, _), _)| *level == newest).map(|(_, pairs)| pairs.count).sum();
-    let merged: u64 = gone().map(|(_, pairs)| pairs.count).sum();
-    let made = || after.iter().filter(|(table, _)| table.0 > 0 && !before.contains_key(*table));
-    let (left, removals) = made().fold((0, 0), |(left, removals), (_, pairs)| {
-        (left + pairs.count, removals + pairs.removals)
-    });
-    Some((merged.saturating_sub(left) + removals) * REPLACED_SHARE >= newer)
+    let oldest = gone().map(|((level, _), _)| *level).max()?;
+    let merged = Pairs::sum(gone());
+    let newer = Pairs::sum(gone().filter(|((level, _), _)| *level < oldest));
+    let newer_bytes = if newer.count > 0 { newer.bytes } else { merged.bytes };
+    let left =
+        Pairs::sum(after.iter().filter(|(table, _)| table.0 > 0 && !before.contains_key(*table)));
+    // Each mark of a removal that is left hides a pair in a lower level.
+    let hidden_bytes = left.removals * merged.bytes.div_ceil(merged.count.max(1));
+    Some((merged.bytes.saturating_sub(left.bytes) + hidden_bytes) * REPLACED_SHARE >= newer_bytes)
 }
 
 /// The current merge strategy of a tree.
 #[derive(Debug, Default)]
 pub(super) struct Merging {
     is_levelled: bool,
+    /// Whether the tree is small enough for [`Step::Whole`], and the disk has room for it.
+    may_merge_whole: bool,
     /// The level that the running *reclamation* has reached. A reclamation moves all data to the
     /// last level.
     reclaimed_to: Option<usize>,
@@ -259,7 +296,7 @@ impl Merging {
     /// Estimates how many bytes the next step writes before compression, if no reclamation runs.
     pub(super) fn next_bytes(&self, tree: &AnyTree, sizes: &Sizes) -> u64 {
         let (mut levels, _) = look_at(tree);
-        let step = next_step(&levels, self.is_levelled);
+        let step = self.ordinary_step(&levels);
         for (level, runs) in levels.iter_mut().zip(tree.current_version().iter_levels()) {
             level.bytes = runs.iter().flat_map(|run| run.iter()).map(|table| sizes.of(table)).sum();
         }
@@ -270,7 +307,10 @@ impl Merging {
     /// the reclamation waits until level 0 is merged.
     fn choose(&mut self, levels: &Levels) -> Option<Step> {
         if let Some(reached) = self.reclaimed_to.filter(|_| !is_full(levels, 0)) {
-            let step = reclaiming_step(levels, reached);
+            let mut step = reclaiming_step(levels, reached);
+            if self.may_merge_whole && reached == 0 {
+                step = step.and(Some(Step::Whole));
+            }
             self.reclaimed_to = match step {
                 Some(Step::Merge(_, to)) if to < BOTTOM => Some(to),
                 _ => None,
@@ -279,7 +319,15 @@ impl Merging {
                 return step;
             }
         }
-        next_step(levels, self.is_levelled)
+        self.ordinary_step(levels)
+    }
+
+    /// The next step if no reclamation runs.
+    fn ordinary_step(&self, levels: &Levels) -> Option<Step> {
+        if self.is_levelled && self.may_merge_whole && has_much_new_data(levels) {
+            return Some(Step::Whole);
+        }
+        next_step(levels, self.is_levelled && !self.may_merge_whole)
     }
 
     /// Runs one step if necessary. Returns whether it changed the tree. Drops the pairs that were
@@ -294,10 +342,12 @@ impl Merging {
         &mut self,
         tree: &AnyTree,
         oldest: SeqNo,
-        room_bytes: impl FnOnce(bool) -> u64,
+        room_bytes: impl Fn(bool) -> u64,
     ) -> lsm_tree::Result<bool> {
         let (levels, before) = look_at(tree);
         let is_reclaiming = self.is_reclaiming() && !is_full(&levels, 0);
+        self.may_merge_whole =
+            levels[BOTTOM].bytes < WHOLE_BYTES_MAX && total_bytes(&levels) <= room_bytes(false);
         let Some(step) = self.choose(&levels) else { return Ok(false) };
         self.needed_bytes = written_bytes(&levels, step);
         let mut likely_bytes = self.needed_bytes;
@@ -309,30 +359,35 @@ impl Merging {
         if likely_bytes > room_bytes(is_reclaiming) {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
-        let level = |level: usize| u8::try_from(level).unwrap_or_default();
-        let strategy: Arc<dyn CompactionStrategy> = match step {
-            Step::Merge(from, to) => Arc::new(PullDown(level(from), level(to))),
-            Step::Move(from, to) => Arc::new(MoveDown(level(from), level(to))),
-            Step::Rewrite => Arc::new(PullDown(level(BOTTOM), level(BOTTOM))),
-            Step::Level => Arc::new(
-                Leveled::default()
-                    .with_l0_threshold(LEVELLED_RUNS)
-                    .with_table_target_size(TABLE_BYTES),
-            ),
-        };
-        tree.compact(strategy, oldest)?;
+        run(tree, step, oldest)?;
         let (_, after) = look_at(tree);
         let replaced_much = replaced_much(&before, &after);
         tracing::debug!(?step, ?levels, ?replaced_much, "merged state");
         let has_merged = !matches!(step, Step::Move(..) | Step::Rewrite);
-        if let Some(replaced_much) = replaced_much.filter(|_| has_merged) {
+        if is_reclaiming {
+            self.is_levelled = false;
+        } else if let Some(replaced_much) = replaced_much.filter(|_| has_merged) {
             // A merge that leaves out the old data cannot see how much of this data is replaced.
-            let is_partial = levels[BOTTOM].bytes < LEVEL_BYTES_MIN
+            let is_partial = (self.may_merge_whole || levels[BOTTOM].bytes < LEVEL_BYTES_MIN)
                 && matches!(step, Step::Merge(_, to) if to < BOTTOM);
             self.is_levelled = replaced_much || (self.is_levelled && is_partial);
         }
         Ok(replaced_much.is_some())
     }
+}
+
+fn run(tree: &AnyTree, step: Step, oldest: SeqNo) -> lsm_tree::Result<()> {
+    let level = |level: usize| u8::try_from(level).unwrap_or_default();
+    let strategy: Arc<dyn CompactionStrategy> = match step {
+        Step::Merge(from, to) => Arc::new(PullDown(level(from), level(to))),
+        Step::Move(from, to) => Arc::new(MoveDown(level(from), level(to))),
+        Step::Rewrite => Arc::new(PullDown(level(BOTTOM), level(BOTTOM))),
+        Step::Whole => return tree.major_compact(TABLE_BYTES, oldest),
+        Step::Level => Arc::new(
+            Leveled::default().with_l0_threshold(LEVELLED_RUNS).with_table_target_size(TABLE_BYTES),
+        ),
+    };
+    tree.compact(strategy, oldest)
 }
 
 #[cfg(test)]
@@ -349,7 +404,9 @@ mod tests {
             while let Some(step) = next_step(&levels, false) {
                 let (from, to) = match step {
                     Step::Merge(from, to) | Step::Move(from, to) => (from, to),
-                    Step::Rewrite | Step::Level => panic!("data that grows is stacked"),
+                    Step::Rewrite | Step::Whole | Step::Level => {
+                        panic!("data that grows is stacked")
+                    }
                 };
                 let Level { runs, bytes } = std::mem::take(&mut levels[from]);
                 levels[to].bytes += bytes;
@@ -381,9 +438,10 @@ mod tests {
     fn removed_pairs_need_no_room_in_a_reclamation() {
         let mut levels = Levels::default();
         levels[BOTTOM] = Level { runs: 1, bytes: 1_000 };
-        let mut tables = Tables::from([((BOTTOM, 1), Pairs { count: 100, removals: 0 })]);
+        let mut tables =
+            Tables::from([((BOTTOM, 1), Pairs { count: 100, removals: 0, bytes: 1_000 })]);
         assert_eq!(live_bytes(&levels, &tables), 1_000);
-        tables.insert((0, 2), Pairs { count: 90, removals: 90 });
+        tables.insert((0, 2), Pairs { count: 90, removals: 90, bytes: 0 });
         assert_eq!(live_bytes(&levels, &tables), 100);
     }
 
@@ -476,11 +534,104 @@ mod tests {
         assert!(rewritten <= 5_500 && pairs_max <= 1_600, "{rewritten} {pairs_max}");
     }
 
+    /// A tree that merges after each ingestion.
+    struct Merged {
+        tree: AnyTree,
+        merging: Merging,
+        room_bytes: u64,
+        /// The number of pairs that merges have written.
+        rewritten: u64,
+        _root: tempfile::TempDir,
+    }
+
+    impl Merged {
+        fn new(room_bytes: u64) -> Self {
+            let root = tempfile::tempdir().unwrap();
+            let config = lsm_tree::Config::new(root.path(), Default::default(), Default::default());
+            let plain = super::super::compression::policy(false);
+            let tree = config.data_block_compression_policy(plain).open().unwrap();
+            Self { tree, merging: Merging::default(), room_bytes, rewritten: 0, _root: root }
+        }
+
+        /// Adds keys with the sizes of their values.
+        fn ingest(&mut self, pairs: impl Iterator<Item = (u16, usize)>) {
+            let mut ingestion = self.tree.ingestion().unwrap();
+            for (key, bytes) in pairs {
+                ingestion.write(key.to_be_bytes(), vec![7; bytes]).unwrap();
+            }
+            ingestion.finish().unwrap();
+            self.merge();
+        }
+
+        fn merge(&mut self) {
+            let mut first_table = self.tree.next_table_id();
+            while self.merging.step(&self.tree, SeqNo::MAX, |_| self.room_bytes).unwrap() {
+                let (_, tables) = look_at(&self.tree);
+                let new = tables.iter().filter(|((_, table), _)| *table >= first_table);
+                self.rewritten += Pairs::sum(new).count;
+                first_table = self.tree.next_table_id();
+            }
+        }
+
+        /// Adds 41 runs with 10 new keys each, which fill three levels.
+        fn grow(&mut self) {
+            for round in 0..41 {
+                self.ingest((0..10).map(|key| (key * 100 + round, 200)));
+            }
+        }
+    }
+
+    #[test]
+    fn a_reclamation_writes_each_pair_once() {
+        let mut merged = Merged::new(u64::MAX);
+        merged.grow();
+        merged.rewritten = 0;
+        merged.merging.begin_reclaiming();
+        merged.merge();
+        assert_eq!((merged.rewritten, merged.tree.table_count()), (410, 1));
+    }
+
+    #[test]
+    fn a_reclamation_takes_smaller_steps_if_a_copy_of_the_tree_does_not_fit() {
+        let mut merged = Merged::new(u64::MAX);
+        merged.grow();
+        // Only five of these twenty values stay, so the last step needs less than the whole size.
+        for _ in 0..4 {
+            merged.ingest((2_000..2_005).map(|key| (key, 10_000)));
+        }
+        merged.room_bytes = merged.tree.disk_space() - 1;
+        merged.merging.begin_reclaiming();
+        merged.merge();
+        assert_eq!((merged.tree.approximate_len(), merged.tree.table_count()), (415, 1));
+    }
+
+    /// Each checkpoint adds large versions of keys, and replaces the keys' small index entries.
+    #[test]
+    fn replaced_index_entries_do_not_cause_merges_of_large_values() {
+        let mut merged = Merged::new(u64::MAX);
+        for round in 1..=31 {
+            let index = (0..10).map(|key| (key, 20));
+            merged.ingest(index.chain((0..10).map(|key| (100 + key * 100 + round, 3_000))));
+        }
+        assert_eq!(merged.rewritten, 10 + 16 * 10, "only the first full stack is merged");
+    }
+
+    #[test]
+    fn a_large_tree_is_rewritten_only_for_much_new_data() {
+        let merging = Merging { is_levelled: true, may_merge_whole: true, ..Merging::default() };
+        let mut levels = Levels::default();
+        levels[BOTTOM] = Level { runs: 1, bytes: 1_000 << 20 };
+        levels[0] = Level { runs: 8, bytes: 100 << 20 };
+        assert_eq!(merging.ordinary_step(&levels), None);
+        levels[2] = Level { runs: 2, bytes: 400 << 20 };
+        assert_eq!(merging.ordinary_step(&levels), Some(Step::Whole));
+    }
+
     #[test]
     fn a_merge_reports_whether_it_replaced_much() {
         let tables = |tables: &[(usize, TableId, u64, u64)]| -> Tables {
             let pairs = |(level, id, count, removals): &(usize, TableId, u64, u64)| {
-                ((*level, *id), Pairs { count: *count, removals: *removals })
+                ((*level, *id), Pairs { count: *count, removals: *removals, bytes: 10 * count })
             };
             tables.iter().map(pairs).collect()
         };
@@ -489,7 +640,7 @@ mod tests {
         let grown = tables(&[(0, 3, 50, 50), (6, 4, 1_100, 0)]);
         assert_eq!(replaced_much(&before, &grown), Some(false));
         assert_eq!(replaced_much(&before, &tables(&[(6, 4, 1_000, 0)])), Some(true));
-        assert_eq!(replaced_much(&before, &tables(&[(1, 4, 200, 30), (6, 0, 900, 0)])), Some(true));
+        assert_eq!(replaced_much(&before, &tables(&[(1, 4, 200, 50), (6, 0, 900, 0)])), Some(true));
         assert_eq!(replaced_much(&before, &before), None);
     }
 }
