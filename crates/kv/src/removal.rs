@@ -39,9 +39,13 @@ use crate::{
 
 /// Lower bound of [`cost_max`], the budget for one checkpoint's scan. Each scanned pair costs
 /// `1 + size / COST_BYTES` (see [`COST_BYTES`]). So with a budget of `COST_MIN`, a scan reads at
-/// most 128 Ki pairs or 32 MiB.
+/// most 128 Ki pairs or 32 MiB. In a large store it reads more bytes, see [`cost_bytes`].
 const COST_MIN: usize = 128 << 10;
 const COST_BYTES: usize = 256;
+/// Maximum result of [`cost_bytes`].
+const COST_BYTES_MAX: usize = 8 * COST_BYTES;
+/// The number of checkpoints in which a removal should scan all bytes of a large store.
+const PARTS: u64 = 8;
 /// The cost of starting a scan at another key. A scan passes unwanted pairs up to this cost.
 const SEEK_COST: usize = 32;
 /// Threshold for a merge of the whole engine: the removed pairs must take at least
@@ -85,6 +89,16 @@ pub(crate) fn cost_max(entries: &[HeadEntry]) -> usize {
 
 fn cost(bytes: usize) -> usize {
     1 + bytes / COST_BYTES
+}
+
+/// How many scanned bytes cost one unit of the budget `cost_max`.
+///
+/// Each part of a removal adds a run to the engine, and many runs cause a merge. With 32 MiB in
+/// each part, one compaction of a store of 2 GiB would add 64 runs. A large store therefore scans
+/// more bytes in a part. The number of pairs, and with it the memory of a part, does not grow.
+fn cost_bytes(store_bytes: u64, cost_max: usize) -> usize {
+    let bytes = store_bytes / PARTS / cost_max.max(1) as u64;
+    bytes.clamp(COST_BYTES as u64, COST_BYTES_MAX as u64) as usize
 }
 
 /// The revision up to which all compacted data was removed, according to a checkpoint's record.
@@ -148,6 +162,7 @@ impl Removed {
         target: i64,
         cost_max: usize,
     ) -> Result<Bytes, StateError> {
+        let cost_bytes = cost_bytes(store.size_bytes(), cost_max);
         let end = [GENERATIONS + 1];
         let seek = |from: &[u8]| store.scan(Bound::Included(from), Bound::Excluded(&end), false);
         let Some(mut scan) = wanted.next_from(cursor).map(seek) else { return Ok(Bytes::new()) };
@@ -170,7 +185,7 @@ impl Removed {
                 return Ok(candidate.map_or(key, |candidate| candidate.key));
             }
             let bytes = key.len() + stored.len();
-            self.spent += cost(bytes);
+            self.spent += 1 + bytes / cost_bytes;
             let Some(next) = wanted.next_from(&key) else { break };
             if *next > *key {
                 passed += cost(bytes);

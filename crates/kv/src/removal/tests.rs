@@ -135,3 +135,12 @@ fn the_cost_of_a_compaction_follows_what_it_removes() {
     }
     assert!(cost(10_000, 100, COST_MIN) <= 11 * cost(1_000, 10, COST_MIN));
 }
+
+#[test]
+fn a_large_store_scans_its_values_in_few_parts() {
+    let changes: Vec<Change> = (0..1_000).map(|at| (at % 500, Some(5_000))).collect();
+    let (mut store, cost_max) = (Store::of(&changes), 400);
+    let [removed, cost] = store.compact(1_000, 500, cost_max, 0);
+    assert_eq!(removed, 500);
+    assert!(cost < 2 * PARTS as usize * cost_max, "{cost}");
+}
