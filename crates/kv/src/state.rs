@@ -4,6 +4,7 @@
 //! - the *head*, which keeps the recent changes in memory,
 //! - the store's revisions, leases and nodes.
 
+mod deleted;
 mod memory;
 mod misses;
 mod newest;
@@ -22,7 +23,10 @@ use conclave_storage::{Pair, StateError, StateStore, StateView};
 use parking_lot::Mutex;
 use prost::Message;
 
-use self::newest::{Payload, cost_bytes};
+use self::{
+    deleted::Deleted,
+    newest::{Payload, cost_bytes},
+};
 pub(crate) use self::{misses::Misses, newest::Newest};
 use crate::{
     across::Across,
@@ -118,6 +122,7 @@ pub(crate) struct State {
     keys: KeyMap<Newest>,
     /// The total length of the keys in `keys`.
     key_bytes: usize,
+    deleted: Deleted,
     pub(crate) head: Head,
     /// Size in bytes of the cached values. Values that are still in the `Head` do not count.
     cached_bytes: usize,
@@ -137,9 +142,9 @@ pub(crate) struct State {
     /// The compaction revision up to which the state engine has removed all compacted data.
     pub(crate) removed_to: i64,
     /// The revision of the newest deletion that the map has dropped. The map drops a deleted key
-    /// once the state engine has stored the deletion. A read at a revision below `forgotten` must
-    /// also search the state engine, because a dropped key may have existed at the revision of the
-    /// read.
+    /// [some time](deleted) after the state engine has stored the deletion. A read at a revision
+    /// below `forgotten` must also search the state engine, because a dropped key may have existed
+    /// at the revision of the read.
     pub(crate) forgotten: i64,
     /// The revision of the last deletion.
     pub(crate) last_deletion: i64,
@@ -226,6 +231,7 @@ impl State {
             across: Across::load(view)?.map(Box::new),
             keys,
             key_bytes,
+            deleted: Deleted::default(),
             head: Head::default(),
             cached_bytes: 0,
             cached_bytes_max: value_cache_bytes,
@@ -264,6 +270,9 @@ impl State {
     pub(crate) fn unload(&mut self) -> Keys {
         (self.unloaded_leases, self.earned_bytes) = (self.leases.len(), 0);
         (self.cached_bytes, self.evict_from, self.joint) = (0, Box::default(), Vec::new());
+        // The next load finds only the keys that exist.
+        self.deleted = Deleted::default();
+        self.forgotten = self.forgotten.max(self.last_deletion);
         let keys = std::mem::replace(&mut self.keys, KeyMap::new());
         Keys {
             keys,
@@ -438,10 +447,13 @@ impl State {
 
     /// Removes at most `entries_max` changes from the [`Head`]. Removes only changes that a
     /// completed checkpoint has written to the state engine. Returns whether there may be more
-    /// changes to remove.
+    /// changes to remove. Dropping a [deleted] key counts as one change.
     pub(crate) fn retire(&mut self, entries_max: usize) -> bool {
         let shares_with_readers = Arc::get_mut(&mut self.pages).is_none();
         for _ in 0..entries_max {
+            if self.forget_deleted_key() {
+                continue;
+            }
             let Some((position, entry)) = self.head.retire() else { return false };
             let is_deletion = entry.numbers.is_deletion();
             // If `self.keys` still shares the entry's payload, the entry is the newest version of
@@ -457,9 +469,7 @@ impl State {
                 Arc::strong_count(&entry.payload) > 1
             };
             if is_newest && is_deletion {
-                self.keys.remove(entry.key());
-                self.key_bytes -= entry.key().len();
-                self.forgotten = self.forgotten.max(entry.numbers.modified);
+                self.deleted.push(entry.payload, entry.numbers.modified);
             } else if is_newest {
                 self.cached_bytes += cost_bytes(&entry.payload);
             }

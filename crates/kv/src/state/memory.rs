@@ -54,6 +54,7 @@ impl State {
         let Self {
             keys,
             key_bytes,
+            deleted,
             leases,
             auth,
             across,
@@ -85,6 +86,7 @@ impl State {
         } = self;
         keys.len() * KEY_COST_BYTES
             + key_bytes
+            + deleted.size_bytes()
             + leases.size_bytes()
             + auth.size_bytes()
             + across.as_ref().map_or(0, |across| across.size_bytes())

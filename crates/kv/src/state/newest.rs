@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The newest generation of a key, which is the result of the key's last change. A deleted key
-/// stays in the map until the state engine has stored the deletion.
+/// stays in the map at least until the state engine has stored the deletion.
 #[derive(Debug)]
 pub(crate) struct Newest {
     pub(crate) numbers: Numbers,
@@ -41,10 +41,12 @@ impl Newest {
     /// The value of [`HeadEntry::previous`](crate::head::HeadEntry::previous) for the key's next
     /// generation.
     pub(super) fn link(&self, head: &Head) -> u64 {
-        if self.has_left(head) {
-            IN_ENGINE | self.numbers.modified.cast_unsigned()
-        } else {
+        if !self.has_left(head) {
             self.position
+        } else if self.numbers.is_deletion() {
+            NOWHERE
+        } else {
+            IN_ENGINE | self.numbers.modified.cast_unsigned()
         }
     }
 

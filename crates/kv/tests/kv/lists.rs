@@ -1,6 +1,7 @@
 //! Checks that the work for a long list grows no faster than the list.
 
 use conclave_api::{errors::EtcdError, etcdserverpb::RangeRequest};
+use conclave_storage::StateMachine;
 
 use crate::{
     harness::{Replica, error, range},
@@ -18,7 +19,7 @@ fn the_pages_of_a_list_do_not_count_all_other_keys_again() {
     let mut replica = filled(KEYS as usize, 1);
     let revision = replica.reader.revision();
     // Now only the engine knows which keys the list has.
-    replica.delete("k07000", "k07010");
+    replica.delete("k07000", "k08000");
     replica.checkpoint();
 
     // With the longer step, other members serve the pages in between.
@@ -30,6 +31,55 @@ fn the_pages_of_a_list_do_not_count_all_other_keys_again() {
         let reads = replica.reader.stats().engine_reads - before;
         assert!(reads < 4 * KEYS as u64, "{reads} reads");
     }
+}
+
+#[test]
+fn a_few_later_deletions_do_not_make_a_list_scan_the_engine() {
+    let mut replica = filled(2_000, 1);
+    let revision = replica.reader.revision();
+    let all = replica.texts("k", "l", revision);
+    replica.delete("k01900", "k01910");
+    replica.checkpoint();
+
+    let before = replica.reader.stats().engine_reads;
+    let request = RangeRequest { keys_only: true, ..page(0, "k01900", revision) };
+    assert_eq!(replica.range(request).unwrap().count, 1_900);
+    assert_eq!(replica.reader.stats().engine_reads, before);
+    assert_eq!(replica.texts("k", "l", revision), all);
+}
+
+#[test]
+fn old_revisions_stay_complete_while_the_map_drops_deleted_keys() {
+    let mut replica = filled(160, 1);
+    let mut lists = Vec::new();
+    for round in 0..60 {
+        let key = format!("k{:05}", round % 25);
+        // Each key is deleted, and some keys come back while the map still has their deletions.
+        replica.delete(&key, "");
+        if round % 3 == 0 {
+            replica.set(&format!("k{:05}", (round + 23) % 25), "again");
+        }
+        lists.push((replica.reader.revision(), replica.texts("k", "l", 0)));
+        replica.checkpoint();
+        if round % 20 == 19 {
+            replica.unload();
+        }
+        for (revision, list) in lists.iter().rev().take(20) {
+            assert_eq!(&replica.texts("k", "l", *revision), list, "{round} {revision}");
+        }
+    }
+}
+
+#[test]
+fn deleted_keys_take_little_memory_and_only_until_a_compaction() {
+    let mut replica = filled(2_000, 1);
+    replica.delete("k01000", "l");
+    replica.checkpoint();
+    let needed_bytes = filled(1_000, 1).machine.index_bytes();
+    assert!(replica.machine.index_bytes() < needed_bytes + needed_bytes / 8);
+    replica.compact(replica.reader.revision()).unwrap();
+    replica.checkpoint();
+    assert_eq!(replica.machine.index_bytes(), needed_bytes);
 }
 
 #[test]
