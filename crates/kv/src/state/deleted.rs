@@ -45,7 +45,8 @@ impl State {
         let Deleted { keys, key_bytes } = &mut self.deleted;
         let is_full = keys.len() > KEYS_MAX.min(self.live_keys as usize / SHARE)
             || *key_bytes > self.key_bytes / SHARE;
-        let oldest = keys.pop_front_if(|(_, revision)| is_full || *revision <= self.compacted);
+        let is_compacted = keys.front().is_some_and(|(_, revision)| *revision <= self.compacted);
+        let oldest = if is_full || is_compacted { keys.pop_front() } else { None };
         let Some((key, revision)) = oldest else {
             if keys.capacity() > 4 * keys.len() {
                 keys.shrink_to(2 * keys.len());
