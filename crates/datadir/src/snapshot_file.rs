@@ -18,7 +18,7 @@ use ring::digest::{Context, SHA256};
 use thiserror::Error;
 
 use self::early_hash::{EarlyHash, Prefix};
-use crate::large_file::{LastHandle, Pace, paced};
+use crate::large_file::{LastHandle, Pace, Temporary, paced};
 
 /// Length of the checksum at the end of a snapshot's file, in bytes.
 const HASH_BYTES: usize = 32;
@@ -40,8 +40,12 @@ const SCRATCH: &str = ".snapshot.tmp";
 /// # Errors
 /// Errors of the store and of the file.
 pub fn export(reader: &Reader, log: LogPosition, directory: &Path) -> Result<Export, ExportError> {
-    reader
-        .export(log, &mut || Ok(Box::new(Bounded::scratch_of_task(directory)?) as Box<dyn Scratch>))
+    reader.export(log, &mut || {
+        // A caller that measures the free space afterwards must find this file's space free.
+        let mut scratch = Bounded::scratch(directory)?;
+        scratch.freed_here = Some(Temporary(scratch.file.try_clone()?));
+        Ok(Box::new(scratch) as Box<dyn Scratch>)
+    })
 }
 
 /// A file that refuses to grow beyond a limit.
@@ -53,6 +57,7 @@ pub struct Bounded {
     pace: Pace,
     /// This field must be dropped after `file`.
     last: LastHandle,
+    freed_here: Option<Temporary>,
 }
 
 impl Bounded {
@@ -61,14 +66,22 @@ impl Bounded {
     pub fn scratch(directory: &Path) -> io::Result<Self> {
         let free_bytes = DiskSpace::of(directory)?.free_bytes;
         let (pace, last) = (Pace::default(), LastHandle::default());
-        Ok(Self { file: scratch(directory)?, left_bytes: free_bytes / 2, pace, last })
+        let (file, left_bytes) = (scratch(directory)?, free_bytes / 2);
+        Ok(Self { file, left_bytes, pace, last, freed_here: None })
+    }
+
+    /// Version 0.1.2 of `conclave-services` calls this function, and then takes the file out.
+    #[doc(hidden)]
+    #[deprecated(since = "0.1.3", note = "use `scratch_freed_later`")]
+    pub fn scratch_of_task(directory: &Path) -> io::Result<Self> {
+        Self::scratch(directory)
     }
 
     /// Like [`scratch`](Self::scratch), but dropping the file does not wait until its space is
     /// free. A task that shares its thread with clients needs this. Only
     /// [`into_file`](Self::into_file) keeps the contents.
     #[doc(hidden)]
-    pub fn scratch_of_task(directory: &Path) -> io::Result<Self> {
+    pub fn scratch_freed_later(directory: &Path) -> io::Result<Self> {
         let mut new = Self::scratch(directory)?;
         new.last.0.replace(new.file.try_clone()?);
         Ok(new)

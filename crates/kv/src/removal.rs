@@ -185,7 +185,8 @@ impl Removed {
                 return Ok(candidate.map_or(key, |candidate| candidate.key));
             }
             let bytes = key.len() + stored.len();
-            self.spent += 1 + bytes / cost_bytes;
+            // The keys stay in memory until the checkpoint is written, so they cost in full.
+            self.spent += cost(key.len()) + stored.len() / cost_bytes;
             let Some(next) = wanted.next_from(&key) else { break };
             if *next > *key {
                 passed += cost(bytes);

@@ -34,7 +34,7 @@ pub(super) async fn receive(
     pieces: &mut impl Pieces,
     directory: PathBuf,
 ) -> Result<File, Status> {
-    let mut file = work(move || Bounded::scratch_of_task(&directory)).await?;
+    let mut file = work(move || Bounded::scratch_freed_later(&directory)).await?;
     let mut blob = first;
     loop {
         file = work(move || file.write_all(&blob).map(|()| file)).await?;

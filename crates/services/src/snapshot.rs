@@ -272,7 +272,7 @@ impl Output<'_> {
             let has_room =
                 || DiskSpace::of(directory).is_ok_and(|it| it.free_bytes / 4 > remaining_bytes);
             if self.patience.is_none() && has_room() {
-                let blobs = Bounded::scratch_of_task(directory).ok();
+                let blobs = Bounded::scratch_freed_later(directory).ok();
                 self.spool = blobs.map(|blobs| Spool { blobs, messages: Vec::new(), version });
             }
         }

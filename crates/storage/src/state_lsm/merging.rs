@@ -25,9 +25,9 @@
 //!
 //! A levelled merge rewrites a whole level for a few new runs. A tree below [`WHOLE_BYTES_MAX`]
 //! therefore stacks its runs until they are half as large as the old data, and then merges all
-//! levels in one step. If the disk has no room for a copy of the tree, the tree uses the smaller
-//! steps of the levelled strategy. Below [`LEVEL_BYTES_MIN`], even these steps rewrite all data, so
-//! they also wait until the new runs are half as large as the old data.
+//! levels in one step. If the disk has no room for two copies, the tree uses the smaller steps of
+//! the levelled strategy. Below [`LEVEL_BYTES_MIN`], even these steps rewrite all data, so they
+//! also wait until the new runs are half as large as the old data.
 //!
 //! On request, a *reclamation* moves all data down to the last level. It frees the space of all
 //! replaced and removed pairs. It takes one step under the same conditions as above, and otherwise
@@ -73,9 +73,9 @@ const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// data, the engine merges them into one level before it uses the levelled strategy. The value is
 /// the size of the strategy's first level.
 const LEVEL_BYTES_MIN: u64 = LEVELLED_RUNS as u64 * TABLE_BYTES;
-/// Size of the last level from which the engine no longer merges the whole tree in one step. No
-/// other merge of the tree runs during a step, so a long step lets ingested runs pile up.
-const WHOLE_BYTES_MAX: u64 = 2 << 30;
+/// Size of a tree from which the engine no longer merges the whole tree in one step. No other merge
+/// of the tree runs during a step, so a long step lets ingested runs pile up.
+const WHOLE_BYTES_MAX: u64 = 3 << 30;
 /// Threshold for the levelled strategy. A merge combines newer pairs with older pairs. The tree
 /// uses the levelled strategy only if the pairs that the last merge found replaced or removed had
 /// at least `1 / REPLACED_SHARE` of the size of the newer pairs.
@@ -296,11 +296,13 @@ impl Merging {
     /// Estimates how many bytes the next step writes before compression, if no reclamation runs.
     pub(super) fn next_bytes(&self, tree: &AnyTree, sizes: &Sizes) -> u64 {
         let (mut levels, _) = look_at(tree);
-        let step = self.ordinary_step(&levels);
+        // The free space at the time of the step decides between these two.
+        let steps = [false, total_bytes(&levels) < WHOLE_BYTES_MAX]
+            .map(|may_merge_whole| Self { may_merge_whole, ..*self }.ordinary_step(&levels));
         for (level, runs) in levels.iter_mut().zip(tree.current_version().iter_levels()) {
             level.bytes = runs.iter().flat_map(|run| run.iter()).map(|table| sizes.of(table)).sum();
         }
-        step.map_or(0, |step| written_bytes(&levels, step))
+        steps.into_iter().flatten().map(|step| written_bytes(&levels, step)).max().unwrap_or(0)
     }
 
     /// Chooses the next step. A *reclamation* moves all data to the last level. If level 0 is full,
@@ -319,7 +321,11 @@ impl Merging {
                 return step;
             }
         }
-        self.ordinary_step(levels)
+        let step = self.ordinary_step(levels);
+        if step == Some(Step::Whole) {
+            self.reclaimed_to = None; // This step also does the work of a waiting reclamation.
+        }
+        step
     }
 
     /// The next step if no reclamation runs.
@@ -346,8 +352,8 @@ impl Merging {
     ) -> lsm_tree::Result<bool> {
         let (levels, before) = look_at(tree);
         let is_reclaiming = self.is_reclaiming() && !is_full(&levels, 0);
-        self.may_merge_whole =
-            levels[BOTTOM].bytes < WHOLE_BYTES_MAX && total_bytes(&levels) <= room_bytes(false);
+        // Two large steps can run at the same time, and neither reserves its space.
+        self.may_merge_whole = total_bytes(&levels) < WHOLE_BYTES_MAX.min(room_bytes(false) / 2);
         let Some(step) = self.choose(&levels) else { return Ok(false) };
         self.needed_bytes = written_bytes(&levels, step);
         let mut likely_bytes = self.needed_bytes;
@@ -625,6 +631,27 @@ mod tests {
         assert_eq!(merging.ordinary_step(&levels), None);
         levels[2] = Level { runs: 2, bytes: 400 << 20 };
         assert_eq!(merging.ordinary_step(&levels), Some(Step::Whole));
+    }
+
+    #[test]
+    fn a_waiting_reclamation_does_not_repeat_a_whole_merge() {
+        let mut merging =
+            Merging { is_levelled: true, may_merge_whole: true, ..Merging::default() };
+        let mut levels = Levels::default();
+        levels[0] = Level { runs: 40, bytes: 100 << 20 };
+        merging.begin_reclaiming();
+        assert_eq!((merging.choose(&levels), merging.is_reclaiming()), (Some(Step::Whole), false));
+    }
+
+    #[test]
+    fn a_whole_merge_leaves_room_for_another_one() {
+        let mut merged = Merged::new(u64::MAX);
+        merged.grow();
+        for (copies, may_merge_whole) in [(1, false), (2, true)] {
+            merged.room_bytes = copies * merged.tree.disk_space() + 1_000;
+            merged.merge();
+            assert_eq!(merged.merging.may_merge_whole, may_merge_whole);
+        }
     }
 
     #[test]
