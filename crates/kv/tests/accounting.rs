@@ -211,6 +211,11 @@ fn each_part_of_the_state_counts() {
 }
 
 #[test]
+fn many_small_pieces_of_a_standby_count() {
+    check([9; 800], 8, false);
+}
+
+#[test]
 fn the_topics_have_every_kind_of_command() {
     let kind = |bytes: Bytes| {
         let Command { operation, feature_operation, .. } = Command::decode(bytes).ok()?;

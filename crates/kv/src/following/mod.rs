@@ -146,8 +146,13 @@ impl Follower {
         std::iter::once(record).chain(pieces).collect()
     }
 
-    pub(crate) fn size_bytes(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         self.pieces.iter().map(Bytes::len).sum()
+    }
+
+    /// Estimates the memory of the pieces. Each has a handle, and a counter once it is shared.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.size_bytes() + self.pieces.len() * 2 * size_of::<Bytes>()
     }
 
     /// `None` if the store does not follow.

@@ -90,7 +90,7 @@ impl State {
             + leases.size_bytes()
             + auth.size_bytes()
             + across.as_ref().map_or(0, |across| across.size_bytes())
-            + stores.follower.size_bytes()
+            + stores.follower.memory_bytes()
     }
 
     pub(super) fn reduce_earned(&mut self) {
