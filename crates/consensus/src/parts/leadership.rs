@@ -176,7 +176,7 @@ impl<F: Follower, P> Leadership<F, P> {
     }
 
     /// A sleeping leader gets no answers from followers, only the host's reports about nodes. So it
-    /// treats each follower as if it had just answered, unless its node was last reported as silent.
+    /// treats each follower as if it had just answered, unless its node was reported as silent.
     fn hear_live_nodes(&mut self, now: Time, membership: &Membership, sleep: &Sleep) {
         for (replica, peer) in self.peers.iter_mut() {
             if sleep.was_alive(membership, replica) {

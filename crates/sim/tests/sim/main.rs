@@ -127,7 +127,8 @@ fn transactions_over_several_stores_are_strictly_serializable_and_leave_no_locks
 #[test]
 fn unloading_changes_no_answer() {
     let mut total = stores::Counters::default();
-    for seed in 8022..8026 {
+    // A run has no transactions if its operators do not create all stores.
+    for seed in 8022..8030 {
         let outcome = stores::run_twice(&stores::Run { teams: 1, ..stores::Run::of(seed) });
         assert_eq!(outcome.violation, None, "seed {seed}");
         total.add(&outcome.counters);
