@@ -17,8 +17,7 @@ use conclave_commit::{
     CommitError, Committed, Ongoing,
     twopc::{BeginError, Cause, LogRefusal, Refusal, Transaction, TxnId},
 };
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
+use conclave_consensus::mutant;
 use conclave_kv::{KvError, Reply, across, command};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -241,13 +240,8 @@ impl Across {
         let Some(anchor) = rules::anchor_of(parts.iter().map(|part| part.store)) else {
             return Ok(Vec::new());
         };
-        #[cfg(feature = "mutants")]
-        let anchor = match &parts[0] {
-            first if Mutant::AnchorOfAnyOrder.is_on() && first.txn.encoded_len() & 1 == 0 => {
-                first.store
-            }
-            _ => anchor,
-        };
+        let takes_first = mutant!(AnchorOfAnyOrder) && parts[0].txn.encoded_len() & 1 == 0;
+        let anchor = if takes_first { parts[0].store } else { anchor };
         let mut transaction =
             Transaction { patience: rules::patience(attempt), ..Transaction::default() };
         for Part { store, sender, txn } in parts {

@@ -44,8 +44,7 @@ use bytes::Bytes;
 use conclave_commit::twopc::{
     BoxFuture, DecisionLog as _, Listener, Participant as _, ParticipantError, TxnId, Unfinished,
 };
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
+use conclave_consensus::mutant;
 use futures::{
     StreamExt as _,
     future::join_all,
@@ -214,8 +213,7 @@ impl Across {
     }
 
     async fn finish(&self, batch: &Batch) {
-        #[cfg(feature = "mutants")]
-        if Mutant::LostPartNeverAsks.is_on() {
+        if mutant!(LostPartNeverAsks) {
             return;
         }
         match batch.kind {
@@ -283,8 +281,7 @@ impl Across {
     /// Asks the anchor for the outcome of a transaction, and sends the outcome to `store`. The
     /// anchor is the store whose log records the decision.
     async fn resolve(&self, store: u64, txn: TxnId, leads: bool) -> Result<(), Reason> {
-        #[cfg(feature = "mutants")]
-        if Mutant::PartAbortsAlone.is_on() {
+        if mutant!(PartAbortsAlone) {
             let abort = conclave_commit::twopc::Outcome::Abort;
             return Ok(self.anchors.store(store).finish(txn, abort, Bytes::new()).await?);
         }

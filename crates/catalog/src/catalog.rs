@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_consensus::{GroupId, ReplicaId};
+use conclave_consensus::{GroupId, ReplicaId, mutant};
 use rustc_hash::FxHashSet;
 
 use crate::{
@@ -261,8 +261,7 @@ impl Catalog {
             return Err(TOO_MANY_STORES);
         }
         self.check_places(places)?;
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::GroupIdReused.is_on() {
+        if mutant!(GroupIdReused) {
             self.next_group = self.stores.last_key_value().map_or(FIRST.0, |(last, _)| last + 1);
         }
         store.group = self.next_group;
@@ -288,12 +287,8 @@ impl Catalog {
         if store.version != version || !places.iter().all(is_free) {
             return Err(Refusal::Outdated);
         }
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::StoreReplicaIdReused.is_on() {
-            let lists = [&store.replicas, &store.leaving, &store.removed];
-            let is_listed = |id: &u64| lists.iter().any(|list| list.iter().any(|of| of.id == *id));
-            let unlisted = (ReplicaId::ASSIGNED_MIN.0..).find(|id| !is_listed(id));
-            store.next_replica = unlisted.unwrap_or(store.next_replica);
+        if mutant!(StoreReplicaIdReused) {
+            store.next_replica = lowest_unlisted_id(&store);
         }
         let mut known = mem::take(&mut store.replicas);
         known.append(&mut store.leaving);
@@ -438,4 +433,11 @@ fn new_replica(next: &mut u64, place: Place) -> Replica {
     let id = *next;
     *next += 1;
     Replica { id, node: place.node, incarnation: place.incarnation }
+}
+
+/// For the mutant `StoreReplicaIdReused`: the lowest id that none of the store's replicas has.
+fn lowest_unlisted_id(store: &Store) -> u64 {
+    let lists = [&store.replicas, &store.leaving, &store.removed];
+    let is_listed = |id: &u64| lists.iter().any(|list| list.iter().any(|of| of.id == *id));
+    (ReplicaId::ASSIGNED_MIN.0..).find(|id| !is_listed(id)).unwrap_or(store.next_replica)
 }

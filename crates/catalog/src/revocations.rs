@@ -3,6 +3,8 @@
 //! A revoked key is a tombstone of the store `default`, which has no authorities of its own. The
 //! archive, the back-ups and their restores therefore carry it like any other tombstone.
 
+use conclave_consensus::node_mutant;
+
 use crate::{DEFAULT_NAME, Reader, Tombstone};
 
 /// The tombstone that revokes the public key with this SHA-256.
@@ -26,8 +28,7 @@ impl Reader {
     #[doc(hidden)]
     #[must_use]
     pub fn revoked_keys(&self) -> Vec<[u8; 32]> {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::RevokedKeysAdmitted.is_on() {
+        if node_mutant!(RevokedKeysAdmitted) {
             return Vec::new();
         }
         self.shared.read().catalog.tombstones.keys.values().filter_map(revoked_key).collect()

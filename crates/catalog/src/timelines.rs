@@ -4,7 +4,7 @@
 //! before, and its revision can be lower too. Clients accept this only under another `cluster_id`.
 //! So the headers of a store combine the id of the cluster with the store's timeline.
 
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, node_mutant};
 use conclave_hashring::KeyHash;
 
 use crate::{Reader, catalog::Catalog};
@@ -48,8 +48,7 @@ impl Reader {
     #[doc(hidden)]
     #[must_use]
     pub fn timeline(&self, GroupId(group): GroupId) -> u64 {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::TimelineKeepsId.is_on() {
+        if node_mutant!(TimelineKeepsId) {
             return 0;
         }
         let timelines = self.shared.read().catalog.timelines.filter(|of| group >= of.first_group);

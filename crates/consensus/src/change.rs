@@ -15,7 +15,7 @@
 //! Alternatively, the caller can assign the ids, so that a replica knows its id before the group
 //! adds it. See [`Membership::with_learner`].
 
-use crate::{MEMBERS_MAX, Membership, NodeId, Quorums, QuorumsError, ReplicaId};
+use crate::{MEMBERS_MAX, Membership, NodeId, Quorums, QuorumsError, ReplicaId, mutant};
 
 /// One change of membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -183,9 +183,7 @@ impl Membership {
         }
         let replica = self.next_replica;
         self.next_replica = ReplicaId(replica.0.checked_add(1).ok_or(ChangeError::IdsExhausted)?);
-        #[cfg(feature = "mutants")]
-        let replica =
-            if crate::Mutant::ReplicaIdReused.is_on() { ReplicaId(node.0) } else { replica };
+        let replica = if mutant!(ReplicaIdReused) { ReplicaId(node.0) } else { replica };
         self.nodes.insert(replica, node);
         Ok(replica)
     }

@@ -27,6 +27,7 @@ mod settings;
 mod snapshot_meta;
 #[cfg(any(test, feature = "testing"))]
 pub mod story;
+mod switches;
 mod wire;
 
 pub use change::{ChangeError, MembershipChange};

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::{NodeId, ReplicaId, Slot, Time};
+use crate::{NodeId, ReplicaId, Slot, Time, mutant};
 
 /// Maximum number of members in a configuration, including learners.
 pub const MEMBERS_MAX: usize = 64;
@@ -235,8 +235,7 @@ impl Membership {
     /// Whether the replicas for which `has` is true can elect a leader.
     #[must_use]
     pub fn is_elect_quorum(&self, has: impl Fn(ReplicaId) -> bool) -> bool {
-        #[cfg(feature = "mutants")]
-        if crate::Mutant::NonVotersCounted.is_on() {
+        if mutant!(NonVotersCounted) {
             return self.members().filter(|replica| has(*replica)).count() > self.voters.len() / 2;
         }
         self.has_voters() && self.sides().all(|side| side.has(side.elect(), &has))
@@ -249,8 +248,7 @@ impl Membership {
     /// Whether the replicas for which `has` is true can choose an entry.
     #[must_use]
     pub fn is_commit_quorum(&self, has: impl Fn(ReplicaId) -> bool) -> bool {
-        #[cfg(feature = "mutants")]
-        if crate::Mutant::NonVotersCounted.is_on() {
+        if mutant!(NonVotersCounted) {
             return self.is_elect_quorum(has);
         }
         self.has_voters() && self.sides().all(|side| side.has(side.commit(), &has))
@@ -261,8 +259,7 @@ impl Membership {
     /// and leases rely on this guarantee.
     #[must_use]
     pub fn meets_every_elect_quorum(&self, has: impl Fn(ReplicaId) -> bool) -> bool {
-        #[cfg(feature = "mutants")]
-        if crate::Mutant::NonVotersCounted.is_on() {
+        if mutant!(NonVotersCounted) {
             return self.is_elect_quorum(has);
         }
         self.has_voters() && self.sides().all(|side| side.has(side.meets_elect(), &has))

@@ -1,7 +1,16 @@
 //! Known bugs that can be switched on at run time, to show whether the tests find them.
 //!
-//! This module exists only with the feature `mutants`. Code that contains such a bug calls
-//! [`Mutant::is_on`], in one line that is marked with `#[cfg(feature = "mutants")]`.
+//! This module exists only with the feature `mutants`. Code that contains such a bug asks
+//! `mutant!(Variant)`, or `node_mutant!(Variant)` for a bug of the whole node. With the feature,
+//! the macro calls [`Mutant::is_on`]. Without the feature, the macro is `false`:
+//!
+//! ```text
+//! let is_durable = is_durable || mutant!(TraceForgottenEarly);
+//! ```
+//!
+//! If the bug needs more work, put the macro first in the condition, so that other builds skip this
+//! work. Put a long bug into a function at the end of the file. Use one macro per condition,
+//! because Clippy would see `false || false` in a build without the feature.
 //!
 //! A simulator switches a bug on for its own thread, so that several seeds can run in parallel. A
 //! process with real threads switches the bug on for all its threads. If a thread and its process

@@ -10,6 +10,7 @@ use conclave_api::mvccpb::KeyValue;
 use conclave_client::{
     Batch, Client, Event, EventKind, Keys, Revision, Watch, WatchError, Watcher,
 };
+use conclave_consensus::node_mutant;
 use conclave_platform::task::spawn_in;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -79,9 +80,7 @@ impl Events {
     }
 
     fn read(mut watcher: Watcher, reconnects: bool) -> Self {
-        #[cfg(feature = "mutants")]
-        let reconnects =
-            reconnects || conclave_consensus::NodeMutant::StandbyIgnoresTimeline.is_on();
+        let reconnects = reconnects || node_mutant!(StandbyIgnoresTimeline);
         let link = Link::default();
         let is_broken = Arc::clone(&link.0);
         let (sender, batches) = mpsc::channel(BATCHES_MAX);

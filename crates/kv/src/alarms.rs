@@ -155,12 +155,8 @@ impl Alarms {
         }
         Ok(())
     }
-}
 
-#[cfg(feature = "mutants")]
-impl Alarms {
-    /// A deliberate bug that the tests must find: refuses new data if this replica's own state is
-    /// large. The check runs only if the mutant `OwnSizeRefuses` is on.
+    /// For the mutant `OwnSizeRefuses`: refuses new data if this replica's own state is large.
     pub(crate) fn check_own_size(
         &self,
         operation: &AnyOperation,
@@ -169,8 +165,7 @@ impl Alarms {
         const OWN_BYTES_MAX: u64 = 4 << 10;
         match operation {
             AnyOperation::Basic(operation)
-                if conclave_consensus::Mutant::OwnSizeRefuses.is_on()
-                    && self.quota_in_force
+                if self.quota_in_force
                     && needs_space(operation)
                     && store.size_bytes() > OWN_BYTES_MAX =>
             {

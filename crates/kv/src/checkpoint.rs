@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use conclave_api::conclave::kv::v1::CheckpointRecord;
-use conclave_consensus::SnapshotMeta;
+use conclave_consensus::{SnapshotMeta, mutant};
 use conclave_storage::{Checkpoint, Job, Pair, StateError, StateStore, scheduling};
 use prost::Message;
 
@@ -126,8 +126,7 @@ impl Job for CheckpointJob {
             .chain(leases)
             .chain(auth)
             .chain(transactions);
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::AppliedIndexNotAtomic.is_on()
+        if mutant!(AppliedIndexNotAtomic)
             && let Some(last) = store.checkpoint()
         {
             store.ingest(Checkpoint { meta: last.meta, ..checkpoint.clone() }, &mut run)?;

@@ -12,7 +12,7 @@ use conclave_api::{
         LeaseRevokeResponse, PutRequest, PutResponse,
     },
 };
-use conclave_consensus::{Entry, ProposalId, Slot};
+use conclave_consensus::{Entry, ProposalId, Slot, mutant};
 use conclave_storage::{LateReplies, StateError};
 use parking_lot::RwLockWriteGuard;
 
@@ -154,8 +154,7 @@ impl Execution<'_> {
         answers: bool,
     ) -> Result<Bytes, StateError> {
         let need = if answers { self.afford(Need::Client) } else { Need::Outcome };
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::RetryAppliedTwice.is_on() {
+        if mutant!(RetryAppliedTwice) {
             return Ok(Reply::encode(&self.command(state, slot, command, need)));
         }
         match self.past(state, id) {
@@ -214,8 +213,9 @@ impl Execution<'_> {
             }
             _ => check(state)?,
         }
-        #[cfg(feature = "mutants")]
-        state.alarms.check_own_size(&operation, &*shared.store)?;
+        if mutant!(OwnSizeRefuses) {
+            state.alarms.check_own_size(&operation, &*shared.store)?;
+        }
         let operation = match operation {
             AnyOperation::Basic(operation) => operation,
             AnyOperation::Feature(FeatureOperation::Follow(piece)) => {
@@ -352,8 +352,7 @@ impl Execution<'_> {
                 Ok(Reply::Registry)
             }
             FeatureOperation::Seal(seal) => {
-                #[cfg(feature = "mutants")]
-                if conclave_consensus::Mutant::SealEndsParts.is_on() && seal.deleted {
+                if mutant!(SealEndsParts) && seal.deleted {
                     state.across = None;
                 }
                 state.stores.set_seal(seal);

@@ -52,9 +52,7 @@ use std::{
     time::Duration,
 };
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::Time;
+use conclave_consensus::{Time, mutant};
 
 use crate::leases::{Granted, LeaseChange, LeaseInfo};
 
@@ -158,12 +156,8 @@ impl Lessor {
             } else {
                 lease.ttl_seconds
             };
-            #[cfg(feature = "mutants")]
-            let left = match () {
-                () if Mutant::LeaseShortened.is_on() => 0,
-                () if Mutant::LeaseProlonged.is_on() => 2 * left,
-                () => left,
-            };
+            let left = if mutant!(LeaseShortened) { 0 } else { left };
+            let left = if mutant!(LeaseProlonged) { 2 * left } else { left };
             lessor.insert(now, *lease, now.after(seconds(left)).after(extension));
         }
         lessor.leases.values_mut().for_each(|held| held.awaits_owner = true);

@@ -32,6 +32,7 @@ use conclave_api::etcdserverpb::{
     range_request::{SortOrder, SortTarget},
     request_op::Request,
 };
+use conclave_consensus::mutant;
 
 use crate::{command::KvError, interval::Interval, reader::Reader, state::Seen};
 
@@ -42,8 +43,7 @@ use crate::{command::KvError, interval::Interval, reader::Reader, state::Seen};
 /// only while the owner still holds the lock or still leads.
 #[must_use]
 pub fn created_at(key: Bytes, created: i64) -> Compare {
-    #[cfg(feature = "mutants")]
-    if created > 0 && conclave_consensus::Mutant::LockWithoutFencing.is_on() {
+    if mutant!(LockWithoutFencing) && created > 0 {
         // This comparison always holds, because no key is created at revision -1.
         return Compare { result: CompareResult::NotEqual.into(), ..created_at(key, -1) };
     }
@@ -248,8 +248,7 @@ impl Waiter {
     }
 
     fn own(&self, reader: &Reader) -> Result<Option<i64>, KvError> {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::LockAfterLeaseExpired.is_on() {
+        if mutant!(LockAfterLeaseExpired) {
             return Ok(Some(reader.revision()));
         }
         found(reader, &self.key, self.created)

@@ -8,6 +8,7 @@ use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{HashKvResponse, HashResponse, RangeRequest, RangeResponse},
 };
+use conclave_consensus::mutant;
 
 use crate::{
     command::KvError,
@@ -244,12 +245,10 @@ impl Reader {
     /// # Errors
     /// `Compacted`, `FutureRev`, and errors of the state engine.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, KvError> {
-        let hashed = hash::history(&self.shared, revision)?;
-        #[cfg(feature = "mutants")]
-        let hashed = match conclave_consensus::Mutant::LocksInHistoryHash.is_on() {
-            true => hash::Hashed { hash: hashed.hash ^ self.prepared().len() as u32, ..hashed },
-            false => hashed,
-        };
+        let mut hashed = hash::history(&self.shared, revision)?;
+        if mutant!(LocksInHistoryHash) {
+            hashed.hash ^= self.prepared().len() as u32;
+        }
         Ok(HashKvResponse {
             header: header(hashed.newest_revision),
             hash: hashed.hash,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_api::conclave::kv::v1::CheckpointRecord;
+use conclave_consensus::mutant;
 use conclave_storage::{PieceSource, StateError, StateView};
 use prost::Message;
 
@@ -32,8 +33,7 @@ pub(crate) fn source(view: Arc<dyn StateView>) -> Option<PieceSource> {
 fn exported_record(record: &Bytes) -> Result<Bytes, StateError> {
     let mut record = read_record(record)?;
     record.format = record.format.min(FORMAT_OF_SNAPSHOTS);
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::Mutant::AlarmLostInSnapshot.is_on() {
+    if mutant!(AlarmLostInSnapshot) {
         record.alarms.clear();
     }
     Ok(record.encode_to_vec().into())

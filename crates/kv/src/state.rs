@@ -18,6 +18,7 @@ use std::{
 };
 
 use conclave_api::conclave::kv::v1::CheckpointRecord;
+use conclave_consensus::mutant;
 use conclave_fair::Reservation;
 use conclave_storage::{Pair, StateError, StateStore, StateView};
 use parking_lot::Mutex;
@@ -204,15 +205,7 @@ impl State {
             },
         };
         let Keys { keys, key_bytes, leases } = Keys::load(view)?;
-        #[cfg(feature = "mutants")]
-        let record = if conclave_consensus::Mutant::RevisionFromKeys.is_on() {
-            let mut top = FIRST_REVISION;
-            keys.range((Bound::Unbounded, Bound::Unbounded))
-                .for_each(|(_, newest)| top = top.max(newest.numbers.modified));
-            CheckpointRecord { top_revision: top, readable_revision: top, ..record }
-        } else {
-            record
-        };
+        let record = if mutant!(RevisionFromKeys) { with_top_of(&keys, record) } else { record };
         let feature_level = record.feature_level.max(feature::LEVEL_FIRST);
         let removed_to = removal::removed_to(&record);
         Ok(Self {
@@ -581,4 +574,12 @@ impl Shared {
     pub(crate) fn count_engine_reads(&self, reads: usize) {
         self.engine_reads.fetch_add(reads as u64, Ordering::Relaxed);
     }
+}
+
+/// For the mutant `RevisionFromKeys`: `record` with the revision of the newest key that exists.
+fn with_top_of(keys: &KeyMap<Newest>, record: CheckpointRecord) -> CheckpointRecord {
+    let mut top = FIRST_REVISION;
+    keys.range((Bound::Unbounded, Bound::Unbounded))
+        .for_each(|(_, newest)| top = top.max(newest.numbers.modified));
+    CheckpointRecord { top_revision: top, readable_revision: top, ..record }
 }

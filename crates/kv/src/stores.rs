@@ -20,7 +20,7 @@ use conclave_api::{
     conclave::kv::v1::command::{FeatureOperation, Operation},
     errors::EtcdError,
 };
-use conclave_consensus::MEMBERS_MAX;
+use conclave_consensus::{MEMBERS_MAX, mutant};
 use conclave_storage::{StateError, StateView};
 use parking_lot::Mutex;
 
@@ -85,8 +85,7 @@ impl Stores {
     /// the catalog. So the seal of a deletion has no effect if it arrives after the store was
     /// restored.
     pub(crate) fn set_seal(&mut self, seal: Seal) {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::OldSealWins.is_on() {
+        if mutant!(OldSealWins) {
             self.seal = None;
         }
         if self.seal.is_none_or(|last| last.version < seal.version) {

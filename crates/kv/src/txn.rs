@@ -18,6 +18,7 @@ use conclave_api::{
     },
     mvccpb::KeyValue,
 };
+use conclave_consensus::mutant;
 use parking_lot::RwLockWriteGuard;
 
 use crate::{
@@ -276,14 +277,9 @@ impl<'a> Evaluation<'a> {
             self.budget.begin_operation();
             let response = match &op.request {
                 Some(Request::RequestRange(_)) if !self.has_answer() => None,
-                #[cfg(feature = "mutants")]
-                Some(Request::RequestRange(range))
-                    if conclave_consensus::Mutant::PutInvisibleToRange.is_on() =>
-                {
-                    Some(Response::ResponseRange(self.range(range, self.before)?))
-                }
                 Some(Request::RequestRange(range)) => {
-                    Some(Response::ResponseRange(self.range(range, self.now())?))
+                    let view = if mutant!(PutInvisibleToRange) { self.before } else { self.now() };
+                    Some(Response::ResponseRange(self.range(range, view)?))
                 }
                 Some(Request::RequestPut(put)) => {
                     Some(Response::ResponsePut(self.checked_put(put)?))

@@ -17,7 +17,7 @@ use std::{
 
 use conclave_backend::{Backend as _, Stage, Standing};
 use conclave_catalog::{DEFAULT, Node, Replica, Store, catalog_replica};
-use conclave_consensus::{GroupId, ReplicaId};
+use conclave_consensus::{GroupId, ReplicaId, node_mutant};
 use conclave_tasks::is_lost;
 use tokio::time::{Instant, sleep};
 
@@ -207,11 +207,7 @@ impl NodeStores {
 }
 
 fn has_caught_up(standing: Standing) -> bool {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::NodeMutant::ReadyWhileBehind.is_on() {
-        return true;
-    }
-    standing.stage == Stage::Current
+    standing.stage == Stage::Current || node_mutant!(ReadyWhileBehind)
 }
 
 /// Whether a replica on this node is still receiving its initial data. A new replica normally needs

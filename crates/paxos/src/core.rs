@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
 use conclave_consensus::{
     Ballot, Boot, Consensus, Effect, Entries, Entry, Input, Kind, LogOp, LossRule, Mark,
     Membership, MembershipError, Message, NodeId, ProposalId, Random, ReplicaId, Settings,
-    SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
+    SettingsError, Slot, SnapshotMeta, Status, StepError, Time, mutant,
     parts::{
         Delivery, Fetch, Leadership, MemoryLimits, Outbox, OwnProposals, Priority, ReadQuestions,
         Sleep, Suspicion,
@@ -227,8 +225,7 @@ impl Paxos {
         while log.get(persisted.next()).is_some() {
             persisted = persisted.next();
         }
-        #[cfg(feature = "mutants")]
-        let meta = if Mutant::PromiseLostOnRestart.is_on() { Meta::default() } else { meta };
+        let meta = if mutant!(PromiseLostOnRestart) { Meta::default() } else { meta };
         let mut random = Random::new(boot.seed ^ boot.replica.0.rotate_left(32));
         let quiet = boot.now.after(settings.timing.election.max(meta.lease));
         let quiet_until = if first_boot { Time(0) } else { quiet };
@@ -273,8 +270,7 @@ impl Paxos {
             acknowledges: false,
             accepted_beyond: Vec::new(),
         };
-        #[cfg(feature = "mutants")]
-        if Mutant::BootedReplicaVotes.is_on() {
+        if mutant!(BootedReplicaVotes) {
             (paxos.heard_until, paxos.promised_until) = (Time(0), Time(0));
         }
         paxos.chosen_to(chosen_recorded.min(persisted));

@@ -58,7 +58,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_consensus::{Ballot, MEMBERS_MAX, Membership, ReplicaId, Slot, Time};
+use conclave_consensus::{Ballot, MEMBERS_MAX, Membership, ReplicaId, Slot, Time, mutant};
 
 use crate::{
     core::{Paxos, Role},
@@ -353,8 +353,7 @@ impl Paxos {
         self.note_ballot(ballot);
         self.check_leader(from);
         let free = self.is_free_for(from);
-        #[cfg(feature = "mutants")]
-        if free && conclave_consensus::Mutant::PreVoteRefreshesContact.is_on() {
+        if free && mutant!(PreVoteRefreshesContact) {
             self.heard_until = self.heard_until.max(self.now.after(self.settings.timing.election));
         }
         let (received, priority) = (self.received.0, u32::from(self.settings.priority));
@@ -553,9 +552,7 @@ impl Paxos {
             replica == self.id || leader.peers.get(replica).is_some_and(|peer| self.is_active(peer))
         };
         let hears_quorum = can_lead(self.members.current(), &is_here);
-        #[cfg(feature = "mutants")]
-        let hears_quorum =
-            hears_quorum || conclave_consensus::Mutant::PreVoteWithoutCheckQuorum.is_on();
+        let hears_quorum = hears_quorum || mutant!(PreVoteWithoutCheckQuorum);
         if !hears_quorum || self.outbox.must_resign(self.now, &self.settings) {
             self.resign();
             return;

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use conclave_consensus::{Ballot, Message, ReplicaId, Slot, StepError, parts::Question};
+use conclave_consensus::{Ballot, Message, ReplicaId, Slot, StepError, mutant, parts::Question};
 
 use crate::{
     core::{Paxos, Role},
@@ -128,8 +128,7 @@ impl Paxos {
         if ballot >= self.ballot() && ballot.config >= self.members.number() {
             return false;
         }
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::StaleTermNotTold.is_on() {
+        if mutant!(StaleTermNotTold) {
             return true;
         }
         let nack = wire::Nack {

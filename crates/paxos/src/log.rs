@@ -17,7 +17,7 @@
 use std::collections::VecDeque;
 
 use conclave_consensus::parts::{pop_back_if, pop_front_if};
-use conclave_consensus::{Ballot, Entries, Entry, Slot, SnapshotMeta};
+use conclave_consensus::{Ballot, Entries, Entry, Slot, SnapshotMeta, mutant};
 
 /// Entries at successive slots. Never empty.
 #[derive(Clone, Debug)]
@@ -179,24 +179,18 @@ impl Log {
         if at > 0 && self.runs[at - 1].last() >= first {
             at -= 1;
         }
+        let written = if mutant!(LateDurableOfOldTerm) {
+            self.runs.get(at).filter(|run| run.first <= last).map_or(written, |run| run.written)
+        } else {
+            written
+        };
         let mut around = Vec::new();
-        #[cfg(feature = "mutants")]
-        let mut written_before = None;
         while let Some(run) = self.runs.get(at).filter(|run| run.first <= last) {
             replaced.extend(run.part(first, last));
             around.extend(run.part(Slot(0), first.before()));
             around.extend(run.part(last.next(), Slot(u64::MAX)));
-            #[cfg(feature = "mutants")]
-            {
-                written_before = written_before.or(Some(run.written));
-            }
             self.runs.remove(at);
         }
-        #[cfg(feature = "mutants")]
-        let written = match written_before {
-            Some(old) if conclave_consensus::Mutant::LateDurableOfOldTerm.is_on() => old,
-            _ => written,
-        };
         around.push(Run { first, entries, ballot, written });
         around.sort_by_key(|run| run.first);
         for run in around.into_iter().rev() {

@@ -12,10 +12,9 @@
 //!   and gets no new proposals.
 
 use bytes::Bytes;
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
 use conclave_consensus::{
-    Ballot, Effect, Entry, Kind, Outcome, Proposal, ProposalId, Slot, StepError, parts::Backlog,
+    Ballot, Effect, Entry, Kind, Outcome, Proposal, ProposalId, Slot, StepError, mutant,
+    parts::Backlog,
 };
 
 use crate::core::{Paxos, Role};
@@ -146,8 +145,7 @@ impl Paxos {
         {
             return;
         }
-        #[cfg(feature = "mutants")]
-        if Mutant::TruncatedReportedDropped.is_on() {
+        if mutant!(TruncatedReportedDropped) {
             self.outbox.push(Effect::Lost { id: entry.id, outcome: Outcome::Dropped });
             return;
         }

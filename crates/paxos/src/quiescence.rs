@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_consensus::{Epoch, NodeId, ReplicaId, Slot, Time, parts::Sleeper};
+use conclave_consensus::{Epoch, NodeId, ReplicaId, Slot, Time, node_mutant, parts::Sleeper};
 
 use crate::{
     core::{Leader, Paxos, Role},
@@ -88,10 +88,7 @@ impl Paxos {
             return;
         };
         let is_idle = self.is_idle(leader, |peer| peer.told);
-        #[cfg(feature = "mutants")]
-        let is_idle = is_idle
-            || (conclave_consensus::NodeMutant::SleepsUnfinished.is_on()
-                && self.chosen == self.log.last());
+        let is_idle = is_idle || (node_mutant!(SleepsUnfinished) && self.chosen == self.log.last());
         if is_idle && leader.followers_sleep_lightly(&self.sleeper(), &self.sleep, &self.settings) {
             self.sleep.begin();
         }
@@ -139,9 +136,7 @@ impl Paxos {
     pub(crate) fn sleep_if_idle(&mut self, chosen: Slot) -> bool {
         let last = chosen.max(self.received);
         let is_decided = self.chosen >= last;
-        #[cfg(feature = "mutants")]
-        let is_decided = is_decided
-            || (conclave_consensus::NodeMutant::SleepsUndecided.is_on() && self.sleep.is_light());
+        let is_decided = is_decided || (node_mutant!(SleepsUndecided) && self.sleep.is_light());
         let idle = self.settings.quiesce
             && is_decided
             && self.persisted >= last

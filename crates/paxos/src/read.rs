@@ -6,7 +6,7 @@
 //! under earlier leaders.
 
 use conclave_consensus::{
-    Entries, Message, ReadId, ReadMode, ReplicaId, StepError,
+    Entries, Message, ReadId, ReadMode, ReplicaId, StepError, node_mutant,
     parts::{ReadMessage, ReadRounds, Reads},
 };
 
@@ -42,11 +42,8 @@ impl Paxos {
 
     pub(crate) fn read_barrier(&mut self, id: ReadId, mode: ReadMode) -> Result<(), StepError> {
         let has_lease = mode == ReadMode::Lease && self.holds_lease();
-        #[cfg(feature = "mutants")]
-        let has_lease = has_lease
-            || (conclave_consensus::NodeMutant::SleepConfirmsReads.is_on()
-                && self.is_leader()
-                && self.is_asleep());
+        let has_lease =
+            has_lease || (node_mutant!(SleepConfirmsReads) && self.is_leader() && self.is_asleep());
         self.reads().add(id, mode, has_lease)?;
         if self.is_leader() && !has_lease {
             self.stir();

@@ -49,7 +49,7 @@
 
 use conclave_consensus::{
     Ballot, ChangeError, Effect, Kind, Membership, MembershipChange, NodeId, ProposalId, ReplicaId,
-    Slot, StepError, Time,
+    Slot, StepError, Time, mutant,
     parts::{check_promotions, due_promotions},
 };
 
@@ -318,8 +318,7 @@ impl Paxos {
         if leader.transfers.is_under_way() || leader.protocol.stop.is_some() {
             return;
         }
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::JointNeverLeft.is_on()
+        if mutant!(JointNeverLeft)
             && self.log.ballot_at(self.members.at()).is_none_or(|ballot| ballot.replica != self.id)
         {
             return;

@@ -38,9 +38,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::{Ballot, Entry, Kind, Peers, ProposalId, ReplicaId, Slot, Time};
+use conclave_consensus::{Ballot, Entry, Kind, Peers, ProposalId, ReplicaId, Slot, Time, mutant};
 
 use crate::{
     core::{BallotState, Leader, Paxos, Role},
@@ -110,8 +108,7 @@ impl Paxos {
             handed_over_in,
             waiting: None,
         }));
-        #[cfg(feature = "mutants")]
-        if Mutant::VoteBeforeDurable.is_on()
+        if mutant!(VoteBeforeDurable)
             && let Role::Candidate(candidate) = &mut self.role
         {
             candidate.promised_in = 0;
@@ -189,9 +186,8 @@ impl Paxos {
         // replica has promised no such ballot.
         let is_handed_over =
             prepare.handed_over_in.is_some_and(|ballot| Ballot::from(ballot) >= self.ballot());
-        #[cfg(feature = "mutants")]
-        let is_handed_over = is_handed_over
-            || (prepare.handed_over_in.is_some() && Mutant::LateHeirBreaksLease.is_on());
+        let is_handed_over =
+            is_handed_over || (mutant!(LateHeirBreaksLease) && prepare.handed_over_in.is_some());
         let is_leaders = self.leader == Some(from) || is_handed_over;
         if ballot > self.ballot() {
             if !is_leaders && (self.hears_leader() || self.must_wait_for_candidate(from)) {
@@ -347,9 +343,8 @@ impl Paxos {
         self.add_own(&mut reports);
         // The configuration in force governs every slot above `chosen`. So an entry counts only if
         // it was accepted in a ballot of this configuration.
-        let counts = |report: &Entry| report.ballot.config == number;
-        #[cfg(feature = "mutants")]
-        let counts = |report: &Entry| counts(report) || Mutant::RecoveredBeyondStop.is_on();
+        let counts =
+            |report: &Entry| report.ballot.config == number || mutant!(RecoveredBeyondStop);
         let mut values: BTreeMap<Slot, Entry> = BTreeMap::new();
         for (slot, report) in reports {
             if slot > self.chosen
@@ -361,17 +356,13 @@ impl Paxos {
         let last = values.keys().next_back().copied().unwrap_or(self.chosen);
         let stop =
             values.iter().find(|(_, value)| value.kind == Kind::Config).map(|(slot, _)| *slot);
-        let end = stop.unwrap_or(last);
-        #[cfg(feature = "mutants")]
-        let end = if Mutant::RecoveredBeyondStop.is_on() { last } else { end };
+        let end = if mutant!(RecoveredBeyondStop) { last } else { stop.unwrap_or(last) };
         let mut slot = self.chosen;
         while slot < end {
             slot = slot.next();
             let value = values.remove(&slot);
-            #[cfg(feature = "mutants")]
-            let value = value.filter(|_| {
-                slot == end || !Mutant::GapOverwritten.is_on() || self.log.get(slot).is_some()
-            });
+            let is_lost = mutant!(GapOverwritten) && slot != end && self.log.get(slot).is_none();
+            let value = if is_lost { None } else { value };
             let noop = || Entry {
                 slot,
                 ballot: Ballot::default(),

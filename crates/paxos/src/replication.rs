@@ -27,11 +27,9 @@
 //!    quorum and the ballot must belong to the configuration that governs the slot. The leader
 //!    counts its own acceptance only after its own disk holds the entry.
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
 use conclave_consensus::{
-    Ballot, Entries, Entry, LogReadId, LogSlice, ReplicaId, Slot, SlotRange, StepError,
-    parts::ReadRounds,
+    Ballot, Entries, Entry, LogReadId, LogSlice, Membership, ReplicaId, Slot, SlotRange, StepError,
+    mutant, parts::ReadRounds,
 };
 
 use crate::{
@@ -231,8 +229,7 @@ impl Paxos {
             }
         }
         let message = self.message(leader, Body::Accepted(accepted));
-        #[cfg(feature = "mutants")]
-        if Mutant::AcknowledgedBeforeDurable.is_on() {
+        if mutant!(AcknowledgedBeforeDurable) {
             self.outbox.send(message);
             return;
         }
@@ -428,8 +425,7 @@ impl Paxos {
             }
             let from = self.chosen.next();
             let own = self.persisted;
-            #[cfg(feature = "mutants")]
-            let own = if Mutant::CommittedBeforeOwnDurable.is_on() { self.log.last() } else { own };
+            let own = if mutant!(CommittedBeforeOwnDurable) { self.log.last() } else { own };
             let held = |replica| {
                 if replica == self.id {
                     own
@@ -438,24 +434,15 @@ impl Paxos {
                 }
             };
             let end = leader.protocol.stop.unwrap_or(self.log.last()).min(self.log.last());
-            #[cfg(feature = "mutants")]
-            let end = if Mutant::RecoveredBeyondStop.is_on() { self.log.last() } else { end };
+            let end = if mutant!(RecoveredBeyondStop) { self.log.last() } else { end };
             if end < from {
                 break; // Every proposed slot is chosen.
             }
             let membership = self.members.current();
-            let reached = membership.committed(held);
-            #[cfg(feature = "mutants")]
-            let reached = if Mutant::CommitQuorumTooSmall.is_on() && membership.number > 0 {
-                // The bug `CommitQuorumTooSmall` is switched on, so the quorum is a majority minus
-                // one voter.
-                let enough = membership.voters.len() / 2;
-                let mut all: Vec<Slot> =
-                    membership.voters.iter().map(|replica| held(*replica)).collect();
-                all.sort_unstable_by(|one, other| other.cmp(one));
-                all.get(enough.saturating_sub(1)).copied()
+            let reached = if mutant!(CommitQuorumTooSmall) && membership.number > 0 {
+                held_by_too_few(membership, held)
             } else {
-                reached
+                membership.committed(held)
             };
             match reached.map(|slot| slot.min(end)) {
                 Some(slot) if slot >= from => self.chosen_to(slot),
@@ -467,4 +454,12 @@ impl Paxos {
             self.campaign_in_next_config();
         }
     }
+}
+
+/// For the mutant `CommitQuorumTooSmall`: the highest slot that a majority minus one voter holds.
+fn held_by_too_few(membership: &Membership, held: impl Fn(ReplicaId) -> Slot) -> Option<Slot> {
+    let enough = membership.voters.len() / 2;
+    let mut all: Vec<Slot> = membership.voters.iter().map(|replica| held(*replica)).collect();
+    all.sort_unstable_by(|one, other| other.cmp(one));
+    all.get(enough.saturating_sub(1)).copied()
 }

@@ -20,7 +20,7 @@
 use bytes::Bytes;
 use conclave_consensus::{
     Ballot, Effect, Entry, Kind, LogOp, Mark, ProposalId, ReplicaId, Slot, SnapshotMeta, StepError,
-    parts::Fetch,
+    mutant, parts::Fetch,
 };
 
 use crate::{
@@ -71,13 +71,11 @@ impl Paxos {
             return;
         }
         let known = meta.slot <= self.chosen || meta.config.number < self.members.number();
-        #[cfg(feature = "mutants")]
-        let known = known && !conclave_consensus::Mutant::DelayedSnapshotForgets.is_on();
+        let known = known && !mutant!(DelayedSnapshotForgets);
         if self.is_leader() || known {
             return;
         }
-        #[cfg(feature = "mutants")]
-        let meta = if conclave_consensus::Mutant::SnapshotStaleMembership.is_on() {
+        let meta = if mutant!(SnapshotStaleMembership) {
             SnapshotMeta { config: self.members.current().clone(), ..meta }
         } else {
             meta

@@ -5,10 +5,8 @@
 //! election immediately. [`Transfers`](conclave_consensus::parts::Transfers) limits how long a
 //! transfer takes, and how often the leader starts a transfer on its own initiative.
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
 use conclave_consensus::{
-    ProposalId, ReplicaId, Slot, StepError,
+    ProposalId, ReplicaId, Slot, StepError, mutant,
     parts::{Transfers, preferred_voter},
 };
 
@@ -85,12 +83,9 @@ impl Paxos {
             return;
         }
         self.chosen_to(chosen.min(self.received));
-        let votes = self.members.current().is_voter(self.id);
-        #[cfg(feature = "mutants")]
-        let votes = votes || Mutant::TransferToNonVoter.is_on();
+        let votes = self.members.current().is_voter(self.id) || mutant!(TransferToNonVoter);
         if votes {
-            #[cfg(feature = "mutants")]
-            if Mutant::TransferBlockedByPreVote.is_on() {
+            if mutant!(TransferBlockedByPreVote) {
                 self.look_for_leader();
                 return;
             }

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
 use conclave_consensus::{
     Ballot, Boot, Consensus, Effect, Entries, Entry, Input, Kind, LogOp, LossRule, Mark,
     Membership, MembershipError, Message, NodeId, ProposalId, Random, ReplicaId, Settings,
-    SettingsError, Slot, SnapshotMeta, Status, StepError, Time,
+    SettingsError, Slot, SnapshotMeta, Status, StepError, Time, mutant,
     parts::{
         Delivery, Fetch, Leadership, MemoryLimits, Outbox, OwnProposals, Priority, ReadQuestions,
         Sleep, Suspicion,
@@ -235,8 +233,7 @@ impl Raft {
             outbox: Outbox::new(Ballot::term(meta.term)),
             acknowledge: None,
         };
-        #[cfg(feature = "mutants")]
-        if Mutant::BootedReplicaVotes.is_on() {
+        if mutant!(BootedReplicaVotes) {
             raft.quiet_until = Time(0);
         }
         raft.commit_to(Meta::committed_in(&boot.meta).min(raft.log.last()));

@@ -11,9 +11,7 @@
 //!   entry that is committed and durable. If it needs such an entry later, it reads the entry back
 //!   from the log.
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::{Effect, Entries, LogReadId, LogSlice, Slot, StepError};
+use conclave_consensus::{Effect, Entries, LogReadId, LogSlice, Slot, StepError, mutant};
 
 use crate::core::{Raft, Role};
 
@@ -68,8 +66,7 @@ impl Raft {
     }
 
     pub(crate) fn on_applied(&mut self, slot: Slot) -> Result<(), StepError> {
-        #[cfg(feature = "mutants")]
-        if slot > self.delivery.delivered() && Mutant::DelayedSnapshotForgets.is_on() {
+        if mutant!(DelayedSnapshotForgets) && slot > self.delivery.delivered() {
             return Ok(());
         }
         self.delivery.on_applied(slot)

@@ -8,9 +8,7 @@
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::{Ballot, Kind, Membership, ProposalId, ReplicaId, Slot};
+use conclave_consensus::{Ballot, Kind, Membership, ProposalId, ReplicaId, Slot, mutant};
 
 use crate::{
     core::{Leader, Raft, Role, TermState},
@@ -86,8 +84,7 @@ impl Raft {
 
     fn other_voters(&self) -> Vec<ReplicaId> {
         let membership = self.members.current();
-        #[cfg(feature = "mutants")]
-        if Mutant::NonVotersCounted.is_on() {
+        if mutant!(NonVotersCounted) {
             return membership.members().filter(|replica| *replica != self.id).collect();
         }
         membership
@@ -190,22 +187,14 @@ impl Raft {
         self.meta.vote = Some(self.id);
         self.meta.promise = std::time::Duration::ZERO;
         let voted_in = self.outbox.write_meta(self.meta.encode());
-        self.role = Role::Candidate(Candidate { voted_in, ..Candidate::default() });
-        #[cfg(feature = "mutants")]
-        if Mutant::VoteBeforeDurable.is_on() {
-            self.role = Role::Candidate(Candidate {
-                granted: BTreeSet::from([self.id]),
-                voted_in,
-                earlier_votes: None,
-            });
-        }
+        let granted = if mutant!(VoteBeforeDurable) { [self.id].into() } else { BTreeSet::new() };
+        self.role = Role::Candidate(Candidate { granted, voted_in, ..Candidate::default() });
         let body = Body::Vote(self.candidacy(transfer));
         for to in self.other_voters() {
             // The request depends on the log and on this replica's own vote. So send the request
             // only after both are durable.
             let message = self.message(to, body);
-            #[cfg(feature = "mutants")]
-            if Mutant::VoteBeforeDurable.is_on() {
+            if mutant!(VoteBeforeDurable) {
                 self.outbox.send(message);
                 continue;
             }
@@ -245,8 +234,7 @@ impl Raft {
         let goes_before =
             term == self.meta.term && self.goes_before(from, self.compare_log(candidacy));
         let granted = term >= self.meta.term && is_up_to_date && !goes_before;
-        #[cfg(feature = "mutants")]
-        if granted && Mutant::PreVoteRefreshesContact.is_on() {
+        if granted && mutant!(PreVoteRefreshesContact) {
             self.rearm_election();
         }
         let message = self.message(from, Body::PreVoteReply(VoteReply { granted, asked_in: term }));
@@ -347,8 +335,7 @@ impl Raft {
         let hears_quorum = can_lead(self.members.current(), &|replica| {
             replica == self.id || leader.peers.get(replica).is_some_and(|peer| self.is_active(peer))
         });
-        #[cfg(feature = "mutants")]
-        let hears_quorum = hears_quorum || Mutant::PreVoteWithoutCheckQuorum.is_on();
+        let hears_quorum = hears_quorum || mutant!(PreVoteWithoutCheckQuorum);
         if !hears_quorum || self.outbox.must_resign(self.now, &self.settings) {
             // Step down, so that another replica can lead. Without a quorum or a working disk, this
             // leader can deliver no new entries, and its clients would wait in vain.

@@ -18,9 +18,7 @@
 
 use std::time::Duration;
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::{Message, ReplicaId, Slot, StepError, parts::Question};
+use conclave_consensus::{Message, ReplicaId, Slot, StepError, mutant, parts::Question};
 
 use crate::{
     core::{Raft, Role},
@@ -191,8 +189,7 @@ impl Raft {
     /// the leader's messages because of their lower term. And it could win no election, because the
     /// other replicas still hear from the leader.
     fn on_stale(&mut self, from: ReplicaId, body: &Body) {
-        #[cfg(feature = "mutants")]
-        if Mutant::StaleTermNotTold.is_on() {
+        if mutant!(StaleTermNotTold) {
             return;
         }
         match body {

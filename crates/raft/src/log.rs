@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 
 use conclave_consensus::parts::{pop_back_if, pop_front_if};
-use conclave_consensus::{Ballot, Entries, Entry, Slot, SnapshotMeta};
+use conclave_consensus::{Ballot, Entries, Entry, Slot, SnapshotMeta, mutant};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
@@ -241,8 +241,7 @@ impl Log {
         // A snapshot that ends below `base` always matches the log, because only committed entries
         // are released from memory.
         let fits = meta.slot < self.base || self.ballot_at(meta.slot) == Some(meta.ballot);
-        #[cfg(feature = "mutants")]
-        let fits = fits && !conclave_consensus::Mutant::DelayedSnapshotForgets.is_on();
+        let fits = fits && !mutant!(DelayedSnapshotForgets);
         if fits {
             while self.base < meta.slot {
                 self.release_front();

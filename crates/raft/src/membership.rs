@@ -4,7 +4,7 @@
 //! section 4.1). If the entry is truncated, the previous configuration is in force again. So this
 //! module keeps the last committed configuration and every later configuration.
 
-use conclave_consensus::{Membership, ReplicaId, Slot};
+use conclave_consensus::{Membership, ReplicaId, Slot, mutant};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Members {
@@ -25,8 +25,7 @@ impl Members {
 
     /// The configuration in force, and the slot of its entry.
     pub(crate) fn in_force(&self) -> &(Slot, Membership) {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::ConfigActiveOnApply.is_on() {
+        if mutant!(ConfigActiveOnApply) {
             return self.history.first().unwrap_or(&EMPTY);
         }
         self.history.last().unwrap_or(&EMPTY)

@@ -6,10 +6,8 @@
 
 use std::collections::VecDeque;
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::Slot;
 use conclave_consensus::parts::pop_front_if;
+use conclave_consensus::{Slot, mutant};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Persisted {
@@ -62,8 +60,7 @@ impl Persisted {
     /// Records that the log is truncated above the slot.
     pub(crate) fn truncate_above(&mut self, slot: Slot) {
         self.slot = self.slot.min(slot);
-        #[cfg(feature = "mutants")]
-        if Mutant::LateDurableOfOldTerm.is_on() {
+        if mutant!(LateDurableOfOldTerm) {
             return;
         }
         for write in &mut self.pending {

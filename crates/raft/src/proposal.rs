@@ -13,10 +13,9 @@
 //!   a new leader. This one entry decides the outcome of all truncated proposals.
 //! * A snapshot covers the proposal's slot, or too many proposals are in doubt: `Unknown`.
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
 use conclave_consensus::{
-    Ballot, Effect, Entry, Kind, Outcome, Proposal, ProposalId, Slot, StepError, parts::Backlog,
+    Ballot, Effect, Entry, Kind, Outcome, Proposal, ProposalId, Slot, StepError, mutant,
+    parts::Backlog,
 };
 
 use crate::core::{Raft, Role};
@@ -72,8 +71,7 @@ impl Raft {
             if entry.id.is_none() || !self.own.contains(entry.slot) {
                 continue;
             }
-            #[cfg(feature = "mutants")]
-            if Mutant::TruncatedReportedDropped.is_on() {
+            if mutant!(TruncatedReportedDropped) {
                 self.outbox.push(Effect::Lost { id: entry.id, outcome: Outcome::Dropped });
                 continue;
             }

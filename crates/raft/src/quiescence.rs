@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use conclave_consensus::{Epoch, NodeId, ReplicaId, Time, parts::Sleeper};
+use conclave_consensus::{Epoch, NodeId, ReplicaId, Time, node_mutant, parts::Sleeper};
 
 use crate::{
     core::{Leader, Raft, Role},
@@ -90,10 +90,8 @@ impl Raft {
             return;
         };
         let is_idle = self.is_idle(leader);
-        #[cfg(feature = "mutants")]
-        let is_idle = is_idle
-            || (conclave_consensus::NodeMutant::SleepsUnfinished.is_on()
-                && self.committed == self.log.last());
+        let is_idle =
+            is_idle || (node_mutant!(SleepsUnfinished) && self.committed == self.log.last());
         if is_idle && leader.followers_sleep_lightly(&self.sleeper(), &self.sleep, &self.settings) {
             self.sleep.begin();
         }
@@ -134,9 +132,7 @@ impl Raft {
     /// Lets this follower sleep if it is idle. Returns whether it sleeps now.
     pub(crate) fn sleep_if_idle(&mut self) -> bool {
         let is_decided = self.committed == self.log.last();
-        #[cfg(feature = "mutants")]
-        let is_decided = is_decided
-            || (conclave_consensus::NodeMutant::SleepsUndecided.is_on() && self.sleep.is_light());
+        let is_decided = is_decided || (node_mutant!(SleepsUndecided) && self.sleep.is_light());
         let idle = self.settings.quiesce
             && is_decided
             && self.persisted.slot() == self.log.last()

@@ -44,7 +44,7 @@
 
 use conclave_consensus::{
     ChangeError, Effect, Kind, Membership, MembershipChange, NodeId, ProposalId, ReplicaId, Slot,
-    StepError, Time,
+    StepError, Time, mutant,
     parts::{check_promotions, due_promotions},
 };
 
@@ -114,9 +114,7 @@ impl Raft {
         if leader.transfers.is_under_way() {
             return Err(StepError::NotLeader { leader: None });
         }
-        let may = self.is_serving();
-        #[cfg(feature = "mutants")]
-        let may = may || conclave_consensus::Mutant::ChangeBeforeOwnTerm.is_on();
+        let may = self.is_serving() || mutant!(ChangeBeforeOwnTerm);
         if !may {
             return Err(StepError::NotServing);
         }
@@ -166,8 +164,7 @@ impl Raft {
             for replica in membership.members().filter(|replica| *replica != self.id) {
                 leader.peers.add(replica, || Peer::new(at, self.now));
             }
-            #[cfg(feature = "mutants")]
-            if conclave_consensus::Mutant::ReplicaIdReused.is_on() {
+            if mutant!(ReplicaIdReused) {
                 leader
                     .protocol
                     .leaving
@@ -196,8 +193,7 @@ impl Raft {
         if matches!(&self.role, Role::Leader(leader) if leader.transfers.is_under_way()) {
             return;
         }
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::JointNeverLeft.is_on()
+        if mutant!(JointNeverLeft)
             && self
                 .log
                 .get(self.members.in_force().0)

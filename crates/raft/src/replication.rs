@@ -5,11 +5,9 @@
 //! core's effects with `drain` (see [`Raft::send_appends`]). So one message per follower contains
 //! all proposals since the last drain, and also reports the commit slot.
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
 use conclave_consensus::{
     Ballot, Effect, Entries, Entry, LogOp, LogReadId, LogSlice, ReplicaId, Slot, SlotRange,
-    StepError,
+    StepError, mutant,
     parts::{Inflight, ReadRounds},
 };
 
@@ -272,8 +270,7 @@ impl Raft {
         if self.leader == Some(leader) {
             let reply = AppendReply { slot: matched.0, ..AppendReply::default() };
             let message = self.message(leader, Body::AppendReply(reply));
-            #[cfg(feature = "mutants")]
-            if Mutant::AcknowledgedBeforeDurable.is_on() {
+            if mutant!(AcknowledgedBeforeDurable) {
                 self.outbox.send(message);
                 return;
             }
@@ -426,9 +423,8 @@ impl Raft {
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let persisted = self.persisted.slot();
-        #[cfg(feature = "mutants")]
         let persisted =
-            if Mutant::CommittedBeforeOwnDurable.is_on() { self.log.last() } else { persisted };
+            if mutant!(CommittedBeforeOwnDurable) { self.log.last() } else { persisted };
         let held = self.members.current().committed(|replica| {
             if replica == self.id {
                 persisted

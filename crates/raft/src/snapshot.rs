@@ -7,7 +7,7 @@
 //! acknowledged entries.
 
 use conclave_consensus::{
-    Effect, LogOp, Mark, ReplicaId, Slot, SnapshotMeta, StepError, parts::Fetch,
+    Effect, LogOp, Mark, ReplicaId, Slot, SnapshotMeta, StepError, mutant, parts::Fetch,
 };
 
 use crate::{
@@ -47,14 +47,11 @@ impl Raft {
         if meta.slot.0 > SLOT_MAX || meta.config.voters.is_empty() {
             return;
         }
-        let known = meta.slot <= self.delivery.delivered();
-        #[cfg(feature = "mutants")]
-        let known = known && !conclave_consensus::Mutant::DelayedSnapshotForgets.is_on();
+        let known = meta.slot <= self.delivery.delivered() && !mutant!(DelayedSnapshotForgets);
         if self.is_leader() || known || meta.ballot.round > self.meta.term {
             return;
         }
-        #[cfg(feature = "mutants")]
-        let meta = if conclave_consensus::Mutant::SnapshotStaleMembership.is_on() {
+        let meta = if mutant!(SnapshotStaleMembership) {
             SnapshotMeta { config: self.members.current().clone(), ..meta }
         } else {
             meta
@@ -72,8 +69,7 @@ impl Raft {
             self.persisted.truncate_above(Slot(0));
         }
         self.committed = self.committed.max(meta.slot);
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::DelayedSnapshotForgets.is_on() {
+        if mutant!(DelayedSnapshotForgets) {
             self.committed = meta.slot;
         }
         self.recount_uncommitted();

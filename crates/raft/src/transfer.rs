@@ -10,10 +10,8 @@
 //! priority is down. After the replica with the highest priority has returned, the leader transfers
 //! leadership to it. This transfer takes only one round trip.
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
 use conclave_consensus::{
-    ProposalId, ReplicaId, StepError, Time,
+    ProposalId, ReplicaId, StepError, Time, mutant,
     parts::{Transfers, preferred_voter},
 };
 
@@ -79,16 +77,13 @@ impl Raft {
 
     /// Handles the leader's request to start an election.
     pub(crate) fn on_timeout_now(&mut self, from: ReplicaId) {
-        let votes = self.members.current().is_voter(self.id);
-        #[cfg(feature = "mutants")]
-        let votes = votes || Mutant::TransferToNonVoter.is_on();
+        let votes = self.members.current().is_voter(self.id) || mutant!(TransferToNonVoter);
         let may = self.leader == Some(from)
             && matches!(self.role, Role::Follower)
             && votes
             && !self.fetch.is_installing();
         if may {
-            #[cfg(feature = "mutants")]
-            if Mutant::TransferBlockedByPreVote.is_on() {
+            if mutant!(TransferBlockedByPreVote) {
                 self.election_timeout();
                 return;
             }

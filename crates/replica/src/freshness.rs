@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use conclave_consensus::Time;
+use conclave_consensus::{Time, mutant};
 
 /// The start time of the replica's latest completed read barrier. The replica's state contains
 /// every write that was acknowledged before that time.
@@ -33,8 +33,7 @@ impl Freshness {
     /// barrier started.
     #[must_use]
     pub fn is_within(&self, age: Duration, now: Time) -> bool {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::TurnOfAnyAge.is_on() {
+        if mutant!(TurnOfAnyAge) {
             return self.0.is_some();
         }
         self.0.is_some_and(|began| now.since(began) < age)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_consensus::{GroupId, LogOp, Mark, NodeId, SnapshotMeta};
+use conclave_consensus::{GroupId, LogOp, Mark, NodeId, SnapshotMeta, mutant};
 use conclave_fair::{Queue, Weight};
 use conclave_transport::Packet;
 
@@ -184,9 +184,7 @@ impl LogBatch {
     pub fn must_sync(&self) -> bool {
         self.waiting.iter().any(|waiting| match waiting {
             Waiting::Logged { mark, .. } => mark.is_some(),
-            #[cfg(feature = "mutants")]
-            Waiting::Install(_) if conclave_consensus::Mutant::SwitchedBeforeReset.is_on() => false,
-            Waiting::Install(_) => true,
+            Waiting::Install(_) => !mutant!(SwitchedBeforeReset),
         })
     }
 

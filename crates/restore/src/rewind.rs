@@ -19,7 +19,7 @@ use conclave_admin::{
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_archive::Time;
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, node_mutant};
 
 use super::moment::Moment;
 use super::plan::rewind::{Descent, Earlier, Facts, Loss, Store, Verdict, accept, holders, plan};
@@ -138,9 +138,7 @@ fn observe_store(transfer: &Transfer<'_>, tenant: &pb::Tenant) -> Result<(Store,
     let needs_read = condition != Condition::Silent && !options.again;
     let earlier = transfer.earlier(&name).filter(|origin| origin.replaces != 0).map(|origin| {
         let is_readable = needs_read && transfer.is_readable(&name);
-        #[cfg(feature = "mutants")]
-        let is_readable =
-            is_readable || conclave_consensus::NodeMutant::UnchangedWithoutRead.is_on();
+        let is_readable = is_readable || node_mutant!(UnchangedWithoutRead);
         let first_revision = Some(origin.first_revision).filter(|revision| *revision > 0);
         Earlier { reached: Time(origin.reached_ms), first_revision, is_readable }
     });

@@ -25,7 +25,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_archive::{At, Cut, HistoryId, Restored, Time};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_client::Client;
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, node_mutant};
 use conclave_datadir::large_file::Temporary;
 use conclave_platform::thread;
 use futures::future::try_join_all;
@@ -105,11 +105,7 @@ impl Target {
         source: &Source,
         tenants: &[&pb::Tenant],
     ) -> Result<Uploaded, Failure> {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::RewindWithoutUpload.is_on() {
-            return Ok(Uploaded::default());
-        }
-        if !source.ids.contains(&self.history()) {
+        if node_mutant!(RewindWithoutUpload) || !source.ids.contains(&self.history()) {
             return Ok(Uploaded::default());
         }
         let of_tenant =
@@ -356,8 +352,7 @@ impl Transfer<'_> {
     pub(super) fn prepare(&self, job: &mut Job) -> Result<(), Failure> {
         let (Some(cut), source) = (&job.cut, self.history.source) else { return Ok(()) };
         let _turn = source.turn();
-        #[cfg(feature = "mutants")]
-        if self.options.dry_run && conclave_consensus::NodeMutant::DryRunSkipsReplay.is_on() {
+        if self.options.dry_run && node_mutant!(DryRunSkipsReplay) {
             return Ok(());
         }
         let last = job.above.and_then(|group| self.history.last_revision(&job.name, group));
@@ -381,8 +376,7 @@ impl Transfer<'_> {
     /// The encoded source that a restored store follows, or nothing. Only a promotion opens a
     /// standby, so the newest known state of the store decides.
     fn source_of(&self, job: &Job, store: &Restored) -> Result<Bytes, Failure> {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::RestoreOpensStandby.is_on() {
+        if node_mutant!(RestoreOpensStandby) {
             return Ok(Bytes::new());
         }
         let then = store.reader().following();

@@ -8,7 +8,7 @@
 use std::{fmt, iter::Peekable, sync::Arc};
 
 use bytes::Bytes;
-use conclave_consensus::{Ballot, Membership, ReplicaId, Slot, SnapshotMeta};
+use conclave_consensus::{Ballot, Membership, ReplicaId, Slot, SnapshotMeta, mutant};
 use crc32fast::Hasher;
 use prost::Message;
 
@@ -239,9 +239,7 @@ impl PieceSink {
             (key, value)
         }))?;
         if let Some(trailer) = piece.trailer {
-            let whole = trailer == self.tally.trailer();
-            #[cfg(feature = "mutants")]
-            let whole = whole || conclave_consensus::Mutant::SnapshotsMixed.is_on();
+            let whole = trailer == self.tally.trailer() || mutant!(SnapshotsMixed);
             if !whole {
                 return Err(damaged("a snapshot does not match its trailer"));
             }

@@ -13,9 +13,7 @@ use std::{
 };
 
 use conclave_backend::{Stage, Standing};
-#[cfg(feature = "mutants")]
-use conclave_consensus::NodeMutant;
-use conclave_consensus::{Boot, Entry, GroupId, Kind, NodeId, Slot};
+use conclave_consensus::{Boot, Entry, GroupId, Kind, NodeId, Slot, node_mutant};
 use conclave_kv::command::may_change_users;
 use conclave_membership::group::Group;
 use conclave_replica::{BarrierError, Handle};
@@ -115,10 +113,9 @@ impl CatchUp {
             None if applied >= self.last_change_of_users => Stage::Undecided,
             None => Stage::UsersUndecided,
         };
-        #[cfg(feature = "mutants")]
         let stage = match stage {
-            Stage::Undecided if NodeMutant::CheckpointShown.is_on() => Stage::Current,
-            Stage::UsersUndecided if NodeMutant::OutdatedUsersTrusted.is_on() => Stage::Undecided,
+            Stage::Undecided if node_mutant!(CheckpointShown) => Stage::Current,
+            Stage::UsersUndecided if node_mutant!(OutdatedUsersTrusted) => Stage::Undecided,
             stage => stage,
         };
         Standing { stage, is_alone, is_behind: is_behind && stage < Stage::Current }

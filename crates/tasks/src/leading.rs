@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use conclave_catalog::{State, Step, Store, must_change, next_step};
-use conclave_consensus::{GroupId, Membership};
+use conclave_consensus::{GroupId, Membership, mutant};
 use conclave_kv::{Reader, stores::Seal};
 use tokio::time::{sleep, timeout};
 
@@ -59,9 +59,7 @@ async fn change_membership(node: &dyn Node, store: &Store, group: &dyn Replica) 
     let mut has_changed = false;
     let (mut announced, mut checked) = (Vec::new(), Vec::new());
     loop {
-        let is_settled = group.is_settled().await;
-        #[cfg(feature = "mutants")]
-        let is_settled = is_settled || conclave_consensus::Mutant::StepFromUnsettled.is_on();
+        let is_settled = group.is_settled().await || mutant!(StepFromUnsettled);
         if !is_settled {
             if !has_changed || group.membership_if_led_for(Duration::ZERO).await.is_none() {
                 return;

@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use conclave_catalog::{self as catalog, Command, Reader, Refusal, Replica, State, Store};
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, mutant};
 use tokio::time::timeout;
 
 use crate::{Error, Node, seal};
@@ -71,10 +71,7 @@ pub(crate) async fn transactions_of(
             true => Transactions::Finished,
             false => Transactions::NotArchived,
         },
-        #[cfg(feature = "mutants")]
-        Ok(Ok(true)) if conclave_consensus::Mutant::PurgeDoesNotWait.is_on() => {
-            Transactions::Finished
-        }
+        Ok(Ok(true)) if mutant!(PurgeDoesNotWait) => Transactions::Finished,
         Ok(Ok(true)) => Transactions::Unfinished,
         _ if can_never_answer(store, &nodes) => Transactions::Lost,
         _ => Transactions::Unknown,

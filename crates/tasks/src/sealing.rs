@@ -7,7 +7,7 @@
 
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{State, Store};
-use conclave_consensus::{GroupId, NodeId};
+use conclave_consensus::{GroupId, NodeId, mutant};
 use conclave_kv::{KvError, Reply, command, stores::Seal};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -24,8 +24,7 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(1);
 /// # Errors
 /// If no replica confirms the seal in time.
 pub async fn seal(node: &dyn Node, store: &Store) -> Result<bool, EtcdError> {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::Mutant::DeletedWithoutSeal.is_on() {
+    if mutant!(DeletedWithoutSeal) {
         return Ok(false);
     }
     let seal = Seal { version: store.version, deleted: store.state() == State::Deleted };

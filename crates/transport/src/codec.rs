@@ -24,7 +24,7 @@ use std::{collections::VecDeque, io::IoSlice, ops::Range};
 
 use bytes::{Buf, Bytes, BytesMut};
 use conclave_consensus::{
-    Epoch, GroupId, Message, MessageError, NodeId, Outcome, Proposal, ProposalId,
+    Epoch, GroupId, Message, MessageError, NodeId, Outcome, Proposal, ProposalId, mutant,
 };
 use crc32fast::Hasher;
 use prost::Message as _;
@@ -461,9 +461,7 @@ impl Decoder {
         let mut fields = &header[..];
         let crc = fields.get_u32_le();
         let (length, head_len) = (fields.get_u32_le() as usize, fields.get_u32_le() as usize);
-        let fits = length <= self.frame_bytes_max;
-        #[cfg(feature = "mutants")]
-        let fits = fits || conclave_consensus::Mutant::LengthBelieved.is_on();
+        let fits = length <= self.frame_bytes_max || mutant!(LengthBelieved);
         if !fits {
             return Err(FrameError::TooLong { length, max: self.frame_bytes_max });
         }

@@ -33,8 +33,6 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 
-#[cfg(feature = "mutants")]
-use crate::Mutant;
 use crate::{Decision, Epoch, Listener, LogRefusal, Outcome, TxnId, Unfinished};
 
 /// The answer to a request, and the record that the log must append for it. The log must not return
@@ -172,21 +170,18 @@ impl Decisions {
     /// [`LogRefusal::EpochEnded`].
     pub fn standing(&self, txn: TxnId) -> Result<Option<&Decision>, LogRefusal> {
         let life = self.epochs.get(&txn.epoch).ok_or(LogRefusal::EpochEnded)?;
-        #[cfg(feature = "mutants")]
-        if Mutant::EpochNotFenced.is_on() && !life.decided.contains_key(&txn.sequence) {
+        if mutant!(EpochNotFenced) && !life.decided.contains_key(&txn.sequence) {
             return Ok(None);
         }
         match life.decided.get(&txn.sequence) {
-            #[cfg(feature = "mutants")]
             Some(entry)
-                if Mutant::LastDecisionWins.is_on() && entry.decision.outcome == Outcome::Abort =>
+                if mutant!(LastDecisionWins) && entry.decision.outcome == Outcome::Abort =>
             {
                 Ok(None)
             }
             Some(entry) => Ok(Some(&entry.decision)),
             None if !life.live => Err(LogRefusal::EpochEnded),
-            #[cfg(feature = "mutants")]
-            None if Mutant::RecordedAgain.is_on() => Ok(None),
+            None if mutant!(RecordedAgain) => Ok(None),
             None if txn.sequence < life.floor => Ok(Some(&ABORTED)),
             None => Ok(None),
         }
@@ -323,8 +318,7 @@ impl Decisions {
                     self.decisions +=
                         usize::from(life.decided.insert(txn.sequence, entry).is_none());
                 }
-                #[cfg(feature = "mutants")]
-                if Mutant::AbortForgotten.is_on() && decision.outcome == Outcome::Abort {
+                if mutant!(AbortForgotten) && decision.outcome == Outcome::Abort {
                     self.lose(*txn);
                 }
                 self.raise_floor(*floor);
@@ -373,7 +367,7 @@ impl Decisions {
         Recorded { record: Some(record), answer }
     }
 
-    #[cfg(feature = "mutants")]
+    /// For the mutant `AbortForgotten`: removes a decision.
     fn lose(&mut self, txn: TxnId) {
         let life = self.epochs.get_mut(&txn.epoch);
         self.decisions -=
@@ -413,11 +407,7 @@ impl Decisions {
             }
             from = sequence + 1;
         }
-        #[cfg(feature = "mutants")]
-        if Mutant::EpochNotFenced.is_on() {
-            return;
-        }
-        if !life.live && life.decided.is_empty() {
+        if !life.live && life.decided.is_empty() && !mutant!(EpochNotFenced) {
             self.epochs.remove(&epoch);
         }
     }

@@ -188,6 +188,22 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
+/// Whether this variant of `Mutant`, a deliberate bug for tests, is switched on.
+#[cfg(feature = "mutants")]
+macro_rules! mutant {
+    ($variant:ident) => {
+        $crate::Mutant::$variant.is_on()
+    };
+}
+
+/// Always `false`, because this build has no mutants.
+#[cfg(not(feature = "mutants"))]
+macro_rules! mutant {
+    ($variant:ident) => {
+        false
+    };
+}
+
 mod by_txn;
 pub mod coordinator;
 mod decision_log;

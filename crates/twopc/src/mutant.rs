@@ -1,5 +1,6 @@
 //! Known bugs that a test can switch on for its thread, to check that the tests find these bugs.
-//! This module exists only in builds with the feature `mutants`.
+//! This module exists only in builds with the feature `mutants`. Code that contains such a bug asks
+//! `mutant!(Variant)`, which is `false` in all other builds.
 
 use std::cell::Cell;
 

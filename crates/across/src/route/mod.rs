@@ -13,8 +13,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use conclave_commit::twopc::TxnId;
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
+use conclave_consensus::mutant;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -120,8 +119,7 @@ impl Route {
     }
 
     fn avoid(&self, member: u64, duration: Duration) {
-        #[cfg(feature = "mutants")]
-        if Mutant::WaitsForSilentMember.is_on() {
+        if mutant!(WaitsForSilentMember) {
             return;
         }
         let (until, mut avoided) = (Instant::now() + duration, self.avoided.lock());
@@ -204,8 +202,7 @@ impl Route {
         called: impl Future<Output = Result<Bytes, CallError>>,
     ) -> Result<Bytes, CallError> {
         let silence = async {
-            #[cfg(feature = "mutants")]
-            if Mutant::WaitsForSilentMember.is_on() {
+            if mutant!(WaitsForSilentMember) {
                 std::future::pending::<()>().await;
             }
             sleep(self.pace.answer_max).await;

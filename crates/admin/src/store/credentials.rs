@@ -12,6 +12,7 @@ use std::time::UNIX_EPOCH;
 use conclave_api::conclave::v1 as pb;
 use conclave_api::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
 use conclave_client::Client;
+use conclave_consensus::node_mutant;
 use conclave_tls::{Certificate, Subject, read_authorities};
 
 pub use self::commands::{LIST, RELEASE, REVOKE, ROTATE};
@@ -251,10 +252,8 @@ impl Issuer {
             );
         }
         let former = found.as_ref().and_then(|found| former_owner(all, found));
-        #[cfg(feature = "mutants")]
-        let former =
-            former.filter(|_| !conclave_consensus::NodeMutant::FormerCredentialsReused.is_on());
-        if let Some(pb::Store { name, id, .. }) = former.filter(|_| !self.may_reuse) {
+        let may_reuse = self.may_reuse || node_mutant!(FormerCredentialsReused);
+        if let Some(pb::Store { name, id, .. }) = former.filter(|_| !may_reuse) {
             return Err(format!(
                 "the credentials in {dir:?} belong to the deleted store {name} (id {id}), and its \
                  clients still have them: choose a new directory, or admit these clients with --{}",

@@ -11,6 +11,7 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_catalog::{PlaceError, PoolError, check_pool, check_replicas};
 use conclave_client::{Client, Error, EtcdError};
+use conclave_consensus::node_mutant;
 use conclave_tls::Certificate;
 use tonic::Code;
 
@@ -154,8 +155,7 @@ pub async fn nodes(client: &Client) -> Result<Nodes, Failure> {
 
 /// What the members run with. Those that are down or have an older version are missing.
 pub async fn setups(client: &Client) -> Result<Vec<pb::MemberSetup>, Error> {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::NodeMutant::SetupsNotReported.is_on() {
+    if node_mutant!(SetupsNotReported) {
         return Ok(Vec::new());
     }
     let mut request = pb::FleetRequest::default();

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use conclave_consensus::NodeId;
+use conclave_consensus::{NodeId, node_mutant};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -65,11 +65,7 @@ impl Clocks {
 
     /// The two middle clocks. They are the same one if the number of clocks is odd.
     fn middle(&self, own: Time) -> [Time; 2] {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::OwnClockTrusted.is_on() {
-            return [own; 2];
-        }
-        if self.readings.is_empty() {
+        if self.readings.is_empty() || node_mutant!(OwnClockTrusted) {
             return [own; 2];
         }
         let now = Instant::now();

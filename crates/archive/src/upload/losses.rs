@@ -13,7 +13,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use conclave_consensus::Slot;
+use conclave_consensus::{Slot, node_mutant};
 use tokio::time::Instant;
 
 use super::{Policy, Uploads, schedule::Duty, tail::Replica};
@@ -25,8 +25,7 @@ use crate::{
 
 /// The time after which a leader lists the objects from its newest base on again.
 pub(super) fn list_period(policy: &Policy) -> Duration {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::NodeMutant::UploadContinuesLostObject.is_on() {
+    if node_mutant!(UploadContinuesLostObject) {
         return Duration::from_secs(6 * 3600);
     }
     60 * policy.interval.min(Duration::from_secs(60))
@@ -68,8 +67,7 @@ fn without_broken_bases(mut timeline: Timeline) -> Timeline {
 
 impl Uploads<'_> {
     pub(super) async fn is_lost(&self, name: &str) -> Result<bool, BucketError> {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::UploadContinuesLostObject.is_on() {
+        if node_mutant!(UploadContinuesLostObject) {
             return Ok(false);
         }
         Ok(!self.bucket.exists(name).await?)

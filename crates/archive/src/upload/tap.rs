@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_consensus::{Entry, GroupId, ProposalId, Slot, SnapshotMeta};
+use conclave_consensus::{Entry, GroupId, ProposalId, Slot, SnapshotMeta, node_mutant};
 use conclave_storage::{
     Job, LateReplies, PartLimits, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine,
     StateStore, StateView,
@@ -142,8 +142,7 @@ impl<M: Archived> Tap<M> {
         let (about, check) = self.machine.take_effects();
         let version = self.machine.access_version(replica.group);
         let is_urgent = std::mem::replace(&mut self.access_version, version) != version;
-        #[cfg(feature = "mutants")]
-        let is_urgent = is_urgent && !conclave_consensus::NodeMutant::RevocationWaits.is_on();
+        let is_urgent = is_urgent && !node_mutant!(RevocationWaits);
         // A payload can be a part of a much larger buffer.
         let own =
             |entry: &Entry| Entry { payload: Bytes::copy_from_slice(&entry.payload), ..*entry };

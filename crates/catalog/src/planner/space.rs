@@ -5,6 +5,8 @@
 
 use std::cmp::Reverse;
 
+use conclave_consensus::node_mutant;
+
 use super::Situation;
 use crate::{Disk, Replica, room::LARGE_BYTES};
 
@@ -67,8 +69,7 @@ impl Space {
 
     pub(super) fn fits(&self, node: usize, size_bytes: u64, need: Need) -> bool {
         let Some(disk) = self.0[node].disk else { return true };
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::MovesIgnoreDisks.is_on() {
+        if node_mutant!(MovesIgnoreDisks) {
             return true;
         }
         let kept_bytes = match need {

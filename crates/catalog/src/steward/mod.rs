@@ -32,7 +32,7 @@ mod members;
 
 use std::sync::Arc;
 
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, mutant};
 
 pub use lead::{Step, must_change, next_step};
 pub use members::member_step;
@@ -127,14 +127,12 @@ impl Steward {
             }
             Listing::Store { store, is_durable } => (store, *is_durable),
         };
-        let listed = store.replica_at(self.place);
-        #[cfg(feature = "mutants")]
-        let listed = listed.map(|(replica, stage)| match stage {
-            Stage::Leaving if conclave_consensus::Mutant::DestroyedBeforeRemoved.is_on() => {
-                (replica, Stage::Removed)
+        let listed = match store.replica_at(self.place) {
+            Some((replica, Stage::Leaving)) if mutant!(DestroyedBeforeRemoved) => {
+                Some((replica, Stage::Removed))
             }
-            stage => (replica, stage),
-        });
+            listed => listed,
+        };
         match (listed, here) {
             (Some((replica, Stage::Removed)), Here::Destroyed) => {
                 let (group, replica) = (group.0, replica.id);
@@ -173,12 +171,8 @@ impl Steward {
     }
 
     fn forget(&self, group: GroupId, is_durable: bool) -> Option<Action> {
-        let is_confirmed = self.is_confirmed;
-        #[cfg(feature = "mutants")]
-        let (is_confirmed, is_durable) = (
-            is_confirmed || conclave_consensus::Mutant::TraceForgottenUnconfirmed.is_on(),
-            is_durable || conclave_consensus::Mutant::TraceForgottenEarly.is_on(),
-        );
+        let is_confirmed = self.is_confirmed || mutant!(TraceForgottenUnconfirmed);
+        let is_durable = is_durable || mutant!(TraceForgottenEarly);
         (is_confirmed && is_durable).then_some(Action::Forget(group))
     }
 }

@@ -4,10 +4,9 @@
 use std::collections::VecDeque;
 
 use super::ends::pop_front_if;
-#[cfg(feature = "mutants")]
-use crate::Mutant;
 use crate::{
-    Entries, Entry, LogReadId, LogSlice, Settings, Slot, SlotRange, StepError, parts::Outbox,
+    Entries, Entry, LogReadId, LogSlice, Settings, Slot, SlotRange, StepError, mutant,
+    parts::Outbox,
 };
 
 /// Tracks how far a consensus core has delivered entries to the state machine, and how far the
@@ -59,8 +58,7 @@ impl Delivery {
     /// also durable on this replica. `persisted` is the last durable slot.
     fn last_deliverable(&self, committed: Slot, persisted: Slot, settings: &Settings) -> Slot {
         let window_end = Slot(self.applied.0.saturating_add(settings.apply_window_entries));
-        #[cfg(feature = "mutants")]
-        let persisted = if Mutant::AppliedBeyondLog.is_on() { committed } else { persisted };
+        let persisted = if mutant!(AppliedBeyondLog) { committed } else { persisted };
         committed.min(persisted).min(window_end)
     }
 

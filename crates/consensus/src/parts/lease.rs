@@ -3,9 +3,7 @@
 use std::collections::VecDeque;
 
 use super::Transfers;
-#[cfg(feature = "mutants")]
-use crate::Mutant;
-use crate::{Membership, ReplicaId, Settings, Time};
+use crate::{Membership, ReplicaId, Settings, Time, mutant};
 
 /// Maximum number of heartbeats for which the leader remembers the sending time. An answer to an
 /// older heartbeat does not extend the lease.
@@ -94,11 +92,9 @@ impl Lease {
         vouches_from: impl Fn(ReplicaId) -> Option<Time>,
     ) -> bool {
         let Some(span) = settings.lease_span() else { return false };
-        #[cfg(feature = "mutants")]
-        let span = if Mutant::LeaseIgnoresDrift.is_on() { settings.lease_promise() } else { span };
+        let span = if mutant!(LeaseIgnoresDrift) { settings.lease_promise() } else { span };
         let is_unused = self.is_given_up || transfers.is_under_way();
-        #[cfg(feature = "mutants")]
-        let is_unused = is_unused && !Mutant::LeaseKeptInTransfer.is_on();
+        let is_unused = is_unused && !mutant!(LeaseKeptInTransfer);
         !is_unused
             && membership.heard_since(vouches_from).is_some_and(|since| now < since.after(span))
     }

@@ -5,11 +5,9 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-#[cfg(feature = "mutants")]
-use crate::Mutant;
 use crate::{
     Ballot, Effect, Entries, Entry, LogOp, LogReadId, Mark, Message, ReplicaId, Settings,
-    SlotRange, Time,
+    SlotRange, Time, mutant, node_mutant,
 };
 
 /// Maximum number of pending writes. Above this limit, the outbox drops batches that contain only
@@ -135,12 +133,11 @@ impl Outbox {
     /// Sends the message as soon as the record from the last call of
     /// [`write_meta`](Self::write_meta) is durable.
     pub fn send_after_meta(&mut self, message: Message) {
-        #[cfg(feature = "mutants")]
-        if Mutant::VoteBeforeDurable.is_on() {
-            self.send(message);
-            return;
+        if self.awaits_meta() && !mutant!(VoteBeforeDurable) {
+            self.then.push(message)
+        } else {
+            self.send(message)
         }
-        if self.awaits_meta() { self.then.push(message) } else { self.send(message) }
     }
 
     /// Adds the replica's durable record (term, vote, promises) to the batch. Returns the number of
@@ -288,10 +285,9 @@ impl Outbox {
     /// Whether a leader must resign because of its disk.
     #[doc(hidden)]
     #[must_use]
-    pub fn must_resign(&self, now: Time, _settings: &Settings) -> bool {
-        #[cfg(feature = "mutants")]
-        if crate::NodeMutant::SlowLeaderResigns.is_on() {
-            return self.stalls(now, _settings);
+    pub fn must_resign(&self, now: Time, settings: &Settings) -> bool {
+        if node_mutant!(SlowLeaderResigns) {
+            return self.stalls(now, settings);
         }
         self.resigns_after.is_some_and(|time| now >= time)
     }
@@ -305,8 +301,7 @@ impl Outbox {
     /// The time at which the oldest pending write was issued.
     #[must_use]
     pub fn waits_since(&self) -> Option<Time> {
-        #[cfg(feature = "mutants")]
-        if Mutant::HangingDiskKeepsLeadership.is_on() {
+        if mutant!(HangingDiskKeepsLeadership) {
             return None;
         }
         self.outstanding.front().map(|(_, since)| *since)

@@ -5,9 +5,7 @@
 
 use std::collections::VecDeque;
 
-#[cfg(feature = "mutants")]
-use crate::Mutant;
-use crate::{Effect, ReadError, ReadId, Settings, Slot, StepError, Time};
+use crate::{Effect, ReadError, ReadId, Settings, Slot, StepError, Time, mutant};
 
 /// Number of heartbeat intervals after which an unanswered question is sent again.
 const PATIENCE_BEATS: u32 = 2;
@@ -79,8 +77,7 @@ impl ReadQuestions {
             return None;
         }
         self.last += 1;
-        #[cfg(feature = "mutants")]
-        if Mutant::ReadIdReused.is_on() {
+        if mutant!(ReadIdReused) {
             (self.life, self.last) = (0, 0);
         }
         let reads = std::mem::take(&mut self.waiting);

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use super::Question;
 use super::ends::pop_front_if;
-use crate::{Effect, ReadError, ReadId, ReplicaId, Settings, Slot, StepError, Time};
+use crate::{Effect, ReadError, ReadId, ReplicaId, Settings, Slot, StepError, Time, node_mutant};
 
 /// Maximum number of unanswered questions that a leader keeps for each follower. The leader drops
 /// further questions, and the follower repeats them later.
@@ -162,10 +162,7 @@ impl ReadRounds {
     /// Whether a narrow round is late. The leader must then send a heartbeat to all followers.
     #[doc(hidden)]
     pub fn take_late(&mut self, now: Time) -> bool {
-        let is_late = self.late_at.take_if(|late_at| *late_at <= now).is_some();
-        #[cfg(feature = "mutants")]
-        let is_late = is_late && !crate::NodeMutant::LateRoundWaits.is_on();
-        is_late
+        self.late_at.take_if(|late_at| *late_at <= now).is_some() && !node_mutant!(LateRoundWaits)
     }
 
     /// Records that a follower has answered a heartbeat of `round`.

@@ -12,11 +12,9 @@
 //! three.
 
 use super::{Outbox, Question, ReadQuestions, ReadRounds, read_rounds::Reader};
-#[cfg(feature = "mutants")]
-use crate::Mutant;
 use crate::{
     Effect, Membership, Message, ReadError, ReadId, ReadMode, ReplicaId, Settings, Slot, StepError,
-    Time,
+    Time, mutant,
 };
 
 /// A message about reads between a follower and its leader.
@@ -80,8 +78,7 @@ impl<M: Fn(ReplicaId, ReadMessage) -> Message> Reads<'_, M> {
 
     /// Whether this replica leads and knows which entries are chosen.
     fn may_confirm(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        if Mutant::ReadBeforeCommitInTerm.is_on() {
+        if mutant!(ReadBeforeCommitInTerm) {
             return self.rounds.is_some();
         }
         self.is_serving

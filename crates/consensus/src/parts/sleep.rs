@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::ReadRounds;
-use crate::{Epoch, MEMBERS_MAX, Membership, NodeId, ReplicaId, Settings, Time, Timing};
+use crate::{
+    Epoch, MEMBERS_MAX, Membership, NodeId, ReplicaId, Settings, Time, Timing, node_mutant,
+};
 
 /// The leader asks its followers to sleep once it has found the group idle at this many successive
 /// heartbeats.
@@ -356,11 +358,7 @@ impl IdleProgress {
     }
 
     pub(super) fn sleeps_lightly(&self, follower: ReplicaId) -> bool {
-        #[cfg(feature = "mutants")]
-        if crate::NodeMutant::LightSleepAssumed.is_on() {
-            return true;
-        }
-        self.light_sleepers.contains(&follower)
+        self.light_sleepers.contains(&follower) || node_mutant!(LightSleepAssumed)
     }
 }
 

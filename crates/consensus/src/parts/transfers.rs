@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-#[cfg(feature = "mutants")]
-use crate::Mutant;
-use crate::{Effect, Membership, Outcome, ProposalId, ReplicaId, StepError, Time};
+use crate::{Effect, Membership, Outcome, ProposalId, ReplicaId, StepError, Time, mutant};
 
 /// Minimum number of election timeouts between two attempts to transfer leadership to a replica of
 /// higher priority.
@@ -60,9 +58,7 @@ impl Transfers {
         to: ReplicaId,
         membership: &Membership,
     ) -> Result<(), StepError> {
-        let may_lead = membership.voters.contains(&to);
-        #[cfg(feature = "mutants")]
-        let may_lead = may_lead || Mutant::TransferToNonVoter.is_on();
+        let may_lead = membership.voters.contains(&to) || mutant!(TransferToNonVoter);
         if to == leader || !may_lead { Err(StepError::NotTransferable(to)) } else { Ok(()) }
     }
 

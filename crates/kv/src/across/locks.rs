@@ -13,8 +13,7 @@ use conclave_api::{
     conclave::kv::v1::command::Operation,
     etcdserverpb::{PutRequest, TxnRequest, request_op::Request},
 };
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
+use conclave_consensus::mutant;
 use conclave_twopc::{Lock, LockTable, locks::Span};
 
 use crate::{interval::Interval, leases::Leases};
@@ -52,8 +51,7 @@ pub(super) fn of_operation(operation: &Operation, revoked_keys: &[Bytes]) -> Vec
         // the lease before the decision would make this vote wrong.
         Operation::LeaseGrant(grant) => locks.push(lease(grant.id, true)),
         Operation::LeaseRevoke(revoke) => locks = of_lease_and_keys(revoke.id, revoked_keys),
-        #[cfg(feature = "mutants")]
-        Operation::ExpireLeases(expire) if Mutant::ExpiryWaits.is_on() => {
+        Operation::ExpireLeases(expire) if mutant!(ExpiryWaits) => {
             locks.extend(expire.leases.iter().map(|expired| lease(expired.id, true)));
         }
         Operation::Compaction(_)
@@ -112,13 +110,11 @@ fn add_txn(txn: &TxnRequest, locks: &mut Vec<Lock>) {
         add(&compare.key, &compare.range_end, false, locks);
     }
     for op in txn.success.iter().chain(&txn.failure) {
-        #[cfg(feature = "mutants")]
-        if Mutant::OneBranchLocked.is_on() && txn.failure.contains(op) {
+        if mutant!(OneBranchLocked) && txn.failure.contains(op) {
             continue;
         }
         match &op.request {
-            #[cfg(feature = "mutants")]
-            Some(Request::RequestTxn(_)) if Mutant::NestedNotLocked.is_on() => {}
+            Some(Request::RequestTxn(_)) if mutant!(NestedNotLocked) => {}
             Some(Request::RequestRange(range)) => add(&range.key, &range.range_end, false, locks),
             Some(Request::RequestPut(put)) => add_put(put, locks),
             Some(Request::RequestDeleteRange(delete)) => {
@@ -132,11 +128,7 @@ fn add_txn(txn: &TxnRequest, locks: &mut Vec<Lock>) {
 
 fn add_put(put: &PutRequest, locks: &mut Vec<Lock>) {
     locks.push(Lock::exclusive(prefixed(KEYS, &put.key)));
-    #[cfg(feature = "mutants")]
-    if Mutant::PutLeavesLeaseFree.is_on() {
-        return;
-    }
-    if put.lease != 0 {
+    if put.lease != 0 && !mutant!(PutLeavesLeaseFree) {
         locks.push(lease(put.lease, false));
     }
 }

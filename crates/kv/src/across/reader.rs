@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use conclave_api::conclave::kv::v1::TransactionId;
-use conclave_consensus::NodeId;
+use conclave_consensus::{NodeId, mutant};
 use conclave_twopc::{Epoch, TxnId, Unfinished};
 
 use super::{locks, owners::Role, wire};
@@ -54,8 +54,7 @@ impl Reader {
         let state = self.shared.state.peek();
         let is_locked =
             ranges.iter().any(|(key, range_end)| state.is_locked(&Interval::new(key, range_end)));
-        #[cfg(feature = "mutants")]
-        let is_locked = is_locked && !conclave_consensus::Mutant::ReadPassesLocks.is_on();
+        let is_locked = is_locked && !mutant!(ReadPassesLocks);
         (!is_locked).then(|| View { revision: state.readable, incarnation: state.incarnation })
     }
 

@@ -10,7 +10,7 @@ use conclave_api::conclave::kv::v1::{
     CoordinatorEpoch, DecidedTransaction, FinishedTransactions, LockOwner, TransactionRecord,
     WaitingClient, command::FeatureOperation, transaction_record::Record, transaction_step::Step,
 };
-use conclave_consensus::{NodeId, ProposalId, Slot};
+use conclave_consensus::{NodeId, ProposalId, Slot, mutant};
 use conclave_storage::{StateError, StateView};
 use conclave_twopc::resource::Input;
 use conclave_twopc::{DecisionRecord, Epoch, Patience, Request, ResourceRecord, TxnId};
@@ -122,9 +122,8 @@ impl Across {
     fn records(&self) -> Vec<Record> {
         let decisions = self.decisions.iter().flat_map(|decisions| decisions.records());
         let promises = self.participant.records();
-        let owners = self.owners().into_iter().map(|owner| Record::LockOwner(owner.record()));
-        #[cfg(feature = "mutants")]
-        let owners = owners.filter(|_| !conclave_consensus::Mutant::LocksNotInCheckpoint.is_on());
+        let owners = if mutant!(LocksNotInCheckpoint) { Vec::new() } else { self.owners() };
+        let owners = owners.into_iter().map(|owner| Record::LockOwner(owner.record()));
         decisions
             .filter_map(decision_record)
             .chain(promises.into_iter().filter_map(promise_record))

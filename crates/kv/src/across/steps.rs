@@ -9,9 +9,7 @@ use conclave_api::{
     },
     etcdserverpb::{TxnRequest, TxnResponse},
 };
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::{Entry, NodeId};
+use conclave_consensus::{Entry, NodeId, mutant};
 use conclave_twopc::{
     Decision, Epoch, Listener, LogRefusal, Outcome, Patience, Refusal, Reply as Promise, Request,
     Rule, TxnId, Vote, resource::Input,
@@ -79,8 +77,7 @@ impl Execution<'_> {
         caller: Option<&Caller>,
     ) -> Result<Option<Answer>, KvError> {
         let txn = wire::to_txn(txn)?;
-        #[cfg(feature = "mutants")]
-        let txn = without_anchor(txn);
+        let txn = if mutant!(IdsWithoutAnchor) { without_anchor(txn) } else { txn };
         let patience = if in_turn { Patience::InTurn } else { Patience::None };
         // Give the participant's state machine an empty part. The state machine needs no copy of
         // the real part, because the [`Owner`] of the locks already stores the part.
@@ -146,8 +143,7 @@ impl Execution<'_> {
             Evaluation::new(self.shared, before, before.revision, Need::Nothing).judge(part)
         });
         let (holds, errors) = judged.unwrap_or_else(|error| self.fail(&error));
-        #[cfg(feature = "mutants")]
-        let errors = if Mutant::BranchNotTried.is_on() { [None, None] } else { errors };
+        let errors = if mutant!(BranchNotTried) { [None, None] } else { errors };
         let value = branch::value(holds, errors);
         Vote { value, read_only: !locks::writes(part), receipt: Bytes::new() }
     }
@@ -173,7 +169,11 @@ impl Execution<'_> {
         // A mutant (a deliberate bug for tests) can make the operations fail. In that case, skip
         // the panic below: the simulation must continue so that a checker can detect the bug.
         #[cfg(feature = "mutants")]
-        if ran.is_err() && Mutant::ALL.iter().any(|bug| bug.is_of_transactions() && bug.is_on()) {
+        if ran.is_err()
+            && conclave_consensus::Mutant::ALL
+                .iter()
+                .any(|bug| bug.is_of_transactions() && bug.is_on())
+        {
             return (TxnResponse::default(), true);
         }
         // The vote has promised that these operations can run. Since then, the locks have prevented
@@ -188,8 +188,7 @@ impl Execution<'_> {
         answers: bool,
     ) -> Result<Answer, KvError> {
         let (txn, outcome) = (wire::to_txn(txn)?, wire::to_outcome(outcome)?);
-        #[cfg(feature = "mutants")]
-        let txn = without_anchor(txn);
+        let txn = if mutant!(IdsWithoutAnchor) { without_anchor(txn) } else { txn };
         let across = state.across();
         let request = Request::Finish { outcome: outcome.clone(), receipt: Bytes::new() };
         let promise = across.step(Input::Request { txn, request });
@@ -202,8 +201,7 @@ impl Execution<'_> {
                     self.trace_step(StepKind::Finished, txn, &[], path);
                 }
                 let part = owner.decoded.take().map_or_else(|| owner.part(), Ok)?;
-                #[cfg(feature = "mutants")]
-                let part = without_room(state, part);
+                let part = if mutant!(QuotaCheckedAtFinish) { if_room(state, part) } else { part };
                 let need = if answers { self.afford(Need::Part) } else { Need::Nothing };
                 let (ran, is_complete) = self.run_branch(state, &part, path, need);
                 response = is_complete.then_some(ran);
@@ -402,37 +400,16 @@ fn admit(state: &State, part: &Bytes, caller: Option<&Caller>) -> Result<TxnRequ
         let part = TxnRequest::decode(part.clone()).map_err(|_| KvError::Malformed)?;
         validate_part(&part, &Limits::NONE)?;
         let operation = AnyOperation::Basic(Operation::Txn(part));
-        let checked = state.check(caller, &operation);
-        #[cfg(feature = "mutants")]
-        let checked = match checked {
-            Err(_) if Mutant::PartWithoutPermission.is_on() && caller.is_some() => Ok(()),
-            checked => checked,
-        };
-        checked?;
+        match state.check(caller, &operation) {
+            Err(_) if mutant!(PartWithoutPermission) && caller.is_some() => {}
+            checked => checked?,
+        }
         match operation {
             AnyOperation::Basic(Operation::Txn(part)) => Ok(part),
             _ => Err(KvError::Malformed),
         }
     };
     check().map_err(|error| Refusal::Rejected(branch::reason(error)))
-}
-
-/// The id of a transaction. If the mutant `IdsWithoutAnchor` is on, the id does not contain the
-/// number of the log that decides the transaction. A mutant is a deliberate bug for tests.
-#[cfg(feature = "mutants")]
-fn without_anchor(txn: TxnId) -> TxnId {
-    let count = txn.epoch.0 & u64::from(u32::MAX);
-    let epoch = if Mutant::IdsWithoutAnchor.is_on() { Epoch(count) } else { txn.epoch };
-    TxnId { epoch, ..txn }
-}
-
-/// Returns `part`. If the mutant `QuotaCheckedAtFinish` is on and the store is full, returns a part
-/// without operations.
-#[cfg(feature = "mutants")]
-fn without_room(state: &State, part: TxnRequest) -> TxnRequest {
-    let is_full =
-        || state.alarms.check(&AnyOperation::Basic(Operation::Txn(part.clone()))).is_err();
-    if Mutant::QuotaCheckedAtFinish.is_on() && is_full() { TxnRequest::default() } else { part }
 }
 
 fn newest(state: &State) -> View {
@@ -473,4 +450,17 @@ fn forget(
         drop(decisions.forget(txns, floor));
     }
     Ok(Answer::Done)
+}
+
+/// For the mutant `IdsWithoutAnchor`: the id without the number of the log that decides the
+/// transaction.
+fn without_anchor(txn: TxnId) -> TxnId {
+    TxnId { epoch: Epoch(txn.epoch.0 & u64::from(u32::MAX)), ..txn }
+}
+
+/// For the mutant `QuotaCheckedAtFinish`: returns `part`, or a part without operations if the store
+/// is full.
+fn if_room(state: &State, part: TxnRequest) -> TxnRequest {
+    let is_full = state.alarms.check(&AnyOperation::Basic(Operation::Txn(part.clone()))).is_err();
+    if is_full { TxnRequest::default() } else { part }
 }

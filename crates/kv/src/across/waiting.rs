@@ -9,10 +9,8 @@ use conclave_api::{
     },
     errors::EtcdError,
 };
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::{Entry, ProposalId};
-use conclave_twopc::{Patience, TxnId};
+use conclave_consensus::{Entry, ProposalId, mutant};
+use conclave_twopc::{Lock, Patience, TxnId};
 
 use super::{
     locks,
@@ -58,13 +56,8 @@ impl Execution<'_> {
                 false => (revoked_keys, locks, false),
             }
         });
-        #[cfg(feature = "mutants")]
-        let across = state.across.as_ref();
-        #[cfg(feature = "mutants")]
-        let is_free = is_free
-            || Mutant::CommandPassesLocks.is_on()
-            || (Mutant::CommandOvertakes.is_on()
-                && across.is_some_and(|across| !locks.iter().any(|lock| across.is_held(lock))));
+        let is_free = is_free || mutant!(CommandPassesLocks);
+        let is_free = is_free || (mutant!(CommandOvertakes) && none_is_held(state, &locks));
         if is_free || !self.would_run(state, &command) {
             return self.run(state, entry.slot, command, answers);
         }
@@ -143,12 +136,8 @@ impl Execution<'_> {
             }
             return Ok(true);
         }
-        let command = Decoded { operation: AnyOperation::Basic(operation), ..command };
-        #[cfg(feature = "mutants")]
-        let command = match Mutant::WaitingCommandAppliedTwice.is_on() {
-            true => Decoded { id: None, ..command },
-            false => command,
-        };
+        let id = if mutant!(WaitingCommandAppliedTwice) { None } else { command.id };
+        let command = Decoded { id, operation: AnyOperation::Basic(operation), ..command };
         if let Some(reply) = self.run(state, owner.slot, command, answers) {
             self.reply_late(&owner.clients, &reply);
         }
@@ -184,12 +173,20 @@ const TOO_MANY: KvError = KvError::Etcd(EtcdError::TooManyRequests);
 fn keep_free_leases(state: &State, expire: &mut ExpireLeases) {
     let State { leases, across, .. } = state;
     let Some(across) = across else { return };
-    #[cfg(feature = "mutants")]
-    if Mutant::ExpiryWaits.is_on() || Mutant::ExpiryPassesLocks.is_on() {
+    if mutant!(ExpiryWaits) {
+        return;
+    }
+    if mutant!(ExpiryPassesLocks) {
         return;
     }
     expire.leases.retain(|lease| {
         let keys = locks::keys_of(leases, lease.id);
         !locks::of_lease_and_keys(lease.id, &keys).iter().any(|lock| across.is_held(lock))
     });
+}
+
+/// For the mutant `CommandOvertakes`: whether nobody holds one of the locks. Others may wait for
+/// them.
+fn none_is_held(state: &State, locks: &[Lock]) -> bool {
+    state.across.as_ref().is_some_and(|across| !locks.iter().any(|lock| across.is_held(lock)))
 }

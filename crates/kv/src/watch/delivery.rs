@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use conclave_consensus::mutant;
 
 use super::{Body, Frame, Hub, StreamId, WatchState, Work, event, index::Index};
 use crate::changes::{Change, Changes, Need};
@@ -138,8 +139,7 @@ impl Hub {
                 .collect(),
         };
         for number in ended {
-            #[cfg(feature = "mutants")]
-            if conclave_consensus::Mutant::CompactedWatchGoesOn.is_on() {
+            if mutant!(CompactedWatchGoesOn) {
                 let place = self.watches.get(number).map(|watch| watch.place);
                 self.reposition(number, oldest, place);
                 continue;

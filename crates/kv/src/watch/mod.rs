@@ -68,8 +68,7 @@ mod wide;
 use std::collections::BTreeSet;
 
 use conclave_api::{errors::EtcdError, etcdserverpb::WatchCreateRequest};
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
+use conclave_consensus::mutant;
 use conclave_fair::Account;
 
 use self::{
@@ -348,9 +347,7 @@ impl Hub {
         let start = request.start_revision;
         let next =
             if start == 0 || start > now.revision { start.max(now.revision + 1) } else { start };
-        #[cfg(feature = "mutants")]
-        let next =
-            if Mutant::FutureWatchSeesOld.is_on() { next.min(now.revision + 1) } else { next };
+        let next = if mutant!(FutureWatchSeesOld) { next.min(now.revision + 1) } else { next };
         let watch = Watch {
             id,
             next,
@@ -481,8 +478,7 @@ impl Hub {
 
     /// Makes a watch wait until the queue of its stream has room.
     fn park(&mut self, number: u32, next: i64) {
-        #[cfg(feature = "mutants")]
-        let next = if Mutant::StarvedWatchLoses.is_on() { self.cursor + 1 } else { next };
+        let next = if mutant!(StarvedWatchLoses) { self.cursor + 1 } else { next };
         let Some(watch) = self.watches.get_mut(number) else { return };
         let Some(stream) = self.streams.get_mut(watch.stream) else { return };
         match watch.place {

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
+use conclave_consensus::mutant;
 
 use super::{ALL_WATCHES, Body, Frame, Hub, Now, StreamId, WatchState, stream::Stream};
 
@@ -71,8 +70,7 @@ impl Hub {
                 stream.due_at = watches.map(|watch| watch.next - 1).fold(reached, i64::max);
             }
             let answers = is_ready && stream.due_at <= self.cursor;
-            #[cfg(feature = "mutants")]
-            let answers = answers || Mutant::ProgressAheadOfEvents.is_on();
+            let answers = answers || mutant!(ProgressAheadOfEvents);
             if !answers {
                 if is_ready {
                     stream.ask_again(number, &mut self.asking);
@@ -80,13 +78,8 @@ impl Hub {
                 continue;
             }
             (stream.asked, stream.due_at) = (None, 0);
-            let revision = self.cursor;
-            #[cfg(feature = "mutants")]
-            let revision = if Mutant::ProgressOfRevisionZero.is_on() && revision > reached {
-                0
-            } else {
-                revision
-            };
+            let is_zero = mutant!(ProgressOfRevisionZero) && self.cursor > reached;
+            let revision = if is_zero { 0 } else { self.cursor };
             self.push(number, Frame { watch_id: ALL_WATCHES, revision, body: Body::Progress });
         }
     }

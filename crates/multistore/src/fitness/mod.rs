@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 
 use conclave_backend::fitness::{Grade, Verdicts};
 use conclave_catalog::DEFAULT;
-use conclave_consensus::{GroupId, NodeId};
+use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_membership::calls;
 use conclave_platform::task::spawn_in_on;
 use conclave_replica::{Handle, Room};
@@ -107,8 +107,7 @@ impl Fitness {
 
     /// Runs until it is aborted.
     pub(crate) async fn run(self: Arc<Self>, is_ready: impl Fn() -> bool) {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::NodeMutant::SickNodeServes.is_on() {
+        if node_mutant!(SickNodeServes) {
             return;
         }
         // Without a further thread, the looks still work as long as the main thread does.

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use conclave_backend::StoreError;
 use conclave_catalog::{Command, Refusal, SettingsChange, State, Store};
-use conclave_consensus::{GroupId, NodeId};
+use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_datadir::snapshot_file::SnapshotFile;
 use conclave_kv::{snapshot_file, stores::Seal};
 use conclave_platform::task::spawn_blocking;
@@ -97,9 +97,7 @@ impl<'a> Replacement<'a> {
             ));
         };
         let opens_standby = present.is_following == Some(true);
-        #[cfg(feature = "mutants")]
-        let opens_standby =
-            opens_standby && !conclave_consensus::NodeMutant::RestoreOpensStandby.is_on();
+        let opens_standby = opens_standby && !node_mutant!(RestoreOpensStandby);
         if opens_standby {
             return Err(unusable(format!(
                 "the store {0:?} is a standby, and the new data would open it for writes: first \

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use conclave_catalog::{Command, Place, Reader, Replica, Store};
-use conclave_consensus::{GroupId, NodeId};
+use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_kv::feature::Feature;
 use tokio::time::{Instant, sleep};
 
@@ -59,11 +59,7 @@ pub(super) async fn nodes_with_room(stores: &NodeStores, size_bytes: u64) -> Vec
 /// Waits until an incomplete store has voting replicas on all nodes that it can get, but only
 /// for a limited time. The catalog's leader adds the rest when the store is active.
 pub(super) async fn add_replicas(stores: &NodeStores, store: &Store, size_bytes: u64) {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::NodeMutant::RewoundWithOneReplica.is_on() {
-        return;
-    }
-    if store.wanted_replicas() == 1 {
+    if store.wanted_replicas() == 1 || node_mutant!(RewoundWithOneReplica) {
         return;
     }
     // An older member would take the store for an interrupted import of its own, and purge it.

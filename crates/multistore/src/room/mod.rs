@@ -6,6 +6,7 @@ pub(crate) mod surveys;
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use conclave_catalog::{Cost, DEFAULT, Disk, Figures};
+use conclave_consensus::node_mutant;
 use conclave_fair::{Account, Resource};
 use conclave_metrics::DiskFacts;
 use conclave_platform::{disk::used_and_free, task::spawn_blocking};
@@ -136,8 +137,9 @@ impl NodeStores {
             } else {
                 growth = Growth::default();
             }
-            #[cfg(feature = "mutants")]
-            verdict.stores.retain(|_| !conclave_consensus::NodeMutant::GrowthUnchecked.is_on());
+            if node_mutant!(GrowthUnchecked) {
+                verdict.stores.clear();
+            }
             for store in verdict.stores.iter().filter(|store| !earlier.contains(*store)) {
                 tracing::warn!(
                     store = self.node.budget.account(*store).name(),

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_consensus::{
-    Entries, Entry, GroupId, Kind, Mark, Membership, ProposalId, Slot, SnapshotMeta, Time,
+    Entries, Entry, GroupId, Kind, Mark, Membership, ProposalId, Slot, SnapshotMeta, Time, mutant,
 };
 use conclave_storage::{
     Job, PartLimits, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine,
@@ -385,8 +385,7 @@ impl Applier {
             return None;
         }
         self.unsaved_since = None;
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::LogCutBeforeState.is_on() {
+        if mutant!(LogCutBeforeState) {
             self.running = Some(self.at.clone());
             return Some(Box::new(NotWritten));
         }
@@ -422,8 +421,7 @@ impl Applier {
         let meta = self.running.take()?;
         self.checkpointed = meta.slot;
         self.is_postponed = false;
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::LogCutBeforeState.is_on() {
+        if mutant!(LogCutBeforeState) {
             return Some(meta);
         }
         self.machine.checkpointed();
@@ -455,8 +453,7 @@ impl Applier {
     /// than the disk.
     #[must_use]
     pub fn is_saturated(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::AppliedWithoutLimit.is_on() {
+        if mutant!(AppliedWithoutLimit) {
             return false;
         }
         self.running.is_some() && self.pending_bytes() >= SATURATION * self.pending_bytes_max()
@@ -512,11 +509,9 @@ impl Applier {
 
 /// A job that writes nothing. A mutant, which is a deliberate bug for tests, runs this job instead
 /// of a checkpoint.
-#[cfg(feature = "mutants")]
 #[derive(Debug)]
 struct NotWritten;
 
-#[cfg(feature = "mutants")]
 impl Job for NotWritten {
     fn run(self: Box<Self>) -> Result<(), StateError> {
         Ok(())

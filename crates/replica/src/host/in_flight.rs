@@ -36,9 +36,7 @@ use std::{
     time::Duration,
 };
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::{Ballot, Entry, NodeId, Proposal, ProposalId, Slot, Time};
+use conclave_consensus::{Ballot, Entry, NodeId, Proposal, ProposalId, Slot, Time, mutant};
 
 use super::notes::{Binding, Leads};
 
@@ -240,8 +238,7 @@ impl InFlight {
         let leads = self.leads_in(present);
         let lost_after = leads.and_then(|leads| leads.at());
         let are_lost = lost_after.is_some_and(|slot| slot <= delivered);
-        #[cfg(feature = "mutants")]
-        let are_lost = are_lost || Mutant::ForwardedAgainAtOnce.is_on();
+        let are_lost = are_lost || mutant!(ForwardedAgainAtOnce);
         let is_slot_by_slot = leads.is_some() && lost_after.is_none();
         self.take(self.sent.len(), |sent| {
             sent.upto <= delivered
@@ -336,9 +333,7 @@ impl Taken {
             *self = Self { ballot, numbers: BTreeMap::new() };
         }
         let highest = self.numbers.entry(from).or_default();
-        let is_new = *highest < number;
-        #[cfg(feature = "mutants")]
-        let is_new = is_new || Mutant::ForwardTakenTwice.is_on();
+        let is_new = *highest < number || mutant!(ForwardTakenTwice);
         *highest = number.max(*highest);
         is_new
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use conclave_consensus::Time;
+use conclave_consensus::{Time, mutant};
 
 /// Limits the bytes per second. The sender can send any number of bytes in one step. The more bytes
 /// it sends, the longer it must wait before it sends again.
@@ -22,11 +22,7 @@ impl Budget {
 
     /// The earliest time at which the sender can send again.
     pub(super) fn free_at(&self) -> Time {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::ServedWithoutLimit.is_on() {
-            return Time(0);
-        }
-        self.paid_off
+        if mutant!(ServedWithoutLimit) { Time(0) } else { self.paid_off }
     }
 
     pub(super) fn spend(&mut self, now: Time, bytes: usize) {

@@ -2,7 +2,7 @@
 //! state.
 
 use bytes::Bytes;
-use conclave_consensus::{GroupId, Slot};
+use conclave_consensus::{GroupId, Slot, mutant};
 use conclave_storage::{SnapshotSink, StateError};
 use conclave_transport::SnapshotPrefix;
 
@@ -105,8 +105,7 @@ impl SnapshotReceiver {
 
 impl Building {
     fn continues(&self, after: SnapshotPrefix) -> bool {
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::SnapshotsMixed.is_on() {
+        if mutant!(SnapshotsMixed) {
             return after.pieces == self.chain.prefix().pieces;
         }
         after == self.chain.prefix()

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use conclave_consensus::parts::pop_front_if;
-use conclave_consensus::{NodeId, Slot};
+use conclave_consensus::{NodeId, Slot, mutant};
 use conclave_storage::{SnapshotSource, StateError};
 use conclave_transport::SnapshotPrefix;
 
@@ -258,17 +258,12 @@ impl Stream {
 
 /// Whether the receiver's pieces come from a checkpoint at this slot.
 fn is_of(have: SnapshotPrefix, slot: Slot) -> bool {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::Mutant::SnapshotsMixed.is_on() {
-        return true;
-    }
-    have.slot == slot.0
+    have.slot == slot.0 || mutant!(SnapshotsMixed)
 }
 
 /// Compares a receiver's prefix with a prefix of this snapshot. All empty prefixes are equal.
 fn is_same(have: SnapshotPrefix, here: SnapshotPrefix) -> bool {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::Mutant::SnapshotsMixed.is_on() {
+    if mutant!(SnapshotsMixed) {
         return have.pieces == here.pieces;
     }
     have == here || (have.pieces == 0 && here.pieces == 0)

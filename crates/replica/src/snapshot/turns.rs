@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use conclave_consensus::{GroupId, NodeId};
+use conclave_consensus::{GroupId, NodeId, mutant};
 
 use super::{PIECES_INFLIGHT_MAX, PieceRequest};
 
@@ -101,8 +101,7 @@ impl Turns {
         let QueuedPieces { to, group, mut requests } = self.ready.pop_front()?;
         let request = requests.pop_front()?;
         if !requests.is_empty() {
-            #[cfg(feature = "mutants")]
-            if conclave_consensus::Mutant::ServedOutOfTurn.is_on() {
+            if mutant!(ServedOutOfTurn) {
                 self.ready.push_front(QueuedPieces { to, group, requests });
                 return Some((to, group, request));
             }

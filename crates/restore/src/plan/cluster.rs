@@ -2,6 +2,7 @@
 
 use conclave_api::conclave::v1::FollowPosition;
 use conclave_archive::HistoryId;
+use conclave_consensus::node_mutant;
 use conclave_kv::following::UNUSED_REVISION;
 
 use super::{Occupant, Options, Refusal};
@@ -83,9 +84,7 @@ pub(crate) fn plan(fate: Fate, facts: &Facts<'_>, options: Options) -> Result<Ve
     let has_users = position.auth_enabled || position.auth_revision > 1;
     if matches!(fate, Fate::GetsKeys | Fate::GetsKeysAndUsers) {
         let is_in_service = own_store.is_some() || has_users && fate == Fate::GetsKeysAndUsers;
-        #[cfg(feature = "mutants")]
-        let is_in_service =
-            is_in_service && !conclave_consensus::NodeMutant::RestoreIntoService.is_on();
+        let is_in_service = is_in_service && !node_mutant!(RestoreIntoService);
         if is_in_service && !options.replace_users {
             return Err(Refusal::InService { store: own_store.map(str::to_owned) });
         }

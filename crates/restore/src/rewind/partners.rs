@@ -6,7 +6,7 @@ use std::time::Duration;
 use conclave_admin::store::replace::id;
 use conclave_api::conclave::v1 as pb;
 use conclave_archive::{At, Cut, Error, Time};
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, node_mutant};
 
 use super::super::moment::Moment;
 use super::super::source::{is_passing, lineage};
@@ -19,8 +19,7 @@ pub(super) fn find(
     cut: &Cut,
     is_lost: bool,
 ) -> Result<Vec<String>, Error> {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::NodeMutant::RewindTearsTransactions.is_on() {
+    if node_mutant!(RewindTearsTransactions) {
         return Ok(Vec::new());
     }
     if is_lost && transfer.history.id != transfer.target.history() {

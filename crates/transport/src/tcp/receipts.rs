@@ -14,6 +14,7 @@ use std::{
 };
 
 use bytes::Buf;
+use conclave_consensus::node_mutant;
 use tokio::{
     io::{AsyncRead as _, AsyncWrite as _, AsyncWriteExt as _, ReadBuf},
     time::{Instant, Sleep, sleep},
@@ -27,8 +28,7 @@ const SLICES_MAX: usize = 64;
 
 /// The interval of receipts for a writer that waits at most `limit`.
 pub(super) fn interval_ms(limit: Duration) -> u32 {
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::NodeMutant::SilentConnectionKept.is_on() {
+    if node_mutant!(SilentConnectionKept) {
         return 0;
     }
     u32::try_from(limit.as_millis() / 4).unwrap_or(u32::MAX).max(1)

@@ -77,8 +77,7 @@ impl Coordinator {
             return Ok(());
         };
         let ended = why == LogRefusal::EpochEnded;
-        #[cfg(feature = "mutants")]
-        if ended && crate::Mutant::ShutOutSaysAborted.is_on() {
+        if ended && mutant!(ShutOutSaysAborted) {
             *uncertain = false;
         }
         if !*uncertain {

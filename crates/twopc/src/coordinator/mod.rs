@@ -522,8 +522,7 @@ impl Coordinator {
                 Some(Phase::Voting { until }) if *until <= now => {
                     self.abort(now, txn, Cause::Timeout)
                 }
-                #[cfg(feature = "mutants")]
-                Some(Phase::Deciding { .. }) if crate::Mutant::TimeoutWhileDeciding.is_on() => {
+                Some(Phase::Deciding { .. }) if mutant!(TimeoutWhileDeciding) => {
                     self.abort(now, txn, Cause::Timeout);
                 }
                 Some(_) => self.ask(now, txn),

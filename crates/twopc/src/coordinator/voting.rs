@@ -70,8 +70,7 @@ impl Coordinator {
             }
         };
         running.members.iter_mut().for_each(|member| member.part = Bytes::new());
-        #[cfg(feature = "mutants")]
-        if crate::Mutant::ReadsCommitUnasked.is_on()
+        if mutant!(ReadsCommitUnasked)
             && running.listeners().next().is_none()
             && let Some(outcome) = outcome
         {

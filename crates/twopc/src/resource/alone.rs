@@ -3,8 +3,6 @@
 use bytes::Bytes;
 
 use super::{Deferred, Effect, ResourceManager, ResourceRecord};
-#[cfg(feature = "mutants")]
-use crate::Mutant;
 use crate::{OnePhase, Outcome, Refusal, Reply, TxnId, Vote};
 
 impl ResourceManager {
@@ -34,8 +32,7 @@ impl ResourceManager {
             Err(_) => {}
         }
         let reply = result.clone().map_or_else(Reply::Refused, Reply::Alone);
-        #[cfg(feature = "mutants")]
-        if Mutant::RefusalForgotten.is_on() && result.is_err() {
+        if mutant!(RefusalForgotten) && result.is_err() {
             self.effects.push(Effect::Reply { txn, reply });
             return;
         }

@@ -74,8 +74,7 @@ impl Memory {
     }
 
     pub(super) fn of(&self, txn: TxnId) -> Past<'_> {
-        #[cfg(feature = "mutants")]
-        if crate::Mutant::TakesPartTwice.is_on() {
+        if mutant!(TakesPartTwice) {
             return Past::None;
         }
         if self.is_forgotten(txn.epoch) {

@@ -21,8 +21,6 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-#[cfg(feature = "mutants")]
-use crate::Mutant;
 use crate::{
     Epoch, OnePhase, Outcome, Patience, Refusal, Reply, Request, Rule, TxnId, Vote, by_txn::ByTxn,
     coordinator::PAUSE_MIN, transaction::Judge,
@@ -431,12 +429,10 @@ impl ResourceManager {
                 Ok(vote) => {
                     self.promise(now, txn, part.clone(), vote.clone());
                     let reply = Reply::Prepared(vote.clone());
-                    #[cfg(feature = "mutants")]
-                    if Mutant::VoteBeforeDurable.is_on() {
+                    if mutant!(VoteBeforeDurable) {
                         self.effects.push(Effect::Reply { txn, reply: reply.clone() });
                     }
-                    #[cfg(feature = "mutants")]
-                    if Mutant::ReleasedAtVote.is_on() && vote.read_only {
+                    if mutant!(ReleasedAtVote) && vote.read_only {
                         self.effects.push(Effect::Undo(txn));
                     }
                     let then = vec![Deferred::Reply { txn, reply }];
@@ -492,12 +488,10 @@ impl ResourceManager {
         while let Some(&(due, txn)) = self.due.first().filter(|(due, _)| *due <= now) {
             self.due.remove(&(due, txn));
             let Some(prepared) = self.prepared.get_mut(&txn) else { continue };
-            #[cfg(feature = "mutants")]
-            if Mutant::NeverAsks.is_on() {
+            if mutant!(NeverAsks) {
                 continue;
             }
-            #[cfg(feature = "mutants")]
-            if Mutant::HeuristicAbort.is_on() {
+            if mutant!(HeuristicAbort) {
                 self.finish(txn, Outcome::Abort);
                 continue;
             }

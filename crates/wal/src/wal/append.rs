@@ -7,7 +7,7 @@
 
 use std::collections::btree_map;
 
-use conclave_consensus::{Ballot, Entry, GroupId, Kind, LogOp, Slot, SnapshotMeta};
+use conclave_consensus::{Ballot, Entry, GroupId, Kind, LogOp, Slot, SnapshotMeta, mutant};
 use parking_lot::MutexGuard;
 
 use super::{
@@ -119,8 +119,7 @@ impl Shared {
         share_left: fn(&[LogOp]) -> u64,
     ) -> Result<usize, LogError> {
         let elements = self.append_what_fits(state, buffer, batch, share_left)?;
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::FullDiskIgnored.is_on() {
+        if mutant!(FullDiskIgnored) {
             state.unwritten.clear();
             return Ok(batch.len());
         }
@@ -137,11 +136,12 @@ impl Shared {
         if !state.write_again()? {
             return Ok(0);
         }
-        #[cfg(feature = "mutants")]
-        for (group, meta) in std::mem::take(&mut state.late) {
-            let start = frame::begin(buffer, group);
-            record::encode_meta(buffer, &meta);
-            self.finish_frame(state, buffer, start);
+        if mutant!(MetaAfterEntries) {
+            for (group, meta) in std::mem::take(&mut state.late) {
+                let start = frame::begin(buffer, group);
+                record::encode_meta(buffer, &meta);
+                self.finish_frame(state, buffer, start);
+            }
         }
         if state.lacks_groups {
             self.complete_states(state, buffer)?;
@@ -182,8 +182,7 @@ impl Shared {
         {
             self.encode_floor(state, buffer);
         }
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::ReclaimedBeforeFloor.is_on() {
+        if mutant!(ReclaimedBeforeFloor) {
             state.flush(buffer)?;
             self.retire(state)?;
         }
@@ -321,8 +320,7 @@ impl State {
     ) -> Result<(), LogError> {
         match op {
             LogOp::Meta(meta) => {
-                #[cfg(feature = "mutants")]
-                if conclave_consensus::Mutant::MetaAfterEntries.is_on() {
+                if mutant!(MetaAfterEntries) {
                     self.late.push((group, meta.clone()));
                     self.groups.entry(group).or_default().meta =
                         bytes::Bytes::copy_from_slice(meta);
@@ -392,8 +390,7 @@ impl State {
         {
             return Ok(true);
         }
-        #[cfg(feature = "mutants")]
-        if conclave_consensus::Mutant::DelayedSnapshotForgets.is_on() {
+        if mutant!(DelayedSnapshotForgets) {
             return Ok(false);
         }
         let Some(place) = log.place(meta.slot) else { return Ok(false) };

@@ -19,7 +19,7 @@
 //! incomplete write after a power cut. A bad frame counts as damage if the `durable_upto` of a
 //! later frame shows that the bad frame was synced.
 
-use conclave_consensus::GroupId;
+use conclave_consensus::{GroupId, mutant};
 
 use super::record;
 
@@ -90,8 +90,7 @@ fn header_crc(header: &[u8; HEADER_BYTES], stamp: Stamp) -> u32 {
     let mut bytes = [0; 12 + HEADER_BYTES - 4];
     bytes[..8].copy_from_slice(&stamp.log_id.to_le_bytes());
     bytes[8..12].copy_from_slice(&stamp.segment.to_le_bytes());
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::Mutant::StaleFramesPass.is_on() {
+    if mutant!(StaleFramesPass) {
         bytes[8..12].fill(0);
     }
     bytes[12..].copy_from_slice(&header[4..]);

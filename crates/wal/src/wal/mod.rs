@@ -95,9 +95,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
-use conclave_consensus::{GroupId, LogOp, LogSlice, LogState, Slot, SlotRange};
+use conclave_consensus::{GroupId, LogOp, LogSlice, LogState, Slot, SlotRange, mutant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::{
@@ -246,7 +244,6 @@ struct State {
     stats: WalStats,
     /// The records that `Mutant::MetaAfterEntries` writes too late. This deliberate bug exists to
     /// show that the tests notice the wrong order.
-    #[cfg(feature = "mutants")]
     late: Vec<(GroupId, bytes::Bytes)>,
 }
 
@@ -474,13 +471,11 @@ impl Shared {
 }
 
 fn sync_file(file: &dyn DiskFile) -> std::io::Result<()> {
-    #[cfg(feature = "mutants")]
-    if Mutant::LogSyncDoesNothing.is_on() {
+    if mutant!(LogSyncDoesNothing) {
         return Ok(());
     }
     let result = file.sync();
-    #[cfg(feature = "mutants")]
-    if result.is_err() && Mutant::FailedSyncRetried.is_on() {
+    if mutant!(FailedSyncRetried) && result.is_err() {
         return file.sync();
     }
     result

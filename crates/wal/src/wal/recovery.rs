@@ -9,9 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_consensus::GroupId;
-#[cfg(feature = "mutants")]
-use conclave_consensus::Mutant;
+use conclave_consensus::{GroupId, mutant};
 
 use super::{
     State, WalOptions, WalStats,
@@ -125,11 +123,7 @@ fn missing(number: u32) -> LogError {
 
 /// Whether the frame with the LSN `found` is the frame that the log expects next.
 fn is_next(found: u64, missing: u64) -> bool {
-    #[cfg(feature = "mutants")]
-    if Mutant::StaleFramesPass.is_on() {
-        return true;
-    }
-    found == missing
+    found == missing || mutant!(StaleFramesPass)
 }
 
 /// The state of the log, as far as the boot has restored it.
@@ -265,11 +259,8 @@ impl Replay {
         let stamp = Stamp { log_id: self.log_id, segment: segments[at].number };
         let mut remains: Option<Remains> = None;
         for (offset, header) in frame::search(bytes, from, stamp, end.lsn) {
-            let damage = header.durable_upto >= end.lsn;
-            #[cfg(feature = "mutants")]
-            let damage =
-                (damage || Mutant::TornTailIsDamage.is_on()) && !Mutant::DamageIsTornTail.is_on();
-            if damage {
+            let damage = header.durable_upto >= end.lsn || mutant!(TornTailIsDamage);
+            if damage && !mutant!(DamageIsTornTail) {
                 // A later frame, at `offset`, proves the damage. The error reports `end` as the
                 // damaged position in two cases:
                 //
@@ -411,7 +402,6 @@ impl Replay {
             stop: false,
             failure: None,
             stats: WalStats { tail_bytes_cut, ..WalStats::default() },
-            #[cfg(feature = "mutants")]
             late: Vec::new(),
         })
     }

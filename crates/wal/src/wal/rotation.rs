@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_consensus::{GroupId, Slot};
+use conclave_consensus::{GroupId, Slot, mutant};
 use parking_lot::MutexGuard;
 
 use super::{
@@ -234,9 +234,7 @@ impl Shared {
     /// nothing until the record of this floor is durable. Without a worker thread, also removes or
     /// reuses the released files.
     pub(super) fn retire(&self, state: &mut MutexGuard<'_, State>) -> Result<(), LogError> {
-        let durable = state.durable_upto >= state.floor_lsn;
-        #[cfg(feature = "mutants")]
-        let durable = durable || conclave_consensus::Mutant::ReclaimedBeforeFloor.is_on();
+        let durable = state.durable_upto >= state.floor_lsn || mutant!(ReclaimedBeforeFloor);
         if !durable {
             return Ok(());
         }

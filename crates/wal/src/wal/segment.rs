@@ -7,6 +7,7 @@
 
 use std::{io, sync::Arc};
 
+use conclave_consensus::mutant;
 use rustix::io::Errno;
 
 use super::frame::Stamp;
@@ -142,11 +143,9 @@ pub(super) fn create(
     let file = prepared.inspect_err(|_| {
         let _ = disk.remove(&temporary);
     })?;
-    #[cfg(feature = "mutants")]
-    if conclave_consensus::Mutant::NewNameNotSynced.is_on() {
-        return Ok(Segment { number: stamp.segment, file, size_bytes });
+    if !mutant!(NewNameNotSynced) {
+        disk.sync_names().map_err(failed_sync)?;
     }
-    disk.sync_names().map_err(failed_sync)?;
     Ok(Segment { number: stamp.segment, file, size_bytes })
 }
 

@@ -1,5 +1,7 @@
 //! Decides whether a snapshot may replace the data of a store.
 
+use conclave_consensus::node_mutant;
+
 use crate::store::{
     calls::TOO_OLD,
     observe::{Condition, NoRoom},
@@ -84,12 +86,7 @@ pub(super) fn plan(facts: &Facts<'_>, is_forced: bool) -> Result<Plan, Refusal> 
         },
         (_, Snapshot::OfSource) => Role::Standby,
         (Condition::Serves(_), Snapshot::BackUpOfStandby) if is_forced => Role::Standby,
-        #[cfg(feature = "mutants")]
-        (Condition::Serves(_), _)
-            if conclave_consensus::NodeMutant::RestoreOpensStandby.is_on() =>
-        {
-            Role::Open
-        }
+        (Condition::Serves(_), _) if node_mutant!(RestoreOpensStandby) => Role::Open,
         (Condition::Serves(_), _) => return Err(Refusal::OpensStandby(name)),
         (Condition::Denied, _) if !is_forced => Role::Open,
         (_, Snapshot::BackUpOfStandby) => Role::Standby,
