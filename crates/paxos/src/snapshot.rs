@@ -146,7 +146,10 @@ impl Paxos {
         {
             return Err(StepError::Broken("a checkpoint has a different membership than its slot"));
         }
-        let start = self.settings.log_start(meta.slot, self.needed_slots());
+        // A leader becomes a candidate at each change of the membership. It then no longer knows
+        // what its followers need.
+        let unknown = matches!(self.role, Role::Candidate(_)).then(|| self.log.first());
+        let start = self.settings.log_start(meta.slot, self.needed_slots().chain(unknown));
         self.state = meta;
         self.cut_below(start);
         Ok(())

@@ -115,12 +115,7 @@ impl Cache<'_> {
     }
 
     async fn write_and_read(&self) -> Result<()> {
-        let written = match self.write().await {
-            // A member that installs a snapshot does not learn the outcome of its open writes. The
-            // read must work all the same.
-            Err(status) if status.message() == EtcdError::TimeoutDueToLeaderFail.text() => 0,
-            written => written?,
-        };
+        let written = self.write().await?;
         let current = self.client.get().await?;
         self.wanted.set(current);
         let is_current = async {

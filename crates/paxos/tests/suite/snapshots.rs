@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_consensus::{
-    Ballot, Entry, Input, Slot, SnapshotMeta,
+    Ballot, Entry, Input, MembershipChange, NodeId, Settings, Slot, SnapshotMeta,
     cluster::{Cluster, ELECTION, replica},
     conformance::snapshots::with_laggard,
 };
@@ -97,4 +97,28 @@ fn a_replica_that_needs_a_snapshot_lets_the_others_lead() {
     cluster.run(ELECTION * 2);
     assert!(cluster.nodes[&replica(3)].fetching.is_some(), "the state is still on its way");
     assert!(cluster.serving().is_some_and(|leader| leader != replica(3)));
+}
+
+/// A leader is a candidate for a moment after each change of the membership. A needless snapshot
+/// would hide the outcome of the follower's open proposals.
+#[test]
+fn a_checkpoint_during_a_change_of_the_membership_causes_no_snapshot() {
+    let settings = Settings { compaction_margin_entries: 2, ..Settings::default() };
+    let mut cluster = Cluster::with(PAXOS, 3, 0, 1, settings);
+    cluster.elect_this(replica(1));
+    cluster.isolate(replica(3));
+    cluster.propose(replica(1), 8).unwrap();
+    cluster.run_until_idle();
+    cluster.reconfigure(replica(1), &[MembershipChange::AddLearner(NodeId(4))]).unwrap();
+    while cluster.status(replica(1)).ballot.config == 0 {
+        cluster.sync_all();
+        assert!(cluster.deliver_at(0));
+    }
+    assert_eq!(cluster.serving(), None);
+    cluster.checkpoint(replica(1));
+    assert!(cluster.nodes[&replica(1)].disk.state.slot >= Slot(8));
+    cluster.cut.clear();
+    cluster.run(ELECTION);
+    assert_eq!(cluster.nodes[&replica(3)].fetching, None);
+    assert_eq!(cluster.nodes[&replica(3)].delivered, cluster.last_chosen());
 }
