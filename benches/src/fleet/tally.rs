@@ -8,6 +8,9 @@ use hdrhistogram::Histogram;
 
 use super::work::PATIENCE;
 
+/// Each phase of a run prints its first errors as they occur.
+const PRINTED_ERRORS_MAX: u64 = 10;
+
 /// A distribution of durations.
 pub(super) struct Times(Histogram<u64>);
 
@@ -90,6 +93,9 @@ impl Tally {
         let count = |error: &anyhow::Error| {
             let mut counts = self.counts();
             counts.errors += 1;
+            if counts.errors <= PRINTED_ERRORS_MAX {
+                eprintln!("error: {what}: {error:#}");
+            }
             counts.first_error.get_or_insert_with(|| format!("{what}: {error:#}"));
         };
         result.inspect_err(count).ok()

@@ -123,7 +123,7 @@ impl Tenant {
         for stream in try_join_all(watches).await? {
             let tally = self.tally.clone();
             tasks.spawn(async move {
-                tally.check("watch", follow(stream, &tally).await);
+                tally.check("watch", follow(stream, &tally, &mut 0).await);
             });
         }
         Ok(Session { tenant: self, connections, _tasks: tasks })
@@ -256,12 +256,15 @@ pub(super) async fn watch(
     Ok(stream)
 }
 
-pub(super) async fn follow(mut stream: Conversation, tally: &Tally) -> Result<()> {
+/// Counts events until the stream fails. `next` is set to the revision after each event.
+pub(super) async fn follow(mut stream: Conversation, tally: &Tally, next: &mut i64) -> Result<()> {
     loop {
         let answer: WatchResponse = stream.receive().await?.decode()?;
         ensure!(!answer.canceled, "cancelled: {}", answer.cancel_reason);
         for event in answer.events {
-            let age = event.kv.and_then(|kv| objects::age(&kv.value));
+            let kv = event.kv.context("an event has no key")?;
+            *next = kv.mod_revision + 1;
+            let age = objects::age(&kv.value);
             tally.counts().events.add(age.context("an event has a value that nobody wrote")?);
         }
     }

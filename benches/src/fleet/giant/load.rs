@@ -13,13 +13,13 @@ use conclave_consensus::Random;
 use futures::future::try_join_all;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::connection::{Call, Connection, Framed};
 use crate::fleet::aside::Aside;
 use crate::fleet::objects::{self, POD_BYTES};
 use crate::fleet::tally::{Tally, Times};
-use crate::fleet::work::{fraction, patiently};
+use crate::fleet::work::{fraction, must_reopen, patiently};
 use crate::fleet::{requests, tenant};
 use crate::subject::Dialer;
 use crate::workload::random_of;
@@ -33,6 +33,8 @@ const PODS_PER_NODE: u64 = 30;
 const EVENTS_PER_LEASE: u64 = 1_000;
 /// As in Kubernetes, a lease gets new events for at most this part of its time.
 const LEASE_REUSE: f64 = 0.05;
+/// The time before a client opens an ended watch again.
+const REOPEN_PAUSE: Duration = Duration::from_secs(1);
 /// An API server gives up a request after this time.
 const LIST_LIMIT: Duration = Duration::from_secs(60);
 
@@ -116,18 +118,30 @@ impl Load {
     }
 
     /// Dropping the result ends the watches.
-    pub(super) async fn watch(&self) -> Result<JoinSet<Option<()>>> {
+    pub(super) async fn watch(self: &Arc<Self>) -> Result<JoinSet<Option<()>>> {
         let (mut tasks, start) = (JoinSet::new(), self.revision.load(Relaxed) + 1);
         for server in 0..API_SERVERS {
             for Resource { prefix, .. } in [PODS, NODE_LEASES] {
-                let stream = tenant::watch(self.dial(server).await?, &[(prefix, start)]).await?;
-                let tally = self.tally.clone();
-                tasks.spawn(
-                    async move { tally.check("watch", tenant::follow(stream, &tally).await) },
-                );
+                let (load, via) = (Arc::clone(self), self.dial(server).await?);
+                tasks.spawn(async move {
+                    load.tally.check("watch", load.follow(via, prefix, start).await)
+                });
             }
         }
         Ok(tasks)
+    }
+
+    /// Like etcd's clients, continues a watch whose stream has ended.
+    async fn follow(&self, via: Connection, prefix: u64, mut next: i64) -> Result<()> {
+        loop {
+            let ended = async {
+                let stream = tenant::watch(via.clone(), &[(prefix, next)]).await?;
+                tenant::follow(stream, &self.tally, &mut next).await
+            };
+            let ended = ended.await.inspect_err(|error| eprintln!("a watch has ended: {error:#}"));
+            must_reopen(ended)?;
+            sleep(REOPEN_PAUSE).await;
+        }
     }
 
     /// Starts writes until `end`, and waits for their answers.
