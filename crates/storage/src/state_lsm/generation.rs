@@ -24,7 +24,7 @@ use bytes::{Buf, Bytes};
 use conclave_fair::{Memory, Reservation};
 use lsm_tree::{
     AbstractTree, AnyIngestion, AnyTree, Config, DescriptorTable, Guard as _, SeqNo,
-    SequenceNumberCounter,
+    SequenceNumberCounter, Table,
     config::{BlockSizePolicy, PinningPolicy},
 };
 use parking_lot::Mutex;
@@ -75,6 +75,12 @@ pub(super) struct Generation {
     merging: Mutex<Merging>,
     /// Locked during an ingestion.
     ingesting: Mutex<()>,
+    /// The tables from before each merge, by the first instant after that merge.
+    ///
+    /// The last handle of a merged table deletes its file, which takes about a second for each
+    /// gigabyte. The tree drops its own handles under a lock that all reads need. These handles
+    /// live longer, so the files are deleted outside that lock.
+    former_tables: Mutex<Vec<(SeqNo, Vec<Table>)>>,
     /// The number of successful merges.
     merges: AtomicU64,
     instant: Mutex<Instant>,
@@ -155,6 +161,7 @@ impl Generation {
             effort,
             merging: Mutex::default(),
             ingesting: Mutex::default(),
+            former_tables: Mutex::default(),
             merges: AtomicU64::new(0),
             instant: Mutex::new(Instant { now: first, checkpoint, pinned: BTreeMap::new() }),
             failed: OnceLock::new(),
@@ -376,6 +383,7 @@ impl Generation {
             true => directory.free_bytes(),
             false => directory.spare_bytes(),
         };
+        let tables = Vec::from_iter(self.tree.current_version().iter_tables().cloned());
         let merged = match merging.step(&self.tree, oldest, room_bytes) {
             Ok(merged) => merged,
             Err(error) => {
@@ -399,7 +407,9 @@ impl Generation {
             // If an ingestion is running, wait until it ends. Without this wait, the data of the
             // ingestion could become visible before its checkpoint.
             let ingesting = self.ingesting.lock();
-            self.instant.lock().now = self.visible.get();
+            let now = self.visible.get();
+            self.former_tables.lock().push((now, tables));
+            self.instant.lock().now = now;
             drop(ingesting);
             self.release();
         }
@@ -435,6 +445,10 @@ impl Generation {
                 "an old state manifest could not be removed"
             );
         }
+        let unused = Vec::from_iter(
+            self.former_tables.lock().extract_if(.., |(merged_at, _)| *merged_at <= oldest),
+        );
+        drop(unused);
     }
 
     fn oldest_instant(&self) -> SeqNo {
