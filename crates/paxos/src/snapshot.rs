@@ -146,16 +146,16 @@ impl Paxos {
         {
             return Err(StepError::Broken("a checkpoint has a different membership than its slot"));
         }
-        // A leader becomes a candidate at each change of the membership. It then no longer knows
-        // what its followers need.
-        let unknown = matches!(self.role, Role::Candidate(_)).then(|| self.log.first());
-        let start = self.settings.log_start(meta.slot, self.needed_slots().chain(unknown));
+        let start = self.settings.log_start(meta.slot, self.needed_slots());
         self.state = meta;
         self.cut_below(start);
         Ok(())
     }
 
     /// For each live follower, the lowest slot that it may still need from this leader's log.
+    ///
+    /// A leader is a candidate for a moment at each change of the membership. A candidate does not
+    /// know what the followers need, so it keeps its whole log.
     pub(crate) fn needed_slots(&self) -> impl Iterator<Item = Slot> {
         let peers = match &self.role {
             Role::Leader(leader) => Some(leader.peers.values()),
@@ -163,7 +163,8 @@ impl Paxos {
         };
         let first = self.log.first();
         let live = peers.into_iter().flatten().filter(|peer| self.is_active(peer));
-        live.map(move |peer| peer.needs(first))
+        let unknown = matches!(self.role, Role::Candidate(_)).then_some(first);
+        live.map(move |peer| peer.needs(first)).chain(unknown)
     }
 
     /// Allows the durable log to delete the entries before slot `start`. The newest checkpoint must
