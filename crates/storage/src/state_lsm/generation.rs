@@ -402,14 +402,13 @@ impl Generation {
         };
         self.effort.set_fresh_runs(self.tree.l0_run_count());
         if merged {
+            self.former_tables.lock().push((self.visible.get(), tables));
             self.measure();
             self.merges.fetch_add(1, Ordering::Relaxed);
             // If an ingestion is running, wait until it ends. Without this wait, the data of the
             // ingestion could become visible before its checkpoint.
             let ingesting = self.ingesting.lock();
-            let now = self.visible.get();
-            self.former_tables.lock().push((now, tables));
-            self.instant.lock().now = now;
+            self.instant.lock().now = self.visible.get();
             drop(ingesting);
             self.release();
         }
