@@ -16,14 +16,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::objects::{Kind, PREFIXES};
 use super::requests;
 use super::tenant::{Session, Tenant};
-use crate::connection::{Call, CallError, Connection, Framed};
+use crate::connection::{Call, Connection, Framed};
 use crate::workload::random_of;
 
 /// After this time, a request has failed. This also limits the number of updates in progress.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// A real tenant lists one prefix in each such period.
 const LIST_PERIOD: Duration = Duration::from_secs(10);
-const UNAVAILABLE: i32 = 14;
 
 impl Session {
     /// Starts requests until `end`, and waits for their answers.
@@ -131,16 +130,4 @@ fn times(
 /// A random number above 0, and at most 1.
 pub(super) fn fraction(random: &mut Random) -> f64 {
     (1 + random.below(1 << 30)) as f64 / f64::from(1 << 30)
-}
-
-/// Whether a stream has ended in a way that etcd's clients hide from their callers.
-pub(super) fn must_reopen(result: Result<()>) -> Result<bool> {
-    let Err(error) = result else { return Ok(false) };
-    match error.downcast_ref() {
-        Some(CallError::Broken(_) | CallError::Status(UNAVAILABLE, _)) => Ok(true),
-        Some(CallError::Ended(why)) if matches!(**why, CallError::Status(UNAVAILABLE, _)) => {
-            Ok(true)
-        }
-        _ => Err(error),
-    }
 }

@@ -19,7 +19,7 @@ use crate::connection::{Call, Connection, Framed};
 use crate::fleet::aside::Aside;
 use crate::fleet::objects::{self, POD_BYTES};
 use crate::fleet::tally::{Tally, Times};
-use crate::fleet::work::{fraction, must_reopen, patiently};
+use crate::fleet::work::{fraction, patiently};
 use crate::fleet::{requests, tenant};
 use crate::subject::Dialer;
 use crate::workload::random_of;
@@ -118,28 +118,24 @@ impl Load {
     }
 
     /// Dropping the result ends the watches.
-    pub(super) async fn watch(self: &Arc<Self>) -> Result<JoinSet<Option<()>>> {
+    pub(super) fn watch(self: &Arc<Self>) -> JoinSet<()> {
         let (mut tasks, start) = (JoinSet::new(), self.revision.load(Relaxed) + 1);
         for server in 0..API_SERVERS {
             for Resource { prefix, .. } in [PODS, NODE_LEASES] {
-                let (load, via) = (Arc::clone(self), self.dial(server).await?);
-                tasks.spawn(async move {
-                    load.tally.check("watch", load.follow(via, prefix, start).await)
-                });
+                tasks.spawn(Arc::clone(self).follow(server, prefix, start));
             }
         }
-        Ok(tasks)
+        tasks
     }
 
-    /// Like etcd's clients, continues a watch whose stream has ended.
-    async fn follow(&self, via: Connection, prefix: u64, mut next: i64) -> Result<()> {
+    /// Like etcd's clients, continues a watch whose stream has ended. Each end counts as an error.
+    async fn follow(self: Arc<Self>, server: usize, prefix: u64, mut next: i64) {
         loop {
-            let ended = async {
-                let stream = tenant::watch(via.clone(), &[(prefix, next)]).await?;
+            let following = async {
+                let stream = tenant::watch(self.dial(server).await?, &[(prefix, next)]).await?;
                 tenant::follow(stream, &self.tally, &mut next).await
             };
-            let ended = ended.await.inspect_err(|error| eprintln!("a watch has ended: {error:#}"));
-            must_reopen(ended)?;
+            self.tally.check("watch", following.await);
             sleep(REOPEN_PAUSE).await;
         }
     }

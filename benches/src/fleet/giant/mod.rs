@@ -119,7 +119,7 @@ impl Giant {
         load.list(0).await;
         load.list(1).await;
         let idle = load.tally.take();
-        let _watches = load.watch().await?;
+        let _watches = load.watch();
 
         eprintln!("{name}: measuring for {duration:?}, processes {pids:?}");
         let written = || [process::written_bytes(running.dir()), process::dirtied_bytes(&pids)];

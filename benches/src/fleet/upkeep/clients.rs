@@ -12,11 +12,11 @@ use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::NODES;
-use crate::connection::{Call, Connection, Conversation};
+use crate::connection::{Call, CallError, Connection, Conversation};
 use crate::fleet::aside::Aside;
 use crate::fleet::objects::{Kind, PREFIXES};
 use crate::fleet::tally::{Counts, Tally};
-use crate::fleet::work::{fraction, must_reopen, patiently};
+use crate::fleet::work::{fraction, patiently};
 use crate::fleet::{requests, tenant};
 use crate::stores;
 use crate::subject::{Dialer, Running};
@@ -29,6 +29,7 @@ const REOPEN_PAUSE: Duration = Duration::from_millis(10);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// Only a rewind raises the revision by so much between two rounds.
 const REWIND_REVISIONS: i64 = 100_000_000;
+const UNAVAILABLE: i32 = 14;
 
 pub(super) struct Clients {
     aside: Aside,
@@ -159,5 +160,17 @@ impl Client {
         }
         self.renewals = Some(stream);
         Ok(())
+    }
+}
+
+/// Whether a stream has ended in a way that etcd's clients hide from their callers.
+fn must_reopen(result: Result<()>) -> Result<bool> {
+    let Err(error) = result else { return Ok(false) };
+    match error.downcast_ref() {
+        Some(CallError::Broken(_) | CallError::Status(UNAVAILABLE, _)) => Ok(true),
+        Some(CallError::Ended(why)) if matches!(**why, CallError::Status(UNAVAILABLE, _)) => {
+            Ok(true)
+        }
+        _ => Err(error),
     }
 }
