@@ -72,14 +72,15 @@ pub(super) fn build(dir: &Path, kubeconfig: &str) -> Result<Vec<String>> {
         [KUBELET_PORT, TENANT_PORT].map(|at| format!("hostfwd=tcp:127.0.0.1:{at}-:{at}"));
     // The kernel needs no module for an NVMe disk. The proof cuts no power, so it skips the syncs.
     let machine = format!(
-        "-nodefaults -nographic -no-reboot -serial stdio -accel tcg -cpu max -smp 2 -m 4G \
-         -drive file=disk,format=raw,if=none,id=disk,cache=unsafe -device nvme,drive=disk,serial=1 \
-         -nic user,model=virtio-net-pci,ipv6=off,{}",
+        "-nodefaults -nographic -no-reboot -serial stdio -accel tcg -cpu max,la57=off \
+         -smp 2 -m 4G -drive file=disk,format=raw,if=none,id=disk,cache=unsafe \
+         -device nvme,drive=disk,serial=1 -nic user,model=virtio-net-pci,ipv6=off,{}",
         forwards.join(",")
     );
     let mut arguments = Vec::from_iter(machine.split(' ').map(str::to_owned));
     let image = format!("{}/boot/vmlinuz-{}", kernel.display(), version.display());
-    let boot = "console=ttyS0 quiet panic=-1 mitigations=off devtmpfs.mount=1 \
+    // Without `tsc=reliable`, each reading of the clock goes to an emulated device, which is slow.
+    let boot = "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable devtmpfs.mount=1 \
                 root=/dev/nvme0n1 rootwait rw init=/init";
     arguments.extend(["-kernel", &image, "-append", boot].map(str::to_owned));
     Ok(arguments)

@@ -54,6 +54,10 @@ clusterDomain: cluster.local
 imageGCHighThresholdPercent: 100
 END
 
+# As under systemd, the node's programs share one control group. Otherwise each of their threads
+# would get as much CPU time as all pods together.
+mkdir /sys/fs/cgroup/system
+echo $$ >/sys/fs/cgroup/system/cgroup.procs
 containerd --log-level=warn &
 until [ -S /run/containerd/containerd.sock ]; do sleep 1; done
 for image in /images/*.tar; do ctr --namespace=k8s.io images import "$image"; done

@@ -63,6 +63,12 @@ impl Release {
             "stores": [{ "name": "shop", "client-ca": shop.certificate() }],
             "service": { "type": "NodePort", "nodePorts": { "client": TENANT_PORT } },
             "resources": { "limits": { "memory": "512Mi" } },
+            // All pods share two emulated processors, which are many times slower than real ones.
+            "extraEnvVars": [
+                { "name": "CONCLAVE_BCRYPT_COST", "value": "4" },
+                { "name": "CONCLAVE_HEARTBEAT_INTERVAL", "value": "300" },
+                { "name": "CONCLAVE_ELECTION_TIMEOUT", "value": "3000" },
+            ],
             "replicaCount": 3,
         });
         let mut this = Self { kubernetes, cert_manager, values };
@@ -107,7 +113,7 @@ impl Release {
 
     fn start_tenant(&self) -> Result<Clients> {
         let mut command = self.kubernetes.command(&programs::watches()?);
-        command.args(["-cacert=ca.crt", "-cert=tenant.crt", "-key=tenant.key", "-lease=15"]);
+        command.args(["-cacert=ca.crt", "-cert=tenant.crt", "-key=tenant.key", "-lease=30"]);
         command.args(["-clients=3", "-pause=1s", "-reopen=5s"]);
         command.arg(format!("https://localhost:{TENANT_PORT}"));
         Clients::spawn(command)
@@ -168,6 +174,8 @@ impl Release {
 
     /// Like `kubectl drain`, repeats each eviction until the disruption budget allows it.
     fn evict(&mut self) -> Result<()> {
+        let uid = |number| self.field(&format!("pod/{NAME}-{number}"), "/metadata/uid");
+        let before = (0..3).map(uid).collect::<Result<Vec<_>>>()?;
         for number in 0..3 {
             let pod = format!("{NAME}-{number}");
             let line = format!("create --raw=/api/v1/namespaces/{NAMESPACE}/pods/{pod}/eviction");
@@ -183,7 +191,13 @@ impl Release {
                 self.kubernetes.send(&line, &eviction)
             })?;
         }
-        self.kubernetes.kubectl(&format!("wait pod/{NAME}-2 --for=condition=Ready=false")).map(drop)
+        eventually_within(PATIENCE, "each pod is replaced", || {
+            thread::sleep(Duration::from_secs(1));
+            for (number, before) in before.iter().enumerate() {
+                ensure!(uid(number)? != *before, "pod {number} is the old one");
+            }
+            Ok(())
+        })
     }
 
     fn grow(&mut self) -> Result<()> {
@@ -261,13 +275,13 @@ type Step = fn(&mut Release) -> Result<()>;
 const STEPS: [(&str, Step); 9] = [
     ("start", |_| Ok(())),
     ("upgrade", Release::upgrade),
+    ("five members", Release::grow),
+    ("three members", Release::shrink),
+    ("renewed certificates", Release::renew_certificates),
     ("deleted pod", Release::delete_pod),
     ("deleted volume", Release::delete_volume),
     ("evictions", Release::evict),
     ("two authorities", Release::separate_authorities),
-    ("five members", Release::grow),
-    ("three members", Release::shrink),
-    ("renewed certificates", Release::renew_certificates),
 ];
 
 #[test]
