@@ -20,7 +20,7 @@ use crate::metadata::Metadata;
 
 /// The programs whose tests wait longest. They are built first, so that they wait while the other
 /// programs compile.
-const FIRST: &str = "--test stores --test server --test commands --test client";
+const FIRST: &str = "--test stores --test server --test node --test commands --test client";
 /// Selects the programs that `cargo test` runs.
 const USUAL: &str = "--workspace --tests";
 /// Runs the examples in the documentation.
