@@ -4,7 +4,7 @@
 //! - [`fleet`] measures many tenants with a steady load. [`fleet::giant`] measures one very large
 //!   tenant, and [`fleet::upkeep`] measures an operator's work on a large store.
 //! - [`load`] sends a [`workload`] over [`connection`]s. [`process`] measures the resources that
-//!   the servers use.
+//!   the servers use, and [`memory`] counts their memory in the same way for both systems.
 //! - [`side_by_side`] runs the subjects in turn, and [`report`] prints a comparison.
 //! - [`watching`] and [`expiry`] contain workloads that need more than the simple request loop of
 //!   [`load`]. An [`audience`] opens ten thousand streams with very little CPU time on the client.
@@ -31,6 +31,7 @@ pub mod failover;
 pub mod fleet;
 pub mod growth;
 pub mod load;
+pub mod memory;
 pub mod neighbours;
 pub mod process;
 pub mod report;

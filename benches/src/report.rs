@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 
 use crate::load::Measured;
+use crate::memory::Memory;
 use crate::side_by_side::{Note, Point};
 
 /// A report shows a thread only if the thread uses at least this much CPU time, in microseconds per
@@ -22,12 +23,17 @@ struct Row {
     p99_ms: f64,
     server_cpu_us: f64,
     resident_mib: f64,
+    anonymous_mib: f64,
+    with_cache_mib: f64,
     client_cpu_us: f64,
     errors: f64,
 }
 
 impl Row {
-    fn medians(of: &[&Measured]) -> Row {
+    fn medians(of: &[&Measured], memories: &[Memory]) -> Row {
+        let mebibytes = |bytes: fn(Memory) -> f64| {
+            middle(memories.iter().copied().map(bytes).collect()) / f64::from(1 << 20)
+        };
         let quantile =
             |q: f64| move |m: &Measured| m.latencies_us.value_at_quantile(q) as f64 / 1000.0;
         Row {
@@ -38,6 +44,8 @@ impl Row {
             resident_mib: median(of, |m| {
                 m.resident_bytes.iter().sum::<u64>() as f64 / f64::from(1 << 20)
             }),
+            anonymous_mib: mebibytes(Memory::anonymous),
+            with_cache_mib: mebibytes(Memory::with_cache),
             client_cpu_us: median(of, |m| m.client_cpu_us),
             errors: median(of, |m| m.errors as f64),
         }
@@ -78,7 +86,7 @@ pub fn table(points: &[Point]) -> String {
 fn write_table(out: &mut String, points: &[Point]) -> fmt::Result {
     writeln!(
         out,
-        "{:<18}{:>8}  {:<15}{:>10}{:>10}{:>10}{:>12}{:>11}{:>12}",
+        "{:<18}{:>8}  {:<15}{:>10}{:>10}{:>10}{:>12}{:>11}{:>11}{:>12}{:>12}",
         "workload",
         "clients",
         "subject",
@@ -87,6 +95,8 @@ fn write_table(out: &mut String, points: &[Point]) -> fmt::Result {
         "p99 ms",
         "CPU us/op",
         "RSS MiB",
+        "anon MiB",
+        "+cache MiB",
         "client us"
     )?;
     for (what, clients) in cases(points) {
@@ -96,24 +106,27 @@ fn write_table(out: &mut String, points: &[Point]) -> fmt::Result {
             if measured.is_empty() {
                 continue;
             }
-            let row = Row::medians(&measured);
+            let of_row =
+                |p: &&Point| p.subject == subject && p.what == what && p.clients == clients;
+            let memories: Vec<_> = points.iter().filter(of_row).map(|point| point.memory).collect();
+            let row = Row::medians(&measured, &memories);
             write!(
                 out,
                 "{what:<18}{clients:>8}  \
-                 {subject:<15}{:>10.0}{:>10.2}{:>10.2}{:>12.1}{:>11.0}{:>12.1}",
+                 {subject:<15}{:>10.0}{:>10.2}{:>10.2}{:>12.1}{:>11.0}{:>11.0}{:>12.0}{:>12.1}",
                 row.operations_per_second,
                 row.p50_ms,
                 row.p99_ms,
                 row.server_cpu_us,
                 row.resident_mib,
+                row.anonymous_mib,
+                row.with_cache_mib,
                 row.client_cpu_us
             )?;
             if row.errors > 0.0 {
                 let error = measured.iter().find_map(|m| m.error.as_deref()).unwrap_or_default();
                 write!(out, "  {} errors, such as `{error}`", row.errors)?;
             }
-            let of_row =
-                |p: &&Point| p.subject == subject && p.what == what && p.clients == clients;
             if let Some(note) = middle_note(points.iter().filter(of_row)) {
                 write!(out, "  {}", note.text)?;
             }
@@ -124,7 +137,7 @@ fn write_table(out: &mut String, points: &[Point]) -> fmt::Result {
         for (other, b) in others {
             writeln!(
                 out,
-                "{:<18}{:>8}  {:<15}{:>9.2}x{:>9.2}x{:>9.2}x{:>11.2}x{:>10.2}x",
+                "{:<18}{:>8}  {:<15}{:>9.2}x{:>9.2}x{:>9.2}x{:>11.2}x{:>10.2}x{:>10.2}x{:>11.2}x",
                 "",
                 "ratio to",
                 other,
@@ -132,7 +145,9 @@ fn write_table(out: &mut String, points: &[Point]) -> fmt::Result {
                 a.p50_ms / b.p50_ms,
                 a.p99_ms / b.p99_ms,
                 a.server_cpu_us / b.server_cpu_us,
-                a.resident_mib / b.resident_mib
+                a.resident_mib / b.resident_mib,
+                a.anonymous_mib / b.anonymous_mib,
+                a.with_cache_mib / b.with_cache_mib
             )?;
         }
     }
@@ -232,7 +247,8 @@ mod tests {
         seen.answered(Duration::from_millis(1));
         let measured = Meter::start(&[]).unwrap().measured(seen).unwrap();
         let note = Some(Note::of(messages, "messages"));
-        Point { subject: "conclave", what: "get".to_owned(), clients: 1, measured, note }
+        let memory = Memory::default();
+        Point { subject: "conclave", what: "get".to_owned(), clients: 1, measured, memory, note }
     }
 
     #[test]

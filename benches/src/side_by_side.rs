@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 
 use crate::connection::{Call, Connection};
 use crate::load::{self, Measured, Plan};
+use crate::memory::Memory;
 use crate::subject::{Running, Subject, fill};
 use crate::workload::{LEASE_SECONDS, Workload, large_values};
 use crate::{expiry, stores, watching};
@@ -70,6 +71,8 @@ pub struct Point {
     pub clients: usize,
     /// The results of the measurement.
     pub measured: Measured,
+    /// The memory of all nodes after the workload.
+    pub memory: Memory,
     /// An additional result of the workload, such as the memory of each watch.
     pub note: Option<Note>,
 }
@@ -143,7 +146,8 @@ async fn measure(subject: &Subject, course: &Course, points: &mut Vec<Point>) ->
                     measured.client_cpu_us,
                     note.as_ref().map_or("", |note| &note.text)
                 );
-                points.push(Point { subject: subject.name, what, clients, measured, note });
+                let memory = Memory::of(running.cluster.servers())?;
+                points.push(Point { subject: subject.name, what, clients, measured, memory, note });
             }
         }
     }

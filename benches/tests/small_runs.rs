@@ -39,7 +39,8 @@ fn tenants_with_tls_and_users_keep_their_objects_and_leases_when_all_nodes_resta
     assert!(text.contains(" and 0 errors; 0 lost leases; "), "{text}");
     let row = &rows(&text, "| 2 real |")[0];
     assert!(row[4..7].iter().all(|time| time.parse::<f64>().unwrap() > 0.0), "{text}");
-    assert_eq!(row[12..], ["0", "0"], "{text}");
+    assert!(row[9].parse::<u64>().unwrap() > 0, "no anonymous memory: {text}");
+    assert_eq!(row[14..], ["0", "0"], "{text}");
 }
 
 #[test]
@@ -49,7 +50,7 @@ fn a_tiny_giant_writes_watches_compacts_and_lists_in_both_ways() {
     let text = run(&command.split(' ').collect::<Vec<_>>());
     let row = &rows(&text, "| conclave | 55 |")[0];
     assert!(row[2..7].iter().all(|time| time.parse::<f64>().unwrap() > 0.0), "{text}");
-    assert_eq!(row[12..14], ["1", "0"], "{text}");
+    assert_eq!(row[13..15], ["1", "0"], "{text}");
 }
 
 #[test]

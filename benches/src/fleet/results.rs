@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::objects::Kind;
 use crate::chart::{self, Line};
+use crate::memory::Memory;
 use crate::subject::NODES;
 
 /// The thread on which the consensus engines of all stores run.
@@ -49,6 +50,8 @@ pub(super) struct Outcome {
     pub(super) threads: BTreeMap<String, f64>,
     /// Resident memory at the end.
     pub(super) memory_bytes: u64,
+    /// Anonymous memory and page cache at the end. Older files of results lack this field.
+    pub(super) memory: Option<Memory>,
     /// The most memory of a single process, including the time of filling.
     pub(super) peak_bytes: u64,
     /// By the counter of the device.
@@ -125,10 +128,10 @@ pub(super) fn newest(outcomes: Vec<Outcome>) -> Vec<Outcome> {
 
 pub(super) fn tables(outcomes: &[Outcome]) -> Result<String, fmt::Error> {
     let mut text = "| tenants | updates/s each | seconds | system | p50 ms | p99 ms \
-        | watch p99 ms | cores | memory MB | peak of a node MB | device MB/s | processes MB/s \
-        | errors | lost leases |\n"
+        | watch p99 ms | cores | RSS MB | anonymous MB | with page cache MB \
+        | peak RSS of a node MB | device MB/s | processes MB/s | errors | lost leases |\n"
         .to_owned();
-    writeln!(text, "{}|", "|---".repeat(14))?;
+    writeln!(text, "{}|", "|---".repeat(16))?;
     for it in outcomes {
         let Outcome { tenants, rate, seconds, subject, errors, lost_leases, .. } = it;
         let peer = subject.replace("-paxos", "").replace("-lz4", "").replace("conclave", "etcd");
@@ -136,19 +139,23 @@ pub(super) fn tables(outcomes: &[Outcome]) -> Result<String, fmt::Error> {
         let etcd = outcomes.iter().find(is_peer).filter(|_| peer != *subject);
         let cell = |digits: usize, of: fn(&Outcome) -> f64| match etcd {
             _ if of(it).is_nan() => "unknown".to_owned(),
-            Some(etcd) => format!("{:.digits$} ({:.2})", of(it), of(it) / of(etcd)),
-            None => format!("{:.digits$}", of(it)),
+            Some(etcd) if !of(etcd).is_nan() => {
+                format!("{:.digits$} ({:.2})", of(it), of(it) / of(etcd))
+            }
+            _ => format!("{:.digits$}", of(it)),
         };
         writeln!(
             text,
             "| {tenants} {} | {rate} | {seconds} | {subject} | {:.1} | {:.1} | {:.1} | {} | {} \
-             | {} | {} | {} | {errors} | {lost_leases} |",
+             | {} | {} | {} | {} | {} | {errors} | {lost_leases} |",
             it.kind.name(),
             it.update_ms[0],
             it.update_ms[1],
             it.event_ms[1],
             cell(2, |it| it.cores),
             cell(0, |it| it.memory_bytes as f64 / 1e6),
+            cell(0, |it| it.memory.map_or(f64::NAN, Memory::anonymous) / 1e6),
+            cell(0, |it| it.memory.map_or(f64::NAN, Memory::with_cache) / 1e6),
             it.peak_bytes / 1_000_000,
             cell(1, |it| it.written() / 1e6),
             cell(1, |it| it.dirtied_bytes_per_second.unwrap_or(f64::NAN) / 1e6),

@@ -17,6 +17,7 @@ use super::results::OTHER_SIZE;
 use super::results::Outcome;
 use super::tally::{Counts, Tally};
 use super::tenant::{Session, Tenant};
+use crate::memory::Memory;
 use crate::process::{self, Sample};
 use crate::stores;
 use crate::subject::NODES;
@@ -95,6 +96,7 @@ impl Site {
         let messages = self.peer_messages().await?.zip(messages_before);
         let rate = |now: Option<u64>, then: Option<u64>| Some((now? - then?) as f64 / seconds);
         let cores = |cpu_us: f64| cpu_us / 1e6 / seconds;
+        let servers = self.clusters.iter().flat_map(|running| running.cluster.servers());
         Ok(Outcome {
             subject: self.name.clone(),
             kind: self.options.kind,
@@ -120,6 +122,7 @@ impl Site {
             written_bytes_per_second: rate(process::written_bytes(&dir), written),
             dirtied_bytes_per_second: rate(process::dirtied_bytes(&pids), dirtied),
             disk_bytes: self.clusters.iter().map(|it| process::disk_bytes(it.dir())).sum(),
+            memory: Some(Memory::of(servers)?),
         })
     }
 

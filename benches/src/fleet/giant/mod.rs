@@ -8,11 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, sleep_until};
+use xtask::server::Server;
 
 use self::intervals::Servers;
 use self::load::{API_SERVERS, Load, WRITES_PER_SECOND};
 use super::results::Outcome;
 use super::{Options, SECONDS, positive, requests};
+use crate::memory::Memory;
 use crate::process::{self, Sample};
 use crate::stores;
 use crate::subject::Subject;
@@ -68,9 +70,10 @@ impl Giant {
         let duration = Duration::try_from_secs_f64(seconds.unwrap_or(usual))?;
         println!(
             "| system | writes/s | p50 ms | p99 ms | watch p99 ms | list in pages s \
-             | RangeStream s | both without load s | cores | memory of a node · peak MB \
+             | RangeStream s | both without load s | cores | RSS of a node · peak MB \
+             | anonymous · with page cache MB \
              | device MB/s | processes MB/s | compactions | errors | holds |\n{}|",
-            "|---".repeat(15)
+            "|---".repeat(16)
         );
         let mut findings = Vec::new();
         for subject in subjects {
@@ -177,11 +180,12 @@ impl Giant {
                 Some((now, then)) => format!("{:.1}", (now - then) as f64 / 1e6 / seconds),
                 None => "unknown".to_owned(),
             });
+        let memory = largest_memory(running.cluster.servers())?;
         let holds = errors == 0 && backlog < BACKLOG_MAX;
         println!(
             "| {name} | {:.0} | {p50:.1} | {p99:.1} | {:.1} | {pages} | {stream} \
-             | {idle_pages} · {idle_stream} | {cores:.2} | {} · {} | {device} | {processes} \
-             | {compactions} | {errors} | {} |",
+             | {idle_pages} · {idle_stream} | {cores:.2} | {} · {} | {memory} | {device} \
+             | {processes} | {compactions} | {errors} | {} |",
             factor * WRITES_PER_SECOND,
             event_ms[1],
             process::resident_bytes(&pids)?.into_iter().max().unwrap_or(0) / 1_000_000,
@@ -190,6 +194,19 @@ impl Giant {
         );
         Ok(holds)
     }
+}
+
+/// The cell with the most anonymous memory of a node, and the most memory with the page cache.
+fn largest_memory(servers: &[Server]) -> Result<String> {
+    // `f64::max` ignores NaN, so a figure stays NaN only if it is unknown for all nodes.
+    let mut anonymous = f64::NAN;
+    let mut with_cache = f64::NAN;
+    for server in servers {
+        let memory = Memory::of([server])?;
+        anonymous = anonymous.max(memory.anonymous());
+        with_cache = with_cache.max(memory.with_cache());
+    }
+    Ok(format!("{:.0} · {:.0}", anonymous / 1e6, with_cache / 1e6))
 }
 
 fn archive_directory() -> Result<TempDir> {
