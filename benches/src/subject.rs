@@ -324,6 +324,9 @@ pub struct Programs {
     /// Measure each subject a second time, with TLS for clients and between the nodes.
     #[arg(long)]
     tls: bool,
+    /// Measure each subject only with TLS, so that the ratios compare TLS with TLS.
+    #[arg(long, conflicts_with = "tls")]
+    tls_only: bool,
 }
 
 impl Programs {
@@ -354,7 +357,7 @@ impl Programs {
         // Turn off the quota, because a long run writes more than the default quota of 2 GiB.
         let unlimited = "--quota-backend-bytes=-1".to_owned();
         subjects.iter_mut().for_each(|subject| subject.flags.push(unlimited.clone()));
-        if secured.is_some() {
+        if self.tls_only || secured.is_some() {
             subjects = subjects.iter().map(Subject::secured).collect();
         } else if self.tls {
             subjects = subjects.iter().flat_map(|it| [it.clone(), it.secured()]).collect();
