@@ -1,6 +1,8 @@
 //! `cargo xtask bench` and `demo`: run programs of the package `benches`, and pass them the paths
 //! of the servers.
 
+use std::process::Command;
+
 use anyhow::Result;
 use xtask::engine::Engine;
 use xtask::{command, workspace};
@@ -25,6 +27,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     match workspace::peer("etcd") {
         Ok(etcd) => {
+            // An etcd from an earlier build or from the PATH can differ from the one in `go.mod`.
+            let version = command::output(Command::new(&etcd).arg("--version"))?;
+            eprintln!("xtask: {}: {}", etcd.display(), version.lines().next().unwrap_or_default());
             bench.arg("--etcd").arg(etcd);
         }
         Err(reason) => eprintln!("xtask: measuring only Conclave: {reason:#}"),
@@ -55,7 +60,7 @@ pub(crate) struct DemoArgs {
 pub(crate) fn demo(args: &DemoArgs) -> Result<()> {
     let node = workspace::development_node()?;
     workspace::build("--bin conclave-demo")?;
-    let mut demo = std::process::Command::new(workspace::target().join("debug/conclave-demo"));
+    let mut demo = Command::new(workspace::target().join("debug/conclave-demo"));
     demo.arg("--conclave").arg(node).arg(args.engine.flag());
     command::run(demo.args((args.show == Show::Stores).then_some("--stores")))
 }
