@@ -9,7 +9,7 @@
 //! and the state machine run on both engines, because each engine uses these parts differently.
 //! The mutants of transactions across stores run once, because each store has a random engine.
 //!
-//! The bugs of the operators' commands each have a test that must fail.
+//! The bugs of the whole node and of the operators' commands each have a test that must fail.
 
 use std::path::Path;
 use std::process::Command;
@@ -106,6 +106,18 @@ const OF_THE_DRILLS: &[(&str, &str)] = &[
     ("moves-ignore-disks", "a_drain_stops_before_it_fills"),
 ];
 
+/// The bugs of routing, logins and limits, each with a part of the name of the test in
+/// [`STORES_TESTS`] that must fail.
+const OF_THE_REQUESTS: &[(&str, &str)] = &[
+    ("forward-loses-host", "a_forwarded_call_of_the_gateway_keeps_the_host_name"),
+    ("forged-name-forwarded", "a_member_with_an_old_catalog_leads_no_client"),
+    ("token-of-any-store", "a_token_is_valid_at_every_member_and_only_in_its_store"),
+    ("neighbour-pays", "metadata_neither_burdens_the_members_connection"),
+    ("keys-exceed-memory", "the_largest_store_can_only_overwrite"),
+];
+/// The folder of the test program `stores`. Its tests report a bug with a panic.
+const STORES_TESTS: &str = "crates/node/tests/stores/";
+
 /// A violation that a checker has reported for a mutant.
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
@@ -143,13 +155,15 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns the numbers of detected and undetected mutants in [`OF_THE_NODE`] and
-/// [`OF_THE_DRILLS`].
+/// Returns the numbers of detected and undetected mutants in [`OF_THE_NODE`], [`OF_THE_DRILLS`]
+/// and [`OF_THE_REQUESTS`].
 fn of_the_node(args: &Args) -> Result<(u32, u32)> {
     let is_wanted = |name| args.only.as_ref().map_or(args.engine.is_none(), |only| only == name);
     let (mut caught, mut survived) = (0, 0);
     let of_restores = OF_THE_NODE.iter().map(|mutant| ("etcd_data", mutant));
-    let all = of_restores.chain(OF_THE_DRILLS.iter().map(|mutant| ("whole", mutant)));
+    let of_drills = OF_THE_DRILLS.iter().map(|mutant| ("whole", mutant));
+    let of_requests = OF_THE_REQUESTS.iter().map(|mutant| ("stores", mutant));
+    let all = of_restores.chain(of_drills).chain(of_requests);
     for (program, (name, test)) in all.filter(|(_, (name, _))| is_wanted(*name)) {
         if program == "etcd_data" {
             // Without etcd, a test would be skipped.
@@ -159,10 +173,7 @@ fn of_the_node(args: &Args) -> Result<(u32, u32)> {
         ensure!(tests.output()?.status.success(), "{test} fails without a mutant");
         let output = tests.env("CONCLAVE_MUTANT", name).output()?;
         let said = String::from_utf8_lossy(&output.stdout);
-        let is_verdict = |line: &&str| {
-            ["Error: ", "not within", "check "].iter().any(|start| line.starts_with(start))
-        };
-        match said.lines().find(is_verdict) {
+        match said.lines().find(|line| is_verdict(line)) {
             Some(error) if !output.status.success() => {
                 caught += 1;
                 println!("node  {name:<46} caught by {test}\n{:<52} {error:.150}", "");
@@ -174,6 +185,14 @@ fn of_the_node(args: &Args) -> Result<(u32, u32)> {
         }
     }
     Ok((caught, survived))
+}
+
+/// Whether a line of a test's output says that the test has found a bug. A panic counts only if it
+/// is in the test itself.
+fn is_verdict(line: &str) -> bool {
+    let panic_place = line.split_once(" panicked at ").map(|(_, place)| place);
+    panic_place.is_some_and(|place| place.starts_with(STORES_TESTS))
+        || ["Error: ", "not within", "check "].iter().any(|start| line.starts_with(start))
 }
 
 fn of_the_simulators(args: &Args) -> Result<(u32, u32)> {
@@ -330,5 +349,11 @@ mod tests {
             Seen { seed: 4, checker: "log matching".into(), what: "node 2: writes".into() };
         assert_eq!(seen(said), Some(expected));
         assert_eq!(seen("seed 3: 5 operations\ntotal: 1 seeds, 0 violated\n"), None);
+    }
+
+    #[test]
+    fn a_panic_in_the_tested_code_is_no_verdict() {
+        assert!(is_verdict("thread 'testbed' panicked at crates/node/tests/stores/users.rs:4:2:"));
+        assert!(!is_verdict("thread 'testbed' panicked at crates/server/src/routing.rs:4:2:"));
     }
 }

@@ -65,4 +65,16 @@ mutants! {
     SleepConfirmsReads = "sleep-confirms-reads",
     /// A late read round asks no further followers.
     LateRoundWaits = "late-round-waits",
+    /// A forwarded call of the gateway loses the host name of its store. `MemberList` then returns
+    /// addresses that lead the client to the store `default`.
+    ForwardLosesHost = "forward-loses-host",
+    /// A member forwards the certificate names that a client has put into its own metadata.
+    ForgedNameForwarded = "forged-name-forwarded",
+    /// A member confirms a token to another member, although a different store has issued it.
+    TokenOfAnyStore = "token-of-any-store",
+    /// A gRPC call counts against the limits of the store that the gateway's header names, although
+    /// the call goes to a different store.
+    NeighbourPays = "neighbour-pays",
+    /// A store gets new keys although its memory for keys is full.
+    KeysExceedMemory = "keys-exceed-memory",
 }

@@ -10,6 +10,7 @@ use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
 use conclave_backend::{Backend, Stage, fitness::Route};
 use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
+use conclave_consensus::node_mutant;
 use conclave_services::methods::{METHODS, Method, Need, Server};
 use conclave_services::{FollowingService, PartStores, ServiceContext};
 use http::header::{AUTHORIZATION, HeaderName, HeaderValue};
@@ -104,7 +105,8 @@ impl OtherStores {
         // In a gRPC call, this header chooses no store. So it must not choose who pays.
         let of_gateway = || {
             let named = headers.get("grpc-metadata-conclave-store");
-            named.filter(|_| conclave_gateway::serves(request.uri().path()))
+            let is_of_gateway = || conclave_gateway::serves(request.uri().path());
+            named.filter(|_| is_of_gateway() || node_mutant!(NeighbourPays))
         };
         let named = headers.get(STORE).or_else(of_gateway);
         let named = named.map(|name| name.to_str().unwrap_or_default());

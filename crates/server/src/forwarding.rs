@@ -25,6 +25,7 @@ use conclave_auth::Secured;
 use conclave_backend::Stores;
 use conclave_catalog::STORES_MAX;
 use conclave_config::Config;
+use conclave_consensus::node_mutant;
 use conclave_platform::task::{spawn, spawn_in};
 use conclave_runtime::answers::{Relayed, trailers};
 use conclave_services::StoreHost;
@@ -322,6 +323,7 @@ fn rest_after(attempt: Duration) -> Duration {
 fn address_to_member(request: &mut Request<CallBody>) {
     // A call of the JSON gateway has no host, but its answer can depend on the store's host name.
     let of_store = request.extensions().get::<StoreHost>().and_then(|host| host.0.parse().ok());
+    let of_store = if node_mutant!(ForwardLosesHost) { None } else { of_store };
     let authority = of_store.or_else(|| authority(request)).unwrap_or(UNNAMED);
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     let role = request.extensions().get::<Administrator>();

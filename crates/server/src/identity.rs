@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use conclave_backend::Stores;
 use conclave_catalog::{Choice, DEFAULT_NAME, Store, VIEWER};
+use conclave_consensus::node_mutant;
 use conclave_tls::KeyId;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use tonic::Status;
@@ -72,7 +73,9 @@ impl Identity {
 
     /// Sets the metadata of a forwarded call. Removes any such metadata that the client has sent.
     pub(super) fn write(&self, headers: &mut HeaderMap) {
-        headers.remove(NAME);
+        if !node_mutant!(ForgedNameForwarded) {
+            headers.remove(NAME);
+        }
         headers.remove(AUTHORITY);
         let (header, values) = match self {
             Self::Names(names) => (NAME, names),

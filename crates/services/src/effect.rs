@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
+use conclave_consensus::node_mutant;
 use conclave_fair::{Limit, Memory};
 use conclave_kv::{Effect, auth::Access};
 use conclave_platform::task::spawn_on;
@@ -62,6 +63,7 @@ impl ServiceContext {
         user: &Credentials,
     ) -> Result<Admitted, Status> {
         let is_full = self.check_memory_for_keys().is_err();
+        let is_full = is_full && !node_mutant!(KeysExceedMemory);
         // Few commands need more, so the futures of the others should not contain this one.
         let admitting = Effect::of(command.clone())
             .filter(|effect| is_full || effect.copies() > 0)

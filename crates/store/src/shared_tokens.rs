@@ -9,7 +9,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use conclave_auth::SimpleTokens;
-use conclave_consensus::{GroupId, NodeId};
+use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_kv::{
     Reader,
     auth::{IssueToken, TokenObserver as _},
@@ -71,6 +71,9 @@ impl SharedTokens {
 
     /// Answers another member.
     pub(crate) fn answer(&self, Wanted { group, digest }: Wanted) -> Answer {
+        if node_mutant!(TokenOfAnyStore) {
+            return self.answer_from_any_store(&digest);
+        }
         Answer { found: self.of(GroupId(group)).and_then(|tokens| tokens.confirm(digest)) }
     }
 
@@ -103,5 +106,11 @@ impl SharedTokens {
 
     fn of(&self, group: GroupId) -> Option<Arc<SimpleTokens>> {
         self.stores.lock().get(&group).cloned()
+    }
+
+    /// For the mutant `TokenOfAnyStore`: looks for a token in all stores.
+    fn answer_from_any_store(&self, digest: &Bytes) -> Answer {
+        let found = self.stores.lock().values().find_map(|tokens| tokens.confirm(digest.clone()));
+        Answer { found }
     }
 }

@@ -263,10 +263,14 @@ fn open_disk(path: &Path, state: &Path) -> Result<Arc<dyn Disk>, OpenError> {
                 tracing::warn!(?name, "this program runs with a known bug (a mutant) for tests")
             }
             Some(_) => {}
-            None if name.to_str().and_then(conclave_consensus::NodeMutant::named).is_some() => {
-                tracing::warn!(?name, "this program runs with a known bug (a mutant) for tests")
-            }
-            None => tracing::error!(?name, "CONCLAVE_MUTANT contains no known mutant"),
+            None => match name.to_str().and_then(conclave_consensus::NodeMutant::named) {
+                Some(mutant) => {
+                    // A test can start a node without the program, which would select this bug.
+                    mutant.choose_everywhere();
+                    tracing::warn!(?name, "this program runs with a known bug (a mutant) for tests")
+                }
+                None => tracing::error!(?name, "CONCLAVE_MUTANT contains no known mutant"),
+            },
         }
     }
     if let Some(simulation) = conclave_storage::Simulation::current() {
