@@ -1,4 +1,4 @@
-//! Checks that this version accepts every flag of the first released version.
+//! Checks that this version accepts every flag of the released versions.
 
 use std::{
     collections::BTreeSet,
@@ -11,16 +11,18 @@ use conclave_tests::{
     trial::program,
 };
 
-/// All flags of the released version, with harmless values. Some flags have no value in
+/// All flags of the first released version, with harmless values. Some flags have no value in
 /// `flags.txt`, because [`Solo`] sets them itself.
 const FLAGS: &str = include_str!("../../released/flags.txt");
+/// The names of the further flags that 0.1.2 accepts.
+const LATER_FLAGS: &str = include_str!("../../released/later-flags.txt");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_serves_with_all_flags_of_the_released_version() -> Result<()> {
     let help = Command::new(program()?).arg("--help").stdin(Stdio::null()).output()?;
     let help = String::from_utf8(help.stdout)?;
     let known: BTreeSet<&str> = help.split_whitespace().collect();
-    let names = FLAGS.lines().filter_map(|flag| flag.split('=').next());
+    let names = FLAGS.lines().filter_map(|flag| flag.split('=').next()).chain(LATER_FLAGS.lines());
     let unknown: Vec<&str> = names.filter(|name| !known.contains(name)).collect();
     ensure!(unknown.is_empty(), "--help lacks {unknown:?}");
 
