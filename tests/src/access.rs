@@ -3,6 +3,7 @@
 use std::{
     error::Error,
     fs,
+    iter::successors,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -23,7 +24,7 @@ use conclave_tls::{
 use hyper_util::rt::TokioIo;
 use tempfile::TempDir;
 use tonic::{
-    Code, Request, Status,
+    Code, ConnectError, Request, Status,
     client::Grpc,
     codegen::http::uri::PathAndQuery,
     metadata::AsciiMetadataValue,
@@ -75,6 +76,21 @@ impl Certificates {
         Ok(this)
     }
 
+    /// Takes the clients' authority and [`ROOT`] from a folder that `conclave init` has written,
+    /// and adds [`USER`] and [`NAMELESS`]. The result cannot [issue](Self::issue) certificates.
+    pub(crate) fn of_folder(folder: &Path) -> Result<Self> {
+        let this = Self(Arc::new(tempfile::tempdir()?));
+        for (from, to) in [("ca.crt", "ca.pem"), ("tls.crt", "root.pem"), ("tls.key", "root.key")] {
+            fs::copy(folder.join("admin").join(from), this.path(to))?;
+        }
+        let key = fs::read_to_string(folder.join("authorities/ca.key"))?;
+        let authority = Authority::with_key("Conclave clients", &key)?;
+        for (name, common_name) in [(USER, USER), (NAMELESS, "")] {
+            this.write_signed(name, &Subject::new(common_name, [LOOPBACK]), &authority)?;
+        }
+        Ok(this)
+    }
+
     /// Writes a client's certificate to `NAME.pem`, and its key to `NAME.key`.
     ///
     /// # Errors
@@ -97,6 +113,10 @@ impl Certificates {
 
     fn write(&self, name: &str, subject: &Subject) -> Result<()> {
         let authority = Authority::with_key(AUTHORITY, &fs::read_to_string(self.path("ca.key"))?)?;
+        self.write_signed(name, subject, &authority)
+    }
+
+    fn write_signed(&self, name: &str, subject: &Subject, authority: &Authority) -> Result<()> {
         let (made, (certificate, key)) = (authority.issue(subject)?, self.files(name));
         fs::write(certificate, made.certificate)?;
         Ok(fs::write(key, made.key)?)
@@ -261,8 +281,20 @@ pub fn is_repeated(status: &Status) -> bool {
     status.code() == Code::Unavailable && status.message() == NO_CONNECTION
 }
 
+/// Whether a call has found no open connection, or has crossed the GOAWAY of a stopping server.
+#[must_use]
+pub fn is_unsent(status: &Status) -> bool {
+    successors(status.source(), |cause| (*cause).source()).any(|cause| {
+        cause.is::<ConnectError>()
+            || cause.downcast_ref().is_some_and(hyper::Error::is_canceled)
+            // A member refuses the authority of a store until it has read its catalog.
+            || cause.to_string().ends_with("UnknownCA")
+            || cause.downcast_ref().is_some_and(h2::Error::is_go_away)
+    })
+}
+
 /// Whether the node serves the connection. etcd's client for Go sends no request before that.
-pub(crate) async fn is_connected(channel: &Channel) -> bool {
+pub async fn is_connected(channel: &Channel) -> bool {
     // A node refuses an unknown method at once, even while it starts.
     let (mut client, path) = (Grpc::new(channel.clone()), PathAndQuery::from_static("/trial/Ping"));
     if client.ready().await.is_err() {

@@ -26,6 +26,8 @@ pub struct Operator {
     pub variables: Vec<(&'static str, String)>,
     /// The program of the commands. `None` means [`program`].
     pub program: Option<PathBuf>,
+    /// The file with the private keys of an encrypted archive.
+    pub identity: Option<PathBuf>,
     directory: TempDir,
 }
 
@@ -39,7 +41,7 @@ impl Operator {
         let directory = tempfile::tempdir()?;
         std::fs::create_dir(directory.path().join("archive"))?;
         let url = format!("file://{}/archive", directory.path().display());
-        Ok(Self { url, variables: Vec::new(), program: None, directory })
+        Ok(Self { url, variables: Vec::new(), program: None, identity: None, directory })
     }
 
     /// The present time, as `--at` takes it.
@@ -66,6 +68,11 @@ impl Operator {
         let path = self.program.clone().map_or_else(program, Ok)?;
         let mut command = Command::new(path.canonicalize()?);
         command.args(words.split(' ').map(|word| if word == "URL" { &self.url } else { word }));
+        if let Some(identity) = &self.identity
+            && words.split(' ').any(|word| word == "URL")
+        {
+            command.arg("--identity").arg(identity);
+        }
         command.current_dir(&self.directory).envs(self.variables.clone());
         if !words.contains("--endpoints") {
             command.env("ETCDCTL_ENDPOINTS", trial.endpoints().join(","));

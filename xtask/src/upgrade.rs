@@ -8,9 +8,13 @@ use xtask::{command, engine::Engine};
 
 use crate::{cluster, released, test::proofs};
 
-/// The variables that name the programs of the first three releases.
-const VARIABLES: [&str; 3] =
-    ["CONCLAVE_RELEASED_BIN", "CONCLAVE_SECOND_RELEASED_BIN", "CONCLAVE_THIRD_RELEASED_BIN"];
+/// The variables that name the programs of the releases, oldest first.
+const VARIABLES: [&str; released::COMMITS.len()] = [
+    "CONCLAVE_RELEASED_BIN",
+    "CONCLAVE_SECOND_RELEASED_BIN",
+    "CONCLAVE_THIRD_RELEASED_BIN",
+    "CONCLAVE_FOURTH_RELEASED_BIN",
+];
 
 pub(crate) fn run() -> Result<()> {
     let programs = VARIABLES.into_iter().zip(released::COMMITS);

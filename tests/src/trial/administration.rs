@@ -1,6 +1,6 @@
 //! Does the work of an operator in a trial: enables users, creates stores and moves replicas.
 
-use std::{process::Command, time::Duration};
+use std::{path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_api::{
@@ -15,18 +15,43 @@ use conclave_api::{
 };
 use conclave_client::{Client, Config};
 use tokio::time::Instant;
+use xtask::server::Ports;
 
-use super::{READY, REPLICAS, Trial, program};
-use crate::access::{DEFAULT, DOMAIN, PASSWORD, ROOT, STORE, USER};
+use super::{READY, REPLICAS, Setup, Trial, engine, program};
+use crate::access::{Certificates, DEFAULT, DOMAIN, PASSWORD, ROOT, STORE, USER};
 
 /// Maximum time until all replicas have moved.
 const MOVES_MAX: Duration = Duration::from_secs(40);
 
+/// Writes the folder of a cluster with `conclave init`, and returns the certificates for clients.
+pub(super) fn write_folder(setup: &Setup, folder: &Path, ports: &[Ports]) -> Result<Certificates> {
+    let mut arguments = vec![format!("--hosts=*.{DOMAIN}")];
+    arguments.push(format!("--engine={}", setup.engine.map_or_else(engine, Ok)?.name()));
+    for (node, Ports { client, peer }) in ports.iter().enumerate() {
+        arguments.push(format!("n{}=127.0.0.1:{client}:{peer}", node + 1));
+    }
+    init(setup, folder, &arguments)?;
+    Certificates::of_folder(folder)
+}
+
+/// Runs `conclave init` with the program of the nodes.
+fn init(setup: &Setup, folder: &Path, arguments: &[String]) -> Result<()> {
+    let mut command = Command::new(setup.program.clone().map_or_else(program, Ok)?);
+    command.arg("init").args(arguments).arg("--dir").arg(folder);
+    let output = crate::processes::output(&mut command)?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "conclave init {}: {errors}", arguments.join(" "));
+    Ok(())
+}
+
 impl Trial {
     /// Enables users and then creates the named store, in the order of the manual.
-    pub(super) async fn prepare_production(&self, stores_first: bool) -> Result<()> {
+    pub(super) async fn prepare_production(&self, setup: &Setup) -> Result<()> {
         let set_domain = || self.conclave(&["store", "domain", DOMAIN]);
-        if stores_first {
+        if let Some(folder) = &setup.folder {
+            init(setup, folder, &["finish".to_owned()])?;
+            set_domain()?;
+        } else if setup.stores_first {
             set_domain()?;
             self.require_users(DEFAULT).await?;
         } else {

@@ -63,6 +63,9 @@ pub struct Setup {
     /// Whether the cluster begins to use stores before it requires users. The release `522afc4c`
     /// needs this order.
     pub stores_first: bool,
+    /// A new path. If it is set, the nodes' program writes their certificates and settings there
+    /// with `conclave init`. The store `default` then is closed, and has no user but [`ROOT`].
+    pub folder: Option<PathBuf>,
     /// Whether there is a proxy in front of each peer port.
     pub proxied: bool,
     /// The name of a known bug to switch on.
@@ -126,7 +129,10 @@ impl Trial {
     pub async fn start(setup: &Setup) -> Result<Self> {
         processes::prepare();
         let ports = Ports::free(setup.nodes.unwrap_or(REPLICAS + usize::from(!setup.plain)));
-        let certificates = (!setup.plain).then(Certificates::create).transpose()?;
+        let certificates = match &setup.folder {
+            Some(folder) => Some(administration::write_folder(setup, folder, &ports)?),
+            None => (!setup.plain).then(Certificates::create).transpose()?,
+        };
         let peers: Vec<u16> = ports.iter().map(|ports| ports.peer).collect();
         let proxies = if setup.proxied {
             Some(Proxies::start(&peers, certificates.as_ref().context("proxies need TLS")?).await?)
@@ -136,6 +142,7 @@ impl Trial {
         let mut launch = Launch::at(&ports)
             .program(&setup.program.clone().map_or_else(program, Ok)?)
             .proxies(proxies.as_ref().map_or(&[], Proxies::ports))
+            .folder(setup.folder.as_deref())
             .certificates(certificates.as_ref().map(Certificates::dir));
         for (name, value) in &setup.variables {
             launch = launch.env(name, value);
@@ -184,7 +191,7 @@ impl Trial {
             );
         }
         if !setup.plain {
-            trial.prepare_production(setup.stores_first).await.context("the production set-up")?;
+            trial.prepare_production(setup).await.context("the production set-up")?;
         }
         Ok(trial)
     }

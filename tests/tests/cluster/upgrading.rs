@@ -2,36 +2,41 @@
 //!
 //! `cargo xtask prove upgrade` builds the released versions and runs these tests. The variable
 //! `CONCLAVE_RELEASED_BIN` names the program of `c0fe8cc`, `CONCLAVE_SECOND_RELEASED_BIN` that of
-//! `522afc4c`, and `CONCLAVE_THIRD_RELEASED_BIN` that of `1df066be`.
+//! `522afc4c`, `CONCLAVE_THIRD_RELEASED_BIN` that of `1df066be`, and `CONCLAVE_FOURTH_RELEASED_BIN`
+//! that of `1d915abc`.
 
 use std::{
     fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{
     AlarmRequest, AuthRoleAddRequest, AuthRoleListRequest, DowngradeRequest, MoveLeaderRequest,
-    auth_client::AuthClient, downgrade_request::DowngradeAction,
+    PutRequest, auth_client::AuthClient, downgrade_request::DowngradeAction, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
 };
 use conclave_client::{Client, Error, Get, Keys};
 use conclave_sim::check::agree;
 use conclave_tests::{
-    access::{DEFAULT, NAMELESS, STORE},
+    access::{DEFAULT, Login, NAMELESS, RETRY_PAUSE, STORE, is_connected, is_repeated, is_unsent},
     archive::Operator,
     load::{Load, connect},
     solo::{Solo, Written},
     trial::{ELECTION, Setup, Trial, program},
 };
 use tempfile::TempDir;
-use testbed::retry;
+use testbed::{retry, until};
 use tonic::{Code, transport::Channel};
 
 use super::{
-    check_watchers, pause,
+    CLIENTS, check_watchers, pause,
     rejoining::ends_with,
     small_steps, soak, start_load, start_watchers,
     transfers::{self, Bank, nothing_is_prepared},
@@ -78,6 +83,17 @@ impl Mixed {
         load.next_write(10 * ELECTION).await?;
         pause(1.0).await;
         Ok(())
+    }
+
+    /// Upgrades a node as the manual says: installs this version, stops the node with SIGTERM,
+    /// starts it again, and waits for `/readyz`.
+    async fn upgrade(&mut self, node: usize) -> Result<()> {
+        self.choose(&program()?)?;
+        let server = &mut self.trial.cluster.servers_mut()[node];
+        server.terminate();
+        let status = until("the node ends", async || server.ended()).await;
+        ensure!(status.success(), "node {node} ended with {status}:\n{}", server.last_log_lines());
+        self.trial.restart_ended()
     }
 
     async fn downgrade(&self, node: usize, action: DowngradeAction) -> Result<String> {
@@ -372,4 +388,103 @@ async fn the_third_release_can_return_and_a_restore_crosses_the_upgrade() -> Res
         ensure!(refusal.is(EtcdError::UserEmpty), "{store}: {refusal}");
     }
     check_standby(&mixed.trial, &source).await
+}
+
+/// Puts a key at all nodes in turn, and returns the number of these puts. Like etcd's client for
+/// Go, it skips a node that does not serve, and repeats only a put that has had no effect.
+async fn put_in_turn(key: &'static str, nodes: Vec<Channel>, stop: Arc<AtomicBool>) -> Result<i64> {
+    let mut count = 0;
+    for (node, channel) in nodes.iter().enumerate().cycle() {
+        if stop.load(Relaxed) {
+            break;
+        }
+        if !is_connected(channel).await {
+            tokio::time::sleep(RETRY_PAUSE).await;
+            continue;
+        }
+        let put = Login::default().sign(PutRequest { key: key.into(), ..PutRequest::default() });
+        let answer = KvClient::new(channel.clone()).put(put).await;
+        match answer {
+            Ok(_) => count += 1,
+            Err(status) if is_repeated(&status) || is_unsent(&status) => {}
+            Err(status) => bail!("a put of {key} fails at node {node}: {status:?}"),
+        }
+    }
+    Ok(count)
+}
+
+/// The cluster comes from the `conclave init` of 0.1.2, and has an encrypted archive. The store
+/// `shop` has credentials of its own. The usual load runs in the store with users.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove upgrade: needs the program of the released version"]
+async fn the_fourth_release_is_upgraded_without_a_failed_call() -> Result<()> {
+    const KEYS: [&str; 4] = ["a", "b", "c", "d"];
+    let mut operator = Operator::new()?;
+    let (public, private) = conclave_encryption::new_key_pair(false);
+    let identity = operator.path("archive.key");
+    fs::write(&identity, private)?;
+    operator.identity = Some(identity);
+    let flags = vec![format!("--archive-recipient={public}")];
+    let setup = Setup { folder: Some(operator.path("cluster")), flags, ..Setup::default() };
+    let mut mixed = Mixed::of("CONCLAVE_FOURTH_RELEASED_BIN", operator.setup(setup)).await?;
+    operator.program = Some(mixed.link.clone());
+    operator.run(&mixed.trial, "init finish --dir=cluster --store=shop")?;
+    mixed.trial.certificates()?.adopt("shop", &operator.path("cluster/stores/shop"))?;
+    let shop = mixed.trial.client_of(mixed.trial.endpoints(), "shop")?.with_timeout(30 * ELECTION);
+
+    let load = Load::start(&[mixed.trial.targets(STORE)], CLIENTS, 14)?;
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut writers = Vec::new();
+    for key in KEYS {
+        let targets = mixed.trial.targets("shop");
+        let nodes = targets.iter().map(|target| target.channel(30 * ELECTION));
+        let nodes = nodes.collect::<Result<Vec<_>>>()?;
+        writers.push(tokio::spawn(put_in_turn(key, nodes, Arc::clone(&stop))));
+    }
+    // The first base of `shop` must be older than the revision to which the test rewinds.
+    let stores = format!("{STORE},shop");
+    operator.archived(&mixed.trial, &stores).await?;
+    let before = shop.read(Get::new(Keys::all())).await?;
+    ensure!(!before.kvs.is_empty(), "no writer has begun");
+    operator.archived(&mixed.trial, &stores).await?;
+
+    for node in mixed.trial.nodes() {
+        // Each client of `load` uses one node until a call fails, so it notices the stop of this
+        // node. The writers know all nodes, and have no such excuse.
+        load.excuse(node);
+        mixed.upgrade(node).await?;
+        load.next_write(10 * ELECTION).await?;
+    }
+    operator.archived(&mixed.trial, &stores).await?;
+    stop.store(true, Relaxed);
+    load.check_undisturbed()?;
+    for (key, writer) in KEYS.into_iter().zip(writers) {
+        let count = writer.await??;
+        let found = shop.get(key).await?;
+        let version = found.map_or(0, |kv| kv.version);
+        ensure!(version == count, "after {count} puts, {key} has the version {version}");
+    }
+
+    // The way back stays open until `upgrade finish`.
+    for program in [mixed.released.clone(), program()?] {
+        for node in mixed.trial.nodes() {
+            mixed.check_format(9)?;
+            mixed.replace(node, &program, &load).await?;
+        }
+    }
+    operator.run(&mixed.trial, "upgrade finish")?;
+    mixed.check_no_way_back(10).await?;
+    mixed.trial.check(load).await?;
+
+    operator.archived(&mixed.trial, &stores).await?;
+    let verify = "archive verify URL --store=shop";
+    let identity = operator.identity.take();
+    ensure!(operator.run(&mixed.trial, verify).is_err(), "the archive needs no key");
+    operator.identity = identity;
+    operator.run(&mixed.trial, verify)?;
+    let rewind = format!("archive rewind URL --store=shop --revision={}", before.revision);
+    operator.run(&mixed.trial, &rewind)?;
+    let found = shop.read(Get::new(Keys::all())).await?.kvs;
+    ensure!(found == before.kvs, "the rewind gives {found:?} instead of {:?}", before.kvs);
+    Ok(())
 }

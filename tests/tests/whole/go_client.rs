@@ -1,20 +1,18 @@
 //! A client with the rules of etcd's Go client. It sends its calls to all endpoints in turn, and
 //! repeats a write only if it has reached no server. `conclave-client` would hide more errors.
 
-use std::{
-    error::Error,
-    iter::successors,
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use anyhow::Result;
 use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient},
 };
-use conclave_tests::access::{DEFAULT, Login, RETRY_PAUSE, Target, is_answer, is_repeated};
+use conclave_tests::access::{
+    DEFAULT, Login, RETRY_PAUSE, Target, is_answer, is_repeated, is_unsent,
+};
 use tokio::time::sleep;
-use tonic::{Code, ConnectError, Request, Response, Status, transport::Channel};
+use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use crate::cluster::{Cluster, SECOND};
 
@@ -37,17 +35,6 @@ pub(crate) struct GoClient {
     pub(crate) store: String,
     channels: Vec<Channel>,
     turn: AtomicUsize,
-}
-
-/// Whether a call has found no open connection, or has crossed the GOAWAY of a stopping server.
-fn is_unsent(status: &Status) -> bool {
-    successors(status.source(), |cause| (*cause).source()).any(|cause| {
-        cause.is::<ConnectError>()
-            || cause.downcast_ref().is_some_and(hyper::Error::is_canceled)
-            // A member refuses the authority of a store until it has read its catalog.
-            || cause.to_string().ends_with("UnknownCA")
-            || cause.downcast_ref().is_some_and(h2::Error::is_go_away)
-    })
 }
 
 /// Whether the Go client repeats a read, or opens a stream again, after this error.

@@ -36,6 +36,7 @@ pub struct Launch {
     flags: Vec<String>,
     environment: Vec<(String, String)>,
     certificates: Option<PathBuf>,
+    folder: Option<PathBuf>,
     open_files: Option<(u64, u64)>,
 }
 
@@ -94,6 +95,12 @@ impl Launch {
         Self { certificates: dir.map(Path::to_owned), ..self }
     }
 
+    /// Takes the names, addresses and certificates of the nodes from a folder that `conclave init`
+    /// has written for the same names and ports.
+    pub fn folder(self, folder: Option<&Path>) -> Self {
+        Self { folder: folder.map(Path::to_owned), ..self }
+    }
+
     /// Sets the limits of open files. By default, the nodes inherit the limits of this process.
     pub fn open_files(self, soft: u64, hard: u64) -> Self {
         Self { open_files: Some((soft, hard)), ..self }
@@ -140,7 +147,8 @@ impl Launch {
     }
 
     pub(super) fn url(&self, port: u16) -> String {
-        let scheme = if self.certificates.is_some() { "https" } else { "http" };
+        let has_tls = self.certificates.is_some() || self.folder.is_some();
+        let scheme = if has_tls { "https" } else { "http" };
         format!("{scheme}://127.0.0.1:{port}")
     }
 
@@ -169,15 +177,24 @@ impl Launch {
         if let Some(dir) = &self.working_dir {
             command.current_dir(dir);
         }
-        command.args(["--name", &name, "--data-dir"]).arg(&data_dir);
-        command.args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint]);
-        command.args(["--listen-peer-urls", &self.url(ports.peer)]);
-        command.args(["--initial-advertise-peer-urls", &self.peer_url(node)]);
-        command.args(["--initial-cluster", &self.members()]);
-        command.args(["--initial-cluster-state", cluster_state]);
-        if let Some(dir) = &self.certificates {
-            let flag = |(flag, file)| format!("--{flag}={}", dir.join(file).display());
-            command.args(CERTIFICATES.map(flag));
+        command.arg("--data-dir").arg(&data_dir);
+        if let Some(folder) = &self.folder {
+            // The script `start` of the folder does the same, but takes the program from the PATH.
+            let own = folder.join("nodes").join(&name);
+            let settings = fs::read_to_string(own.join("conclave.env"))?;
+            let lines = settings.lines().filter(|line| !line.starts_with('#'));
+            command.current_dir(own).envs(lines.filter_map(|line| line.split_once('=')));
+        } else {
+            command.args(["--name", &name]);
+            command.args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint]);
+            command.args(["--listen-peer-urls", &self.url(ports.peer)]);
+            command.args(["--initial-advertise-peer-urls", &self.peer_url(node)]);
+            command.args(["--initial-cluster", &self.members()]);
+            command.args(["--initial-cluster-state", cluster_state]);
+            if let Some(dir) = &self.certificates {
+                let flag = |(flag, file)| format!("--{flag}={}", dir.join(file).display());
+                command.args(CERTIFICATES.map(flag));
+            }
         }
         command.args(&self.flags).envs(self.environment.iter().cloned());
         let child = super::spawn(&name, &mut command, &data_dir)?;
