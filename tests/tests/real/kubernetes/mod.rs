@@ -154,7 +154,7 @@ impl Release {
         Ok(())
     }
 
-    fn delete_pod(&mut self) -> Result<()> {
+    fn delete_pod(&self) -> Result<()> {
         let pod = format!("pod/{NAME}-1");
         let before = self.field(&pod, "/status/podIP")?;
         self.kubernetes.kubectl(&format!("delete {pod}"))?;
@@ -237,16 +237,20 @@ impl Release {
         let before = (0..3).map(loads).collect::<Result<Vec<_>>>()?;
         self.cert_manager.expire();
         self.cert_manager.issue(&self.kubernetes)?;
-        for (number, before) in before.into_iter().enumerate() {
+        for (number, before) in before.iter().enumerate() {
             eventually_within(PATIENCE, "a member loads the new certificates", || {
-                // A member reads the files when it gets a connection, or reports its health.
+                // A port reads its files when it gets a connection, or reports its health.
                 self.settle()?;
-                // The peer port logs twice: as a server and as a client.
-                ensure!(loads(number)? >= before + 3, "it has not loaded those of both ports");
+                ensure!(loads(number)? >= before + 2, "it has not loaded those of both ports");
                 Ok(())
             })?;
         }
-        self.delete_pod()
+        self.delete_pod()?;
+        // The other members read the files a third time when they connect to the new pod.
+        for number in [0, 2] {
+            ensure!(loads(number)? >= before[number] + 3, "{number} calls with an old certificate");
+        }
+        Ok(())
     }
 
     /// The pods, and the end of their logs.
@@ -272,13 +276,12 @@ impl Release {
 
 type Step = fn(&mut Release) -> Result<()>;
 
-const STEPS: [(&str, Step); 9] = [
+const STEPS: [(&str, Step); 8] = [
     ("start", |_| Ok(())),
     ("upgrade", Release::upgrade),
+    ("renewed certificates and a deleted pod", Release::renew_certificates),
     ("five members", Release::grow),
     ("three members", Release::shrink),
-    ("renewed certificates", Release::renew_certificates),
-    ("deleted pod", Release::delete_pod),
     ("deleted volume", Release::delete_volume),
     ("evictions", Release::evict),
     ("two authorities", Release::separate_authorities),
