@@ -92,9 +92,10 @@ impl Operator {
     }
 
     /// Does what `conclave status` says until all is well, and returns its last answer.
-    pub(crate) async fn follow_remedies(&self, at: usize) -> Result<Said> {
-        let (cluster, began) = (&self.clusters[at], elapsed());
+    pub(crate) async fn follow_remedies(&mut self, at: usize) -> Result<Said> {
+        let began = elapsed();
         loop {
+            let cluster = &self.clusters[at];
             cluster.wait_ready().await?;
             let status = cluster.run("status").await;
             if is_well(&status) {
@@ -106,12 +107,16 @@ impl Operator {
                 status.text
             );
             sleep(2 * SECOND + (elapsed() - began) / 4).await;
-            for problem in items(&status.json["problems"])
-                .iter()
-                .filter(|problem| problem["kind"] == "incomplete")
-            {
+            let problems = items(&status.json["problems"]);
+            for problem in problems.iter().filter(|problem| problem["kind"] == "incomplete") {
                 let command = problem["remedy"].as_str().and_then(|text| text.split('`').nth(1));
                 cluster.run(command.context("no remedy")?.trim_start_matches("conclave ")).await;
+            }
+            // A rewind in the other cluster stops the standbys in this one.
+            if problems.iter().any(|problem| problem["kind"] == "following-stopped") {
+                for index in self.stores_in(at, State::Active) {
+                    self.catch_up(index).await?;
+                }
             }
         }
     }

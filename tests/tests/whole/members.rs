@@ -86,6 +86,12 @@ impl Operator {
             process.kill();
             sleep(5 * SECOND).await;
         }
+        if old == Old::Runs {
+            // The command keeps only a ready node. A node that has just joined gets ready a moment
+            // after its replicas vote, when the catalog has learned of them.
+            until("check health: a node gets ready", async || cluster.passes_readyz(node).await)
+                .await;
+        }
         if old != Old::HasTheAddress {
             cluster.ports[node] = Ports::free(1)[0];
         }
