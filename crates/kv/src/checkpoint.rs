@@ -211,6 +211,7 @@ fn replaced_alone(
 ) -> Result<Vec<Pair>, StateError> {
     let (mut moved, mut moved_bytes) = (Vec::new(), 0);
     for first in firsts {
+        scheduling::yield_periodically();
         let HeadEntry { numbers, .. } = &entries[*first as usize];
         // Every version of a key except version 1 always has a separate pair outside the index. So
         // look up the key only if this change can replace version 1. That is true for version 2,

@@ -235,7 +235,7 @@ impl Fitness {
         let signs = NodeSigns {
             delays: Delays {
                 log: stall.max(self.handle.last_sync()),
-                state: self.handle.checkpoint_runs_for(),
+                state: self.handle.checkpoint_stalled_for(),
                 threads: late,
                 link: peers.fastest_link(),
             },

@@ -139,7 +139,7 @@ impl Replicas {
     ) {
         let now = Instant::now();
         // In a bulk load, each replica sometimes waits for a checkpoint. An heir would do so too.
-        let is_saving = !handle.checkpoint_runs_for().is_zero();
+        let is_saving = handle.is_writing_checkpoint();
         for (&store, replica) in &mut self.0 {
             let own =
                 if is_saving { replica.course.lasting_verdict() } else { replica.course.verdict() };

@@ -23,7 +23,7 @@ const RELAPSE_BEATS: u32 = 240;
 const NOTICE_BEATS: u32 = 24;
 /// A fast node can write a second ahead of the replica that sets the pace.
 const PACE_BEATS: u32 = 8;
-/// A large checkpoint can take some seconds even on a healthy disk.
+/// A checkpoint can wait for some seconds even on a healthy disk.
 const CHECKPOINT_BEATS: u32 = 60;
 
 /// Why a replica is unfit.
@@ -83,7 +83,7 @@ impl Reason {
 pub(super) struct Delays {
     /// The duration of the last sync of the log, or of the running one if that is longer.
     pub(super) log: Duration,
-    /// The duration of the oldest running checkpoint.
+    /// The longest time for which a running checkpoint has made no progress.
     pub(super) state: Duration,
     /// The time by which the node's timers were late in the last eight beats.
     pub(super) threads: Duration,

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use conclave_platform::thread::{Work, charge};
-use conclave_storage::{Job, scheduling};
+use conclave_storage::{
+    Job,
+    scheduling::{self, Progress},
+};
 
 use super::{
     Fatal, apply::ApplyJob, clock, group::Group, pool::Next, shared::Shared, upkeep::UpkeepInput,
@@ -41,13 +44,15 @@ pub(super) fn run(shared: &Shared, thread: usize) {
     scheduling::run_at_low_priority();
     shared.checkpoints.run(
         thread,
-        |turn, of, _| shared.vitals.time_checkpoint(thread, || of.write(shared, turn)),
+        |turn, of, _| {
+            shared.vitals.watch_checkpoint(thread, |progress| of.write(shared, turn, progress))
+        },
         |of| of.report(shared),
     );
 }
 
 impl Checkpoint {
-    fn write(&mut self, shared: &Shared, turn: &Turn) -> Next {
+    fn write(&mut self, shared: &Shared, turn: &Turn, progress: &Progress) -> Next {
         let Self { group, job, length, bytes, outcome } = self;
         // A shutdown must be quick, and there can be thousands of isolated groups.
         if shared.checkpoints.is_closed() && group.is_isolated {
@@ -58,7 +63,8 @@ impl Checkpoint {
         };
         let began = clock::now();
         charge(Work::State, || *bytes);
-        *outcome = isolation::run(group.is_isolated, || CheckpointOutcome::of(job));
+        *outcome =
+            progress.count(|| isolation::run(group.is_isolated, || CheckpointOutcome::of(job)));
         if matches!(outcome, Some(CheckpointOutcome::Durable)) {
             if let Some(observer) = &shared.observer {
                 observer.checkpointed(group.id, clock::now().since(began));

@@ -1,7 +1,7 @@
 //! Tests that the groups of a shell are not blocked by one busy group.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, mpsc},
     time::{Duration, Instant},
 };
 
@@ -11,14 +11,16 @@ use conclave_consensus::{
     Slot, SnapshotMeta, Time,
 };
 use conclave_raft::Raft;
-use conclave_storage::{Job, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine};
+use conclave_storage::{
+    Job, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine, scheduling,
+};
 use futures::poll;
 use parking_lot::Mutex;
 
 use super::{
     GroupEnd, GroupSetup, Handle, ShellConfig,
     apply::{self, ApplyJob},
-    checkpoint,
+    checkpoint, clock,
     mailbox::Alarm,
     shared::{Shared, ShellInput},
     upkeep,
@@ -158,6 +160,47 @@ fn a_shutdown_does_not_wait_for_the_checkpoints_of_added_groups() {
     shared.checkpoints.close();
     std::thread::scope(|scope| scope.spawn(|| checkpoint::run(&shared, 0)).join().unwrap());
     assert_eq!(*work.lock(), [FIRST]);
+}
+
+/// Works a little for each message, until the channel closes.
+#[derive(Debug)]
+struct Stepwise(mpsc::Receiver<()>, Work);
+
+impl Job for Stepwise {
+    fn run(self: Box<Self>) -> Result<(), StateError> {
+        for () in self.0 {
+            (0..100).for_each(|_| scheduling::yield_periodically());
+            self.1.lock().push(FIRST);
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn a_long_checkpoint_stalls_only_while_it_makes_no_progress() {
+    let work = Work::default();
+    let shared = shell(1, &work);
+    let (step, steps) = mpsc::channel();
+    let group = shared.groups.read(FIRST, Arc::clone).unwrap();
+    let job = Box::new(Stepwise(steps, Arc::clone(&work)));
+    checkpoint::add(&shared, group, job, Length::Short, 0);
+    let began = clock::now();
+    let stall_at = |seconds| {
+        shared.vitals.checkpoint_stall(began.after(Duration::from_secs(seconds))).as_secs()
+    };
+    let stalls = std::thread::scope(|scope| {
+        scope.spawn(|| checkpoint::run(&shared, 0));
+        let stalls = [(1, [100, 120]), (2, [121, 123])].map(|(round, looks)| {
+            step.send(()).unwrap();
+            wait_for(&work, round);
+            looks.map(stall_at)
+        });
+        drop(step);
+        shared.checkpoints.close();
+        stalls
+    });
+    assert_eq!(stalls, [[0, 20], [0, 2]]);
+    assert_eq!(stall_at(200), 0, "the checkpoint has ended");
 }
 
 fn add(shared: &Shared, group: GroupId, applier: Applier) {

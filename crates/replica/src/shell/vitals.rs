@@ -6,6 +6,7 @@ use std::{
 };
 
 use conclave_consensus::{GroupId, Time};
+use conclave_storage::scheduling::Progress;
 use parking_lot::Mutex;
 
 use super::{Handle, checkpoint, clock, group::Group};
@@ -16,8 +17,16 @@ pub(super) struct Vitals {
     /// The groups for [`Handle::take_active`]. `None` before its first call, so that the list does
     /// not grow in a program that never takes it.
     active: Mutex<Option<Vec<GroupId>>>,
-    /// The time at which each checkpoint thread began its current job.
-    checkpoints: Mutex<[Option<Time>; checkpoint::THREADS]>,
+    /// The current job of each checkpoint thread.
+    checkpoints: Mutex<[Option<Running>; checkpoint::THREADS]>,
+}
+
+#[derive(Debug)]
+struct Running {
+    progress: Progress,
+    /// The steps at the last look, and the time at which a look first found them.
+    steps: u64,
+    since: Time,
 }
 
 impl Vitals {
@@ -30,11 +39,30 @@ impl Vitals {
         }
     }
 
-    pub(super) fn time_checkpoint<T>(&self, thread: usize, write: impl FnOnce() -> T) -> T {
-        self.checkpoints.lock()[thread] = Some(clock::now());
-        let result = write();
+    pub(super) fn watch_checkpoint<T>(
+        &self,
+        thread: usize,
+        write: impl FnOnce(&Progress) -> T,
+    ) -> T {
+        let progress = Progress::default();
+        self.checkpoints.lock()[thread] =
+            Some(Running { progress: progress.clone(), steps: 0, since: clock::now() });
+        let result = write(&progress);
         self.checkpoints.lock()[thread] = None;
         result
+    }
+
+    /// The duration of a checkpoint says little about the disk. In a large store, it can read
+    /// hundreds of megabytes at a low priority.
+    pub(super) fn checkpoint_stall(&self, now: Time) -> Duration {
+        let look = |running: &mut Running| {
+            let steps = running.progress.steps();
+            if steps != running.steps {
+                (running.steps, running.since) = (steps, now);
+            }
+            now.since(running.since)
+        };
+        self.checkpoints.lock().iter_mut().flatten().map(look).max().unwrap_or_default()
     }
 }
 
@@ -76,10 +104,16 @@ impl Handle {
         Duration::from_millis(self.shared.last_sync_ms.load(Ordering::Relaxed))
     }
 
-    /// How long the oldest running checkpoint has taken so far. Zero if none runs.
+    /// Whether any checkpoint is running.
     #[must_use]
-    pub fn checkpoint_runs_for(&self) -> Duration {
-        let oldest = self.shared.vitals.checkpoints.lock().into_iter().flatten().min();
-        oldest.map_or(Duration::ZERO, |began| clock::now().since(began))
+    pub fn is_writing_checkpoint(&self) -> bool {
+        self.shared.vitals.checkpoints.lock().iter().any(Option::is_some)
+    }
+
+    /// The longest time for which a running checkpoint has made no progress. Call this regularly,
+    /// because the time begins with the call that finds the last progress.
+    #[must_use]
+    pub fn checkpoint_stalled_for(&self) -> Duration {
+        self.shared.vitals.checkpoint_stall(clock::now())
     }
 }

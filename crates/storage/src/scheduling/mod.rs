@@ -9,7 +9,10 @@
 
 mod adaptive;
 mod idle_time;
+mod progress;
 
+#[doc(hidden)]
+pub use self::progress::Progress;
 pub use self::{
     adaptive::{on_wakeup, reset_policy},
     idle_time::IdleTime,
@@ -70,6 +73,7 @@ pub(crate) fn yield_and_rest(rests: impl FnOnce() -> u32) -> bool {
         TURN.set((calls.wrapping_add(1), since));
         return false;
     }
+    progress::step();
     if is_simulated() {
         return true;
     }
