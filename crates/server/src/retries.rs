@@ -33,6 +33,9 @@ pub(super) const CUT_OFF: &str = "etcdserver: this member does not reach a quoru
 /// The error of a member that cannot read its catalog.
 pub(super) const DAMAGED_CATALOG: &str = "etcdserver: the catalog of this member is damaged: start a member that has an intact one, or \
      restore the cluster; see docs/operations/damage.md";
+/// The start of the error of a member that has found no replica for a call, for example because the
+/// member stops. The name of the store follows.
+const NOT_SERVED: &str = "etcdserver: this member does not serve the store ";
 /// The text that tells the Go client that a call has reached no server.
 const NO_CONNECTION: &str = "there is no connection available";
 /// The metadata with the text that [`NO_CONNECTION`] has replaced.
@@ -40,9 +43,10 @@ const REASON: &str = "conclave-reason";
 /// The metadata that names the limit which has refused a call.
 const LIMIT: &str = "conclave-limit";
 
-/// Whether a member has refused a call because it is starting or cut off.
+/// Whether a member has refused a call because it is starting, is cut off, or has found no replica.
 pub(super) fn had_no_effect(status: &Status) -> bool {
     [STARTING, NO_CATALOG, DAMAGED_CATALOG, CUT_OFF].contains(&status.message())
+        || status.message().starts_with(NOT_SERVED)
 }
 
 /// Whether a call comes from etcd's Go client.
@@ -81,6 +85,7 @@ pub(super) fn for_go_client(method: &Method, response: Response<Body>) -> Respon
 
 #[cfg(test)]
 mod tests {
+    use conclave_backend::StoreError;
     use conclave_services::methods::{METHODS, find};
 
     use super::*;
@@ -94,6 +99,7 @@ mod tests {
     fn a_write_is_repeated_only_if_it_had_no_effect() {
         let put = "/etcdserverpb.KV/Put";
         assert!(is_repeated(put, Status::unavailable(STARTING)));
+        assert!(is_repeated(put, StoreError::NotServed("red".to_owned()).into()));
         assert!(!is_repeated(put, Status::unavailable(super::super::forwarding::LOST)));
         assert!(EtcdError::ALL.iter().all(|error| !is_repeated(put, (*error).into())));
     }

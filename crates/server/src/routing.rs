@@ -155,7 +155,7 @@ impl OtherStores {
             let answer = self
                 .attempt_while_fit((target, holder), store, method, request, &[], identity)
                 .await?;
-            return self.unless_outdated(answer, store);
+            return self.unless_outdated(answer);
         }
         let (mut head, body) = request.into_parts();
         let message = read_message(body, self.config.message_bytes_max()).await?;
@@ -186,7 +186,7 @@ impl OtherStores {
                 answer => answer.unwrap_or_else(Status::into_http),
             };
             // No client repeats a list.
-            let answer = if is_list { answer } else { self.unless_outdated(answer, store)? };
+            let answer = if is_list { answer } else { self.unless_outdated(answer)? };
             // A wait for a lock can be long, and can outlast several moves. An attempt that no
             // replica has served is shorter.
             waited = match began.elapsed() {
@@ -195,7 +195,7 @@ impl OtherStores {
                 attempt => waited + attempt.min(WAIT_MAX) + pause,
             };
             let gives_up = || waited > self.config.request_timeout() || self.is_stopping();
-            let is_repeated = is_unserved(&answer, store) || (is_list && is_temporary(&answer));
+            let is_repeated = is_unserved(&answer) || (is_list && is_temporary(&answer));
             if !is_repeated || gives_up() {
                 return Ok(answer);
             }
@@ -213,12 +213,8 @@ impl OtherStores {
     }
 
     /// Sends the client to another member if only a newer catalog knows where its store is.
-    fn unless_outdated(
-        &self,
-        answer: Response<Body>,
-        store: &str,
-    ) -> Result<Response<Body>, Status> {
-        if is_unserved(&answer, store) && self.is_catalog_stuck() {
+    fn unless_outdated(&self, answer: Response<Body>) -> Result<Response<Body>, Status> {
+        if is_unserved(&answer) && self.is_catalog_stuck() {
             return Err(Status::unavailable(retries::NO_CATALOG));
         }
         Ok(answer)
@@ -507,10 +503,8 @@ fn not_served(store: &str) -> Status {
 }
 
 /// Whether the answer says that the call had no effect, and that another replica may serve it.
-fn is_unserved(answer: &Response<Body>, store: &str) -> bool {
-    Status::from_header_map(answer.headers()).is_some_and(|status| {
-        retries::had_no_effect(&status) || status.message() == not_served(store).message()
-    })
+fn is_unserved(answer: &Response<Body>) -> bool {
+    Status::from_header_map(answer.headers()).is_some_and(|status| retries::had_no_effect(&status))
 }
 
 /// Whether a read can succeed at another replica. "No leader" is an error that the client asks for.
