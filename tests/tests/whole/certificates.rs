@@ -255,6 +255,21 @@ async fn the_authorities_change_without_an_outage() -> Result<()> {
 }
 
 #[testbed::test]
+async fn a_refused_step_names_a_member_that_no_node_has_heard_of_since_its_start() -> Result<()> {
+    let mut operator = Operator::with_store(1).await?;
+    let cluster = &mut operator.clusters[1];
+    cluster.must("init rotate begin").await?;
+    cluster.kill_all().await;
+    for node in 1..3 {
+        cluster.nodes[node] = cluster.start_node(node, "");
+    }
+    sleep(5 * SECOND).await;
+    let early = cluster.run("init rotate switch").await;
+    ensure!(early.text.contains(&format!("{} at ", cluster.names[0])), "{early:?}");
+    Ok(())
+}
+
+#[testbed::test]
 async fn an_older_copy_of_the_folder_does_no_silent_harm() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     let folder = operator.clusters[1].folder();

@@ -280,15 +280,20 @@ async fn join_pool(folder: &Folder, new: &Node, pool: &str) -> Result<(), Failur
     nodes::set(&client, settings).await.map(drop)
 }
 
+/// The name of a member. The list of a node that has just started can lack it.
+pub(super) fn name_of(member: &Member, nodes: &[Node]) -> String {
+    match nodes.iter().find(|node| member.peer_ur_ls.contains(&node.urls()[1])) {
+        _ if has_started(member) && is_name(&member.name) => member.name.clone(),
+        Some(node) => node.name.clone(),
+        None => format!("{:x}", member.id),
+    }
+}
+
 /// The value of `--initial-cluster` for these members, as a word for a shell.
 fn initial_cluster(nodes: &[Node], members: &[Member]) -> String {
     let mut list = Vec::new();
     for member in members {
-        let name = match nodes.iter().find(|node| member.peer_ur_ls.contains(&node.urls()[1])) {
-            _ if has_started(member) && is_name(&member.name) => member.name.clone(),
-            Some(node) => node.name.clone(),
-            None => format!("{:x}", member.id),
-        };
+        let name = name_of(member, nodes);
         list.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
     }
     list.sort();

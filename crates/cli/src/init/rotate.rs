@@ -17,6 +17,7 @@ use conclave_platform::clock;
 use conclave_tls::Certificate;
 
 use super::folder::Folder;
+use super::members::name_of;
 use super::plan::Authorities;
 use super::running::setups;
 use super::{DIR, dir, how_to_tell_clients, how_to_update, report};
@@ -149,8 +150,9 @@ fn require(
     if members.is_empty() {
         return Ok(());
     }
-    let late =
-        members.iter().map(|member| format!("{} at {}", member.name, member.peer_ur_ls.join(",")));
+    let late = members.iter().map(|member| {
+        format!("{} at {}", name_of(member, &folder.plan.nodes), member.peer_ur_ls.join(","))
+    });
     Err(format!(
         "these members lack the files of the last step, are down, or run an older version: {}",
         Vec::from_iter(late).join("; ")
