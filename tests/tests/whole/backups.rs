@@ -115,8 +115,11 @@ impl Operator {
         let prediction = self.predict(at, &restore).await?;
         let said = self.achieve(at, &restore).await?;
         self.check_prediction(at, prediction, &said)?;
-        for index in self.stores_in(at, State::Deleted) {
-            self.stores[index].state = State::Purged;
+        // The new cluster gives out its ids anew, so the ids of lost stores mean nothing.
+        for store in &mut self.stores {
+            if store.cluster == at && store.state != State::Active {
+                (store.state, store.id) = (State::Purged, 0);
+            }
         }
         for index in stores {
             self.stores[index].data.lock().replaced_until = elapsed();
