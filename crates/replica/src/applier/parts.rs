@@ -6,7 +6,7 @@ use conclave_consensus::{Entries, Kind, ProposalId, Slot};
 use conclave_storage::{PartLimits, Replies};
 
 use super::{Applier, ApplyWork};
-use crate::Length;
+use crate::{Length, pace};
 
 /// A part ends with the entry that reaches this size. The limit for unsaved bytes is checked only
 /// between parts.
@@ -20,7 +20,15 @@ impl Applier {
 
     /// Returns the number of entries for the next part, and the length of this part. An entry that
     /// is not short gets its own part. Without `estimates`, all entries count as short.
-    pub(crate) fn plan_part(&self, entries_max: usize, estimates: bool) -> (usize, Length) {
+    ///
+    /// The part ends with the entry that reaches `work_max`. A replica reports its reach only
+    /// between parts, so the last report would expire during a longer part.
+    pub(crate) fn plan_part(
+        &self,
+        entries_max: usize,
+        work_max: usize,
+        estimates: bool,
+    ) -> (usize, Length) {
         let (mut count, mut bytes, mut cost) = (0, 0, Duration::ZERO);
         if let Some(ApplyWork::Entries(entries)) = self.waiting.front() {
             for entry in entries.iter().take(entries_max) {
@@ -34,7 +42,7 @@ impl Applier {
                 }
                 count += 1;
                 bytes += entry.payload.len();
-                if bytes >= PART_BYTES {
+                if bytes >= PART_BYTES || pace::work(count, bytes) >= work_max {
                     break;
                 }
             }

@@ -120,6 +120,8 @@ fn a_long_run_of_entries_is_applied_in_parts() {
     let mut applier = applier(CheckpointPolicy::default());
     applier.add(run(1..=70));
     applier.add(run(71..=80));
+    let planned = |work_max| applier.plan_part(32, work_max, false).0;
+    assert_eq!([0, crate::pace::work(5, 0), usize::MAX].map(planned), [1, 5, 32]);
     let mut parts = Vec::new();
     while let Some((ApplyWork::Entries(entries), _)) = applier.next_part(32) {
         applier.apply(&entries, &|_| false, &mut Replies::new());

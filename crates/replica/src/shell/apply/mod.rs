@@ -327,7 +327,8 @@ impl Applying {
         }
         let [earlier, last] = self.measured;
         let entries_max = if last == Length::Short { ENTRIES_PER_PART } else { 1 };
-        let (entries, estimated) = self.applier.plan_part(entries_max, !turn.is_alone);
+        let (entries, estimated) =
+            self.applier.plan_part(entries_max, self.pace.work_max(), !turn.is_alone);
         (entries, estimated.max(earlier.min(last)))
     }
 
