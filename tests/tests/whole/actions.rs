@@ -5,8 +5,10 @@ use std::fs;
 use anyhow::{Result, ensure};
 use conclave_client::{MultiTxn, Put, Txn};
 use testbed::elapsed;
+use tokio::time::sleep;
 
 use crate::{
+    cluster::SECOND,
     drills::Drill,
     greed::GREEDY,
     model::{State, Store},
@@ -169,6 +171,11 @@ impl Operator {
     async fn run_once(&mut self, at: usize, action: Action, drill: Drill) -> Result<()> {
         if let Some(index) = self.actions.iter().position(|other| *other == action) {
             self.actions.remove(index);
+        }
+        if drill == Drill::Overload(Overload::BulkLoad) {
+            // The drill makes the disks far slower. A log that remembers the bandwidth of an
+            // earlier load would admit all writers once, as docs/operations/limits.md says.
+            sleep(60 * SECOND).await;
         }
         let engine = self.random.pick(&["raft", "paxos"]);
         self.drill(at, drill, engine).await

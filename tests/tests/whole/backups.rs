@@ -49,6 +49,8 @@ impl Operator {
             for node in 0..cluster.nodes.len() {
                 cluster.begin_backups_by_hand(node).await?;
             }
+            // Until the next upload, no node knows the lag of the archive.
+            sleep(3 * SECOND).await;
         }
         Ok(())
     }
