@@ -19,7 +19,7 @@ use super::{COMMITS, api, cargo, described, features, folder, packages, source, 
 use crate::metadata::list;
 
 /// Packages of the released repository that were never published.
-const TOOLS: [&str; 3] = ["xtask", "conclave-benches", "conclave-ports"];
+const TOOLS: [&str; 4] = ["xtask", "conclave-benches", "conclave-ports", "testbed"];
 /// The compiler reports these errors if it has found a generic method, but cannot infer its types.
 const NOT_INFERRED: [&str; 4] = ["E0282", "E0283", "E0284", "E0790"];
 
