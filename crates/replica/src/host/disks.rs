@@ -69,6 +69,8 @@ pub(super) struct Disks {
     /// The number of windows since the disk has last lagged while it was slow.
     calm: u32,
     calm_needed: u32,
+    /// The number of windows since the last sync.
+    idle: u32,
     yielding: Vec<NodeId>,
 }
 
@@ -99,9 +101,15 @@ impl Disks {
         Some(SLOW_MIN.max(most.saturating_mul(SLOW_FACTOR)))
     }
 
+    /// An idle disk cannot show that it has recovered, so its old scores stop counting.
+    fn lags_now(&self) -> bool {
+        self.is_slow && self.lags && self.idle < CALM_WINDOWS
+    }
+
     /// Ends a window. Returns the value to report, if the window has a score.
     fn end_window(&mut self, now: Time) -> Option<Duration> {
         let (total, count) = std::mem::take(&mut self.syncs);
+        self.idle = if count > 0 { 0 } else { self.idle.saturating_add(1) };
         if count > 0 {
             let needed = Duration::from_nanos(std::mem::take(&mut self.bytes) * BYTE_NANOS);
             let excess = total.saturating_sub(needed) / count;
@@ -140,7 +148,7 @@ impl Host {
 
     /// Whether the disk is slow now. A node lets others lead for some time after that.
     pub(crate) fn does_disk_lag(&self) -> bool {
-        self.disks.is_slow && self.disks.lags
+        self.disks.lags_now()
     }
 
     /// The other nodes that should not lead, because their disks are slow or almost full.
@@ -200,5 +208,31 @@ impl Host {
                 });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_disk_without_work_stops_lagging_but_still_yields() {
+        let mut disks = Disks::default();
+        let report = DiskReport { sync_us: Some(1_000), yields: false };
+        disks.reports.insert(NodeId(2), (report, Time(u64::MAX)));
+        let mut lags_after = |windows, sync_ms: Option<u64>| {
+            for _ in 0..windows {
+                if let Some(ms) = sync_ms {
+                    disks.synced(Duration::from_millis(ms));
+                }
+                disks.end_window(Time(0));
+            }
+            assert!(disks.is_slow);
+            disks.lags_now()
+        };
+        assert!(lags_after(5, Some(80)));
+        assert!(lags_after(CALM_WINDOWS - 1, None));
+        assert!(!lags_after(1, None));
+        assert!(lags_after(1, Some(80)));
     }
 }
