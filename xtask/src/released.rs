@@ -40,12 +40,18 @@ fn count_breaks(features: Features) -> Result<usize> {
         let with_all = |commit| described(commit, Features::All);
         let released = breaks(&with_all(commit)?, &with_all(newest)?)?;
         let all = breaks(&described(commit, features)?, &current)?;
-        let new: Vec<&String> = all.difference(&released).collect();
+        let new: Vec<&String> = all.difference(&released).filter(|it| !is_allowed(it)).collect();
         println!("== {commit}: {} breaks, besides {} in {newest}", new.len(), released.len());
         new.iter().for_each(|line| println!("{line}"));
         count += new.len();
     }
     Ok(count)
+}
+
+/// Whether a break is a new field in one of the structs for which `CONTRIBUTING.md` allows this.
+fn is_allowed(found: &str) -> bool {
+    let field = found.strip_prefix("constructible_struct_adds_field: field ");
+    matches!(field.and_then(|field| field.split_once('.')), Some(("Config" | "Counters", _)))
 }
 
 /// The failures that cargo-semver-checks reports, without their places in the source.
