@@ -78,8 +78,10 @@ async fn the_log_stays_small_while_commands_arrive() {
         put(&nodes[0], &format!("word {}", nth % 2), &meaning).await;
     }
     // The test has written 300 MiB. The commands since the last save take less than 24 MiB. The log
-    // keeps these commands, plus a few files of 16 MiB each. The state takes 2 MiB.
+    // keeps these commands, plus a few files of 16 MiB each.
     let directory = group.directory.path().join("0");
-    until(|| size_bytes(&directory) < 130 << 20).await;
+    until(|| (1..=128 << 20).contains(&size_bytes(&directory.join("log")))).await;
+    // Each save takes 2 MiB, and the engine merges them when it has 16.
+    until(|| (1..34 << 20).contains(&size_bytes(&directory.join("state")))).await;
     shut_down(nodes).await;
 }
