@@ -109,6 +109,10 @@ impl Disks {
     /// Ends a window. Returns the value to report, if the window has a score.
     fn end_window(&mut self, now: Time) -> Option<Duration> {
         let (total, count) = std::mem::take(&mut self.syncs);
+        if count > 0 && self.is_slow && self.idle >= CALM_WINDOWS {
+            self.scores.clear();
+            self.lags = false;
+        }
         self.idle = if count > 0 { 0 } else { self.idle.saturating_add(1) };
         if count > 0 {
             let needed = Duration::from_nanos(std::mem::take(&mut self.bytes) * BYTE_NANOS);
@@ -234,5 +238,7 @@ mod tests {
         assert!(lags_after(CALM_WINDOWS - 1, None));
         assert!(!lags_after(1, None));
         assert!(lags_after(1, Some(80)));
+        assert!(!lags_after(CALM_WINDOWS, None));
+        assert!(!lags_after(1, Some(1)), "one fast write has revived the old scores");
     }
 }
