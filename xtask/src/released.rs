@@ -40,9 +40,11 @@ fn count_breaks(features: Features) -> Result<usize> {
         let with_all = |commit| described(commit, Features::All);
         let released = breaks(&with_all(commit)?, &with_all(newest)?)?;
         let all = breaks(&described(commit, features)?, &current)?;
-        let new: Vec<&String> = all.difference(&released).filter(|it| !is_allowed(it)).collect();
+        let (allowed, new): (Vec<_>, Vec<_>) =
+            all.difference(&released).partition(|found| is_allowed(found));
         println!("== {commit}: {} breaks, besides {} in {newest}", new.len(), released.len());
         new.iter().for_each(|line| println!("{line}"));
+        allowed.iter().for_each(|line| println!("allowed: {line}"));
         count += new.len();
     }
     Ok(count)
