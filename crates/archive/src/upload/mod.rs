@@ -12,7 +12,8 @@
 //! 3. A leader that has not seen the next entries arrive first asks the other members to upload
 //!    them. Next, it reads them from its log, without their times. Only then does it leave a gap,
 //!    and upload a new base.
-//! 4. A manifest calls a group complete only after a quorum has confirmed the leader.
+//! 4. A manifest calls a group complete only after the leader has applied the entries of the former
+//!    leaders, and a quorum has confirmed it.
 //! 5. If the bucket has entries that the group has never committed, the cluster begins a new
 //!    history. This happens if all disks return to an earlier state.
 //! 6. A change of the catalog, or of the users of `default`, does not wait for its time. Otherwise

@@ -113,6 +113,8 @@ pub(super) struct Duty {
     pub(super) began: Time,
     pub(super) policy: Option<Policy>,
     pub(super) leads: bool,
+    /// Whether the replica leads, and has applied all entries of the former leaders.
+    pub(super) has_caught_up: bool,
     /// The last slot in the bucket.
     pub(super) archived: Option<Slot>,
     /// The bucket has all commands before this time.
@@ -281,6 +283,7 @@ impl Uploads<'_> {
         // An idle store must give up memory too, when other stores grow to their shares.
         self.archiver.enforce_limits(&mut tail);
         duty.leads = leader == Some(self.node.id()) && !tail.is_off && !tail.has_ended;
+        duty.has_caught_up &= duty.leads;
         let period = policy.as_ref().map_or(Duration::ZERO, list_period);
         duty.keys_seen =
             duty.keys_seen.max(policy.as_ref().map_or(0, |policy| policy.keys_version));

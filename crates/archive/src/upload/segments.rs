@@ -145,6 +145,11 @@ impl Uploads<'_> {
 
     /// Reads from the bucket where the group's archive ends.
     async fn find_end(&self, replica: &Replica, policy: &Policy) -> Result<(), BucketError> {
+        // A new leader can lack writes that were acknowledged long ago, for example while it replays
+        // its log. Later listings need no barrier, which would wake a sleeping group.
+        if !replica.duty.lock().has_caught_up {
+            self.catch_up(replica).await?;
+        }
         let (stream, known) = (self.stream(replica), replica.duty.lock().archived);
         let mut timeline = self.list_end(stream, known).await?;
         let keys = self.keys_of_base(&timeline).await?;
@@ -199,6 +204,16 @@ impl Uploads<'_> {
         Ok(())
     }
 
+    /// Waits until the replica has applied all committed entries.
+    async fn catch_up(&self, replica: &Replica) -> Result<(), BucketError> {
+        if timeout(PATIENCE, self.node.barrier(replica.group)).await != Ok(true) {
+            return Err(BucketError::new("the store has no quorum, or its leader is catching up"));
+        }
+        let mut duty = replica.duty.lock();
+        duty.has_caught_up = duty.leads;
+        Ok(())
+    }
+
     /// Whether the archive has an entry that the group has not committed.
     async fn has_forked(
         &self,
@@ -208,9 +223,7 @@ impl Uploads<'_> {
         let is_ahead = || timeline.end() > Some(replica.tail.lock().end().0);
         if is_ahead() {
             // A newer leader can have uploaded these entries.
-            if timeout(PATIENCE, self.node.barrier(replica.group)).await != Ok(true) {
-                return Err(BucketError::new("the store has no quorum"));
-            }
+            self.catch_up(replica).await?;
             if is_ahead() {
                 return Ok(true);
             }

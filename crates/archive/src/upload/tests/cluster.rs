@@ -63,6 +63,8 @@ pub(super) struct Facts {
     pub(super) keys: [Encryption; 3],
     pub(super) identities: Arc<Identities>,
     pub(super) is_catalog_away: bool,
+    /// No member applies entries.
+    pub(super) is_apply_stalled: bool,
     archivers: BTreeMap<u64, Arc<Archiver>>,
 }
 
@@ -116,9 +118,8 @@ impl Node for Member {
 
     fn barrier(&self, group: GroupId) -> BoxFuture<'_, bool> {
         let facts = self.facts.lock();
-        Box::pin(ready(
-            !(facts.isolated.contains(&self.id) || group == CATALOG && facts.is_catalog_away),
-        ))
+        let fails = if group == CATALOG { facts.is_catalog_away } else { facts.is_apply_stalled };
+        Box::pin(ready(!fails && !facts.isolated.contains(&self.id)))
     }
 
     fn ask(&self, member: NodeId, notice: Notice) -> BoxFuture<'_, Option<Answer>> {
@@ -271,7 +272,8 @@ impl Cluster {
 
     pub(super) fn apply(&mut self) {
         let facts = self.world.facts.lock();
-        for (_, tap) in self.taps.iter_mut().filter(|(id, _)| !facts.isolated.contains(id)) {
+        let applies = |id| !facts.is_apply_stalled && !facts.isolated.contains(&id);
+        for (_, tap) in self.taps.iter_mut().filter(|(id, _)| applies(**id)) {
             tap.apply(
                 &facts.log[tap.last_applied().unwrap().0 as usize..],
                 &|_| false,

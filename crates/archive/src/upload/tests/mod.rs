@@ -153,6 +153,35 @@ async fn after_a_crash_of_all_members_the_log_has_the_entries_but_not_their_time
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_leader_does_not_call_the_archive_complete_before_it_has_applied_its_log() {
+    for has_crashed in [true, false] {
+        let mut cluster = Cluster::start(Limits::default()).await;
+        cluster.write_for(3).await;
+        sleep(INTERVAL).await;
+        cluster.checkpoint(false);
+        cluster.facts().is_apply_stalled = !has_crashed;
+        cluster.put();
+        let written = cluster.now();
+        cluster.facts().is_apply_stalled = true;
+        if has_crashed {
+            (0..3).for_each(|id| cluster.restart(id));
+        } else {
+            cluster.kill(0);
+        }
+        cluster.elect(1);
+        sleep(2 * INTERVAL).await;
+        let (reached, revision) = cluster.restore(At::Latest).await.unwrap();
+        assert!(revision == 7 && reached < written, "revision {revision} at {reached}");
+        assert!(cluster.archiver(1).progress(GROUP).unwrap().lag > INTERVAL);
+
+        cluster.facts().is_apply_stalled = false;
+        cluster.apply();
+        sleep(INTERVAL).await;
+        cluster.check(&[(cluster.now(), 8)]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_long_outage_costs_limited_memory_and_leaves_a_reported_gap() {
     let wide = Limits::default();
     for limits in [Limits { tail_bytes: 20_000, ..wide }, Limits { total_bytes: 20_000, ..wide }] {
