@@ -11,7 +11,7 @@ use std::{
 use conclave_consensus::{GroupId, NodeId, Slot};
 use conclave_fair::Queue;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
     Archiver, Node, Policy, Uploads,
@@ -29,6 +29,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(16);
 pub(super) const PRUNE_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum time between two attempts to delete an object that the bucket has refused to delete.
 const REFUSED_PERIOD: Duration = Duration::from_secs(300);
+/// A new leader repeats a read barrier that has not ended after this time.
+const BARRIER_LIMIT: Duration = Duration::from_secs(30);
 /// The cost of a job in the fair queues, in addition to its bytes.
 const JOB_BYTES: u64 = 64 << 10;
 
@@ -106,6 +108,16 @@ impl Listing {
     }
 }
 
+/// Whether a leader has applied the entries of the former leaders. Before that, it can lack writes
+/// that were acknowledged long ago. So it may upload, but it cannot call the archive complete.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum CatchUp {
+    #[default]
+    Due,
+    Running,
+    Done,
+}
+
 /// A replica's part in the uploads.
 #[derive(Debug, Default)]
 pub(super) struct Duty {
@@ -113,8 +125,7 @@ pub(super) struct Duty {
     pub(super) began: Time,
     pub(super) policy: Option<Policy>,
     pub(super) leads: bool,
-    /// Whether the replica leads, and has applied all entries of the former leaders.
-    pub(super) has_caught_up: bool,
+    catch_up: CatchUp,
     /// The last slot in the bucket.
     pub(super) archived: Option<Slot>,
     /// The bucket has all commands before this time.
@@ -141,6 +152,11 @@ pub(super) struct Duty {
 impl Duty {
     pub(super) fn new(began: Time) -> Self {
         Self { began, ..Self::default() }
+    }
+
+    /// Whether the replica can say that the archive is complete.
+    pub(super) fn can_claim(&self) -> bool {
+        self.leads && self.catch_up == CatchUp::Done
     }
 
     pub(super) fn is_ending(&self) -> bool {
@@ -209,6 +225,7 @@ impl Uploads<'_> {
         let mut queues: [Queue<GroupId, (Arc<Replica>, Policy)>; LANES.len()] = Default::default();
         let mut running = [0; LANES.len()];
         let mut jobs = FuturesUnordered::<BoxFuture<'_, Option<(Lane, Arc<Replica>, u64)>>>::new();
+        let mut barriers = FuturesUnordered::new();
         let (mut tick_at, mut changed) = (Instant::now(), Vec::new());
         // A job holds several copies of its object.
         let limits = self.archiver.limits;
@@ -223,6 +240,10 @@ impl Uploads<'_> {
             }
             for replica in changed.drain(..) {
                 let mut duty = replica.duty.lock();
+                if is_tick && duty.leads && duty.catch_up == CatchUp::Due {
+                    duty.catch_up = CatchUp::Running;
+                    barriers.push(self.catch_up(Arc::clone(&replica)));
+                }
                 for (at, (lane, _)) in LANES.into_iter().enumerate() {
                     if duty.lanes[at].can_begin(instant)
                         && self.is_due(lane, &replica, &duty, now)
@@ -262,11 +283,24 @@ impl Uploads<'_> {
                     queues[lane as usize].charge(replica.group, replica.account.weight(), bytes);
                     changed.push(replica);
                 },
+                Some(replica) = barriers.next() => changed.push(replica),
                 () = self.archiver.wake.notified() => changed = self.archiver.replicas(),
                 () = sleep_until(tick_at) => {}
             }
             tokio::task::consume_budget().await;
         }
+    }
+
+    /// Waits until a new leader has applied all committed entries. This takes no place in a lane,
+    /// because the replay of a log can be long.
+    async fn catch_up(&self, replica: Arc<Replica>) -> Arc<Replica> {
+        let is_done = timeout(BARRIER_LIMIT, self.node.barrier(replica.group)).await == Ok(true);
+        let mut duty = replica.duty.lock();
+        if duty.catch_up == CatchUp::Running {
+            duty.catch_up = if is_done { CatchUp::Done } else { CatchUp::Due };
+        }
+        drop(duty);
+        replica
     }
 
     /// Reads the role and the policy of a replica, and forgets a replica that is no longer needed.
@@ -283,7 +317,9 @@ impl Uploads<'_> {
         // An idle store must give up memory too, when other stores grow to their shares.
         self.archiver.enforce_limits(&mut tail);
         duty.leads = leader == Some(self.node.id()) && !tail.is_off && !tail.has_ended;
-        duty.has_caught_up &= duty.leads;
+        if !duty.leads {
+            duty.catch_up = CatchUp::Due;
+        }
         let period = policy.as_ref().map_or(Duration::ZERO, list_period);
         duty.keys_seen =
             duty.keys_seen.max(policy.as_ref().map_or(0, |policy| policy.keys_version));
@@ -304,7 +340,7 @@ impl Uploads<'_> {
             (Lane::Bases, Some(listing)) if listing.has_other_keys(policy.keys_version) => true,
             (Lane::Segments, _) if !duty.leads => duty.can_help(&tail),
             (Lane::Segments, _) => {
-                duty.is_round_due(policy, now)
+                (duty.can_claim() && duty.is_round_due(policy, now))
                     || duty.wanted.max(tail.urgent) > duty.archived
                     || self.archiver.is_pressing(tail.bytes())
             }

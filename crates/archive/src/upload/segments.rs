@@ -99,7 +99,7 @@ impl Uploads<'_> {
             if claim.is_final {
                 duty.ending = Default::default();
             }
-        } else if let Some(last) = last.filter(|last| duty.leads && !last.is_late) {
+        } else if let Some(last) = last.filter(|last| duty.can_claim() && !last.is_late) {
             // A group that never catches up still makes progress. The round stays due.
             (duty.complete_at, duty.is_hurried) = (last.time, duty.is_hurried || is_due);
         }
@@ -140,16 +140,11 @@ impl Uploads<'_> {
             time: self.archiver.now().max(Time(1)),
             is_final: duty.is_ending(),
         };
-        Some(Next::Kept(entries, marks, Some(claim).filter(|_| is_all && duty.leads)))
+        Some(Next::Kept(entries, marks, Some(claim).filter(|_| is_all && duty.can_claim())))
     }
 
     /// Reads from the bucket where the group's archive ends.
     async fn find_end(&self, replica: &Replica, policy: &Policy) -> Result<(), BucketError> {
-        // A new leader can lack writes that were acknowledged long ago, for example while it replays
-        // its log. Later listings need no barrier, which would wake a sleeping group.
-        if !replica.duty.lock().has_caught_up {
-            self.catch_up(replica).await?;
-        }
         let (stream, known) = (self.stream(replica), replica.duty.lock().archived);
         let mut timeline = self.list_end(stream, known).await?;
         let keys = self.keys_of_base(&timeline).await?;
@@ -204,16 +199,6 @@ impl Uploads<'_> {
         Ok(())
     }
 
-    /// Waits until the replica has applied all committed entries.
-    async fn catch_up(&self, replica: &Replica) -> Result<(), BucketError> {
-        if timeout(PATIENCE, self.node.barrier(replica.group)).await != Ok(true) {
-            return Err(BucketError::new("the store has no quorum, or its leader is catching up"));
-        }
-        let mut duty = replica.duty.lock();
-        duty.has_caught_up = duty.leads;
-        Ok(())
-    }
-
     /// Whether the archive has an entry that the group has not committed.
     async fn has_forked(
         &self,
@@ -223,7 +208,9 @@ impl Uploads<'_> {
         let is_ahead = || timeline.end() > Some(replica.tail.lock().end().0);
         if is_ahead() {
             // A newer leader can have uploaded these entries.
-            self.catch_up(replica).await?;
+            if timeout(PATIENCE, self.node.barrier(replica.group)).await != Ok(true) {
+                return Err(BucketError::new("the store has no quorum"));
+            }
             if is_ahead() {
                 return Ok(true);
             }

@@ -172,13 +172,28 @@ async fn a_new_leader_does_not_call_the_archive_complete_before_it_has_applied_i
         sleep(2 * INTERVAL).await;
         let (reached, revision) = cluster.restore(At::Latest).await.unwrap();
         assert!(revision == 7 && reached < written, "revision {revision} at {reached}");
-        assert!(cluster.archiver(1).progress(GROUP).unwrap().lag > INTERVAL);
+        let progress = cluster.archiver(1).progress(GROUP).unwrap();
+        assert!(progress.lag > INTERVAL && progress.error.is_none(), "{progress:?}");
 
         cluster.facts().is_apply_stalled = false;
         cluster.apply();
         sleep(INTERVAL).await;
         cluster.check(&[(cluster.now(), 8)]).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_uploads_a_large_tail_while_it_catches_up() {
+    let mut cluster = Cluster::start(Limits { object_bytes: 2_000, ..Limits::default() }).await;
+    cluster.facts().leader = 9;
+    let moments = cluster.write_for(3).await;
+    cluster.facts().is_apply_stalled = true;
+    cluster.put();
+    let written = cluster.now();
+    cluster.elect(1);
+    sleep(2 * INTERVAL).await;
+    let (reached, revision) = cluster.restore(At::Latest).await.unwrap();
+    assert!(revision >= moments[1].1 && reached < written, "revision {revision} at {reached}");
 }
 
 #[tokio::test(start_paused = true)]
