@@ -4,11 +4,12 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_platform::clock;
+use serde_json::Value;
 use testbed::elapsed;
 use tokio::time::sleep;
 
 use crate::{
-    cluster::{Cluster, SECOND},
+    cluster::{Cluster, SECOND, items},
     faults::files,
     model::{State, Store},
     operator::Operator,
@@ -115,8 +116,16 @@ impl Operator {
         cluster.start_all().await?;
         let restore = format!("store restore {} {common}", saved.display());
         let prediction = self.predict(at, &restore).await?;
-        let said = self.achieve(at, &restore).await?;
+        let mut said = self.insist(at, &restore).await?;
         self.check_prediction(at, prediction, &said)?;
+        // After `--force-new-cluster`, an earlier list can have a store that was purged later.
+        let is_kept = |name: &Value| stores.iter().any(|index| *name == self.stores[*index].name);
+        let mut unwanted = items(&said.json).iter().filter(|store| !is_kept(&store["name"]));
+        let remedy = unwanted.find_map(|store| store["error"].as_str()?.split_once("it out with"));
+        if let Some(words) = remedy.map(|(_, flag)| restore + flag) {
+            said = self.insist(at, &words).await?;
+        }
+        ensure!(said.is_ok(), "check commands: `store restore` fails: {}", said.text);
         // The new cluster gives out its ids anew, so the ids of lost stores mean nothing.
         for store in &mut self.stores {
             if store.cluster == at && store.state != State::Active {
