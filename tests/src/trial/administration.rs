@@ -162,7 +162,17 @@ impl Trial {
             return Ok(self.nodes().collect());
         }
         let show = |way, request| async move { StoresClient::new(way).show(request).await };
-        let shown = self.client()?.ask(ShowRequest { name: store.to_owned() }, show).await?;
+        let began = Instant::now();
+        let shown = loop {
+            let shown = self.client()?.ask(ShowRequest { name: store.to_owned() }, show).await?;
+            // A node that has just started lacks the name of a member until it has heard from it.
+            let has_names = shown.replicas.iter().all(|replica| !replica.node_name.is_empty());
+            if has_names || began.elapsed() > Duration::from_secs(5) {
+                break shown;
+            }
+            println!("a replica of {store} has no name yet");
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        };
         let has_replica = |node: &usize| {
             shown
                 .replicas

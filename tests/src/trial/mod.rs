@@ -480,7 +480,8 @@ impl Trial {
             };
             hashes.push((node as u64, u64::from(hash)));
         }
-        ensure!(hashes.len() >= REPLICAS.min(self.ports().len()), "{store} lacks a replica");
+        let is_complete = hashes.len() >= REPLICAS.min(self.ports().len());
+        ensure!(is_complete, "{store} lacks a replica: the nodes and their hashes are {hashes:?}");
         Ok(hashes)
     }
 }
