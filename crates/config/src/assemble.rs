@@ -126,6 +126,12 @@ impl Config {
             initial_cluster_state,
             rejoin: boolean("rejoin"),
             force_new_cluster: boolean("force-new-cluster"),
+            rescue_from: settings.items("rescue-from").into_iter().map(PathBuf::from).collect(),
+            give_up_stores: settings
+                .items("give-up-stores")
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
             initial_cluster_token: text("initial-cluster-token").to_owned(),
             strict_reconfig_check: boolean("strict-reconfig-check"),
             // A cluster cannot have more than `MEMBERS_MAX` members, so a higher limit has no

@@ -195,6 +195,11 @@ pub struct Config {
     /// Whether this member leaves a cluster that has lost its quorum, and continues alone with its
     /// data. Default: false.
     pub force_new_cluster: bool,
+    /// Copies of the data directories of other members, from which `force_new_cluster` takes the
+    /// stores that this member lacks or has in an older state. Default: none.
+    pub rescue_from: Vec<PathBuf>,
+    /// The stores that `force_new_cluster` or `rejoin` may lose. Default: none.
+    pub give_up_stores: Vec<String>,
     /// Distinguishes clusters that start with the same addresses. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
     /// Whether to refuse a membership change that could leave too few running and connected members

@@ -718,6 +718,21 @@ pub static FLAGS: &[Flag] = &[
         "Continue with this member as a cluster of one, and keep its data. Only for recovery from \
          a lost quorum.",
     ),
+    served(
+        "rescue-from",
+        Unsafe,
+        Text,
+        "",
+        "With --force-new-cluster: copies of the data directories of the other remaining members, \
+         separated by commas. This member takes the newest state of each store.",
+    ),
+    served(
+        "give-up-stores",
+        Unsafe,
+        Text,
+        "",
+        "The stores that --force-new-cluster or --rejoin may lose, separated by commas.",
+    ),
     without_effect("unsafe-no-fsync", Unsafe, Bool, "false", "conclave syncs every write"),
     not_yet("enable-v2", Maintenance, Bool, "false", V2),
     not_yet("experimental-enable-v2v3", Maintenance, Text, "", V2),

@@ -19,7 +19,16 @@ const END: &str = "# END settings.env";
 const MEMBERS: &str = "CONCLAVE_INITIAL_CLUSTER";
 const STATE: &str = "CONCLAVE_INITIAL_CLUSTER_STATE";
 /// A node never inherits a variable whose name ends like this.
-const OWN: [&str; 6] = ["_ZONE", "_REJOIN", "_FORCE_NEW_CLUSTER", "_DATA_DIR", "_WAL_DIR", "_URLS"];
+const OWN: [&str; 8] = [
+    "_ZONE",
+    "_REJOIN",
+    "_FORCE_NEW_CLUSTER",
+    "_RESCUE_FROM",
+    "_GIVE_UP_STORES",
+    "_DATA_DIR",
+    "_WAL_DIR",
+    "_URLS",
+];
 
 /// The variable that a line sets.
 fn name(line: &str) -> Option<&str> {
