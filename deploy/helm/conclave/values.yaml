@@ -177,6 +177,9 @@ networkPolicy:
   enabled: true
   # With false, clients need the label `<name of the StatefulSet>-client: "true"`.
   allowExternal: true
+  # Who reaches the port for metrics, as in `from` of a NetworkPolicy. Default: the namespace of the
+  # release, the namespace `monitoring`, and metrics.serviceMonitor.namespace.
+  metricsFrom: []
   extraIngress: []
 
 metrics:
@@ -208,8 +211,9 @@ pdb:
   minAvailable: ""
   maxUnavailable: ""
 
-# Whether `helm upgrade` fails if it could restart a ready member while another one is down, or if
-# it skips a step of certManager.peerAuthority. The check needs the permission to get pods.
+# Whether `helm upgrade` fails if it could restart a ready member while another one is down, if it
+# takes away the pod of a member, or if it skips a step of certManager.peerAuthority. The check
+# needs the permission to get pods.
 checkBeforeUpgrade: true
 updateStrategy:
   type: RollingUpdate

@@ -256,7 +256,13 @@ fn refusals() -> Vec<(Json, &'static str)> {
         "backup": { "enabled": true, "existingClaim": "a" },
         "startFromSnapshot": { "enabled": true, "existingClaim": "a", "snapshotFilename": "b" },
     });
+    let mut without_root = with_tls(json!({ "existingSecret": "a", "enableAuthentication": true }));
+    without_root["stores"] = json!([{ "name": "a", "client-ca": [] }]);
+    let mut open_peers = without_root.clone();
+    open_peers["auth"]["rbac"] = json!({ "create": true, "rootPassword": "a" });
     vec![
+        (without_root, "needs auth.rbac.create"),
+        (open_peers, "needs auth.peer.secureTransport"),
         (client(json!({ "enableAuthentication": true })), "needs auth.client.secureTransport"),
         (client(json!({ "useAutoTLS": true })), "needs auth.client.secureTransport"),
         (json!({ "auth": { "peer": { "existingSecret": "a" } } }), "auth.peer.secureTransport"),
@@ -419,12 +425,25 @@ fn the_recipe_for_azure_labels_the_pods() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn an_upgrade_restarts_no_ready_member_while_another_is_down() -> Result<()> {
-    let Some(helm) = Helm::find() else { return Ok(()) };
+/// Renders an upgrade. Each letter of `pods` is a pod that is ready, down, terminating or missing.
+fn upgrade(helm: &Helm, pods: &str, mut values: Json) -> Result<Vec<Json>> {
     let chart = in_upgrade("_upgrade.tpl", &[r#"lookup "v1" "Pod" $.Release.Namespace"#])?;
-    // A pod is ready, down, terminating or missing.
-    for (pods, mut values, is_refused) in [
+    for (number, state) in pods.chars().enumerate() {
+        let ready = if state == 'd' { "False" } else { "True" };
+        let pod = json!({
+            "metadata": { "deletionTimestamp": if state == 't' { "now" } else { "" } },
+            "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+        });
+        let name = format!("db-conclave-{number}");
+        values["global"][name] = if state == 'm' { json!({}) } else { pod };
+    }
+    helm.render(chart.path(), &values)
+}
+
+#[test]
+fn an_upgrade_restarts_no_ready_member_while_another_is_down() {
+    let Some(helm) = Helm::find() else { return };
+    for (pods, values, is_refused) in [
         ("rrr", json!({}), false),
         ("rdr", json!({}), true),
         ("rtr", json!({}), true),
@@ -435,22 +454,64 @@ fn an_upgrade_restarts_no_ready_member_while_another_is_down() -> Result<()> {
         ("rdr", json!({ "updateStrategy": { "type": "OnDelete" } }), false),
         ("rdr", json!({ "checkBeforeUpgrade": false }), false),
     ] {
-        for (number, state) in pods.chars().enumerate() {
-            let ready = if state == 'd' { "False" } else { "True" };
-            let pod = json!({
-                "metadata": { "deletionTimestamp": if state == 't' { "now" } else { "" } },
-                "status": { "conditions": [{ "type": "Ready", "status": ready }] },
-            });
-            let name = format!("db-conclave-{number}");
-            values["global"][name] = if state == 'm' { json!({}) } else { pod };
-        }
-        match helm.render(chart.path(), &values) {
+        match upgrade(&helm, pods, values) {
             Ok(_) => assert!(!is_refused, "{pods}"),
             Err(error) => {
                 let names_pod = error.to_string().contains("db-conclave-1 is not ready");
                 assert!(is_refused && names_pod, "{pods}: {error}");
             }
         }
+    }
+}
+
+#[test]
+fn an_upgrade_takes_away_only_the_pods_of_removed_members() {
+    let Some(helm) = Helm::find() else { return };
+    // The pod of a removed member is down.
+    for (pods, values, serving) in [
+        ("rrrrr", json!({}), Some(4)),
+        ("rrrrd", json!({}), Some(3)),
+        ("rrrdr", json!({}), Some(4)),
+        ("rrrmr", json!({}), Some(4)),
+        ("rrrr", json!({ "updateStrategy": { "type": "OnDelete" } }), Some(3)),
+        ("rrr", json!({ "replicaCount": 1 }), Some(2)),
+        ("rrrdd", json!({}), None),
+        ("rdd", json!({ "replicaCount": 1 }), None),
+        ("rrr", json!({ "replicaCount": 1, "checkBeforeUpgrade": false }), None),
+    ] {
+        match (upgrade(&helm, pods, values), serving) {
+            (Ok(_), None) => {}
+            (Err(error), Some(number)) => {
+                let text = format!("db-conclave-{number} is still a member");
+                assert!(error.to_string().contains(&text), "{pods}: {error}");
+            }
+            (outcome, _) => panic!("{pods}: {:?}", outcome.map(drop)),
+        }
+    }
+}
+
+#[test]
+fn only_the_monitoring_reaches_the_metrics() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let namespaces = |names: &[&str]| {
+        let key = "kubernetes.io/metadata.name";
+        let expression = json!({ "key": key, "operator": "In", "values": names });
+        json!([{ "namespaceSelector": { "matchExpressions": [expression] } }])
+    };
+    let own = json!([{ "ipBlock": { "cidr": "10.1.0.0/16" } }]);
+    let monitor = json!({ "enabled": true, "namespace": "watch" });
+    for (values, sources) in [
+        (json!({}), namespaces(&["prod", "monitoring"])),
+        (
+            json!({ "metrics": { "serviceMonitor": monitor } }),
+            namespaces(&["prod", "monitoring", "watch"]),
+        ),
+        (json!({ "networkPolicy": { "metricsFrom": own } }), own.clone()),
+    ] {
+        let policy = spec(&helm.render(&folder(), &values)?, "NetworkPolicy")?;
+        let mut rules = list(&policy, "/ingress").iter();
+        let rule = rules.find(|rule| rule["ports"][0]["port"] == "metrics").context("no rule")?;
+        assert_eq!(rule["from"], sources, "{values}");
     }
     Ok(())
 }

@@ -59,6 +59,9 @@ would have less protection than the operator expects. */ -}}
 {{- end -}}
 {{- end -}}
 
+{{- /* An upgrade cannot turn on TLS for the peer port. Argo CD always looks like an installation,
+so the check can be turned off. */ -}}
+{{- $isNew := and .Release.IsInstall (ne (toString .Values.checkBeforeUpgrade) "false") -}}
 {{- range $store := .Values.stores -}}
 {{- if not (kindIs "string" $store.name) -}}
 {{- fail "put the name of each store in quotes if YAML reads it as a number or a boolean" -}}
@@ -66,8 +69,14 @@ would have less protection than the operator expects. */ -}}
 {{- range $key := keys $store -}}
 {{- if eq (lower $key) "credentials" -}}
 {{- fail "the job cannot keep credentials: set `client-ca: []`, and run `conclave store rotate` later" -}}
-{{- else if and (hasPrefix "client" (lower $key)) (not $client.enableAuthentication) -}}
+{{- else if hasPrefix "client" (lower $key) -}}
+{{- if not $client.enableAuthentication -}}
 {{- fail (printf "%s of a store needs auth.client.enableAuthentication" $key) -}}
+{{- else if not $.Values.auth.rbac.create -}}
+{{- fail (printf "%s of a store needs auth.rbac.create, because only root administers a protected store" $key) -}}
+{{- else if and $isNew (not (include "conclave.certificates" (list $ "peer"))) -}}
+{{- fail (printf "%s of a store needs auth.peer.secureTransport without useAutoTLS, because the peer port reaches all stores" $key) -}}
+{{- end -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -27,8 +27,19 @@ spec:
             matchLabels:
               {{- include "conclave.selector" . | nindent 14 }}
       {{- end }}
+    # The metrics name all stores, and need no credentials. A policy does not block the probes.
     - ports:
         - port: metrics
+      from:
+        {{- with .Values.networkPolicy.metricsFrom }}
+        {{- toYaml . | nindent 8 }}
+        {{- else }}
+        - namespaceSelector:
+            matchExpressions:
+              - key: kubernetes.io/metadata.name
+                operator: In
+                values: {{ list $.Release.Namespace "monitoring" $.Values.metrics.serviceMonitor.namespace | compact | uniq | toJson }}
+        {{- end }}
     {{- with .Values.networkPolicy.extraIngress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

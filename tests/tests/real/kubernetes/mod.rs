@@ -68,6 +68,8 @@ impl Release {
                 { "name": "CONCLAVE_BCRYPT_COST", "value": "4" },
                 { "name": "CONCLAVE_HEARTBEAT_INTERVAL", "value": "300" },
                 { "name": "CONCLAVE_ELECTION_TIMEOUT", "value": "3000" },
+                // With one authority, the first protected store needs this. `upgrade` removes it.
+                { "name": "CONCLAVE_PEER_CERT_ALLOWED_HOSTNAME", "value": format!("any.{PODS}") },
             ],
             "replicaCount": 3,
         });
@@ -134,6 +136,7 @@ impl Release {
     /// Without the setting `peerAuthority`, the upgrade must keep the shared authority.
     fn upgrade(&mut self) -> Result<()> {
         self.values["certManager"]["peerAuthority"] = json!("");
+        self.values["extraEnvVars"].as_array_mut().context("no variables")?.pop();
         self.values["rejoin"] = json!(true);
         self.values["minReadySeconds"] = json!(3);
         self.helm("upgrade")?;
@@ -218,6 +221,9 @@ impl Release {
             let line = members.lines().find(|line| line.contains(&format!(" {NAME}-{number},")));
             let (id, _) = line.and_then(|line| line.split_once(',')).context("no such member")?;
             self.etcdctl(&format!("member remove {id}"))?;
+            let wait =
+                format!("wait pod/{NAME}-{number} --for=condition=Ready=false --timeout=10m");
+            self.kubernetes.kubectl(&wait)?;
             self.values["replicaCount"] = json!(number);
             self.helm("upgrade")?;
             self.kubernetes
