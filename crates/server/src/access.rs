@@ -4,9 +4,9 @@
 //!   requests for this name, because the name is not in the list of allowed hosts.
 //! - A foreign page can read a response only if the response allows the page's origin. The node
 //!   allows only the origins in its list.
-//! - A foreign page can send a request even if it cannot read the response. So the console's API
-//!   refuses a request from a foreign origin, unless the list contains that origin. The JSON
-//!   gateway does the same, but only if the list is not empty.
+//! - A foreign page can send a request even if it cannot read the response. So Conclave's own
+//!   methods, such as the purge of a store, refuse a request from a foreign origin, unless the list
+//!   contains that origin. etcd's methods do the same, but only if the list is not empty.
 
 use conclave_config::Config;
 use http::header::{
@@ -51,11 +51,12 @@ impl Access {
     /// not allowed. The check affects only browsers, because other clients send no `Origin` header.
     pub(super) fn refuse_foreign_page<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         let origin = request.headers().get(ORIGIN)?;
-        let is_console = request.uri().path().contains("/console/");
+        let method = conclave_gateway::method_at(request.uri().path());
+        let is_of_etcd = method.is_none_or(|method| !method.starts_with("/conclave."));
         let is_listed = origin.to_str().is_ok_and(|name| {
             self.origins.iter().any(|allowed| allowed.eq_ignore_ascii_case(name))
         });
-        if is_listed || (self.origins.is_empty() && !is_console) || is_own(origin, request) {
+        if is_listed || (self.origins.is_empty() && is_of_etcd) || is_own(origin, request) {
             return None;
         }
         let text = format!("the origin {origin:?} is not allowed; add it to --cors\n");

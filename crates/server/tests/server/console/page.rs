@@ -76,6 +76,11 @@ async fn pages_of_other_websites_cannot_use_the_api() {
             let mut http = Http::connect(running.server.client_addr()).await;
             http.request("POST", "/v3/console/now", headers, "{}").await;
             assert_eq!(http.head().await.status, expected, "{headers}");
+            for path in ["/v3/stores/purge", "/v3/transactions/txn"] {
+                let mut http = Http::connect(running.server.client_addr()).await;
+                http.request("POST", path, headers, "{}").await;
+                assert_eq!(http.head().await.status == 403, expected == 403, "{path} {headers}");
+            }
         }
     }
     // With a list of allowed origins, the gateway refuses writes from web pages of other origins.
