@@ -251,8 +251,11 @@ impl NodeStores {
     }
 
     async fn delete_store(&self, name: &str) -> Result<Store, StoreError> {
-        let group = self.entry_to_change(name).await?.group;
-        let delete = Command::Delete { group, purge_at: purge_time(self) };
+        let entry = self.entry_to_change(name).await?;
+        if self.drops_clients(&entry, &[]) {
+            self.begin_tombstones().await?;
+        }
+        let delete = Command::Delete { group: entry.group, purge_at: purge_time(self) };
         let store = self.change_entry(name, delete).await?;
         seal(self, &store).await.map_err(|_| unconfirmed(&store, "deleted"))?;
         Ok(store)

@@ -134,6 +134,22 @@ impl NodeStores {
         self.amend(Amendment::Create { create, settings }).await
     }
 
+    /// Whether a client loses `store` if only the names in `kept` remain. If the members ask for no
+    /// certificates, a list of names has never admitted a client.
+    pub(super) fn drops_clients(&self, store: &Store, kept: &[String]) -> bool {
+        self.node.config.client_tls.asks_for_certificates()
+            && store.client_names.iter().any(|name| !kept.contains(name))
+    }
+
+    /// Lets the catalog keep tombstones. Without one, a tenant that has lost its store would count
+    /// as an unlisted client, which can use `default` and all unprotected stores.
+    pub(super) async fn begin_tombstones(&self) -> Result<(), StoreError> {
+        if !self.catalog().await.reader.keeps_tombstones() {
+            self.amend(Amendment::Cluster(ClusterChange::default())).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn set_store(
         &self,
         name: &str,
@@ -149,6 +165,13 @@ impl NodeStores {
         if change.replica_count.is_some() || settings.pool.is_some() {
             let replica_count = change.replica_count.unwrap_or(store.replica_count);
             self.prepare_pool(Some(&store), replica_count, &mut settings).await?;
+        }
+        if let Some(names) = &change.client_names
+            && self.drops_clients(&store, names)
+        {
+            // Without its last name, the store would be open to all clients.
+            settings.protect |= names.is_empty();
+            self.begin_tombstones().await?;
         }
         let quota = |quota_bytes| Command::SetQuota { group, quota_bytes };
         let clients = |client_names| Command::SetClients { group, client_names };
