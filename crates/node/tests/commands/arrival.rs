@@ -3,14 +3,19 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use conclave_client::{Client, Config, Tls};
 use conclave_tls::{Authority, Subject};
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Outcome};
 use crate::secured::{require_users, secure, shell};
+
+/// The cluster's authority, and a certificate of it with its key.
+const OWN: [&str; 3] = ["the ca.pem", "own.pem", "own.key"];
 
 struct Site {
     cluster: Cluster,
@@ -30,11 +35,7 @@ impl Site {
         }
         let cluster = Cluster::start(1, |config| secure(config, directory.path())).await;
         let site = Self { cluster, directory };
-        require_users(
-            &site.client(["the ca.pem", "own.pem", "own.key"].map(|it| site.path(it))),
-            "secret",
-        )
-        .await;
+        require_users(&site.client(OWN.map(|name| site.path(name))), "secret").await;
         site
     }
 
@@ -56,11 +57,45 @@ impl Site {
         self.client(["ca.crt", "tls.crt", "tls.key"].map(|name| self.path(dir).join(name)))
     }
 
-    async fn run(&self, line: &str) -> Outcome {
+    async fn conclave(&self, line: &str) -> Outcome {
         let files = "--cacert='the ca.pem' --cert=own.pem --key=own.key --user=root";
-        let line =
-            format!("conclave store {line} --endpoints={} {files}", self.cluster.endpoint(0));
+        let line = format!("conclave {line} --endpoints={} {files}", self.cluster.endpoint(0));
         shell(self.directory.path(), &line).await
+    }
+
+    async fn run(&self, line: &str) -> Outcome {
+        self.conclave(&format!("store {line}")).await
+    }
+
+    /// The flags with which a command reads a store of this site. `files` are the authority, the
+    /// certificate and the key.
+    fn as_source(&self, store: &str, files: [&str; 3]) -> String {
+        let [servers, certificate, key] = files.map(|name| self.path(name).display().to_string());
+        format!(
+            "--from={} --from-store={store} --from-cacert='{servers}' --from-cert={certificate} \
+             --from-key={key}",
+            self.cluster.endpoint(0)
+        )
+    }
+
+    /// Copies a source into a new store, and opens this store.
+    async fn move_in(&self, name: &str, source: &str) {
+        let (create, promote) =
+            (format!("create {name} {source}"), format!("promote {name} --force"));
+        let promoted = async {
+            while self.run(&promote).await.code != 0 {
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let both = async { tokio::join!(self.run(&create), promoted) };
+        let (created, ()) = timeout(testbed::LIMIT, both).await.unwrap();
+        assert_eq!(created.code, 0, "{created:?}");
+    }
+
+    /// Whether a certificate of the cluster's authority that no store lists can use the store.
+    async fn admits_stranger(&self, store: &str) -> bool {
+        let stranger = self.client(OWN.map(|name| self.path(name)));
+        stranger.in_store(store).unwrap().get("key").await.is_ok()
     }
 
     async fn json(&self, line: &str) -> Json {
@@ -152,4 +187,70 @@ async fn a_file_changes_only_what_differs_and_removes_only_with_prune() {
     }
     assert_eq!(site.apply(&one, "--prune").await, "keep b");
     site.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_leaves_out_a_safeguard_does_not_reset_it() {
+    let site = Site::start().await;
+    site.json("create a --replicas=1 --archive=off --archive-interval=5s --archive-keep=30d").await;
+    assert_eq!(site.apply(&json!([{ "name": "a" }]), "--prune").await, "change default, keep a");
+    let reset = json!([{ "name": "a", "archive-keep": "default" }]);
+    assert_eq!(site.apply(&reset, "").await, "change a");
+    assert_eq!(site.apply(&reset, "").await, "keep a");
+    site.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_stays_protected_without_its_last_name() {
+    let site = Site::start().await;
+    site.json("create open").await;
+    site.json("set open --client-cert-name=").await;
+    assert!(site.admits_stranger("open").await);
+    site.json("create a --client-cert-name=tenant").await;
+    site.json("set a --client-cert-name=").await;
+    assert!(!site.admits_stranger("a").await);
+    site.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_that_loses_its_store_leaves_a_tombstone_in_any_cluster() {
+    for lines in [&["set a --client-cert-name=next"][..], &["delete a", "purge a"]] {
+        let site = Site::start().await;
+        site.json("create a --client-cert-name=former").await;
+        for line in lines {
+            site.json(line).await;
+        }
+        let listed = site.json("credentials").await.to_string();
+        assert!(listed.contains("former"), "{lines:?}: {listed}");
+        site.cluster.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_moves_in_stays_protected_and_encrypted() {
+    let (source, target) = (Site::start().await, Site::start().await);
+    source.json("create a --credentials=a").await;
+    source.json("create open").await;
+    let key = shell(source.directory.path(), "conclave archive keygen key").await.output;
+    let encrypted = source.conclave(&format!("archive encrypt {}", key.trim())).await;
+    assert_eq!(encrypted.code, 0, "{encrypted:?}");
+    let as_root = |store| source.as_source(store, OWN) + " --from-user=root:secret";
+
+    target.move_in("a", &as_root("a")).await;
+    target.move_in("open", &as_root("open")).await;
+    // The source does not show its settings to a tenant.
+    target.move_in("b", &source.as_source("a", ["a/ca.crt", "a/tls.crt", "a/tls.key"])).await;
+    for (store, is_open) in [("a", false), ("open", true), ("b", false)] {
+        assert_eq!(target.admits_stranger(store).await, is_open, "{store}");
+    }
+    assert_eq!(target.json("show open").await["archive_recipient"], key.trim());
+
+    let plain = Cluster::start(1, |_| {}).await;
+    let line =
+        format!("conclave store create a {} --endpoints={}", as_root("a"), plain.endpoint(0));
+    let refused = timeout(testbed::LIMIT, shell(source.directory.path(), &line)).await.unwrap();
+    assert!(refused.code == 1 && refused.errors.contains("its own clients"), "{refused:?}");
+    for cluster in [source.cluster, target.cluster, plain] {
+        cluster.shutdown().await;
+    }
 }

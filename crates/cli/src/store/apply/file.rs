@@ -21,7 +21,7 @@ use conclave_config::{flags::yaml_bool, home};
 
 use super::yaml::{self, Node, at, entries, items, text};
 
-/// The settings that return to their defaults if the file leaves them out.
+/// The settings that have a single value and a default.
 pub(super) const PLAIN: [&str; 10] = [
     QUOTA.name,
     REPLICAS.name,

@@ -149,12 +149,18 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
     if existing.is_some() && wanted.engine.as_ref().is_some_and(|engine| *engine != store.engine) {
         return Err(format!("has the engine {}, which cannot change", store.engine));
     }
-    let (set, new) = (
-        wanted.change.store.clone().unwrap_or_default(),
-        wanted.change.settings.clone().unwrap_or_default(),
-    );
-    let before =
-        texts(tenant.own_quota_bytes, Some(tenant.own_replica_count), &as_change(old.clone()));
+    let mut set = wanted.change.store.clone().unwrap_or_default();
+    let mut new = wanted.change.settings.clone().unwrap_or_default();
+    let present = as_change(old.clone());
+    let before = texts(tenant.own_quota_bytes, Some(tenant.own_replica_count), &present);
+    // These settings stay if the file leaves them out. Their defaults would remove replicas or
+    // archived data, or would put the data on other nodes or into the bucket.
+    set.replica_count = set.replica_count.or(Some(tenant.own_replica_count));
+    new.pool = new.pool.or(present.pool);
+    new.archive_off = new.archive_off.or(present.archive_off);
+    new.archive_interval_seconds =
+        new.archive_interval_seconds.or(present.archive_interval_seconds);
+    new.archive_keep_seconds = new.archive_keep_seconds.or(present.archive_keep_seconds);
     let after = texts(set.quota_bytes.unwrap_or_default(), set.replica_count, &new);
     let mut changes: Vec<_> = PLAIN.into_iter().zip(before.into_iter().zip(after)).collect();
     if !set.client_cert_names.is_empty() {
