@@ -65,6 +65,7 @@ pub struct Export {
     compacted: i64,
     revision: i64,
     log: LogPosition,
+    protection: Vec<u8>,
     layout: Layout,
 }
 
@@ -155,13 +156,33 @@ impl Reader {
         }
         let changes = sorter.finish();
         let layout = Layout::default();
-        let mut export = Export { changes, leases, auth, compacted, revision, log, layout };
+        let protection = Vec::new();
+        let mut export =
+            Export { changes, leases, auth, compacted, revision, log, protection, layout };
         export.layout = export.fill(&mut io::sink())?;
         Ok(export)
     }
 }
 
 impl Export {
+    /// The key in the bucket `meta` that says how the store is protected. etcd ignores it.
+    #[doc(hidden)]
+    pub const PROTECTION: &str = "conclaveProtection";
+
+    /// Sets the value of [`Self::PROTECTION`]. An empty value leaves the key out.
+    ///
+    /// # Errors
+    /// Errors of the scratch file.
+    #[doc(hidden)]
+    pub fn protect(&mut self, protection: Vec<u8>) -> Result<(), ExportError> {
+        if protection != self.protection {
+            self.protection = protection;
+            self.layout = Layout::default();
+            self.layout = self.fill(&mut io::sink())?;
+        }
+        Ok(())
+    }
+
     /// The size of the database in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
@@ -216,6 +237,9 @@ impl Export {
                     }
                 }
                 META => {
+                    if !self.protection.is_empty() {
+                        writer.put(Self::PROTECTION.as_bytes(), &self.protection)?;
+                    }
                     writer.put(LOG_INDEX.as_bytes(), &self.log.index.to_be_bytes())?;
                     // etcd stores the compaction revision under two keys, but only after a
                     // compaction.
