@@ -10,6 +10,7 @@ pub mod arguments;
 pub mod command;
 #[doc(hidden)]
 pub mod connection;
+pub mod dangers;
 #[doc(hidden)]
 pub mod identities;
 #[doc(hidden)]

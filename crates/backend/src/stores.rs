@@ -15,6 +15,7 @@ use conclave_api::conclave::v1::NodeRoom;
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{
     ClusterChange, Engine, Node, Reader, SettingsChange, Share, Store, StoreSettings,
+    safety::Census,
 };
 use conclave_consensus::GroupId;
 use conclave_metrics::StoresMetrics;
@@ -317,6 +318,13 @@ pub trait Stores: Send + Sync + fmt::Debug {
     ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
         let listing = self.nodes(preview);
         Box::pin(async { Ok(NodeSurvey { list: listing.await?, ..NodeSurvey::default() }) })
+    }
+
+    /// Asks all members for the state of their replicas, of one store or of all. This needs no
+    /// quorum and loads no idle store. By default, no store is known.
+    #[doc(hidden)]
+    fn census(&self, _only: Option<u64>) -> BoxFuture<'_, Census> {
+        Box::pin(std::future::ready(Census::default()))
     }
 
     /// Stops or resumes the moves of replicas in the whole cluster. The default implementation

@@ -20,6 +20,8 @@ mod replacing;
 mod reply;
 mod revocations;
 mod room;
+#[doc(hidden)]
+pub mod safety;
 mod settings;
 pub mod steward;
 pub mod store;
@@ -35,7 +37,7 @@ pub use command::{Changed, Command, Refusal};
 #[doc(hidden)]
 pub use homes::concerns_homes;
 pub use machine::Machine;
-pub use moves::{Move, Share, due, plan, reduced_by_drains, shares};
+pub use moves::{Move, Share, due, plan, shares};
 pub use name::{NameError, check_domain, check_name};
 pub use node::{Node, WEIGHT_MAX, ZONE_BYTES_MAX};
 pub use place::{PlaceError, check_replicas};

@@ -45,25 +45,12 @@ impl Move {
 ///
 /// The plan gives each store its [wanted number of replicas](Store::wanted_replicas), or fewer if
 /// there are not enough nodes. Replicas leave the nodes that are draining, gone or lost, and get
-/// different zones. This function knows no pools, and counts all stores alike.
+/// different zones. A replica without another place stays. This function knows no pools, and counts all stores alike.
 ///
 /// # Errors
 /// See [`PlanError`].
 pub fn plan(stores: &[Arc<Store>], nodes: &[Node]) -> Result<Vec<Move>, PlanError> {
     Situation { stores: stores.to_vec(), nodes: nodes.to_vec(), ..Situation::default() }.plan()
-}
-
-/// Counts the stores that will have too few replicas after the draining nodes are empty. Returns 0
-/// if no node is draining.
-#[must_use]
-pub fn reduced_by_drains(stores: &[Arc<Store>], nodes: &[Node]) -> usize {
-    if nodes.iter().all(|node| !node.draining) {
-        return 0;
-    }
-    let usable = nodes.iter().filter(|node| node.is_usable()).count();
-    // If no node is usable, all replicas stay where they are.
-    let remaining = |store: &Store| if usable == 0 { store.replicas.len() } else { usable };
-    stores.iter().filter(|store| remaining(store) < store.wanted_replicas()).count()
 }
 
 /// Selects the planned moves that can begin now. `room` maps each node to the number of replicas
@@ -85,7 +72,7 @@ pub fn due<'a>(
     let rebuilt = plan.iter().filter_map(lost).min();
     let begins = |of: &&Move| {
         let store = &of.store;
-        let departs = |of: &Replica| node(of).is_some_and(|node| node.draining && !node.drained);
+        let departs = |of: &Replica| node(of).is_some_and(Node::is_departing);
         let is_short = store.replicas.len() < store.place_count as usize;
         let is_urgent =
             is_short || store.replicas.iter().any(|of| !node(of).is_some_and(Node::is_usable));

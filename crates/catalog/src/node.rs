@@ -60,6 +60,18 @@ impl Node {
         !self.draining && !self.lost
     }
 
+    /// Whether a removal takes the node out of the cluster. Only then may a store shrink for it.
+    #[must_use]
+    pub fn is_departing(&self) -> bool {
+        self.leaving || self.draining && !self.drained
+    }
+
+    /// Whether the node can have a replica that has no other place. A drained node can.
+    #[must_use]
+    pub fn can_hold(&self) -> bool {
+        !self.lost && !self.is_departing()
+    }
+
     /// The node's effective weight, which determines its share of the replicas. Never 0.
     #[must_use]
     pub fn share(&self) -> u32 {

@@ -70,10 +70,13 @@ pub(crate) fn place(
     pool: &str,
     replicas: usize,
 ) -> Result<Vec<Place>, PlaceError> {
-    let mut nodes: Vec<&Node> = catalog.nodes.values().filter(|node| node.is_usable()).collect();
+    let mut nodes: Vec<&Node> = catalog.nodes.values().filter(|node| node.can_hold()).collect();
     if nodes.len() < replicas {
         return Err(PlaceError::TooFewNodes { replicas, nodes: nodes.len() });
     }
+    // A drained node gets only a replica that has no other place.
+    nodes.sort_by_key(|node| node.draining);
+    nodes.truncate(replicas.max(nodes.partition_point(|node| !node.draining)));
     // A pool that is too small borrows nodes, as it does in the planner.
     let is_outside = |node: &Node| catalog.pool_of_node(node.id) != pool;
     if nodes.iter().filter(|node| !is_outside(node)).count() >= replicas {
@@ -101,7 +104,7 @@ pub(crate) fn place(
         node.zone.is_empty() || *used <= limit
     });
     nodes.truncate(replicas);
-    nodes.sort_by_cached_key(|node| rank(LED, node));
+    nodes.sort_by_cached_key(|node| (node.draining, rank(LED, node)));
     Ok(nodes.into_iter().map(Node::place).collect())
 }
 

@@ -218,13 +218,6 @@ impl Reader {
         self.shared.read().catalog.nodes.values().cloned().collect()
     }
 
-    /// The number of nodes that can get replicas.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn usable_nodes(&self) -> usize {
-        self.shared.read().catalog.nodes.values().filter(|node| node.is_usable()).count()
-    }
-
     /// The domain of the stores, if there is one. A client can choose a store with the host name
     /// `STORE.DOMAIN`.
     #[must_use]

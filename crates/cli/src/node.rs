@@ -1,5 +1,7 @@
 //! `conclave node`: lists the nodes of a cluster, and controls which nodes get replicas of stores.
 
+mod leaving;
+
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -18,6 +20,8 @@ use conclave_api::conclave::v1::nodes_client::NodesClient;
 use conclave_catalog::{WEIGHT_MAX, pool_text, read_pool};
 use serde::Serialize;
 use tokio::time::Instant;
+
+pub(super) use self::leaving::{OK_TO_STOP, REMOVE};
 
 const WEIGHT: &str = "weight";
 const ZONE: &str = "zone";
@@ -43,8 +47,8 @@ pub(super) const LIST: Command = Command {
 pub(super) const DRAIN: Command = Command {
     name: "node drain",
     operands: &["NODE"],
-    summary: "Move all replicas of stores away from a node. NODE is the name or the id of a \
-              member.",
+    summary: "Move all replicas of stores away from a node. A replica without another place \
+              stays, but does not lead. NODE is the name or the id of a member.",
     connects: true,
     flags: &[PREVIEW, WAIT],
     run: Run::Plain(drain),
@@ -134,7 +138,7 @@ struct Node {
 struct List {
     nodes: Vec<Node>,
     moves_stopped: bool,
-    /// The number of stores that end up with fewer replicas because nodes are draining.
+    /// The number of stores that keep a replica on a draining node, for lack of another place.
     reduced_stores: u32,
 }
 
@@ -239,31 +243,24 @@ fn show(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Warns the operator if a drain cannot end, or if some stores lose replicas because of it.
+/// Warns the operator of each drain that cannot end.
 fn warn_of_drains(found: &pb::ListNodesResponse, arguments: &Arguments) {
-    let draining = || found.nodes.iter().filter(|node| node.draining && !node.lost);
-    if found.nodes.iter().any(|node| !node.draining && !node.lost) {
-        for node in draining().filter(|node| node.replicas > node.leaving) {
-            let warning = format!(
-                "warning: {} of the replicas on {} cannot move now, for example because no other \
-                 disk has room: see `conclave status`",
-                node.replicas - node.leaving,
-                node.name
-            );
-            notice(&with_connection(&warning, arguments));
-        }
+    let draining = found.nodes.iter().filter(|node| node.draining && !node.lost);
+    for node in draining.filter(|node| node.replicas > node.leaving) {
+        notice(&with_connection(&format!("warning: {}", staying(node, found)), arguments));
     }
-    let stores = match found.reduced_stores {
-        0 => return,
-        1 => "1 store".to_owned(),
-        stores => format!("{stores} stores"),
+}
+
+/// Says why replicas stay on a draining node.
+fn staying(node: &pb::Node, found: &pb::ListNodesResponse) -> String {
+    let pb::Node { name, id, replicas, leaving, .. } = node;
+    let why = match found.reduced_stores {
+        0 => "for example because no other disk has room: see `conclave status`".to_owned(),
+        _ => format!(
+            "because too few nodes remain: add a member, or run `conclave node undrain {id:x}`"
+        ),
     };
-    let node = draining().next().map_or("NODE".to_owned(), |node| format!("{:x}", node.id));
-    let warning = format!(
-        "warning: too few nodes remain, so the drain reduces the replicas of {stores}; add a \
-         member, or run `conclave node undrain {node}`"
-    );
-    notice(&with_connection(&warning, arguments));
+    format!("{} of the replicas on {name} stay, {why}", replicas - leaving)
 }
 
 /// Stops or resumes all moves of replicas, and prints the nodes.
@@ -291,7 +288,7 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
     };
     let pool = arguments.text(POOL).map(|text| read_pool(text).map_err(|why| invalid(text, why)));
     settings.pool = pool.transpose()?;
-    // The command needs this preview to warn about stores that lose replicas. Request the preview
+    // The command needs this preview to warn about replicas that stay. Request the preview
     // before the change. If the preview failed after the change, the operator would think that the
     // change had failed.
     let preview = block_on(async {
@@ -301,7 +298,9 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
         return show(&preview, arguments, format);
     }
     let mut node = block_on(async { nodes::set(&client(arguments).await?, settings).await })?;
-    preview.list.iter().for_each(|list| warn_of_drains(list, arguments));
+    if let Some(list) = preview.list.as_ref().filter(|_| !waits) {
+        warn_of_drains(list, arguments);
+    }
     nodes::zone_warnings(&preview).iter().for_each(|warning| notice(warning));
     let mut survey = preview;
     if waits {
@@ -335,13 +334,10 @@ async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::SurveyRespons
         if found.moves_stopped {
             return Err("the drain cannot end: first run `conclave node resume-moves`".into());
         }
-        if found.nodes.iter().all(|node| node.draining || node.lost) {
-            return Err("no node can take the replicas: add a member, or undrain one".into());
-        }
         if node.leaving + node.arriving > 0 || found.nodes.iter().any(|node| node.arriving > 0) {
             moved_at = Instant::now();
-        } else if moved_at.elapsed() > STILL_MAX {
-            return Err("the remaining replicas cannot move: see `conclave status`".into());
+        } else if found.reduced_stores > 0 || moved_at.elapsed() > STILL_MAX {
+            return Err(staying(node, &found).into());
         }
         progress.set(&format!("replicas that must still leave {}: {left}", node.name));
         tokio::time::sleep(PAUSE).await;

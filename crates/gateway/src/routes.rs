@@ -2,7 +2,7 @@
 //! HTTP annotations of etcd's services.
 
 /// The gRPC method of each path. The paths in this list are without the prefix `/v3/`.
-pub(super) const ROUTES: [(&str, &str); 83] = [
+pub(super) const ROUTES: [(&str, &str); 85] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -73,6 +73,8 @@ pub(super) const ROUTES: [(&str, &str); 83] = [
     ("nodes/moves", "/conclave.v1.Nodes/SetMoves"),
     ("room/survey", "/conclave.v1.Room/Survey"),
     ("room/node", "/conclave.v1.Room/SetNode"),
+    ("room/check", "/conclave.v1.Room/Check"),
+    ("room/remove", "/conclave.v1.Room/Remove"),
     ("transactions/txn", "/conclave.v1.Transactions/Txn"),
     ("transactions/list", "/conclave.v1.Transactions/List"),
     ("console/caller", "/conclave.v1.Console/Caller"),

@@ -21,6 +21,7 @@ use std::{collections::BTreeSet, fs::File, path::Path, sync::Arc};
 use conclave_backend::{NewStore, StoreError};
 use conclave_catalog::{
     Command, DEFAULT_NAME, Refusal, SettingsChange, Store, check_name, check_replicas,
+    safety::Redundancy,
 };
 use conclave_consensus::{Ballot, GroupId, Slot, SnapshotMeta};
 use conclave_datadir::{
@@ -123,7 +124,7 @@ impl Imports {
         }
         let is_forced = revision_bump > 0;
         if let Some(old) = old.as_ref().filter(|_| !is_forced) {
-            let replicas = old.wanted_replicas().min(catalog.usable_nodes());
+            let replicas = Redundancy::listed(old, &catalog.nodes()).meant;
             if nodes_with_room(stores, size_bytes).await.len() < replicas {
                 return Err(unusable(NO_ROOM));
             }

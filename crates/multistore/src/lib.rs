@@ -12,6 +12,7 @@
 //! - Transactions across stores find the replicas of a store by its id (`across`).
 //! - Each node saves, compares and compacts its stores regularly (`duties`).
 //! - Each node judges whether its replicas can serve as well as others (`fitness`).
+//! - Any node can ask all others for the state of their replicas (`census`).
 //! - Each node measures its disk and its stores for the planner (`room`).
 //! - Each node uploads the changes of the groups that it leads (`archive`).
 //! - A node creates stores from snapshots (`importing`), and has its damaged replicas rebuilt
@@ -33,6 +34,7 @@
 mod across;
 mod archive;
 mod catalog;
+mod census;
 mod changes;
 mod duties;
 mod fitness;

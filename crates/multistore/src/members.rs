@@ -15,7 +15,9 @@ use std::{
 
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_backend::{BoxFuture, Change, StoreError};
-use conclave_catalog::{Command, Node, Refusal, Replica, State, Step, Store, member_step};
+use conclave_catalog::{
+    Command, Node, Refusal, Replica, State, Step, Store, member_step, safety::Redundancy,
+};
 use conclave_consensus::{Membership, NodeId, ReplicaId};
 use conclave_membership::Departures;
 use conclave_tasks::{self as tasks, Deletions, Moves};
@@ -58,10 +60,9 @@ fn stores_on(catalog: &CatalogGroup, node: u64) -> impl Iterator<Item = Arc<Stor
     stores.filter(move |store| store.replicas.iter().chain(&store.leaving).any(is_here))
 }
 
-/// Returns an active store that still has a replica on `node`. Deleted stores are ignored.
-/// Otherwise, a deleted store without a quorum would block the removal of `node` forever.
-fn store_that_needs(catalog: &CatalogGroup, node: u64) -> Option<Arc<Store>> {
-    stores_on(catalog, node).find(|store| store.state() == State::Active)
+/// Whether an active store still has a replica on `node`.
+fn is_in_use(catalog: &CatalogGroup, node: u64) -> bool {
+    stores_on(catalog, node).any(|store| store.state() == State::Active)
 }
 
 /// This node as the leader of the catalog. The value lives as long as one leadership.
@@ -131,8 +132,7 @@ impl<'a> CatalogLeader<'a> {
         // replicas of stores.
         let leaving = catalog.reader.nodes().into_iter().filter(|node| node.leaving);
         let leaving = leaving.map(|node| node.id);
-        let leaving: Vec<u64> =
-            leaving.filter(|node| store_that_needs(catalog, *node).is_none()).collect();
+        let leaving: Vec<u64> = leaving.filter(|node| !is_in_use(catalog, *node)).collect();
         let next_step = || {
             let default = stores.default.store.group.membership.borrow().clone();
             let is_settled =
@@ -180,8 +180,7 @@ impl<'a> CatalogLeader<'a> {
         let Self { stores, catalog, .. } = *self;
         // A *drain* moves all replicas away from a node. Skip a node if an operator has started its
         // drain, because only the operator can end such a drain.
-        let is_departing = |node: &Node| node.leaving || node.draining && !node.drained;
-        let nodes = catalog.reader.nodes().into_iter().filter(is_departing);
+        let nodes = catalog.reader.nodes().into_iter().filter(Node::is_departing);
         let nodes: BTreeMap<u64, Node> = nodes.map(|node| (node.id, node)).collect();
         self.departures.retain(|id, _| nodes.contains_key(id));
         for (id, node) in nodes {
@@ -275,10 +274,23 @@ impl Departures for NodeStores {
                 return Ok(());
             }
             let patience = self.node.config.request_timeout() / 2;
-            mark(self, catalog, node, |entry| Node { draining: true, ..entry }).await?;
             let free = || stores_on(catalog, node).next().is_none().then_some(());
+            // A drain leaves the replicas that have no other place, so the removal takes it over.
+            let departs = |entry: Node| Node {
+                draining: true,
+                drained: entry.drained && free().is_some(),
+                ..entry
+            };
+            mark(self, catalog, node, departs).await?;
             let _ = timeout(patience, self.changes.wait_for(free)).await;
-            if let Some(store) = store_that_needs(catalog, node) {
+            for store in stores_on(catalog, node) {
+                // A deleted store that can never return would block the removal forever.
+                if store.state() == State::Deleted {
+                    let census = self.take_census(Some(store.group)).await;
+                    if !census.stores.iter().any(Redundancy::matters) {
+                        continue;
+                    }
+                }
                 tracing::warn!(
                     store = store.name,
                     member = format_args!("{node:x}"),

@@ -7,7 +7,8 @@ use conclave_api::{conclave::v1::NodeRoom, errors::EtcdError};
 use conclave_backend::{NodeChange, NodeList, NodeState, NodeSurvey, StoreError};
 use conclave_catalog::{
     Amendment, Command, Cost, Disk, Node, Refusal, RoomChange, Share, Situation, Store,
-    reduced_by_drains, shares,
+    safety::{Census, Health, Plan},
+    shares,
 };
 use conclave_kv::feature::Feature;
 use tokio::time::{sleep, timeout};
@@ -37,6 +38,17 @@ pub(super) struct CachedShares {
 async fn planned_shares(situation: &Arc<Situation>) -> Shares {
     let moves = plan_moves(Arc::clone(situation)).await;
     shares(&situation.stores, &situation.nodes, &moves)
+}
+
+/// The number of stores that keep a replica on a draining node, because too few others remain.
+fn held_by_drains(Situation { stores, nodes, .. }: &Situation) -> usize {
+    let draining = Vec::from_iter(nodes.iter().filter(|node| node.draining).map(|node| node.id));
+    if draining.is_empty() {
+        return 0;
+    }
+    let stores = stores.iter().map(|store| &**store);
+    let census = Census::of(stores, nodes, nodes.len(), |_, _| Health::Well);
+    census.endangered(Plan::Drain(&draining)).len()
 }
 
 fn room_of(id: u64, report: Option<&Report>) -> NodeRoom {
@@ -131,7 +143,7 @@ impl NodeStores {
         let list = NodeList {
             nodes: situation.nodes.iter().map(state).collect(),
             moves_are_stopped: catalog.is_some_and(|catalog| catalog.moves_are_stopped()),
-            reduced_stores: reduced_by_drains(&situation.stores, &situation.nodes) as u32,
+            reduced_stores: held_by_drains(&situation) as u32,
         };
         let room = |id: u64| {
             let mut room = room_of(id, reports.get(&id));

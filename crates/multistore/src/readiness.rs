@@ -1,9 +1,8 @@
 //! Decides when this node can report that it is ready, based on the state of the stores.
 //!
-//! Ready means that the next node may stop. A store is *pending* until this node's replica has
-//! caught up with its leader, and the store has its full number of voting replicas. Moves of
-//! replicas between healthy nodes do not delay readiness, because the old replicas vote until the
-//! new ones do.
+//! A store is *pending* until this node's replica has caught up with its leader, and the store has
+//! its full number of voting replicas. Moves of replicas between healthy nodes do not delay
+//! readiness, because the old replicas vote until the new ones do.
 //!
 //! A load balancer lists only ready nodes, so one store must never keep all nodes unready. After a
 //! grace period, the node therefore waits only while another node is ready and serves a pending
@@ -16,9 +15,8 @@ use std::{
 };
 
 use conclave_backend::{Backend as _, Stage, Standing};
-use conclave_catalog::{DEFAULT, Node, Replica, Store, catalog_replica};
+use conclave_catalog::{DEFAULT, Node, Store, catalog_replica, safety::Redundancy};
 use conclave_consensus::{GroupId, ReplicaId, node_mutant};
-use conclave_tasks::is_lost;
 use tokio::time::{Instant, sleep};
 
 use super::{NodeStores, replicas::HostedReplica, reports::ReportRequest};
@@ -144,7 +142,7 @@ impl NodeStores {
         let reports = self
             .ask_nodes(
                 Vec::from_iter(reachable.clone()),
-                ReportRequest { is_short: true, awaited, wants_uses: false },
+                ReportRequest { is_short: true, awaited, ..ReportRequest::default() },
             )
             .await;
         reachable.iter().any(|node| reports.get(node).is_none_or(|report| !report.serves_none))
@@ -202,7 +200,8 @@ impl NodeStores {
             })
         });
         // A store has no running replica until the import of its snapshot has ended.
-        store.awaits_snapshot || votes && (is_lost(store, nodes) || has_voters(store, nodes))
+        let listed = Redundancy::listed(store, nodes);
+        store.awaits_snapshot || votes && (listed.is_lost() || listed.missing() == 0)
     }
 }
 
@@ -215,13 +214,6 @@ fn has_caught_up(standing: Standing) -> bool {
 pub(super) fn is_receiving(hosted: &HostedReplica) -> bool {
     let group = &hosted.group;
     group.role().leader.is_some() && group.membership.borrow().nodes.is_empty()
-}
-
-/// Whether enough replicas of a store vote. Replicas whose data is lost do not count.
-pub(super) fn has_voters(store: &Store, nodes: &[Node]) -> bool {
-    let usable = nodes.iter().filter(|node| node.is_usable()).count();
-    let exists = |at: &&Replica| nodes.iter().any(|of| !of.lost && of.place() == at.place());
-    store.voting().filter(exists).count() >= usable.min(store.wanted_replicas())
 }
 
 #[cfg(test)]
@@ -239,28 +231,6 @@ mod tests {
         let mut readiness = Readiness::new(start);
         readiness.update(0, false, start);
         assert!(readiness.is_ready);
-    }
-
-    #[test]
-    fn a_store_needs_voters_but_no_completed_moves() {
-        let node = |id, incarnation| Node { id, incarnation, ..Node::default() };
-        let mut nodes: Vec<Node> = (1..=4).map(|id| node(id, 7)).collect();
-        let replica = |id| Replica { id, node: id, incarnation: 7 };
-        let mut store = Store {
-            replicas: vec![replica(1), replica(2), replica(4)],
-            leaving: vec![replica(3)],
-            arriving: vec![4],
-            ..Store::default()
-        };
-        assert!(has_voters(&store, &nodes), "the third replica still votes");
-        nodes[2] = node(3, 8);
-        assert!(!has_voters(&store, &nodes), "its data is lost");
-        store.arriving.clear();
-        assert!(has_voters(&store, &nodes));
-        nodes[0].lost = true;
-        assert!(!has_voters(&store, &nodes), "the node does not answer");
-        nodes[2].draining = true;
-        assert!(has_voters(&store, &nodes), "no other node can have a third replica");
     }
 
     #[test]

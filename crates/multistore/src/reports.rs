@@ -8,10 +8,12 @@ use conclave_membership::calls::{self, Call, Field};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::{NodeStores, readiness::is_receiving, room::Use};
+use super::{NodeStores, census::Inventory, readiness::is_receiving, room::Use};
 
 /// Maximum time to wait for an answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
+/// The same for an inventory. A member that misses this limit has no replica that counts.
+const INVENTORY_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ReportRequest {
@@ -24,6 +26,9 @@ pub(super) struct ReportRequest {
     /// Whether the caller needs [`Report::uses`], which takes a look at each store too.
     #[prost(bool, tag = "3")]
     pub(super) wants_uses: bool,
+    /// The store for which the caller needs [`Report::inventory`]. 0 stands for all stores.
+    #[prost(uint64, optional, tag = "4")]
+    pub(super) inventory_of: Option<u64>,
 }
 
 impl Call for ReportRequest {
@@ -47,6 +52,8 @@ pub(super) struct Report {
     /// An older node leaves this out.
     #[prost(message, optional, tag = "17")]
     pub(super) uses: Option<Use>,
+    #[prost(message, optional, tag = "18")]
+    pub(super) inventory: Option<Inventory>,
 }
 
 impl NodeStores {
@@ -55,6 +62,7 @@ impl NodeStores {
             request.awaited.iter().any(|group| self.serves(GroupId(*group))) && self.was_ready();
         let mut report = Report { serves_none: !serves_any, ..Report::default() };
         report.uses = request.wants_uses.then(|| self.own_use());
+        report.inventory = request.inventory_of.map(|only| self.inventory(only));
         let all = self.hosted.read();
         self.unfilled.lock().retain(|group| {
             let Some(hosted) = all.get(group) else { return false };
@@ -74,12 +82,13 @@ impl NodeStores {
         request: ReportRequest,
     ) -> BTreeMap<u64, Report> {
         let request = &request;
+        let limit = if request.inventory_of.is_some() { INVENTORY_MAX } else { ANSWER_MAX };
         let ask = |node: u64| async move {
             if node == self.place.node {
                 return Some((node, self.report(request)));
             }
             let answer = calls::ask(&self.handle, NodeId(node), request);
-            Some((node, timeout(ANSWER_MAX, answer).await.ok()??))
+            Some((node, timeout(limit, answer).await.ok()??))
         };
         join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect()
     }

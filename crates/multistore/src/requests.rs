@@ -16,6 +16,7 @@ use conclave_backend::{
 use conclave_catalog::{
     ClusterChange, Command, DEFAULT_NAME, Node, PlaceError, REPLICAS_DEFAULT, Reader, Refusal,
     State, Store, check_name, check_replicas,
+    safety::{Census, Redundancy},
 };
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::feature::Feature;
@@ -210,7 +211,7 @@ impl NodeStores {
             };
             let is_listed = |member: &Member| nodes.iter().any(|node| node.id == member.id);
             let is_member = |node: &Node| members.iter().any(|member| member.id == node.id);
-            let usable = nodes.iter().filter(|node| node.is_usable()).count();
+            let usable = nodes.iter().filter(|node| node.can_hold()).count();
             let is_current =
                 members.iter().filter(has_started).all(is_listed) && nodes.iter().all(is_member);
             (is_current && usable > 0).then_some(usable)
@@ -308,6 +309,9 @@ impl NodeStores {
         new_name: Option<&str>,
     ) -> Result<Store, StoreError> {
         let store = self.deleted_entry(name_or_id, Purpose::Restore).await?;
+        if Redundancy::listed(&store, &self.catalog().await.reader.nodes()).is_dead() {
+            return Err(StoreError::Dead(store.name.clone()));
+        }
         let store = self.activate(&store, new_name.unwrap_or(&store.name)).await?;
         self.confirm_active(store, "restored").await
     }
@@ -545,6 +549,10 @@ impl Stores for NodeStores {
         preview: Option<(u64, NodeChange)>,
     ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
         Box::pin(self.survey_nodes(preview))
+    }
+
+    fn census(&self, only: Option<u64>) -> BoxFuture<'_, Census> {
+        Box::pin(self.take_census(only))
     }
 
     fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {

@@ -16,6 +16,8 @@ use tokio::{task::yield_now, time::Instant};
 use self::facts::Survey;
 use super::{NodeStores, replicas::HostedReplica};
 
+/// The name of the catalog among the stores. No store can have this name.
+pub(crate) const CATALOG_NAME: &str = "(catalog)";
 /// Maximum number of stores with separate metrics.
 const NAMED_MAX: usize = 50;
 /// Time after which a write loses half of its weight. The node uses these weights to measure how

@@ -143,6 +143,7 @@ impl Dispatch {
             transactions: TransactionsServer::from_arc(Arc::clone(&transactions))
                 .max_decoding_message_size(config.message_bytes_max()),
             console: console.clone(),
+            all_stores: Arc::clone(&stores),
         };
         let endpoints = Endpoints::new(
             context.clone(),

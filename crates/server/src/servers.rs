@@ -125,6 +125,7 @@ pub(super) struct NodeServers {
     pub(super) room: RoomServer<NodesService>,
     pub(super) transactions: TransactionsServer<TransactionsService>,
     pub(super) console: Arc<Console>,
+    pub(super) all_stores: Arc<dyn conclave_backend::Stores>,
 }
 
 /// The servers of one store.
@@ -151,13 +152,14 @@ impl Servers {
         // configured maximum request size. So a request that is only a little too large reaches the
         // service, and gets etcd's error.
         let message_bytes_max = config.message_bytes_max();
+        let cluster = ClusterService::new(config, context.clone(), Arc::clone(&node.all_stores));
         let console = ConsoleService::new(context.clone(), Arc::clone(&node.console));
         Self {
             console: ConsoleServer::new(console),
             node,
             kv: KvServer::new(KvService(context.clone()))
                 .max_decoding_message_size(message_bytes_max),
-            cluster: ClusterServer::new(ClusterService(context.clone())),
+            cluster: ClusterServer::new(cluster),
             maintenance: MaintenanceServer::new(MaintenanceService(context.clone())),
             lease: LeaseServer::new(LeaseService(context.clone())),
             lock: LockServer::new(LockService(context.clone()))

@@ -9,15 +9,22 @@ use conclave_api::etcdserverpb::{
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
-use conclave_backend::{Add, Change, Update};
-use conclave_config::url::Url;
+use conclave_backend::{Add, Change, Stores, Update};
+use conclave_catalog::DEFAULT;
+use conclave_config::{Config, url::Url};
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
+use super::dangers::check_member_remove;
 use super::stores::Actor;
 
 /// Serves `etcdserverpb.Cluster` for one store.
-pub struct ClusterService(pub Arc<ServiceContext>);
+pub struct ClusterService {
+    context: Arc<ServiceContext>,
+    /// The stores that a removal must not endanger. `None` with `--strict-reconfig-check=false`,
+    /// and in a named store, which refuses all changes.
+    stores: Option<Arc<dyn Stores>>,
+}
 
 /// The host name that a request used to select its store. The server adds this value to the
 /// extensions of the request.
@@ -48,6 +55,12 @@ impl StoreHost {
 }
 
 impl ClusterService {
+    /// Creates the service for the store of `context`.
+    pub fn new(config: &Config, context: Arc<ServiceContext>, stores: Arc<dyn Stores>) -> Self {
+        let checks = config.strict_reconfig_check && context.backend.store_id() == DEFAULT.0;
+        Self { context, stores: checks.then_some(stores) }
+    }
+
     /// Changes the membership. Returns the id of the affected member, and the list of members after
     /// the change.
     async fn change(&self, actor: Actor, change: Change) -> Result<(u64, Vec<Member>), Status> {
@@ -65,10 +78,10 @@ impl ClusterService {
             Change::Replace(_) => ("member replace", None, String::new()),
         };
         let member = id.map(|id| format!("{id:x}")).unwrap_or_default();
-        let backend = Arc::clone(&self.0.backend);
+        let backend = Arc::clone(&self.context.backend);
         let changing = async move { backend.change_members(change).await };
         let id = actor.record(what, member, details, changing).await?;
-        Ok((id, self.0.backend.members()))
+        Ok((id, self.context.backend.members()))
     }
 }
 
@@ -78,11 +91,11 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        self.0.admit(request.metadata(), false)?;
+        self.context.admit(request.metadata(), false)?;
         if request.get_ref().linearizable {
-            self.0.read_barrier().await?;
+            self.context.read_barrier().await?;
         }
-        let mut members = self.0.backend.members();
+        let mut members = self.context.backend.members();
         if request.extensions().get::<StoreCertificate>().is_some() {
             let is_secure =
                 |url: &String| Url::parse(url).is_ok_and(|url| url.scheme().is_secure());
@@ -90,51 +103,59 @@ impl Cluster for ClusterService {
         } else if let Some(host) = request.extensions().get::<StoreHost>() {
             host.replace_in(&mut members);
         }
-        Ok(Response::new(MemberListResponse { header: Some(self.0.header()), members }))
+        Ok(Response::new(MemberListResponse { header: Some(self.context.header()), members }))
     }
 
     async fn member_add(
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        self.0.admit(request.metadata(), false)?;
-        let actor = Actor::of(&self.0, &request);
+        self.context.admit(request.metadata(), false)?;
+        let actor = Actor::of(&self.context, &request);
         let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request.into_inner();
         let (id, members) = self.change(actor, Change::Add(Add { peer_urls, learner })).await?;
         let member = members.iter().find(|member| member.id == id).cloned();
         // If the new member is missing in the list, another client has already removed it.
         let member = Some(member.ok_or(EtcdError::MemberNotFound)?);
-        Ok(Response::new(MemberAddResponse { header: Some(self.0.header()), member, members }))
+        Ok(Response::new(MemberAddResponse {
+            header: Some(self.context.header()),
+            member,
+            members,
+        }))
     }
 
     async fn member_remove(
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        self.0.admit(request.metadata(), false)?;
-        let actor = Actor::of(&self.0, &request);
-        let (_, members) = self.change(actor, Change::Remove(request.get_ref().id)).await?;
-        Ok(Response::new(MemberRemoveResponse { header: Some(self.0.header()), members }))
+        self.context.admit(request.metadata(), false)?;
+        let actor = Actor::of(&self.context, &request);
+        let id = request.get_ref().id;
+        if let Some(stores) = &self.stores {
+            check_member_remove(&self.context, &**stores, id).await?;
+        }
+        let (_, members) = self.change(actor, Change::Remove(id)).await?;
+        Ok(Response::new(MemberRemoveResponse { header: Some(self.context.header()), members }))
     }
 
     async fn member_update(
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        self.0.admit(request.metadata(), false)?;
-        let actor = Actor::of(&self.0, &request);
+        self.context.admit(request.metadata(), false)?;
+        let actor = Actor::of(&self.context, &request);
         let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request.into_inner();
         let (_, members) = self.change(actor, Change::Update(Update { id, peer_urls })).await?;
-        Ok(Response::new(MemberUpdateResponse { header: Some(self.0.header()), members }))
+        Ok(Response::new(MemberUpdateResponse { header: Some(self.context.header()), members }))
     }
 
     async fn member_promote(
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        self.0.admit(request.metadata(), false)?;
-        let actor = Actor::of(&self.0, &request);
+        self.context.admit(request.metadata(), false)?;
+        let actor = Actor::of(&self.context, &request);
         let (_, members) = self.change(actor, Change::Promote(request.get_ref().id)).await?;
-        Ok(Response::new(MemberPromoteResponse { header: Some(self.0.header()), members }))
+        Ok(Response::new(MemberPromoteResponse { header: Some(self.context.header()), members }))
     }
 }

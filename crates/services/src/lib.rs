@@ -10,6 +10,7 @@ mod auth;
 mod cluster;
 mod consistency;
 mod context;
+mod dangers;
 mod downgrade;
 mod effect;
 mod election;
@@ -41,6 +42,8 @@ pub(crate) use alarms::text as alarm_text;
 pub use auth::AuthService;
 pub use cluster::{ClusterService, StoreCertificate, StoreHost};
 pub use context::{DISK_FULL, ServiceContext, check_read};
+#[doc(hidden)]
+pub use dangers::describe_flaws;
 pub use election::ElectionService;
 pub use following::FollowingService;
 pub use health::HealthService;

@@ -124,7 +124,7 @@ use Server::{
 };
 
 /// All methods. The most frequent ones come first.
-pub static METHODS: [Method; 89] = [
+pub static METHODS: [Method; 91] = [
     method("/etcdserverpb.KV/Put", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Range", Kv, Request, UNARY),
     method("/etcdserverpb.KV/Txn", Kv, Request, UNARY),
@@ -200,6 +200,8 @@ pub static METHODS: [Method; 89] = [
     method("/conclave.v1.Nodes/SetMoves", Nodes, Admin, UNARY),
     method("/conclave.v1.Room/Survey", Nodes, Overview, UNARY),
     method("/conclave.v1.Room/SetNode", Nodes, Admin, UNARY),
+    method("/conclave.v1.Room/Check", Nodes, Overview, UNARY),
+    method("/conclave.v1.Room/Remove", Nodes, Admin, UNARY),
     method("/conclave.v1.Transactions/Txn", Transactions, Parts, UNARY),
     method("/conclave.v1.Transactions/List", Transactions, Overview, UNARY),
     method("/conclave.v1.Console/Caller", Console, Nothing, UNARY),

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::{nodes_server, room_server};
 use conclave_api::etcdserverpb::Member;
-use conclave_backend::{NodeChange, NodeList, NodeState, StoreError, Stores};
-use conclave_catalog::{WEIGHT_MAX, ZONE_BYTES_MAX, pool_text, read_pool};
+use conclave_backend::{Change, NodeChange, NodeList, NodeState, StoreError, Stores};
+use conclave_catalog::{WEIGHT_MAX, ZONE_BYTES_MAX, pool_text, read_pool, safety::Plan};
 use conclave_config::flags::clean;
 use tonic::{Request, Response, Status, async_trait};
 
-use super::ServiceContext;
 use super::stores::{Actor, Details};
+use super::{ServiceContext, dangers};
 
 /// Serves `conclave.v1.Nodes` and `conclave.v1.Room`.
 pub struct NodesService {
@@ -228,5 +228,47 @@ impl room_server::Room for NodesService {
         let actor = Actor::of(&self.context, &request);
         let pb::NodeSettings { node, pool, .. } = request.into_inner();
         self.change(actor, node.unwrap_or_default(), pool).await
+    }
+
+    async fn check(
+        &self,
+        request: Request<pb::CheckRequest>,
+    ) -> Result<Response<pb::Dangers>, Status> {
+        let pb::CheckRequest { plan, nodes, .. } = request.into_inner();
+        let ids = nodes.iter().map(|node| Ok(self.member(node)?.id));
+        let ids = ids.collect::<Result<Vec<u64>, Status>>()?;
+        let plan = match (&*plan, &ids[..]) {
+            ("stop", [_, ..]) => Plan::Stop(&ids),
+            ("drain", [_, ..]) => Plan::Drain(&ids),
+            ("remove", [id]) => Plan::Remove(*id),
+            _ => {
+                let expected = "the plan must be stop or drain with some nodes, or remove with one";
+                return Err(Status::invalid_argument(expected));
+            }
+        };
+        let mut answer = pb::Dangers::default();
+        answer.stores = dangers::check(&self.context, &*self.stores, plan).await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<pb::RemoveNodeRequest>,
+    ) -> Result<Response<pb::Dangers>, Status> {
+        let actor = Actor::of(&self.context, &request);
+        let pb::RemoveNodeRequest { node, give_up, .. } = request.into_inner();
+        let id = self.member(&node)?.id;
+        let mut answer = pb::Dangers::default();
+        answer.stores = dangers::check(&self.context, &*self.stores, Plan::Remove(id)).await?;
+        if answer.stores.iter().all(|danger| give_up.contains(&danger.word)) {
+            let given_up = answer.stores.drain(..).map(|danger| danger.word);
+            let given_up = Vec::from_iter(given_up).join(",");
+            let details = Details::default()
+                .with("gives-up", Some(given_up).filter(|words| !words.is_empty()));
+            let backend = Arc::clone(&self.context.backend);
+            let work = async move { backend.change_members(Change::Remove(id)).await };
+            actor.record("member remove", format!("{id:x}"), details.0, work).await?;
+        }
+        Ok(Response::new(answer))
     }
 }

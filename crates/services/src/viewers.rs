@@ -8,7 +8,7 @@ use conclave_kv::auth::Caller;
 use super::ServiceContext;
 
 /// The methods that the role allows. `Alarm` checks for itself that only `root` changes an alarm.
-const PATHS: [&str; 14] = [
+const PATHS: [&str; 15] = [
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Alarm",
@@ -17,6 +17,7 @@ const PATHS: [&str; 14] = [
     "/conclave.v1.Tenants/List",
     "/conclave.v1.Nodes/List",
     "/conclave.v1.Room/Survey",
+    "/conclave.v1.Room/Check",
     "/conclave.v1.Transactions/List",
     "/conclave.v1.Console/Now",
     "/conclave.v1.Console/Series",

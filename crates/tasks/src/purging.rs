@@ -4,7 +4,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use conclave_catalog::{self as catalog, Command, Reader, Refusal, Replica, State, Store};
+use conclave_catalog::{
+    self as catalog, Command, Reader, Refusal, State, Store, safety::Redundancy,
+};
 use conclave_consensus::{GroupId, mutant};
 use tokio::time::timeout;
 
@@ -36,18 +38,7 @@ pub(crate) enum Transactions {
 /// counts too, because `--force-new-cluster` can continue with it.
 #[must_use]
 pub fn is_lost(store: &Store, nodes: &[catalog::Node]) -> bool {
-    store.replicas.iter().chain(&store.leaving).all(|replica| is_gone(replica, nodes))
-}
-
-/// Whether the data directory of a replica no longer belongs to any node.
-fn is_gone(replica: &Replica, nodes: &[catalog::Node]) -> bool {
-    nodes.iter().all(|node| node.place() != replica.place())
-}
-
-/// Whether a store has lost so many replicas that it can never elect a leader again.
-fn can_never_answer(store: &Store, nodes: &[catalog::Node]) -> bool {
-    let gone = store.voting().filter(|replica| is_gone(replica, nodes));
-    2 * gone.count() >= store.voting().count()
+    Redundancy::listed(store, nodes).is_lost()
 }
 
 /// Seals a deleted store, and asks it for the state of its transactions.
@@ -73,7 +64,7 @@ pub(crate) async fn transactions_of(
         },
         Ok(Ok(true)) if mutant!(PurgeDoesNotWait) => Transactions::Finished,
         Ok(Ok(true)) => Transactions::Unfinished,
-        _ if can_never_answer(store, &nodes) => Transactions::Lost,
+        _ if Redundancy::listed(store, &nodes).is_dead() => Transactions::Lost,
         _ => Transactions::Unknown,
     }
 }

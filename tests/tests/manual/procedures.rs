@@ -70,7 +70,8 @@ const ROTATE: &str = "store rotate shop";
 const REVOKE: &str = "store revoke shop";
 const APPLY: &str = "store apply -f";
 const MOVE_LOG: &str = "CONCLAVE_WAL_DIR";
-const UPGRADE: &str = "/usr/local/bin/\nsudo systemctl restart";
+const UPGRADE: &str = "/usr/local/bin/\nconclave node ok-to-stop";
+const RESTART: &str = "ok-to-stop n1 --wait &&\n";
 const WAIT_UNTIL_READY: &str = "/readyz";
 
 /// The blocks that each test must run.
@@ -106,7 +107,7 @@ const SET_UP: &[&str] = &[
 ];
 const TENANTS: &[&str] = &[ADD_TENANT, ROTATE, REVOKE, FINISH_UPGRADE, REFRESH, APPLY];
 const UPKEEP: &[&str] =
-    &[COMPACT, ADD_MEMBER, SAVE_STORE, MOVE_LOG, UPGRADE, REJOIN, REMOVE_MEMBER, TOP];
+    &[COMPACT, ADD_MEMBER, SAVE_STORE, MOVE_LOG, RESTART, UPGRADE, REJOIN, REMOVE_MEMBER, TOP];
 const LOSS: &[&str] =
     &[SAVE_REGULARLY, SET_DATA_ASIDE, COLLECT_BACKUPS, CHOOSE_BACKUP, RESTORE, RESTORE_STORES];
 const ARCHIVE: &[&str] = &[READ_ARCHIVE, COPY, REWIND, ERASE, RESTORE_ARCHIVE, ENCRYPT, OWN_KEY];
@@ -279,6 +280,9 @@ fn a_secured_cluster_is_upgraded_and_its_members_are_replaced() -> Result<()> {
 
         site.follow(1, MOVE_LOG)?;
         site.follow(1, WAIT_UNTIL_READY)?;
+        for on in 1..=4 {
+            site.follow(on, RESTART)?;
+        }
         for on in 1..=4 {
             site.follow(on, UPGRADE)?;
             site.follow(on, WAIT_UNTIL_READY)?;

@@ -55,6 +55,7 @@ mod recoveries;
 mod remedies;
 mod restores;
 mod room;
+mod safety;
 mod service;
 mod sickness;
 mod tenants;

@@ -3273,6 +3273,57 @@ pub struct NodeRoom {
     #[prost(double, optional, tag = "8")]
     pub load: ::core::option::Option<f64>,
 }
+/// A plan for some nodes.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckRequest {
+    /// `stop` or `drain` for all nodes at once, or `remove` for one node.
+    #[prost(string, tag = "1")]
+    pub plan: ::prost::alloc::string::String,
+    /// The names of the members, or their ids as hexadecimal numbers.
+    #[prost(string, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Removes a member.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveNodeRequest {
+    /// The name of the member, or its id as a hexadecimal number.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The stores that the removal may endanger, each by its `Danger.word`.
+    #[prost(string, repeated, tag = "2")]
+    pub give_up: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The stores that a plan would endanger.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Dangers {
+    #[prost(message, repeated, tag = "1")]
+    pub stores: ::prost::alloc::vec::Vec<Danger>,
+}
+/// A store that a plan would endanger.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Danger {
+    /// The name of the store. The catalog has the name `(catalog)`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    #[prost(bool, tag = "3")]
+    pub is_deleted: bool,
+    /// The word with which an operator gives the store up: its name, or the id of a deleted store.
+    /// `default` also stands for the catalog.
+    #[prost(string, tag = "4")]
+    pub word: ::prost::alloc::string::String,
+    /// Completes the sentence "The store ...".
+    #[prost(string, tag = "5")]
+    pub cause: ::prost::alloc::string::String,
+    /// False if the operator only needs to know.
+    #[prost(bool, tag = "6")]
+    pub blocks: bool,
+}
 /// Generated client implementations.
 #[cfg(feature = "clients")]
 pub mod room_client {
@@ -3286,7 +3337,7 @@ pub mod room_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Shows how much room the nodes have, and gives them pools.
+    /// Shows how much room the nodes have, gives them pools, and says which of them can be spared.
     #[derive(Debug, Clone)]
     pub struct RoomClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3394,6 +3445,45 @@ pub mod room_client {
             req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Room", "SetNode"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the stores that a plan would endanger. The call itself changes nothing.
+        pub async fn check(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckRequest>,
+        ) -> std::result::Result<tonic::Response<super::Dangers>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ExactCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/conclave.v1.Room/Check");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Room", "Check"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a member, unless this endangers a store that the request does not give up. The answer
+        /// lists these stores, so an empty answer means that the member has left.
+        pub async fn remove(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Dangers>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ExactCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/conclave.v1.Room/Remove");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Room", "Remove"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3425,8 +3515,23 @@ pub mod room_server {
         ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
+        /// Lists the stores that a plan would endanger. The call itself changes nothing.
+        async fn check(
+            &self,
+            request: tonic::Request<super::CheckRequest>,
+        ) -> std::result::Result<tonic::Response<super::Dangers>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Removes a member, unless this endangers a store that the request does not give up. The answer
+        /// lists these stores, so an empty answer means that the member has left.
+        async fn remove(
+            &self,
+            request: tonic::Request<super::RemoveNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Dangers>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
     }
-    /// Shows how much room the nodes have, and gives them pools.
+    /// Shows how much room the nodes have, gives them pools, and says which of them can be spared.
     #[derive(Debug)]
     pub struct RoomServer<T> {
         inner: Arc<T>,
@@ -3574,6 +3679,92 @@ pub mod room_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetNodeSvc(inner);
+                        let codec = crate::codec::ExactCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conclave.v1.Room/Check" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckSvc<T: Room>(pub Arc<T>);
+                    impl<T: Room> tonic::server::UnaryService<super::CheckRequest>
+                    for CheckSvc<T> {
+                        type Response = super::Dangers;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Room>::check(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckSvc(inner);
+                        let codec = crate::codec::ExactCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conclave.v1.Room/Remove" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveSvc<T: Room>(pub Arc<T>);
+                    impl<T: Room> tonic::server::UnaryService<super::RemoveNodeRequest>
+                    for RemoveSvc<T> {
+                        type Response = super::Dangers;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Room>::remove(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveSvc(inner);
                         let codec = crate::codec::ExactCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -55,6 +55,8 @@
     "/conclave.v1.Nodes/SetMoves",
     "/conclave.v1.Room/Survey",
     "/conclave.v1.Room/SetNode",
+    "/conclave.v1.Room/Check",
+    "/conclave.v1.Room/Remove",
     "/conclave.v1.Stores/Create",
     "/conclave.v1.Stores/CreateFromSnapshot",
     "/conclave.v1.Stores/List",

@@ -53,6 +53,13 @@ pub enum StoreError {
          committed transactions: save the output of `conclave txn list`, and then use --force"
     )]
     QuorumLost(String),
+    /// A deleted store cannot return, because too many of its replicas are lost.
+    #[error(
+        "etcdserver: the deleted store {0:?} has lost its quorum, so it cannot return: use \
+         `conclave archive rewind URL --store={0} --at=latest --force`, or `conclave store replace \
+         {0} FILE --force`"
+    )]
+    Dead(String),
     /// The data of a deleted store must stay, because the archive lacks its last changes.
     #[error(
         "etcdserver: the archive lacks the last changes of the store {0:?}: check the bucket and \
@@ -171,6 +178,7 @@ impl From<StoreError> for Status {
             | StoreError::Silent(_)
             | StoreError::NotArchived(_)
             | StoreError::QuorumLost(_)
+            | StoreError::Dead(_)
             | StoreError::Settings(_)
             | StoreError::Leaving
             | StoreError::NoStores

@@ -4,7 +4,8 @@
 //! seats by these rules. An earlier rule wins over a later one:
 //!
 //! 1. No replica moves to a node whose disk has no room for it (`space`).
-//! 2. Replicas leave the nodes that are draining, gone or [lost](Node::lost).
+//! 2. Replicas leave the nodes that are draining, gone or [lost](Node::lost). But a store keeps its
+//!    number of replicas. It shrinks only for a node that is gone or [departs](Node::is_departing).
 //! 3. The replicas of a store are in its pool. If the pool cannot take them, other nodes do.
 //! 4. They are in different zones, or spread over the zones as evenly as possible. A node without a
 //!    zone counts as its own zone.
@@ -100,7 +101,13 @@ impl Situation {
     /// See [`PlanError`].
     pub fn plan(&self) -> Result<Vec<Move>, PlanError> {
         if !self.nodes.iter().any(Node::is_usable) {
-            return Ok(Vec::new());
+            if !self.nodes.iter().any(Node::can_hold) {
+                return Ok(Vec::new());
+            }
+            // If all nodes are drained, no node is a worse place than another.
+            let mut undrained = self.clone();
+            undrained.nodes.iter_mut().for_each(|node| node.draining = node.is_departing());
+            return undrained.plan();
         }
         let mut planner = Planner::new(self);
         let mut proposed = planner.propose_by_count()?;
@@ -288,24 +295,47 @@ impl<'a> Planner<'a> {
         self.tally(row, to, 1.0);
     }
 
-    fn moves(self) -> Vec<Move> {
+    /// The nodes for the replicas of a store that no usable node can take. They come after the
+    /// seats, so they do not lead.
+    fn last_resorts(&mut self, row: usize) -> Vec<usize> {
+        let Row { store, ref seats, size_bytes, .. } = self.rows[row];
+        let missing = store.wanted_replicas().saturating_sub(seats.iter().flatten().count());
+        if missing == 0 {
+            return Vec::new();
+        }
+        // A lost node keeps its replica too. If the node returns, the replica still has its data.
+        let holders = store.replicas.iter().filter_map(|replica| self.situation.holder(replica));
+        let mut nodes = Vec::from_iter(holders.filter(|at| !self.nodes[*at].is_departing()));
+        for (at, node) in self.nodes.iter().enumerate() {
+            let is_drained = node.draining && node.can_hold();
+            if is_drained && !nodes.contains(&at) && self.space.fits(at, size_bytes, Need::Must) {
+                nodes.push(at);
+            }
+        }
+        nodes.retain(|at| !self.nodes[*at].is_usable() && !seats.contains(&Some(*at)));
+        // Prefer a node that runs to one that is lost.
+        nodes.sort_by_key(|at| self.nodes[*at].lost);
+        nodes.truncate(missing);
+        for at in nodes.iter().filter(|at| !holds(store, &self.nodes[**at])) {
+            self.space.take(*at, size_bytes, false);
+        }
+        nodes
+    }
+
+    fn moves(mut self) -> Vec<Move> {
         let mut moves = Vec::new();
-        for Row { store, seats, .. } in self.rows {
-            let mut places =
-                Vec::from_iter(seats.iter().flatten().map(|at| self.nodes[*at].place()));
-            // Keep a replica on its lost node if no other node can take it. If the lost node
-            // returns, the replica still has its data.
-            let holders = store.replicas.iter().filter_map(|of| self.situation.holder(of));
-            let lost = holders.map(|at| &self.nodes[at]).filter(|node| node.lost && !node.draining);
-            let missing = store.wanted_replicas().saturating_sub(places.len());
-            places.extend(lost.take(missing).map(Node::place));
+        for row in 0..self.rows.len() {
+            let last_resorts = self.last_resorts(row);
+            let Row { store, ref seats, .. } = self.rows[row];
+            let nodes = seats.iter().flatten().chain(&last_resorts).map(|at| &self.nodes[*at]);
+            let places = Vec::from_iter(nodes.clone().map(Node::place));
             // A move that only lowers `place_count` is needed if no node can take a missing
             // replica. Without it, the store would keep waiting for that replica, and its other
             // replicas could not move.
             let stays = places.len() == store.place_count as usize
                 && places.iter().copied().eq(store.replicas.iter().map(Replica::place));
             let is_unchecked = self.situation.figures.lack(store.group)
-                && seats.iter().flatten().any(|at| !holds(store, &self.nodes[*at]));
+                && nodes.clone().any(|node| !holds(store, node));
             if !places.is_empty() && !stays && !is_unchecked {
                 moves.push(Move { store: Arc::clone(store), places });
             }

@@ -12,6 +12,7 @@ mod largest;
 mod moves;
 mod places;
 mod room;
+mod safety;
 mod settings;
 mod size;
 mod steward;

@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use conclave_catalog::{
-    Command, Contact, Move, Node, Refusal, Share, Store, due, next_lost, plan, reduced_by_drains,
-    shares,
+    Command, Contact, Move, Node, Refusal, Share, Store, due, next_lost, plan, shares,
 };
 
 use crate::{
@@ -185,30 +184,43 @@ fn the_last_replicas_stay_on_draining_nodes() {
     assert_eq!(wanted(&catalog, "a"), Some(vec![2]));
 }
 
+fn drain(node: &mut Node) {
+    node.draining = true;
+    node.drained = true;
+}
+
+/// The nodes of a store after all moves. The first one should lead.
+fn settled(catalog: &mut Catalog, name: &str) -> Vec<u64> {
+    complete_moves(catalog);
+    catalog.reader.named(name).unwrap().replicas.iter().map(|replica| replica.node).collect()
+}
+
 #[test]
-fn only_a_drain_that_leaves_too_few_nodes_reduces_stores() {
-    let reduced =
-        |catalog: &Catalog| reduced_by_drains(&catalog.reader.stores(), &catalog.reader.nodes());
-    let mut small = Catalog::with_nodes(2);
-    small.create("a", 2);
-    assert_eq!(reduced(&small), 0, "the cluster is too small even without a drain");
-
+fn a_drain_moves_what_it_can_and_keeps_the_number_of_replicas() {
     let mut catalog = Catalog::with_nodes(4);
-    catalog.create("a", 3);
+    catalog.store(create("a", on([1, 2, 3])));
+    change(&mut catalog, 1, drain);
+    assert_eq!(settled(&mut catalog, "a"), [2, 3, 4]);
+    change(&mut catalog, 2, drain);
+    assert_eq!(settled(&mut catalog, "a"), [3, 4, 2], "the replica stays, but does not lead");
     catalog.create("b", 3);
-    let counts = [1, 2, 3, 4].map(|id| {
-        change(&mut catalog, id, |node| node.draining = true);
-        complete_moves(&mut catalog);
-        reduced(&catalog)
-    });
-    assert_eq!(counts, [0, 2, 2, 2]);
+    assert!(matches!(settled(&mut catalog, "b")[..], [3 | 4, 3 | 4, 1 | 2]));
+    for id in [3, 4] {
+        change(&mut catalog, id, drain);
+        assert_eq!(settled(&mut catalog, "a").len(), 3);
+    }
+}
 
+#[test]
+fn a_drained_node_gets_a_replica_that_has_no_other_place() {
     let mut catalog = Catalog::with_nodes(3);
-    catalog.create("a", 3);
+    catalog.store(create("a", on([1, 2])));
+    change(&mut catalog, 3, drain);
+    assert_eq!(settled(&mut catalog, "a"), [1, 2, 3]);
     change(&mut catalog, 3, |node| node.lost = true);
-    assert_eq!(reduced(&catalog), 0, "the replica stays on the lost node");
-    change(&mut catalog, 3, |node| node.draining = true);
-    assert_eq!(reduced(&catalog), 1);
+    assert_eq!(planned(&catalog), [], "the replica stays on the lost node");
+    change(&mut catalog, 3, |node| node.drained = false);
+    assert_eq!(settled(&mut catalog, "a"), [1, 2], "only a removal shrinks the store");
 }
 
 #[test]

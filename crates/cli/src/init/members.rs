@@ -11,18 +11,15 @@ use conclave_admin::{
     Command, Failure, Run,
     arguments::{Arguments, Flag},
     connection::block_on,
+    dangers::{self, GIVE_UP, given_up},
     nodes,
     output::{Format, notice},
     progress::Progress,
     store::{calls, credentials::Written},
 };
-use conclave_api::conclave::v1::{
-    ListNodesRequest, NodeSettings, SetNodeRequest, nodes_client::NodesClient,
-};
-use conclave_api::etcdserverpb::{
-    Member, MemberAddRequest, MemberRemoveRequest, cluster_client::ClusterClient,
-};
-use conclave_client::{Client, Error, EtcdError};
+use conclave_api::conclave::v1::{NodeSettings, SetNodeRequest};
+use conclave_api::etcdserverpb::{Member, MemberAddRequest, cluster_client::ClusterClient};
+use conclave_client::Client;
 use conclave_config::layout::quoted;
 use tokio::time::{Instant, sleep};
 
@@ -34,8 +31,7 @@ use super::running::{has_started, setups};
 use super::{DAYS, DIR, days, dir, how_to_start, how_to_tell_clients, places, report_steps};
 
 const DRY_RUN: Flag = Flag::switch("dry-run", "Only show the steps.");
-const FORCE: Flag =
-    Flag::switch("force", "Go on although a store may be lost, or the node's keys stay valid.");
+const FORCE: Flag = Flag::switch("force", "Go on although the node's keys stay valid.");
 
 pub(crate) const ADD: Command = Command {
     name: "init add",
@@ -52,7 +48,7 @@ pub(crate) const REPLACE: Command = Command {
     summary: "Replace a dead or running node, and revoke its keys. The new node needs a new name. \
               If the old one runs at another address, the command waits for the new one first.",
     connects: false,
-    flags: &[DIR, DAYS, DRY_RUN, FORCE],
+    flags: &[DIR, DAYS, DRY_RUN, FORCE, GIVE_UP],
     run: Run::Plain(|arguments| {
         run(arguments, arguments.operands().first(), arguments.operands().last())
     }),
@@ -63,12 +59,11 @@ pub(crate) const REMOVE: Command = Command {
     operands: &["NAME"],
     summary: "Remove a dead or running node, and revoke its keys.",
     connects: false,
-    flags: &[DIR, DRY_RUN, FORCE],
+    flags: &[DIR, DRY_RUN, FORCE, GIVE_UP],
     run: Run::Plain(|arguments| run(arguments, arguments.operands().first(), None)),
 };
 
-/// A command fails if the new node is not ready after this time, or if no replica has left the old
-/// one for so long. Its repetition goes on.
+/// A command fails if the new node is not ready after this time. Its repetition goes on.
 const PATIENCE: Duration = Duration::from_secs(600);
 /// A removal stops waiting if no replica of a dead node was rebuilt for so long.
 const REPAIR_PATIENCE: Duration = Duration::from_secs(30);
@@ -85,11 +80,13 @@ fn run(
         old: old.map(String::as_str),
         new: new.as_ref(),
         is_forced: arguments.is_on(FORCE.name),
+        given_up: given_up(arguments),
     };
     let mut folder = Folder::open(dir(arguments))?;
     let days = days(arguments)?.unwrap_or(folder.plan.days);
     let facts = block_on(observe(&folder, &wish))?;
     let steps = steps::plan(&wish, &facts)?;
+    dangers::permit_removal(&facts.endangered, &wish.given_up)?;
     folder.inherited(&facts.variables)?;
     // The old node must not leave if the folder cannot make the new one.
     if let (Some(new), true) = (wish.new, steps.contains(&Step::Add)) {
@@ -145,23 +142,9 @@ async fn observe(folder: &Folder, wish: &Wish<'_>) -> Result<Facts, Failure> {
     let survey = nodes::survey(&client, None).await.unwrap_or_default();
     let room = survey.rooms.iter().find(|room| room.id == old.id);
     facts.old_pool = room.map(|room| room.pool.clone()).unwrap_or_default();
-    let problems = crate::top::fleet(&client, true).await?.unwrap_or_default().problems;
-    let stuck = problems.into_iter().filter(|problem| problem.kind == "no-quorum");
-    let stuck = Vec::from_iter(stuck.flat_map(|problem| problem.stores));
-    let listed = calls::list(&client, "").await?;
-    facts.cannot_revoke = listed.feature_level.is_none();
-    let stores = listed.tenants.into_iter().flat_map(|tenant| tenant.store);
-    for store in stores.filter(|store| store.state == "active") {
-        // The members need some time to notice that a node has frozen.
-        let needs_all = !facts.is_old_ready
-            && store.replicas.len() <= 2
-            && store.name != conclave_catalog::DEFAULT_NAME;
-        if store.replicas.iter().any(|replica| replica.node_id == old.id)
-            && (needs_all || stuck.contains(&store.name))
-        {
-            facts.endangered.push(store.name);
-        }
-    }
+    facts.cannot_revoke = calls::list(&client, "").await?.feature_level.is_none();
+    let ids = [format!("{:x}", old.id)];
+    facts.endangered = dangers::check(&folder.connection()?, "remove", &ids).await?;
     Ok(facts)
 }
 
@@ -192,7 +175,9 @@ async fn execute(
                 notice(&format!("waiting for {}. {}", new.name, std::mem::take(&mut text)));
                 await_ready(folder, new).await?;
             }
-            (Step::Remove(id), ..) => remove(folder, id).await?,
+            (Step::Remove(id), ..) => {
+                dangers::remove(&folder.connection()?, id, &wish.given_up).await?
+            }
             (Step::Retire, Some(old), _) => {
                 let holder = format!("nodes/{old}");
                 folder.retire(&holder)?;
@@ -313,40 +298,6 @@ async fn await_ready(folder: &Folder, node: &Node) -> Result<(), Failure> {
         sleep(PAUSE).await;
     }
     Ok(())
-}
-
-/// The cluster first moves the replicas of a running member, and lets requests time out meanwhile.
-async fn remove(folder: &Folder, id: u64) -> Result<(), Failure> {
-    let progress = Progress::begin("removing the member");
-    let mut fewest = u32::MAX;
-    let mut moved_at = Instant::now();
-    loop {
-        let client = folder.client().await?;
-        let remove =
-            |way, request| async move { ClusterClient::new(way).member_remove(request).await };
-        let error = match client.ask_once(MemberRemoveRequest { id }, remove).await {
-            Ok(_) | Err(Error::Refused(EtcdError::MemberNotFound)) => return Ok(()),
-            Err(error) => error,
-        };
-        let may_pass = error.is_transient() || matches!(error, Error::OutcomeUnknown { .. });
-        let has_too_few = EtcdError::from_text(&error.reason()) == Some(EtcdError::Unhealthy);
-        if !may_pass || has_too_few || moved_at.elapsed() > PATIENCE {
-            let why = error.reason();
-            return Err(format!("the removal has not ended: {why}; see `conclave status`").into());
-        }
-        let list = |way, request| async move { NodesClient::new(way).list(request).await };
-        let found = client.ask(ListNodesRequest {}, list).await?;
-        let left = found.nodes.iter().find(|node| node.id == id).map_or(0, |node| node.replicas);
-        if left > 0 && found.moves_stopped {
-            return Err("the replicas cannot leave: first run `conclave node resume-moves`".into());
-        }
-        if left < fewest {
-            fewest = left;
-            moved_at = Instant::now();
-        }
-        progress.set(&format!("replicas that must still leave the member: {left}"));
-        sleep(PAUSE).await;
-    }
 }
 
 /// The cluster rebuilds the replicas of a dead member only after its removal. Until then, the next

@@ -43,10 +43,10 @@ const previewTable = (nodes) => {
   return view.element;
 };
 
-/** A warning if some stores lose replicas because nodes are draining. Otherwise, an empty text. */
+/** A warning if replicas must stay on draining nodes. Otherwise, an empty text. */
 export const reducedWarning = ({ reduced_stores: stores }) =>
   stores
-    ? `▲ Too few nodes remain, so the drain reduces the replicas of ${some(stores, 'store')}.`
+    ? `▲ Too few nodes remain, so the replicas of ${some(stores, 'store')} stay on draining nodes.`
     : '';
 
 async function setDraining(node, draining, title, explanation) {

@@ -5,6 +5,7 @@
 //! reports of all members. The `metrics` of a member pass it only that member's report.
 
 mod judge;
+mod margins;
 mod metrics;
 mod report;
 mod room;
@@ -17,8 +18,8 @@ use std::time::Duration;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::etcdserverpb::Member;
-use conclave_catalog::{CATALOG, DEFAULT};
-use futures::future::join;
+use conclave_catalog::{CATALOG, DEFAULT, FIRST};
+use futures::future::{join, join3};
 use tokio::time::sleep;
 
 use self::judge::{Finding, Kind, Names, View, is_electing, judge};
@@ -50,21 +51,26 @@ struct Gathered {
 impl Console {
     /// The whole cluster. Unless `sees_all` is true, the answer names only the store `default`.
     pub(crate) async fn fleet(&self, sees_all: bool) -> (pb::NowResponse, pb::FleetResponse) {
-        let (mut now, Gathered { views, room, exposed }) =
-            join(self.members(), self.gather(ALL)).await;
+        let (mut now, Gathered { views, room, exposed }, mut census) =
+            join3(self.members(), self.gather(ALL), self.stores.census(None)).await;
         // The problems of the members describe most problems of `default` in more detail. But an
         // alarm that a client has raised need not name a member.
         let mut shown = vec![Kind::NoQuorum, Kind::MissingReplicas, Kind::AlmostFull];
         for alarm in now.members.iter().flat_map(|member| &member.alarms) {
             shown.push(if alarm == "NOSPACE" { Kind::Full } else { Kind::Corrupt });
         }
-        let mut fleet = overview(&views, &self.names(), &shown, |id| sees_all || id == DEFAULT.0);
+        let visible = |id| sees_all || id == DEFAULT.0;
+        let mut fleet = overview(&views, &self.names(), &shown, visible);
         fleet.problems.extend(room.iter().map(|both| both[usize::from(sees_all)].clone()));
         if sees_all && !exposed.is_empty() {
             fleet.notes.push(shared_authority(&self.names().of(exposed)));
         }
         let (of_members, of_machines) =
             (problems(&now.members), of_machines(&now.members, now_ms()));
+        // A member that does not answer explains why `default` and the catalog have no margin.
+        let is_explained = of_members.iter().any(|problem| problem.severity == CRITICAL);
+        census.stores.retain(|store| store.group >= FIRST.0 || !is_explained);
+        margins::add(&mut fleet, &census, &views, &self.default.backend.members(), visible);
         now.problems = [&of_members[..], &of_machines].concat();
         now.problems.extend(fleet.problems.iter().map(|problem| pb::Problem {
             severity: problem.severity.clone(),
@@ -83,7 +89,8 @@ impl Console {
 
     /// One store, as its own users may see it.
     pub(crate) async fn one_store(&self, id: u64) -> pb::FleetResponse {
-        let mut views = self.gather(id).await.views;
+        let (Gathered { mut views, .. }, census) =
+            join(self.gather(id), self.stores.census(Some(id))).await;
         // These errors contain paths of the nodes, which can belong to other stores.
         for View { facts, .. } in views.values_mut().flatten() {
             let of_archive =
@@ -92,7 +99,9 @@ impl Console {
                 "its log has the reason".clone_into(error);
             }
         }
-        overview(&views, &self.names(), &[], |_| true)
+        let mut fleet = overview(&views, &self.names(), &[], |_| true);
+        margins::add(&mut fleet, &census, &views, &self.default.backend.members(), |_| true);
+        fleet
     }
 
     fn names(&self) -> Names {

@@ -15,7 +15,15 @@ mod peers;
 mod replicas;
 mod verdict;
 
-use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    mem::take,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use conclave_backend::fitness::{Grade, Verdicts};
 use conclave_catalog::DEFAULT;
@@ -59,6 +67,8 @@ pub(crate) struct Fitness {
     /// The newest report of each peer, until the next look. The transport must not wait for a look.
     inbox: Mutex<BTreeMap<u64, (Instant, Report)>>,
     pub(crate) verdicts: watch::Sender<Verdicts>,
+    /// Whether the file system reports no free space. The log notices this only at its next segment.
+    pub(crate) is_disk_exhausted: AtomicBool,
 }
 
 /// The last sign of life of the main thread.
@@ -97,6 +107,7 @@ impl Fitness {
             pulse,
             inbox: Mutex::default(),
             verdicts,
+            is_disk_exhausted: AtomicBool::new(false),
         });
         router.route(&fitness, |fitness, report: Report, respond| {
             calls::reply(respond, &());
@@ -160,6 +171,14 @@ impl Fitness {
         let hangs = self.handle.log_stalled_for() >= HANG_BEATS * self.beat;
         if hangs && state.node.verdict() == Some(Reason::LogStalls) {
             return Some(Reason::LogStalls.text());
+        }
+        // Disks fill together. If most members were unready, no client could delete anything.
+        if state.node.verdict() == Some(Reason::DiskFull) {
+            let others = &self.verdicts.borrow().others;
+            let with_room = others.values().filter(|grades| grades.node < Grade::Stuck).count();
+            if 2 * with_room > others.len() + 1 {
+                return Some(Reason::DiskFull.text());
+            }
         }
         // Each member has a replica of `default`.
         let is_cut_off = state.replicas.course(DEFAULT.0)?.verdict()? == Reason::NoQuorum;
@@ -240,7 +259,8 @@ impl Fitness {
                 link: peers.fastest_link(),
             },
             is_syncing: !stall.is_zero(),
-            is_disk_full: self.handle.room() != Room::Enough,
+            is_disk_full: self.handle.room() != Room::Enough
+                || self.is_disk_exhausted.load(Ordering::Relaxed),
             has_slow_disk: self.handle.does_disk_lag(),
             are_most_links_slow: peers.are_most_links_slow(),
             do_watches_stall: replicas.has_verdict(Reason::WatchesStall),

@@ -51,7 +51,7 @@ pub(super) async fn nodes_with_room(stores: &NodeStores, size_bytes: u64) -> Vec
     let catalog = &stores.catalog().await.reader;
     let listed = catalog.stores();
     let reachable = Vec::from_iter(stores.reachable());
-    let request = ReportRequest { is_short: true, wants_uses: true, awaited: Vec::new() };
+    let request = ReportRequest { is_short: true, wants_uses: true, ..ReportRequest::default() };
     let reports = stores.ask_nodes(reachable, request).await;
     catalog.situation(figures(catalog, &listed, &reports)).nodes_with_room(size_bytes)
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use conclave_backend::Backend as _;
-use conclave_catalog::{CATALOG, FIRST, Reader, Replica};
+use conclave_catalog::{CATALOG, FIRST, Reader, Replica, safety::Redundancy};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_membership::{
     calls::{self, Call, Field},
@@ -298,7 +298,7 @@ impl Repairs {
     fn end_if_rebuilt(&self, catalog: &Reader, condition: &Condition) {
         let group = GroupId(condition.group);
         let Some(store) = catalog.store(group) else { return };
-        if crate::readiness::has_voters(&store, &catalog.nodes()) {
+        if Redundancy::listed(&store, &catalog.nodes()).missing() == 0 {
             tracing::info!(store = store.name, "a damaged replica is rebuilt");
             self.advance(group, Stage::Destroyed, Stage::Rebuilt);
         }

@@ -3,7 +3,12 @@
 mod growth;
 pub(crate) mod surveys;
 
-use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use conclave_catalog::{Cost, DEFAULT, Disk, Figures};
 use conclave_consensus::node_mutant;
@@ -18,6 +23,8 @@ use crate::NodeStores;
 
 /// The node looks at its disk so often that writes at this rate cannot surprise it.
 const BYTES_PER_SECOND_MAX: f64 = 1e9;
+/// A disk with less free space is full.
+const FREE_BYTES_MIN: u64 = 1 << 20;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time after which work has lost half of its weight in the load.
@@ -128,6 +135,8 @@ impl NodeStores {
                 true => spawn_blocking(move || measure(&directory)).await.ok().flatten(),
                 false => measure(&directory),
             };
+            let is_exhausted = disk.is_some_and(|disk| disk.free_bytes < FREE_BYTES_MIN);
+            self.fitness.is_disk_exhausted.store(is_exhausted, Ordering::Relaxed);
             *self.gauges.disk.lock() = disk;
             let mut verdict = Verdict::default();
             if let Some(disk) = disk.filter(|disk| disk.is_crowded()) {

@@ -84,7 +84,8 @@ impl Surveys {
             return false;
         }
         let nodes = catalog.nodes().iter().map(|node| node.id).collect();
-        let request = ReportRequest { is_short: true, wants_uses: true, awaited: Vec::new() };
+        let request =
+            ReportRequest { is_short: true, wants_uses: true, ..ReportRequest::default() };
         let listed = catalog.stores();
         let mut figures = figures(catalog, &listed, &stores.ask_nodes(nodes, request).await);
         self.last = Some((Instant::now(), version));

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use conclave_api::etcdserverpb::AlarmType;
 use conclave_backend::{Backend as _, Stage, Standing};
-use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Node, Store, check_pool, pool_text};
+use conclave_catalog::{
+    CATALOG, DEFAULT, DEFAULT_NAME, Node, Store, check_pool, pool_text, safety::Redundancy,
+};
 use conclave_config::Quota;
 use conclave_consensus::GroupId;
 use conclave_kv::following::{Following, Source};
@@ -12,10 +14,8 @@ use conclave_membership::group::Group;
 use conclave_metrics::{ReplicaFacts, StoreFacts};
 use tokio::time::Instant;
 
+use super::CATALOG_NAME;
 use crate::{NodeStores, replicas::HostedReplica};
-
-/// The name of the catalog among the stores. No store can have this name.
-const CATALOG_NAME: &str = "(catalog)";
 
 /// What the facts of all stores have in common.
 pub(super) struct Survey<'a> {
@@ -124,8 +124,7 @@ impl<'a> Survey<'a> {
                 bytes => Quota::Bytes(bytes),
             };
             // A move to a silent node does not begin, so `place_count` can be too low.
-            let usable = self.nodes.iter().filter(|node| node.is_usable()).count();
-            let possible = store.wanted_replicas().min(usable) as u32;
+            let possible = Redundancy::listed(store, &self.nodes).meant as u32;
             add_data(&mut facts, group, quota, store.place_count.max(possible));
         }
         facts.is_catching_up = !has_failed

@@ -6,7 +6,7 @@ use testbed::LIMIT;
 use crate::cluster::{Cluster, conclave};
 use crate::store::shown;
 
-const TOO_FEW: &str = "the drain reduces the replicas of 1 store;";
+const TOO_FEW: &str = "1 of the replicas on n0 stay, because too few nodes remain";
 
 #[testbed::test]
 async fn nodes_are_listed_changed_and_drained() {
@@ -14,7 +14,7 @@ async fn nodes_are_listed_changed_and_drained() {
     let run =
         async |line: &str| conclave(&format!("{line} --endpoints {}", cluster.endpoint(0))).await;
     for (line, code, hint) in [
-        ("node", 2, "use one of: conclave node list, conclave node drain"),
+        ("node", 2, "use one of: conclave node list, conclave node ok-to-stop"),
         ("node set n0", 2, "use --weight, --zone or --pool"),
         ("node set n0 --weight 0", 1, "the weight must be from 1 to 1000000"),
         ("node set n0 --pool=Big", 2, "the name of a pool has at most 63"),
@@ -46,7 +46,7 @@ async fn nodes_are_listed_changed_and_drained() {
         let mut nodes = preview["nodes"].as_array().unwrap().iter();
         nodes.find(|node| node["name"] == name).unwrap()["leaving"].as_u64()
     };
-    assert_eq!((leaving("n0"), leaving("n1")), (Some(1), Some(0)));
+    assert_eq!((leaving("n0"), leaving("n1")), (Some(0), Some(0)));
     for (line, stopped) in [("node stop-moves", true), ("node resume-moves", false)] {
         let list = shown(&run(&format!("{line} --json")).await);
         assert_eq!(list["moves_stopped"], json!(stopped));
@@ -55,7 +55,7 @@ async fn nodes_are_listed_changed_and_drained() {
     let drained = run(&format!("node drain {}", id.unwrap())).await;
     assert!(drained.output.starts_with("NAME  ID  "), "{drained:?}");
     assert!(drained.code == 0 && drained.errors.contains(TOO_FEW), "{drained:?}");
-    let empty = async {
+    let resigns = async {
         loop {
             let list = run("node list --json").await;
             assert!(list.errors.contains(TOO_FEW), "{list:?}");
@@ -63,14 +63,15 @@ async fn nodes_are_listed_changed_and_drained() {
             let counts = |name: &str| {
                 let mut nodes = list["nodes"].as_array().unwrap().iter();
                 let node: &Value = nodes.find(|node| node["name"] == name).unwrap();
-                ["replicas", "arriving", "leaving"].map(|count| node[count].as_u64().unwrap())
+                ["replicas", "leaving", "leaders"].map(|count| node[count].as_u64().unwrap())
             };
-            if (counts("n0"), counts("n1")) == ([0, 0, 0], [1, 0, 0]) {
+            if (counts("n0"), counts("n1")) == ([1, 0, 0], [1, 0, 1]) {
                 break;
             }
+            tokio::time::sleep(LIMIT / 100).await;
         }
     };
-    tokio::time::timeout(LIMIT, empty).await.expect("the node has no replicas");
+    tokio::time::timeout(LIMIT, resigns).await.expect("the node keeps its replica, and leads none");
     assert_eq!(shown(&run("node undrain n0 --json").await)["draining"], json!(false));
     cluster.shutdown().await;
 }

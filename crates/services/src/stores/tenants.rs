@@ -10,6 +10,7 @@ use conclave_api::etcdserverpb::Member;
 use conclave_backend::StoreError;
 use conclave_catalog::{
     AUTHORITIES_MAX, AmendError, CATALOG, DEFAULT_NAME, Reader, STORES_MAX, Store, check_pool,
+    safety::Redundancy,
 };
 use conclave_consensus::GroupId;
 use conclave_encryption::Recipients;
@@ -45,8 +46,7 @@ impl StoresService {
             let pool = catalog.pool_of_store(GroupId(store.group));
             tenant.pool_lacks_nodes =
                 check_pool(&catalog.usable_pools(), &pool, store.replica_count).is_err();
-            let possible = store.wanted_replicas().min(catalog.usable_nodes());
-            tenant.missing_replicas = possible.saturating_sub(store.voting().count()) as u32;
+            tenant.missing_replicas = Redundancy::listed(&store, &catalog.nodes()).missing() as u32;
         }
         tenant.store = Some(self.shown_among(members, store));
         tenant

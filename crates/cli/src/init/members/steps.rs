@@ -1,6 +1,6 @@
 //! Decides how a node joins, leaves, or takes the place of another one. The code has no I/O.
 
-use conclave_api::etcdserverpb::Member;
+use conclave_api::{conclave::v1::Danger, etcdserverpb::Member};
 use thiserror::Error;
 
 use crate::init::{plan::Node, running::has_started};
@@ -10,6 +10,8 @@ pub(super) struct Wish<'a> {
     pub(super) old: Option<&'a str>,
     pub(super) new: Option<&'a Node>,
     pub(super) is_forced: bool,
+    /// The stores that the removal may endanger.
+    pub(super) given_up: Vec<String>,
 }
 
 /// What the folder and the cluster show.
@@ -26,8 +28,8 @@ pub(super) struct Facts {
     /// The pool of the old node, which the new node gets. Empty for the default pool.
     pub(super) old_pool: String,
     pub(super) knows_old_keys: bool,
-    /// The stores without a quorum that have a replica on the old node.
-    pub(super) endangered: Vec<String>,
+    /// The stores that the removal of the old node would endanger.
+    pub(super) endangered: Vec<Danger>,
     /// Whether the folder has a directory with the name of the new node.
     pub(super) has_new_dir: bool,
 }
@@ -54,11 +56,6 @@ pub(super) enum Refusal {
          nodes back from your offline copy, or add --force"
     )]
     UnknownKeys,
-    #[error(
-        "these stores have no quorum, and may need the replicas of this node: {0}; start the \
-         members that are down, or add --force and restore the stores"
-    )]
-    Endangered(String),
     #[error("the member {0:?} has this address: choose another")]
     AddressTaken(String),
     #[error("another member has the name {0}: choose a new one")]
@@ -89,25 +86,17 @@ pub(in crate::init) fn member_of<'a>(
 /// The steps that are still missing.
 pub(super) fn plan(wish: &Wish<'_>, facts: &Facts) -> Result<Vec<Step>, Refusal> {
     let steps = missing_steps(wish, facts)?;
-    // The cluster refuses a change after which the running members are no majority.
+    // The cluster refuses a new member if the running members would be no majority. The old node
+    // must not leave in vain then.
     let is_new =
         |member: &Member| wish.new.is_some_and(|new| member.peer_ur_ls.contains(&new.urls()[1]));
-    let mut voters = Vec::from_iter(facts.members.iter().filter(|member| !member.is_learner));
-    for step in &steps {
-        let joining = match *step {
-            Step::Remove(id) => {
-                voters.retain(|member| member.id != id);
-                0
-            }
-            Step::Add if voters.len() > 1 && !voters.iter().copied().any(is_new) => 1,
-            Step::Add | Step::Retire => continue,
-            Step::AwaitNew => break,
-        };
-        let running = voters.iter().filter(|member| !facts.down.contains(&member.id)).count();
-        let drops_dead = matches!(step, Step::Remove(id) if facts.down.contains(id));
-        if 2 * running <= voters.len() + joining && !drops_dead {
-            return Err(Refusal::TooFew);
-        }
+    let Some(add) = steps.iter().position(|step| *step == Step::Add) else { return Ok(steps) };
+    let votes =
+        |member: &&Member| !member.is_learner && !steps[..add].contains(&Step::Remove(member.id));
+    let voters = Vec::from_iter(facts.members.iter().filter(votes));
+    let running = voters.iter().filter(|member| !facts.down.contains(&member.id)).count();
+    if voters.len() > 1 && !voters.iter().copied().any(is_new) && 2 * running <= voters.len() + 1 {
+        return Err(Refusal::TooFew);
     }
     Ok(steps)
 }
@@ -122,9 +111,6 @@ fn missing_steps(wish: &Wish<'_>, facts: &Facts) -> Result<Vec<Step>, Refusal> {
         }
         if !wish.is_forced && !facts.knows_old_keys {
             return Err(Refusal::UnknownKeys);
-        }
-        if !wish.is_forced && !facts.endangered.is_empty() {
-            return Err(Refusal::Endangered(facts.endangered.join(", ")));
         }
         if !wish.is_forced && facts.cannot_revoke {
             return Err(Refusal::TooOld);
@@ -214,7 +200,7 @@ mod tests {
         let cases: &[(&str, Change, &str)] = &[
             ("n4=h4", |_| {}, "[Add]"),
             ("n4=h4", |facts| facts.down.push(2), "TooFew"),
-            ("n1", |facts| facts.down.push(2), "TooFew"),
+            ("n1 n4=h1", |facts| facts.down.push(2), "TooFew"),
             ("n1", |facts| facts.cannot_revoke = true, "TooOld"),
             ("n3=h3", |_| {}, "[]"),
             ("n4=h1", lose_first, "AddressTaken"),
@@ -224,8 +210,7 @@ mod tests {
             ("n1", |facts| facts.members.truncate(1), "Last"),
             ("n9", |facts| facts.knows_old_keys = false, "Unknown("),
             ("n1", |facts| facts.knows_old_keys = false, "UnknownKeys"),
-            ("n1", |facts| facts.endangered.push("shop".into()), "Endangered"),
-            ("n1 force", |facts| facts.endangered.push("shop".into()), "[Remove(1), Retire]"),
+            ("n1 force", |facts| facts.knows_old_keys = false, "[Remove(1), Retire]"),
             ("n1 n4=h4", |_| {}, "[Add, AwaitNew, Remove(1), Retire]"),
             ("n1 n4=h4", |facts| facts.members.truncate(1), "[Add, AwaitNew, Remove(1), Retire]"),
             ("n1 n4=h4", |facts| join(facts, 4), "[AwaitNew, Remove(1), Retire]"),
@@ -242,7 +227,12 @@ mod tests {
             change(&mut facts);
             let new = line.split(' ').find_map(|word| Node::parse(word).ok());
             let old = line.split(' ').find(|word| !word.contains('='));
-            let wish = Wish { old, new: new.as_ref(), is_forced: line.ends_with("force") };
+            let wish = Wish {
+                old,
+                new: new.as_ref(),
+                is_forced: line.ends_with("force"),
+                given_up: Vec::new(),
+            };
             let found = format!("{:?}", plan(&wish, &facts));
             assert!(found.contains(expected), "{line}: {found}");
         }

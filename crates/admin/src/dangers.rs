@@ -1,0 +1,131 @@
+//! Asks the cluster which stores a plan would endanger, and removes members with that check.
+
+use std::time::Duration;
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::room_client::RoomClient;
+use conclave_catalog::safety::sentence;
+use conclave_client::{Client, Error, EtcdError};
+use conclave_config::flags::items;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use crate::{
+    Failure,
+    arguments::{Arguments, Flag},
+    connection::Connection,
+    nodes,
+    progress::Progress,
+    store::calls::{explained, is_older},
+};
+
+/// The override of the commands that stop or remove a node.
+pub const GIVE_UP: Flag = Flag::new(
+    "give-up",
+    "STORE,...",
+    "Go on although these stores may lose their quorum or their data. The refusal names them.",
+);
+
+/// A member needs some seconds for the check if another one hangs, and then for the removal.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A removal fails if no replica has left the member for this long. Its repetition goes on.
+const PATIENCE: Duration = Duration::from_secs(600);
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The words of [`GIVE_UP`].
+pub fn given_up(arguments: &Arguments) -> Vec<String> {
+    items(arguments.text(GIVE_UP.name).unwrap_or_default()).map(str::to_owned).collect()
+}
+
+/// The flag that gives these stores up.
+pub fn override_for<'a>(dangers: impl IntoIterator<Item = &'a pb::Danger>) -> String {
+    let mut words = Vec::from_iter(dangers.into_iter().map(|danger| &*danger.word));
+    words.dedup();
+    format!("--{}={}", GIVE_UP.name, words.join(","))
+}
+
+/// Makes a call. During an upgrade, only some members know it, so the others are skipped.
+async fn ask_upgraded<T>(
+    connection: &Connection,
+    call: impl AsyncFn(Client) -> Result<T, Error>,
+) -> Result<Result<T, Error>, Failure> {
+    let all = connection.endpoints();
+    let mut answer = call(connection.client_of(all.to_vec(), REQUEST_TIMEOUT).await?).await;
+    for endpoint in all {
+        if !answer.as_ref().is_err_and(is_older) {
+            break;
+        }
+        if connection.answers(endpoint).await {
+            answer =
+                call(connection.client_of(vec![endpoint.clone()], REQUEST_TIMEOUT).await?).await;
+        }
+    }
+    Ok(answer)
+}
+
+/// The stores that `stop`, `drain` or `remove` would endanger.
+pub async fn check(
+    connection: &Connection,
+    plan: &str,
+    nodes: &[String],
+) -> Result<Vec<pb::Danger>, Failure> {
+    let mut request = pb::CheckRequest::default();
+    request.plan = plan.to_owned();
+    request.nodes = nodes.to_vec();
+    let check = |way, request| async move { RoomClient::new(way).check(request).await };
+    let call = async |client: Client| client.ask(request.clone(), check).await;
+    Ok(ask_upgraded(connection, call).await?.map_err(explained)?.stores)
+}
+
+/// Refuses a removal unless the operator has given up all endangered stores.
+pub fn permit_removal(dangers: &[pb::Danger], given_up: &[String]) -> Result<(), Failure> {
+    if dangers.iter().all(|danger| given_up.contains(&danger.word)) {
+        return Ok(());
+    }
+    Err(format!(
+        "the node stays, because {}: first start or repair the other members, or add {}",
+        sentence(dangers),
+        override_for(dangers)
+    )
+    .into())
+}
+
+/// Removes a member. The cluster first moves the replicas of a running member, and lets requests
+/// time out meanwhile.
+pub async fn remove(connection: &Connection, id: u64, given_up: &[String]) -> Result<(), Failure> {
+    let progress = Progress::begin("removing the member");
+    let mut request = pb::RemoveNodeRequest::default();
+    request.node = format!("{id:x}");
+    request.give_up = given_up.to_vec();
+    let remove = |way, request| async move { RoomClient::new(way).remove(request).await };
+    let call = async |client: Client| client.ask_once(request.clone(), remove).await;
+    let mut fewest = u32::MAX;
+    let mut moved_at = Instant::now();
+    loop {
+        let error = match ask_upgraded(connection, call).await? {
+            Ok(refused) => return permit_removal(&refused.stores, given_up),
+            // An earlier attempt has removed the member.
+            Err(
+                Error::Refused(EtcdError::MemberNotFound)
+                | Error::Answered { code: Code::NotFound, .. },
+            ) => return Ok(()),
+            Err(error) if is_older(&error) => return Err(explained(error)),
+            Err(error) => error,
+        };
+        let may_pass = error.is_transient() || matches!(error, Error::OutcomeUnknown { .. });
+        let has_too_few = EtcdError::from_text(&error.reason()) == Some(EtcdError::Unhealthy);
+        if !may_pass || has_too_few || moved_at.elapsed() > PATIENCE {
+            let why = error.reason();
+            return Err(format!("the removal has not ended: {why}; see `conclave status`").into());
+        }
+        let found =
+            nodes::survey(&connection.client().await?, None).await?.list.unwrap_or_default();
+        let left = found.nodes.iter().find(|node| node.id == id).map_or(0, |node| node.replicas);
+        if left < fewest {
+            fewest = left;
+            moved_at = Instant::now();
+        }
+        progress.set(&format!("replicas that must still leave the member: {left}"));
+        sleep(PAUSE).await;
+    }
+}

@@ -1,0 +1,74 @@
+//! Finds the stores that a plan for some nodes would endanger, and describes them for operators.
+
+use conclave_api::conclave::v1 as pb;
+use conclave_api::errors::EtcdError;
+use conclave_api::etcdserverpb::Member;
+use conclave_backend::Stores;
+use conclave_catalog::FIRST;
+use conclave_catalog::safety::{Cause, Danger, Health, Plan, sentence};
+use tonic::Status;
+
+use crate::ServiceContext;
+
+/// Says which replicas do not count, such as "the replica on n2 is sick".
+#[doc(hidden)]
+pub fn describe_flaws(flaws: &[(u64, Health)], members: &[Member]) -> String {
+    let describe = |(node, health): &(u64, Health)| match members
+        .iter()
+        .find(|member| member.id == *node && !member.name.is_empty())
+    {
+        Some(member) => format!("the replica on {} {}", member.name, health.text()),
+        None => format!("the replica on {node:x} {}", health.text()),
+    };
+    Vec::from_iter(flaws.iter().map(describe)).join(" and ")
+}
+
+/// Checks a plan against the present state of the cluster. `context` is that of `default`.
+pub(crate) async fn check(
+    context: &ServiceContext,
+    stores: &dyn Stores,
+    plan: Plan<'_>,
+) -> Result<Vec<pb::Danger>, Status> {
+    // The census must include each member and each store that a client has seen.
+    context.read_barrier().await?;
+    stores.list().await?;
+    let census = stores.census(None).await;
+    let members = context.backend.members();
+    let shown = |Danger { store, cause }: Danger<'_>| {
+        let mut danger = pb::Danger::default();
+        danger.name.clone_from(&store.name);
+        danger.id = store.group;
+        danger.is_deleted = store.is_deleted;
+        danger.word = store.word();
+        danger.blocks = cause.blocks();
+        let flaws = store.flaws(plan.nodes());
+        danger.cause = match cause {
+            _ if flaws.is_empty() || cause == Cause::NoPlace => cause.text().to_owned(),
+            _ => format!("{} while {}", cause.text(), describe_flaws(&flaws, &members)),
+        };
+        danger
+    };
+    Ok(census.endangered(plan).into_iter().map(shown).collect())
+}
+
+/// Refuses etcd's `MemberRemove` if it would endanger a store. That call has no override.
+pub(crate) async fn check_member_remove(
+    context: &ServiceContext,
+    stores: &dyn Stores,
+    member: u64,
+) -> Result<(), Status> {
+    let mut dangers = check(context, stores, Plan::Remove(member)).await?;
+    dangers.retain(|danger| danger.blocks);
+    if dangers.is_empty() {
+        return Ok(());
+    }
+    let what = sentence(&dangers);
+    tracing::warn!(member = format_args!("{member:x}"), "a member is not removed: {what}");
+    if dangers.iter().all(|danger| danger.id < FIRST.0) {
+        return Err(EtcdError::Unhealthy.into());
+    }
+    Err(Status::failed_precondition(format!(
+        "{}: {what}; start or repair the other members, or see `conclave node remove {member:x}`",
+        EtcdError::Unhealthy
+    )))
+}
