@@ -23,6 +23,8 @@ mod long_keys;
 mod mishaps;
 #[path = "etcd_data/restoring.rs"]
 mod restoring;
+#[path = "etcd_data/rewinds.rs"]
+mod rewinds;
 #[path = "etcd_data/timelines.rs"]
 mod timelines;
 

@@ -29,8 +29,15 @@ pub const BUMP: &str = "bump-revision";
 pub const BUMP_FLAG: Flag = Flag::new(
     BUMP,
     "NUMBER",
-    "Increase the revision of the snapshot, and make all earlier revisions unreadable.",
+    "Add exactly this number to the revision, and make all earlier revisions unreadable. 0 keeps \
+     the revisions. Default: above all revisions that earlier clients can have seen.",
 );
+pub const OLD_USERS: Flag = Flag::switch(
+    "old-users",
+    "Take the users, roles and passwords of the old data, and not the present ones.",
+);
+/// The number that is added to the revision of a store whose last revision is unknown.
+pub const FAR: u64 = 1_000_000_000;
 
 /// A client for the store `default`, whose users administer the stores and nodes.
 pub async fn client(arguments: &Arguments) -> Result<Client, Failure> {

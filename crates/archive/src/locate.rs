@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_consensus::{GroupId, Slot};
+use conclave_consensus::{Entry, GroupId, Kind, Slot};
 use conclave_twopc::TxnId;
 use futures::StreamExt as _;
 
 use crate::{
     Archive, Error, Mark, Segment, Time, Timeline, names::Name, object::MISSING, timeline::Chain,
+    verify::undated,
 };
 
 /// The state to restore.
@@ -173,23 +174,57 @@ impl Archive {
                 marks.push(more);
             }
         }
+        let (quiet, next) = self.next_command(timeline, slot).await?;
         // The time of an object can be much later than its slot, so only earlier times count.
         let ends = timeline.dated_ends().filter(|(_, time)| *time <= asked || slot == chain.end);
+        let claims = timeline.claims.iter().filter(|claim| claim.slot <= quiet);
+        let included = marks.iter().flatten().filter(|mark| mark.slot <= slot && !mark.is_late);
         let reached = ends
-            .chain(timeline.claims.iter().map(|claim| (claim.slot, claim.time)))
             .filter_map(|(end, time)| (end <= slot).then_some(time))
-            .chain(marks.iter().map(|marks| unchanged_until(marks, slot)))
+            .chain(claims.map(|claim| claim.time))
+            .chain(included.map(|mark| mark.time))
+            .chain(next.iter().map(Mark::earliest))
             .max()
             .unwrap_or_default();
         if slot == chain.end && reached < asked {
             self.check_hole(timeline, Some(chain)).await?;
         }
-        if asked.since(reached) > fallback.max(Mark::SPAN) {
-            let later = marks.iter().flatten().map(|mark| mark.time).filter(|time| *time > asked);
-            let after = later.min().or(after);
+        // The next command is the first one after the requested time, if it has a time at all.
+        let is_dated = next.iter().any(|mark| !mark.is_late);
+        let fallback = if is_dated { fallback.max(Mark::SPAN) } else { fallback };
+        if asked.since(reached) > fallback {
+            let period = undated(timeline).into_iter().find(|it| (it.from..it.to).contains(&asked));
+            let later = next.iter().map(|mark| mark.time).filter(|time| *time > asked);
+            let after = period.map(|period| period.to).or(later.min()).or(after);
             return Err(Error::Unreachable { asked, before: Some(reached), after });
         }
         Ok(Cut::new(timeline, slot, reached.min(asked), revision))
+    }
+
+    /// The last slot before the first command after `slot`, and the marks that date this command.
+    /// The mark of another entry says nothing about it: a member that replays its log after a crash
+    /// gives the entry of an old election the present time.
+    async fn next_command(
+        &self,
+        timeline: &Timeline,
+        mut slot: Slot,
+    ) -> Result<(Slot, Vec<Mark>), Error> {
+        loop {
+            let (from, mut marks) = (slot.next(), Vec::new());
+            for name in timeline.segments.iter().filter(|it| (it.first..=it.last).contains(&from)) {
+                let segment = self.segment(timeline.stream, *name).await?;
+                let is_next = |entry: &&Entry| entry.slot >= from && entry.kind == Kind::Command;
+                let Some(command) = segment.entries.iter().find(is_next) else {
+                    slot = slot.max(name.last);
+                    continue;
+                };
+                slot = Slot(command.slot.0 - 1);
+                marks.extend(segment.marks.iter().find(|mark| mark.slot >= command.slot).copied());
+            }
+            if !marks.is_empty() || slot < from {
+                return Ok((slot, marks));
+            }
+        }
     }
 
     async fn locate_revision(&self, timeline: &Timeline, asked: i64) -> Result<Cut, Error> {

@@ -26,11 +26,21 @@ pub struct Tolerance {
     /// How far the clocks of the members can differ. It matters only for transactions whose
     /// decision is in no segment. Default 2 seconds.
     pub clocks: Duration,
+    /// Whether a store's own archive must show that it has all changes before the requested time.
+    /// `fallback` then applies only to transactions. Default false.
+    pub is_exact: bool,
+}
+
+impl Tolerance {
+    /// How far a store may fall back because of its own archive.
+    fn own_fallback(&self) -> Duration {
+        if self.is_exact { Duration::ZERO } else { self.fallback }
+    }
 }
 
 impl Default for Tolerance {
     fn default() -> Self {
-        Self { fallback: Duration::from_secs(300), clocks: Duration::from_secs(2) }
+        Self { fallback: Duration::from_secs(300), clocks: Duration::from_secs(2), is_exact: false }
     }
 }
 
@@ -45,7 +55,7 @@ impl Archive {
     ) -> Vec<(GroupId, Result<Cut, Error>)> {
         // A search for a revision reads many segments ahead, so such searches take turns.
         let stores_max = if matches!(at, At::Revision(_)) { 1 } else { REQUESTS_MAX };
-        let (all, fallback) = (groups.to_vec(), tolerance.fallback);
+        let (all, fallback) = (groups.to_vec(), tolerance.own_fallback());
         let locate = move |group: GroupId| async move {
             let located = self.avoiding_damage(group, move |timeline| async move {
                 self.locate(&timeline, at, fallback).await
@@ -70,7 +80,7 @@ impl Archive {
         let earliest = located.iter().map(|cut| cut.reached).min().unwrap_or_default();
         let read = |group, is_restored: bool| {
             self.avoiding_damage(group, move |timeline| async move {
-                let fallback = if is_restored { tolerance.fallback } else { Duration::MAX };
+                let fallback = if is_restored { tolerance.own_fallback() } else { Duration::MAX };
                 let alone = self.locate(&timeline, at, fallback).await?;
                 let record = self.record(&timeline, &alone, earliest, tolerance).await?;
                 Ok(Party { alone, record, is_restored })

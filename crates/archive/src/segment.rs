@@ -42,6 +42,7 @@ pub struct Mark {
 
 impl Mark {
     /// The entries of one mark are applied after a multiple of this period, and by the next one.
+    /// A member gives each millisecond its own mark, but archives can have such long ones.
     pub const SPAN: Duration = Duration::from_millis(100);
 
     /// A time before which none of the entries was applied.

@@ -25,8 +25,8 @@ pub struct Summary {
     pub name: String,
     /// The times that can be restored, in order. A gap lies between two spans.
     pub spans: Vec<Span>,
-    /// The periods within the spans whose changes have no exact times. A restore to such a time can
-    /// end as early as the start of the period.
+    /// The periods within the spans whose changes have no exact times. An exact restore to such a
+    /// time fails, and another one can end as early as the start of the period.
     pub undated: Vec<Span>,
     /// The size of all objects.
     pub size_bytes: u64,
@@ -171,7 +171,8 @@ impl Archive {
     }
 }
 
-fn undated(timeline: &Timeline) -> Vec<Span> {
+/// The periods whose changes have no exact times.
+pub(crate) fn undated(timeline: &Timeline) -> Vec<Span> {
     let mut dated = timeline.clone();
     dated.segments.retain(|segment| segment.late.is_none());
     let mut periods: Vec<Span> = Vec::new();

@@ -369,6 +369,16 @@ pub struct NewStore {
     /// Whether a store that replaces another one stays incomplete until [`Stores::replace`].
     #[doc(hidden)]
     pub is_held: bool,
+    /// Whether a store from a snapshot begins above all earlier revisions of its name. With `None`,
+    /// the member decides.
+    #[doc(hidden)]
+    pub continues: Option<bool>,
+    /// Whether a store that replaces another one gets the users of its snapshot.
+    #[doc(hidden)]
+    pub old_users: bool,
+    /// Whether the snapshot has the users that the replaced store has archived last.
+    #[doc(hidden)]
+    pub has_newest_users: bool,
 }
 
 /// New settings of a store. `None` means that the setting does not change.

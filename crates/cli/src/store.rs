@@ -130,7 +130,7 @@ pub(super) const PURGE: Command = Command {
     name: "store purge",
     operands: &["NAME"],
     summary: "Remove the data of a deleted store now. NAME can be its id. For an incomplete \
-              store, give its id. Without tombstones, first revoke its clients' certificates.",
+              store, give its id.",
     connects: true,
     flags: &[Flag::switch(
         "force",
@@ -254,7 +254,8 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             return Err(UsageError::Contradiction(why).into());
         }
         return conclave_import::create_store(arguments, &|file, source| {
-            let upload = Upload { file: file.into(), bump_revision, source };
+            let upload =
+                Upload { file: file.into(), bump_revision, source, past: Default::default() };
             send(Some((upload, Progress::begin("connecting to the cluster")))).map(drop)
         });
     }
@@ -264,7 +265,9 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
     match arguments.text(SNAPSHOT) {
         Some(file) => {
             let progress = Progress::begin("checking the snapshot");
-            let upload = Upload::open(file.as_ref(), &identities::read(arguments)?, bump_revision)?;
+            let keys = identities::read(arguments)?;
+            let mut upload = Upload::open(file.as_ref(), &keys, bump_revision)?;
+            upload.past.continues = arguments.text(BUMP).map(|_| false);
             send(Some((upload, progress)))
         }
         None if bump_revision > 0 => {

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -17,13 +17,14 @@ use conclave_bucket::Probe;
 use conclave_catalog::{
     Amendment, CATALOG, ClusterChange, DEFAULT, DEFAULT_NAME, Encryption, FIRST, Listing,
 };
-use conclave_consensus::{Boot, Entry, GroupId, LogSlice, Membership, NodeId, SlotRange};
+use conclave_consensus::{Boot, Entry, GroupId, LogSlice, Membership, NodeId, Slot, SlotRange};
 use conclave_datadir::identity::new_incarnation;
 use conclave_fair::{Budget, Resource};
 use conclave_kv::feature::Feature;
 use conclave_membership::calls::{self, Call, Field};
 use conclave_metrics::{ArchiveFacts, ArchiveMetrics, StoreFacts};
 use conclave_platform::task::spawn;
+use conclave_replica::Handle;
 use conclave_runtime::{limiter::Limiter, utc};
 use conclave_storage::{LogStore as _, StateStore};
 use parking_lot::Mutex;
@@ -52,6 +53,9 @@ pub struct Archive {
     limiter: Limiter,
     /// Whether the catalog has been up to date since the start of the node.
     is_current: AtomicBool,
+    /// The replicas of the node, while the uploads run. The reference is weak, because they own the
+    /// taps.
+    replicas: Arc<Mutex<Weak<Handle>>>,
 }
 
 impl Archive {
@@ -67,6 +71,7 @@ impl Archive {
             start_error: Mutex::default(),
             limiter: Limiter::new(THREADS),
             is_current: AtomicBool::new(false),
+            replicas: Arc::default(),
         }))
     }
 
@@ -80,7 +85,11 @@ impl Archive {
     ) -> Tap<M> {
         let Some(archive) = archive else { return Tap::closed(machine) };
         let logged = boot.entries.last().map_or(boot.state.slot, |entry| entry.slot);
-        archive.archiver.tap(group, machine, state).replaying(logged)
+        let replicas = Arc::clone(&archive.replicas);
+        // A replica knows the age of its state after its first read barrier.
+        let has_caught_up =
+            move || replicas.lock().upgrade().is_some_and(|all| all.state_age(group).is_some());
+        archive.archiver.tap(group, machine, state).replaying(logged).catching_up(has_caught_up)
     }
 
     /// The id under which the archive keeps this cluster.
@@ -102,6 +111,8 @@ impl Archive {
             });
         });
         let stores = &**stores;
+        let replicas = Arc::new(stores.handle.clone());
+        *self.replicas.lock() = Arc::downgrade(&replicas);
         let begin = async {
             let mut pause = crate::PAUSE;
             while let Err(error) = begin_history(stores).await {
@@ -316,6 +327,10 @@ impl upload::Node for NodeStores {
             _ => conclave_kv::command::raise_feature_level(1),
         };
         Box::pin(async move { drop(self.handle.propose(group, command).await) })
+    }
+
+    fn chosen(&self, group: GroupId) -> Slot {
+        self.handle.committed(group)
     }
 
     fn leader(&self, group: GroupId) -> Option<NodeId> {

@@ -13,8 +13,10 @@
 //! replica. The catalog's leader or an operator can also remove the entry. The nodes then destroy
 //! the replicas.
 
+mod continuing;
 mod replacing;
 mod replicating;
+mod users;
 
 use std::{collections::BTreeSet, fs::File, path::Path, sync::Arc};
 
@@ -30,8 +32,8 @@ use conclave_datadir::{
 };
 use conclave_kv::{
     feature::Feature,
-    following::{self, Source},
-    snapshot_file::import_at_level,
+    following::{self, Source, Users},
+    snapshot_file::{import_with_users, members, read_revision, read_users},
 };
 use conclave_platform::task::spawn_blocking;
 use conclave_runtime::utc;
@@ -60,6 +62,68 @@ fn first_feature(source: Option<&Source>) -> Feature {
     if source.is_some() { Feature::Tenants } else { Feature::Stores }
 }
 
+/// Reads from a snapshot on a thread that may block, and gives the snapshot back.
+async fn inspect<T: Send + 'static, E: ToString + Send + 'static>(
+    mut snapshot: SnapshotFile,
+    read: impl FnOnce(&mut SnapshotFile) -> Result<T, E> + Send + 'static,
+) -> Result<(T, SnapshotFile), StoreError> {
+    let reading = spawn_blocking(move || read(&mut snapshot).map(|found| (found, snapshot)));
+    reading.await.map_err(unusable)?.map_err(unusable)
+}
+
+/// How a new store differs from its snapshot.
+#[derive(Default)]
+struct Start {
+    revision_bump: u64,
+    users: Option<Users>,
+    /// The first revision of a store that replaces another one. 0 for a standby.
+    first_revision: i64,
+}
+
+impl Start {
+    /// For a store that replaces `old`.
+    async fn after(
+        stores: &NodeStores,
+        old: &Store,
+        request: &NewStore,
+        snapshot: SnapshotFile,
+        revision_bump: u64,
+    ) -> Result<(Self, SnapshotFile), StoreError> {
+        let (saved, mut snapshot) = inspect(snapshot, |of| read_users(&mut of.database)).await?;
+        let (mut start, mut has_quorum) = (Self { revision_bump, ..Self::default() }, false);
+        if request.source.is_empty() {
+            let (own, bump);
+            (own, snapshot) = inspect(snapshot, |of| read_revision(&mut of.database)).await?;
+            let is_forced = revision_bump > 0 || request.is_held;
+            (bump, has_quorum) = Replacement::new(stores).bump_above(old, own, is_forced).await?;
+            start.revision_bump = bump.max(revision_bump);
+            start.first_revision = own.saturating_add_unsigned(start.revision_bump);
+        }
+        start.users = Some(users::choose(stores, old, request, saved, has_quorum).await?);
+        Ok((start, snapshot))
+    }
+
+    /// For a store that replaces none.
+    async fn alone(
+        stores: &NodeStores,
+        request: &NewStore,
+        snapshot: SnapshotFile,
+        mut revision_bump: u64,
+    ) -> Result<(Self, SnapshotFile), StoreError> {
+        let (of_etcd, mut snapshot) = inspect(snapshot, |of| members(&mut of.database)).await?;
+        let catalog = &stores.catalog().await.reader;
+        let continues = request.continues.unwrap_or_else(|| {
+            revision_bump == 0 && continuing::may_continue(catalog, request, !of_etcd.is_empty())
+        });
+        if continues && request.source.is_empty() {
+            let own;
+            (own, snapshot) = inspect(snapshot, |of| read_revision(&mut of.database)).await?;
+            revision_bump = Replacement::new(stores).bump_above_name(&request.name, own).await;
+        }
+        Ok((Self { revision_bump, ..Self::default() }, snapshot))
+    }
+}
+
 /// The imports that run on this node.
 #[derive(Debug, Default)]
 pub(super) struct Imports {
@@ -85,7 +149,8 @@ impl Imports {
         revision_bump: u64,
     ) -> Result<Store, StoreError> {
         let space = LastHandle(Some(snapshot.try_clone().map_err(unusable)?));
-        let NewStore { name, engine, quota_bytes, client_names, replica_count, .. } = request;
+        let NewStore { name, engine, quota_bytes, client_names, replica_count, .. } =
+            request.clone();
         if name == DEFAULT_NAME {
             return Err(StoreError::Default);
         }
@@ -94,7 +159,7 @@ impl Imports {
         let size_bytes = snapshot.metadata().map_err(unusable)?.len();
         let check = || SnapshotFile::of(snapshot, Path::new(SNAPSHOT), HashCheck::Required);
         let snapshot = spawn_blocking(check).await.map_err(unusable)?.map_err(unusable)?;
-        let source = Some(request.source).filter(|source| !source.is_empty());
+        let source = Some(request.source.clone()).filter(|source| !source.is_empty());
         let source = source.map(Source::decode).transpose().map_err(unusable)?;
         stores.node.features.require(first_feature(source.as_ref())).await?;
         // The store gets all replicas but the first one by a move.
@@ -129,18 +194,15 @@ impl Imports {
                 return Err(unusable(NO_ROOM));
             }
         }
-        let (own, bump, snapshot) = match &old {
-            Some(old) if source.is_none() => {
-                replacement.bump_above(old, snapshot, is_forced || request.is_held).await?
-            }
-            _ => (0, 0, snapshot),
+        let (start, snapshot) = match &old {
+            Some(old) => Start::after(stores, old, &request, snapshot, revision_bump).await?,
+            None => Start::alone(stores, &request, snapshot, revision_bump).await?,
         };
         // Older members would drop the field, and their catalogs would then differ.
         let level = stores.default.store.group.reader.feature_level();
-        let is_recorded = bump > 0 && level >= Feature::Revocations.level();
+        let is_recorded = level >= Feature::Revocations.level();
         if let Some(origin) = &mut request.settings.origin {
-            let first = own.saturating_add_unsigned(bump.max(revision_bump));
-            origin.first_revision = if is_recorded { first } else { 0 };
+            origin.first_revision = if is_recorded { start.first_revision } else { 0 };
         }
         let create = Command::Create {
             name,
@@ -154,8 +216,7 @@ impl Imports {
         let store = self.begin(stores, create, request.settings, old.as_deref()).await?;
         let group = GroupId(store.group);
         let created = async {
-            let bump = bump.max(revision_bump);
-            let imported = import(stores, &store, snapshot, space, bump, source).await;
+            let imported = import(stores, &store, snapshot, space, start, source).await;
             self.end(stores, group);
             imported?;
             add_replicas(stores, &store, size_bytes).await;
@@ -250,7 +311,7 @@ async fn import(
     store: &Store,
     mut snapshot: SnapshotFile,
     space: LastHandle,
-    revision_bump: u64,
+    start: Start,
     source: Option<Source>,
 ) -> Result<(), StoreError> {
     let group = GroupId(store.group);
@@ -265,7 +326,8 @@ async fn import(
     let importing = spawn_blocking(move || {
         let state = node.storage.group(group).map_err(unusable)?.state;
         let (database, level) = (&mut snapshot.database, first_feature(source.as_ref()).level());
-        import_at_level(database, &state, meta, revision_bump, level).map_err(unusable)?;
+        import_with_users(database, &state, meta, start.revision_bump, level, start.users)
+            .map_err(unusable)?;
         drop(space);
         let follow = |source| following::begin(&*state, source, utc::now().as_secs());
         source.map(follow).transpose().map_err(unusable)

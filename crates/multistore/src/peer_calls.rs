@@ -1,9 +1,9 @@
-//! Defines the requests about seals and removals, and routes all requests about stores.
+//! Defines the requests about seals, users and removals, and routes all requests about stores.
 
 use std::sync::Arc;
 
 use conclave_consensus::{GroupId, NodeId};
-use conclave_kv::{Reader, stores::Seal};
+use conclave_kv::{Reader, following::Users, stores::Seal};
 use conclave_membership::calls::{self, Call, Field};
 use conclave_platform::task::spawn;
 
@@ -45,6 +45,30 @@ struct Answer {
     revision: Option<i64>,
     #[prost(bool, optional, tag = "4")]
     is_following: Option<bool>,
+    #[prost(uint64, optional, tag = "5")]
+    auth_revision: Option<u64>,
+    #[prost(bool, tag = "6")]
+    auth_enabled: bool,
+}
+
+/// Asks a member for the users that its replica of a store has. This needs no quorum.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct UsersRequest {
+    #[prost(uint64, tag = "1")]
+    group: u64,
+}
+
+/// A member that does not know the request answers with lower tags.
+#[derive(Clone, PartialEq, prost::Message)]
+struct UsersAnswer {
+    #[prost(message, optional, tag = "32")]
+    users: Option<Users>,
+}
+
+impl Call for UsersRequest {
+    const FIELD: Field = Field::Seal;
+    const NUMBER: u32 = 47;
+    type Answer = UsersAnswer;
 }
 
 /// How far a store has come.
@@ -53,6 +77,9 @@ pub(crate) struct Position {
     pub(crate) revision: i64,
     /// Whether the store is a standby. `None` from an older member.
     pub(crate) is_following: Option<bool>,
+    /// The auth revision, and whether the store requires users. Each change of the users increases
+    /// this pair. `None` from an older member.
+    pub(crate) users: Option<(u64, bool)>,
 }
 
 impl Call for SealRequest {
@@ -66,7 +93,10 @@ impl NodeStores {
         let done = conclave_tasks::seal_here(self, GroupId(group), Seal { version, deleted }).await;
         let replica = done.and(replica);
         let reader = replica.as_ref().map(|replica| replica.reader());
+        let auth = reader.map(Reader::auth_status);
         Answer {
+            auth_revision: auth.map(|auth| auth.revision),
+            auth_enabled: auth.is_some_and(|auth| auth.enabled),
             is_written: done.is_some(),
             in_transactions: done == Some(true),
             revision: reader.map(Reader::top_revision),
@@ -86,7 +116,20 @@ impl NodeStores {
             true => self.write_seal(request).await,
             false => calls::ask(&self.handle, member, &request).await?,
         };
-        Some(Position { revision: answer.revision?, is_following: answer.is_following })
+        let users = answer.auth_revision.map(|revision| (revision, answer.auth_enabled));
+        Some(Position { revision: answer.revision?, is_following: answer.is_following, users })
+    }
+
+    fn users_here(&self, group: GroupId) -> Option<Users> {
+        Some(conclave_tasks::Node::replica(self, group)?.reader().all_users())
+    }
+
+    /// The users that the replica of any member has.
+    pub(super) async fn users_at(&self, member: NodeId, group: GroupId) -> Option<Users> {
+        if member.0 == self.place.node {
+            return self.users_here(group);
+        }
+        calls::ask(&self.handle, member, &UsersRequest { group: group.0 }).await?.users
     }
 
     pub(super) async fn ask_for_seal(
@@ -114,6 +157,11 @@ impl NodeStores {
         });
         self.peer_router.route(self, |stores, request, respond| {
             spawn(async move { calls::reply(respond, &stores.write_seal(request).await) });
+        });
+        self.peer_router.route(self, |stores, UsersRequest { group }, respond| {
+            spawn(async move {
+                calls::reply(respond, &UsersAnswer { users: stores.users_here(GroupId(group)) });
+            });
         });
         self.peer_router.route(self, |stores, request: ReportRequest, respond| {
             calls::reply(respond, &stores.report(&request));

@@ -312,7 +312,9 @@ impl NodeStores {
         if Redundancy::listed(&store, &self.catalog().await.reader.nodes()).is_dead() {
             return Err(StoreError::Dead(store.name.clone()));
         }
-        let store = self.activate(&store, new_name.unwrap_or(&store.name)).await?;
+        let name = new_name.unwrap_or(&store.name);
+        Replacement::new(self).check_return(&store, name).await?;
+        let store = self.activate(&store, name).await?;
         self.confirm_active(store, "restored").await
     }
 

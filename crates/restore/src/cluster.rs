@@ -1,7 +1,7 @@
 //! `conclave archive restore`: fills a new cluster with the stores of a lost one.
 //!
-//! The data is that of the chosen moment. The list of stores and all access rules are the newest
-//! ones, so that revoked credentials stay revoked.
+//! The data is that of the chosen moment. The list of stores, their users and all access rules are
+//! the newest ones, so that revoked credentials stay revoked.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -32,12 +32,13 @@ use super::plan::{
 use super::report::Outcome;
 use super::source::{History, Source, bump_past, lineage, missing, only};
 use super::transfer::{Job, Target, Transfer, for_each, has_failure, origin};
+use super::users::Owner;
 use super::{BUMP, FAR, REPLICAS, default, options, selected};
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let options = options(arguments);
     let names = selected(arguments)?;
-    let bump = arguments.value(BUMP)?.unwrap_or(FAR);
+    let bump = arguments.value(BUMP)?;
     let mut moment = Moment::of(arguments, Some(LATEST))?;
     let source = Source::open(arguments)?;
     let target = Target::connect(arguments, &source, &names)?;
@@ -87,7 +88,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
 fn find_jobs(
     transfer: &Transfer<'_>,
     names: &[&str],
-    bump: u64,
+    bump: Option<u64>,
 ) -> Result<(Vec<Job>, Vec<Outcome>), Failure> {
     let Transfer { history, target, moment, .. } = *transfer;
     let catalog = history.newest().map_err(|error| match history.lacks_catalog_key() {
@@ -101,7 +102,7 @@ fn find_jobs(
     let mut jobs = Vec::new();
     if names.is_empty() || names.contains(&DEFAULT_NAME) {
         let mut job = Job::new(DEFAULT_NAME, DEFAULT, pb::CreateTenantRequest::default());
-        job.bump = bump;
+        (job.bump, job.continues) = (bump.unwrap_or(FAR), bump.is_none());
         jobs.push(job);
     } else {
         notice("--store leaves out the store default, whose users protect the cluster");
@@ -273,9 +274,9 @@ fn job(
     transfer: &Transfer<'_>,
     catalog: &Reader,
     store: &Store,
-    bump: u64,
+    bump: Option<u64>,
 ) -> Result<Job, Failure> {
-    let Transfer { arguments, history, moment, .. } = *transfer;
+    let Transfer { arguments, options, history, moment, .. } = *transfer;
     let settings = Arc::unwrap_or_clone(catalog.settings(GroupId(store.group)).unwrap_or_default());
     let stores = lineage(store.group, Some(&settings));
     let mut request = pb::CreateTenantRequest::default();
@@ -290,8 +291,9 @@ fn job(
     let mut job = Job::new(&store.name, history.choose(&store.name, &stores, moment)?, request);
     job.origin().ancestors = stores.iter().map(|group| group.0).collect();
     job.earlier = transfer.earlier(&store.name).filter(|origin| origin.store == job.from.0);
-    job.bump = bump_past(&stores, job.from, bump);
-    job.above = moment.time().filter(|_| bump > 0).map(|_| stores[0]);
+    (job.bump, job.continues) = (bump_past(&stores, job.from, bump.unwrap_or(FAR)), bump.is_none());
+    job.above = moment.time().filter(|_| job.bump > 0).map(|_| stores[0]);
+    job.users_of = (!options.old_users).then(|| Owner::new(stores[0], None));
     job.lineage = stores;
     Ok(job)
 }

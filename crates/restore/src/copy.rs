@@ -7,9 +7,10 @@ use bytes::Bytes;
 use conclave_admin::{
     Failure,
     arguments::{Arguments, UsageError},
-    output::{Format, notice, print},
+    output::{Format, print},
     store::{
         credentials::{Credentials, authorities_of, has_key, in_file},
+        observe, replace,
         restore::NOT_ENCRYPTED,
         settings,
     },
@@ -22,11 +23,12 @@ use conclave_consensus::GroupId;
 use super::moment::Moment;
 use super::plan::{
     Refusal,
-    store::{Keys, keys_of_copy},
+    store::{Keys, check_clocks, check_upload, keys_of_copy},
 };
 use super::source::{History, Source, lineage, missing};
 use super::transfer::{Job, Target, Transfer, has_failure};
-use super::{BUMP, CA_FLAG, DIR_FLAG, options, required, split};
+use super::users::Owner;
+use super::{BUMP, CA_FLAG, DIR_FLAG, FAR, options, required, split};
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (originals, names) = (required(arguments)?, split(&arguments.operands()[1])?);
@@ -40,22 +42,25 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         return Err(UsageError::Contradiction(why).into());
     }
     names.iter().try_for_each(|name| check_name(name))?;
-    let (chosen, bump) = (settings::of(arguments)?, arguments.value(BUMP)?.unwrap_or(0));
+    let (chosen, bump) = (settings::of(arguments)?, arguments.value(BUMP)?);
     let (mut moment, source) = (Moment::of(arguments, None)?, Source::open(arguments)?);
     let target = Target::connect(arguments, &source, &names)?;
     if names.iter().any(|name| target.active(name).is_none()) {
         moment.resume(names.iter().filter_map(|name| target.origin(name)), Duration::MAX);
     }
-    let is_named = |store: &pb::Store| {
-        originals.iter().any(|word| *word == store.name || word.parse() == Ok(store.id))
+    // The users come from the newest store of a lineage, even if `--store` is the id of an old one.
+    let is_named = |tenant: &&pb::Tenant| {
+        let ids = lineage(replace::id(tenant), tenant.settings.as_ref());
+        originals.iter().any(|word| {
+            tenant.store.as_ref().is_some_and(|store| store.name == *word)
+                || word.parse().is_ok_and(|id| ids.contains(&GroupId(id)))
+        })
     };
-    let named =
-        target.listed.tenants.iter().filter(|tenant| tenant.store.as_ref().is_some_and(is_named));
-    // The report says if the archive lacks the last seconds.
-    let uploaded = target.upload(&source, &named.collect::<Vec<_>>())?;
-    moment.doubt(uploaded.ahead_ms).inspect(|doubt| notice(&format!("warning: {doubt}")));
-    let history = source.prefer(target.history())?;
+    let named: Vec<_> = target.listed.tenants.iter().filter(is_named).collect();
+    let uploaded = target.upload(&source, &named)?;
     let options = options(arguments);
+    check_clocks(uploaded.ahead_ms, &moment, options)?;
+    let history = source.prefer(target.history())?;
     let transfer =
         Transfer { arguments, options, history: &history, target: &target, moment: &moment };
     let own_authorities =
@@ -64,7 +69,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     for (original, name) in originals.iter().zip(&names) {
         let from = history.find(original, &moment)?.ok_or_else(|| missing(original))?;
         let mut job = Job::new(name, from, request(&history, from, &moment, chosen.clone())?);
-        (job.bump, job.source) = (bump, Some(Bytes::new()));
+        (job.bump, job.source) = (bump.unwrap_or(0), Some(Bytes::new()));
+        if bump.is_none() {
+            continue_name(&history, &mut job)?;
+        }
+        if !options.old_users {
+            job.users_of = Some(owner_of_users(&transfer, from)?);
+        }
         // With the same words, the plan shows whether they still mean the same data.
         let has_same_words = |origin: &&pb::Origin| {
             origin.history == history.id.0 && origin.request == moment.request
@@ -96,6 +107,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         jobs.push(job);
     }
     transfer.find_cuts(&mut jobs);
+    for job in jobs.iter_mut().filter(|_| history.id == target.history()) {
+        let failure = uploaded.unconfirmed.iter().find(|(id, _)| *id == job.from.0);
+        let failure = failure.map(|(_, cause)| cause.clone());
+        if let Some(cut) = &job.cut
+            && let Err(refusal) = check_upload(cut.reached, failure, &moment, options)
+        {
+            job.fail(refusal);
+        }
+    }
     transfer.check_room(&mut jobs)?;
     if has_failure(&jobs) {
         return transfer.report(jobs, Vec::new());
@@ -113,6 +133,26 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         print(&credentials.instructions())?;
     }
     Ok(code)
+}
+
+/// Lets a copy begin above the revisions of the archived stores that had its name.
+fn continue_name(history: &History<'_>, job: &mut Job) -> Result<(), Failure> {
+    let earlier = history.select(&[&job.name])?;
+    if let Some((group, _)) = earlier.into_iter().rfind(|(_, name)| *name == job.name) {
+        (job.above, job.bump, job.continues) = (Some(group), FAR, true);
+    }
+    Ok(())
+}
+
+/// The store that has the newest users of the original.
+fn owner_of_users(transfer: &Transfer<'_>, from: GroupId) -> Result<Owner, Failure> {
+    let Transfer { history, target, .. } = *transfer;
+    let newest = history.successor(from);
+    let is_it =
+        |tenant: &&pb::Tenant| history.id == target.history() && replace::id(tenant) == newest.0;
+    let ask = |tenant| history.source.wait(observe::condition(target.client(), tenant));
+    let condition = target.listed.tenants.iter().find(is_it).map(ask).transpose()?;
+    Ok(Owner::new(newest, condition.as_ref()))
 }
 
 /// Completes the operator's settings with the engine and the quota of the original.

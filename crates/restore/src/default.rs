@@ -3,9 +3,6 @@
 //! This store has the members, so no other store can replace it. But while it has never had a key,
 //! it accepts one batch with all keys, leases and users. The batch has all its effects or none.
 
-use std::io::BufWriter;
-use std::path::Path;
-
 use conclave_admin::{Failure, connection::Connection, store::upload::SAME_ID};
 use conclave_api::conclave::v1::following_client::FollowingClient;
 use conclave_api::conclave::v1::{FollowPosition, FollowPositionRequest};
@@ -13,10 +10,8 @@ use conclave_api::etcdserverpb::RangeRequest;
 use conclave_archive::Restored;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_datadir::identity::new_incarnation;
-use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_kv::auth::Caller;
-use conclave_kv::following::{BATCH_BYTES_MAX, Batch, Restore, Users};
-use conclave_kv::snapshot_file::read_users;
+use conclave_kv::following::{BATCH_BYTES_MAX, Batch, Restore};
 use prost::Message as _;
 
 use super::plan::{
@@ -24,7 +19,6 @@ use super::plan::{
     cluster::{Archived, Facts, Fate, fate},
 };
 use super::report::Outcome;
-use super::source::Source;
 use super::transfer::{Job, Transfer};
 
 /// The state of the store in the cluster that gets the data.
@@ -64,7 +58,8 @@ pub(super) fn prepare(
     };
     let fate = fate(&archived, facts)?;
     if fate == Fate::Unchanged {
-        (job.cut, job.outcome) = (None, Outcome::new(DEFAULT_NAME, "unchanged"));
+        job.outcome = Outcome::new(DEFAULT_NAME, "planned");
+        job.leave(transfer.has_keys_of(DEFAULT_NAME, &store));
         return Ok((fate, None));
     }
     job.outcome.revision = Some(store.revision());
@@ -72,7 +67,7 @@ pub(super) fn prepare(
     (batch.fills, batch.after) = (true, position.revision);
     let timeline = new_incarnation().max(1);
     batch.restore = Some(Restore { timeline, history: history.id.0, slot: cut.slot.0 });
-    batch.gap_end = latest.revision().saturating_add_unsigned(job.bump.max(1));
+    batch.gap_end = job.first_revision(latest.revision()).max(latest.revision() + 1);
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     batch.changes = store.reader().range(&all)?.kvs;
     batch.changes.sort_by_key(|kv| kv.mod_revision);
@@ -81,7 +76,7 @@ pub(super) fn prepare(
     if fate == Fate::GetsKeys {
         job.outcome.notes.push("it required no users, so the present users stay".to_owned());
     } else {
-        let mut users = users(history.source, latest)?;
+        let mut users = latest.reader().all_users();
         users.revision = users.revision.max(position.auth_revision) + 1;
         batch.users = Some(users);
     }
@@ -111,12 +106,4 @@ pub(super) fn send(
     job.outcome.notes.extend((position.restored_history == 0).then(|| SAME_ID.to_owned()));
     (job.cut, job.outcome.result) = (None, "restored");
     Ok(())
-}
-
-fn users(source: &Source, store: &Restored) -> Result<Users, Failure> {
-    let mut scratch = source.scratch()?;
-    source.write(DEFAULT_NAME, store, &mut BufWriter::new(&mut scratch))?;
-    let mut snapshot =
-        SnapshotFile::of(scratch.file, Path::new(DEFAULT_NAME), HashCheck::Required)?;
-    Ok(read_users(&mut snapshot.database)?)
 }

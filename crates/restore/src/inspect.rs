@@ -13,9 +13,9 @@ use conclave_datadir::snapshot_file;
 use serde::Serialize;
 
 use super::moment::Moment;
-use super::report::{self, Outcome, cell, exit_code};
+use super::report::{self, Outcome, cell, exit_code, with_remedy};
 use super::source::{History, Source, missing, only};
-use super::{required, selected};
+use super::{options, required, selected};
 
 #[derive(Serialize)]
 struct Cluster<T> {
@@ -164,24 +164,24 @@ pub(super) fn export(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
     }
     // Usually, only one cluster ran at the requested time.
-    if let Some(time) = moment.time()
-        && found.iter().any(|(cut, _)| cut.as_ref().is_ok_and(|cut| cut.reached >= time))
+    if moment.time().is_some()
+        && found.iter().any(|(cut, _)| cut.as_ref().is_ok_and(|cut| moment.is_met_by(cut.reached)))
     {
         found.retain(|(cut, _)| match cut {
-            Ok(cut) => cut.reached >= time,
+            Ok(cut) => moment.is_met_by(cut.reached),
             Err(error) => !matches!(error, Error::Unreachable { .. }),
         });
     }
     let (mut cuts, histories): (Vec<_>, Vec<_>) = found.into_iter().unzip();
     let (cut, history) = (cuts.pop().ok_or_else(|| missing(name))?, only(histories)?);
-    let cut = cut?;
+    let cut = cut.map_err(|error| with_remedy(&error))?;
+    let mut outcome = Outcome::planned(name, &cut, &history, &moment, options(arguments))?;
     let store = history.replay(name, &cut)?;
     // This text appears when the steps of `write` have ended.
     source.progress.set("checking the file");
     snapshot_file::save_large(arguments.operands()[1].as_ref(), |out| {
-        source.write(name, &store, out)
+        source.write(name, &store, None, out)
     })?;
-    let mut outcome = Outcome::planned(name, &cut, &history, &moment);
     (outcome.result, outcome.revision) = ("exported", Some(store.revision()));
     report::print(arguments, &[outcome])
 }

@@ -21,20 +21,18 @@ mod report;
 mod rewind;
 mod source;
 mod transfer;
+mod users;
 
 use conclave_admin::{
     Command, Run,
     arguments::{Arguments, Flag, UsageError},
     identities::IDENTITY,
     store::{
-        DRY_RUN,
+        BUMP, BUMP_FLAG, DRY_RUN, FAR, OLD_USERS,
         credentials::{CA_FLAG, DAYS_FLAG, DIR_FLAG, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
         settings::{ARCHIVE, CLIENTS, POOL, QUOTA, RECIPIENT, REPLICAS},
     },
 };
-
-/// The number that is added to the revision of a store whose last revision is unknown.
-const FAR: u64 = 1_000_000_000;
 
 const STORES: Flag = Flag::new("store", "NAME,...", "The stores, separated by commas.");
 const ONLY: Flag = Flag::new("store", "NAME,...", "Only these stores. Default: all.");
@@ -52,12 +50,14 @@ const REVISION: Flag = Flag::new("revision", "NUMBER", "Instead of --at: exactly
 const TOLERANCE: Flag = Flag::new(
     "tolerance",
     "DURATION",
-    "How much older than the requested moment the data may be. Default: 5m.",
+    "Accept data that is up to this much older than the requested moment. Default: none.",
 );
-const BUMP: &str = "bump-revision";
 const FORCE: &str = "force";
 const AGAIN: &str = "again";
-const CLOCKS: &str = "members-clock";
+const CLOCKS: Flag = Flag::switch(
+    "members-clock",
+    "--at is a time by the members' clocks, even if these are wrong.",
+);
 const FOREIGN: &str = "other-cluster";
 const TEAR: &str = "tear-transactions";
 const USERS: &str = "replace-users";
@@ -95,6 +95,7 @@ pub const EXPORT: Command = Command {
         HISTORY,
         IDENTITY,
         TOLERANCE,
+        CLOCKS,
     ],
     run: Run::Plain(inspect::export),
 };
@@ -106,26 +107,9 @@ pub const COPY: Command = Command {
     summary: "Copy stores as they were at some moment into new stores.",
     connects: true,
     flags: &[
-        STORES,
-        AT,
-        REVISION,
-        HISTORY,
-        IDENTITY,
-        TOLERANCE,
-        DRY_RUN,
-        Flag::new(BUMP, "NUMBER", "Increase the revision, and make earlier ones unreadable."),
-        QUOTA,
-        CLIENTS,
-        REPLICAS,
-        POOL,
-        ARCHIVE,
-        RECIPIENT,
-        DIR_FLAG,
-        REUSE_FLAG,
-        CA_FLAG,
-        DAYS_FLAG,
-        NAME_FLAG,
-        URLS_FLAG,
+        STORES, AT, REVISION, HISTORY, IDENTITY, TOLERANCE, DRY_RUN, CLOCKS, OLD_USERS, BUMP_FLAG,
+        QUOTA, CLIENTS, REPLICAS, POOL, ARCHIVE, RECIPIENT, DIR_FLAG, REUSE_FLAG, CA_FLAG,
+        DAYS_FLAG, NAME_FLAG, URLS_FLAG,
     ],
     run: Run::Plain(copy::run),
 };
@@ -134,8 +118,8 @@ pub const COPY: Command = Command {
 pub const REWIND: Command = Command {
     name: "archive rewind",
     operands: &["URL"],
-    summary: "Give stores the data that they had at some moment. Their names, settings and \
-              credentials stay, and the replaced data can be undeleted.",
+    summary: "Give stores the data that they had at some moment. Their names, settings, \
+              credentials and users stay, and the replaced data can be undeleted.",
     connects: true,
     flags: &[
         STORES,
@@ -145,12 +129,13 @@ pub const REWIND: Command = Command {
         IDENTITY,
         TOLERANCE,
         DRY_RUN,
-        Flag::switch(AGAIN, "Rewind a store although the same command has rewound it before."),
+        Flag::switch(AGAIN, "Rewind a store although the same command has just rewound it."),
         Flag::switch(
             TEAR,
             "Rewind a store although other stores keep their parts of its transactions.",
         ),
-        Flag::switch(CLOCKS, "--at is a time by the members' clocks, even if these are wrong."),
+        CLOCKS,
+        OLD_USERS,
         Flag::switch(FOREIGN, "Accept a --history from which the store is not known to come."),
         conclave_admin::store::replace::FORCE,
     ],
@@ -171,7 +156,9 @@ pub const RESTORE: Command = Command {
         IDENTITY,
         TOLERANCE,
         DRY_RUN,
-        Flag::new(BUMP, "NUMBER", "Begin so far above the last revisions. Default: 1000000000."),
+        CLOCKS,
+        OLD_USERS,
+        BUMP_FLAG,
         REPLICAS,
         Flag::switch(FORCE, "Continue even if the store default and its users cannot be restored."),
         Flag::switch(
@@ -204,7 +191,8 @@ fn options(arguments: &Arguments) -> plan::Options {
         dry_run: arguments.is_on(DRY_RUN.name),
         force: arguments.is_on(FORCE),
         again: arguments.is_on(AGAIN),
-        members_clock: arguments.is_on(CLOCKS),
+        members_clock: arguments.is_on(CLOCKS.name),
+        old_users: arguments.is_on(OLD_USERS.name),
         other_cluster: arguments.is_on(FOREIGN),
         tear_transactions: arguments.is_on(TEAR),
         replace_users: arguments.is_on(USERS),

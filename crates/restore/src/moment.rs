@@ -5,7 +5,7 @@ use std::time::Duration;
 use chrono::DateTime;
 use conclave_admin::arguments::{Arguments, UsageError};
 use conclave_api::conclave::v1::Origin;
-use conclave_archive::{At, Time, Tolerance};
+use conclave_archive::{At, Mark, Time, Tolerance};
 use conclave_config::{PERIOD_EXPECTED, parse_period};
 use conclave_runtime::utc;
 
@@ -35,7 +35,7 @@ impl Moment {
         let (time, revision) = (arguments.text(AT.name), arguments.text(REVISION.name));
         let (at, request) = match (time.or(default), revision) {
             (Some(text), None) => {
-                let at = parse(text, Time(utc::now_ms()), arguments.is_on(CLOCKS));
+                let at = parse(text, Time(utc::now_ms()), arguments.is_on(CLOCKS.name));
                 (at.map_err(|expected| invalid(AT.name, text, expected))?, text.to_owned())
             }
             (None, Some(_)) if selected(arguments)?.len() > 1 => {
@@ -50,9 +50,12 @@ impl Moment {
             _ => return Err(UsageError::Contradiction("use either --at or --revision")),
         };
         let mut tolerance = Tolerance::default();
-        if let Some(text) = arguments.text(TOLERANCE.name) {
-            tolerance.fallback =
-                parse_period(text).ok_or_else(|| invalid(TOLERANCE.name, text, PERIOD_EXPECTED))?;
+        match arguments.text(TOLERANCE.name) {
+            Some(text) => {
+                tolerance.fallback = parse_period(text)
+                    .ok_or_else(|| invalid(TOLERANCE.name, text, PERIOD_EXPECTED))?;
+            }
+            None => tolerance.is_exact = true,
         }
         let is_exact = at != At::Latest && !request.ends_with("ago");
         Ok(Self { at, request, is_exact, tolerance })
@@ -71,9 +74,10 @@ impl Moment {
         if let At::Time(time) = self.at { Some(time) } else { None }
     }
 
-    /// Whether an archive that ends at `end` can lack changes from before this moment.
-    pub(super) fn is_after(&self, end: Time) -> bool {
-        self.at == At::Latest || self.time().is_some_and(|time| time > end)
+    /// Whether data that has all changes before `reached` is known to have all before this moment.
+    /// A cut between two marks can report a slightly earlier time than it has.
+    pub(super) fn is_met_by(&self, reached: Time) -> bool {
+        self.time().is_none_or(|time| time <= reached + Mark::SPAN)
     }
 
     /// Explains that this moment is ambiguous, if the members' clocks are `ahead_ms` ahead of the

@@ -22,6 +22,7 @@ pub(crate) struct Options {
     pub(crate) force: bool,
     pub(crate) again: bool,
     pub(crate) members_clock: bool,
+    pub(crate) old_users: bool,
     pub(crate) other_cluster: bool,
     pub(crate) tear_transactions: bool,
     pub(crate) replace_users: bool,

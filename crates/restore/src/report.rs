@@ -9,10 +9,11 @@ use conclave_admin::{
     arguments::Arguments,
     output::{Format, table},
 };
-use conclave_archive::Cut;
+use conclave_archive::{Cut, Error};
 use serde::Serialize;
 
 use super::moment::Moment;
+use super::plan::{Options, Refusal};
 use super::source::History;
 
 /// The result of a command for one store.
@@ -27,9 +28,6 @@ pub(super) struct Outcome {
     /// The revision that the archived store had then.
     pub(super) revision: Option<i64>,
     pub(super) notes: Vec<String>,
-    /// Why the data may not be that of the requested time. A note says it too.
-    #[serde(skip)]
-    pub(super) doubt: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
 }
@@ -43,7 +41,14 @@ impl Outcome {
         Self { error: Some(error.to_string()), ..Self::new(name, "failed") }
     }
 
-    pub(super) fn planned(name: &str, cut: &Cut, history: &History<'_>, moment: &Moment) -> Self {
+    /// Fails if the cut can have writes from after the moment.
+    pub(super) fn planned(
+        name: &str,
+        cut: &Cut,
+        history: &History<'_>,
+        moment: &Moment,
+        options: Options,
+    ) -> Result<Self, Refusal> {
         let mut notes = Vec::new();
         let early = moment.time().map_or(0, |time| time.since(cut.reached).as_secs());
         if let Some(other) = cut.held_back_by {
@@ -56,11 +61,15 @@ impl Outcome {
             // The replay reports an unreadable segment.
             history.source.wait(history.archive.setback(cut, moment.tolerance.clocks)).ok()?
         });
-        let doubt = setback.map(|back| {
-            let seconds = back.as_secs();
-            format!("the members' clocks had gone back by {seconds} s, so it can have later writes")
-        });
-        notes.extend(doubt.iter().map(|doubt| format!("{doubt}: --revision is exact")));
+        if let Some(seconds) = setback.map(|back| back.as_secs()) {
+            let doubt = format!(
+                "the members' clocks had gone back by {seconds} s, so it can have later writes"
+            );
+            if !options.members_clock {
+                return Err(Refusal::ClocksWentBack { doubt });
+            }
+            notes.push(doubt);
+        }
         if cut.in_doubt > 0 {
             notes.push(format!(
                 "{} transactions are left out, because the archive of the store that decided them \
@@ -69,20 +78,27 @@ impl Outcome {
             ));
         }
         let (archived_id, reached) = (Some(cut.group.0), Some(cut.reached.to_string()));
-        Self {
-            archived_id,
-            reached,
-            revision: cut.revision,
-            notes,
-            doubt,
-            ..Self::new(name, "planned")
-        }
+        let revision = cut.revision;
+        Ok(Self { archived_id, reached, revision, notes, ..Self::new(name, "planned") })
     }
 
     pub(super) fn with_note(mut self, note: impl Into<String>) -> Self {
         self.notes.push(note.into());
         self
     }
+}
+
+/// The text of an error of the archive, with the remedy for a moment that it lacks.
+pub(super) fn with_remedy(error: &Error) -> String {
+    let Error::Unreachable { asked, before: Some(before), after } = error else {
+        return error.to_string();
+    };
+    let wait = if after.is_none() { "wait for the next upload, " } else { "" };
+    let seconds = asked.since(*before).as_secs() + 1;
+    format!(
+        "{error}: {wait}give such a moment to --at, or accept the older data with \
+         --tolerance={seconds}s"
+    )
 }
 
 pub(super) fn cell(value: Option<impl Display>) -> String {

@@ -7,7 +7,6 @@ mod execute;
 mod partners;
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use conclave_admin::{
     Failure,
@@ -20,15 +19,14 @@ use conclave_admin::{
 use conclave_api::conclave::v1 as pb;
 use conclave_archive::Time;
 use conclave_consensus::{GroupId, node_mutant};
+use conclave_runtime::utc;
 
 use super::moment::Moment;
-use super::plan::rewind::{Descent, Earlier, Facts, Loss, Store, Verdict, accept, holders, plan};
+use super::plan::rewind::{Descent, Earlier, Facts, Loss, Store, accept, holders, plan};
 use super::source::{History, Source, bump_past, lineage};
 use super::transfer::{Job, Target, Transfer, for_each, has_failure, origin};
+use super::users::Owner;
 use super::{FAR, options, required};
-
-/// For this time, a command with the same relative time can be a repetition.
-const REPETITION_MAX: Duration = Duration::from_secs(3600);
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let options = options(arguments);
@@ -37,9 +35,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let source = Source::open(arguments)?;
     let target = Target::connect(arguments, &source, &names)?;
     let tenants = holders(&names, &target.listed, source.ids.contains(&target.history()), options)?;
-    if !options.again {
+    if let Some(time) = moment.time().filter(|_| !options.again) {
+        // `10m ago` can be a repetition for ten minutes. Later, it is a time of the rewound store.
+        let age = Time(utc::now_ms()).since(time);
         let origins = names.iter().filter_map(|name| target.origin(name));
-        moment.resume(origins.filter(|origin| origin.replaces != 0), REPETITION_MAX);
+        moment.resume(origins.filter(|origin| origin.replaces != 0), age);
     }
     let uploaded = target.upload(&source, &tenants)?;
     if !uploaded.unconfirmed.is_empty() {
@@ -60,12 +60,14 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     };
 
     let plan = plan(&facts, &moment, options)?;
-    for (job, verdict) in jobs.iter_mut().zip(plan.verdicts) {
-        if verdict == Verdict::Unchanged {
-            leave_unchanged(&transfer, job);
+    if plan.is_unchanged {
+        for job in &mut jobs {
+            job.earlier = transfer.earlier(&job.name);
+            job.leave(true);
         }
+    } else {
+        transfer.find_cuts(&mut jobs);
     }
-    transfer.find_cuts(&mut jobs);
     check_losses(&transfer, &mut jobs, &uploaded.unconfirmed);
     if !has_failure(&jobs) {
         for_each(&mut jobs, |job| transfer.prepare(job));
@@ -137,10 +139,9 @@ fn observe_store(transfer: &Transfer<'_>, tenant: &pb::Tenant) -> Result<(Store,
     // Reading all data takes long, and `--again` does not depend on it.
     let needs_read = condition != Condition::Silent && !options.again;
     let earlier = transfer.earlier(&name).filter(|origin| origin.replaces != 0).map(|origin| {
-        let is_readable = needs_read && transfer.is_readable(&name);
-        let is_readable = is_readable || node_mutant!(UnchangedWithoutRead);
-        let first_revision = Some(origin.first_revision).filter(|revision| *revision > 0);
-        Earlier { reached: Time(origin.reached_ms), first_revision, is_readable }
+        let holds = needs_read && holds(transfer, &name, &origin, &condition);
+        let holds = holds || needs_read && node_mutant!(UnchangedWithoutRead);
+        Earlier { reached: Time(origin.reached_ms), holds }
     });
 
     let mut job = Job::new(&name, from, pb::CreateTenantRequest::default());
@@ -152,16 +153,27 @@ fn observe_store(transfer: &Transfer<'_>, tenant: &pb::Tenant) -> Result<(Store,
     if let Condition::Serves(position) = &condition {
         job.source = Some(position.source.clone());
     }
+    // Another history can have a store with this id, but with the users of another tenant.
+    let is_archived = stores.first() == Some(&GroupId(id)) && matches!(descent, Descent::Proven);
+    if is_archived && !options.old_users {
+        job.users_of = Some(Owner::new(GroupId(id), Some(&condition)));
+    }
     job.lineage = stores;
     Ok((Store { name, condition, descent, earlier }, job))
 }
 
-fn leave_unchanged(transfer: &Transfer<'_>, job: &mut Job) {
-    let origin = transfer.earlier(&job.name).expect("only a rewound store is unchanged");
-    job.from = GroupId(origin.store);
-    job.earlier = Some(origin);
-    let note = "this command has rewound it before: to discard the writes since, add --again";
-    job.outcome.notes.push(note.to_owned());
+/// Whether a rewound store can read all its data, and still has the keys that it has got.
+fn holds(transfer: &Transfer<'_>, name: &str, origin: &pb::Origin, condition: &Condition) -> bool {
+    let has_keys = match condition {
+        Condition::Serves(now) if origin.first_revision > 0 => {
+            now.revision == origin.first_revision
+        }
+        _ => transfer
+            .history
+            .cut(GroupId(origin.store), transfer.moment)
+            .is_ok_and(|cut| transfer.has_keys_at(name, &cut)),
+    };
+    has_keys && transfer.is_readable(name)
 }
 
 /// `unconfirmed` are the stores that could not upload their last changes, with the causes.
@@ -178,7 +190,6 @@ fn check_losses(transfer: &Transfer<'_>, jobs: &mut [Job], unconfirmed: &[(u64, 
         let loss = Loss {
             reached: cut.reached,
             upload_failure: if history.id == target.history() { cause(&job.from) } else { None },
-            doubt: job.outcome.doubt.take(),
             partners: partners::find(transfer, job, &cut, is_lost)?,
         };
         job.outcome.notes.extend(accept(loss, &named, moment, options)?);

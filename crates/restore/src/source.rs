@@ -15,14 +15,14 @@ use conclave_admin::{
     progress::Progress,
 };
 use conclave_api::conclave::v1::StoreSettings;
-use conclave_archive::{Archive, At, Bucket, Cut, Error, HistoryId, Restored};
+use conclave_archive::{Archive, At, Bucket, Cut, Error, HistoryId, Restored, Time};
 use conclave_bucket::Patience;
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Listing, Reader};
 use conclave_consensus::{GroupId, Slot};
 use conclave_datadir::large_file::Temporary;
 use conclave_datadir::snapshot_file::{self, Bounded};
 use conclave_encryption::Identities;
-use conclave_kv::snapshot_file::Scratch;
+use conclave_kv::{following::Users, snapshot_file::Scratch};
 use conclave_platform::{
     process::{Signals, exit},
     task::{Runtime, spawn},
@@ -150,11 +150,12 @@ impl Source {
         Bounded::scratch(self.directory.path()).map_err(|error| io::Error::other(no_room(error)))
     }
 
-    /// Writes a snapshot in etcd's format.
+    /// Writes a snapshot in etcd's format. `users` replace those of the store.
     pub(super) fn write(
         &self,
         name: &str,
         store: &Restored,
+        users: Option<Users>,
         out: &mut dyn Write,
     ) -> Result<(), Failure> {
         let step = self.progress.step(&format!("{name}: sorting the data"));
@@ -164,6 +165,9 @@ impl Source {
             _sorted = Some(Temporary(scratch.file.try_clone()?));
             Ok(Box::new(scratch) as Box<dyn Scratch>)
         })?;
+        if let Some(users) = users {
+            export.set_users(users)?;
+        }
         step.count(&format!("{name}: wrote"), 0, export.size_bytes());
         snapshot_file::write(&mut export, &mut step.counting(out))?;
         Ok(())
@@ -209,7 +213,7 @@ pub(super) struct History<'a> {
     pub(super) archive: Archive,
     newest: OnceLock<Result<Reader, Error>>,
     /// The catalog at the moment of the command.
-    then: OnceLock<Result<Reader, Error>>,
+    then: OnceLock<Result<(Reader, Time), Error>>,
 }
 
 impl History<'_> {
@@ -237,19 +241,34 @@ impl History<'_> {
     /// The catalog at the moment of the command, if the archive still has it.
     pub(super) fn then(&self, moment: &Moment) -> Result<Option<&Reader>, Failure> {
         let catalog = match moment.at {
-            At::Time(_) => self.then.get_or_init(|| self.catalog(moment.at)),
-            _ => self.newest.get_or_init(|| self.catalog(At::Latest)),
+            At::Time(_) => {
+                let then =
+                    self.then.get_or_init(|| self.source.wait(self.archive.catalog(moment.at)));
+                // An earlier catalog can name a store that had been replaced by then.
+                then.as_ref()
+                    .map(|(catalog, reached)| moment.is_met_by(*reached).then_some(catalog))
+            }
+            _ => self.newest.get_or_init(|| self.catalog(At::Latest)).as_ref().map(Some),
         };
         match catalog {
             Err(error) if is_passing(error) => {
                 Err(format!("cannot read the archived catalog: {error}").into())
             }
-            catalog => Ok(catalog.as_ref().ok()),
+            catalog => Ok(catalog.ok().flatten()),
         }
     }
 
     pub(super) fn is_purged(&self, group: GroupId) -> bool {
         self.newest().is_ok_and(|catalog| matches!(catalog.listing(group), Listing::Purged { .. }))
+    }
+
+    /// The newest store that continues `group`, or this store itself.
+    pub(super) fn successor(&self, group: GroupId) -> GroupId {
+        let Ok(catalog) = self.newest() else { return group };
+        let continues =
+            |id: &GroupId| lineage(id.0, catalog.settings(*id).as_deref()).contains(&group);
+        let complete = catalog.stores().into_iter().filter(|store| !store.awaits_snapshot);
+        complete.map(|store| GroupId(store.group)).filter(continues).max().unwrap_or(group)
     }
 
     /// The last name of a store.

@@ -17,17 +17,19 @@ use conclave_admin::{
     output::{Format, bytes, notice},
     store::{
         calls, clients, observe, replace,
-        upload::{Upload, still_standby, warnings},
+        upload::{Past, Upload, still_standby, warnings},
     },
     uploads::Uploaded,
 };
-use conclave_api::conclave::v1 as pb;
+use conclave_api::{conclave::v1 as pb, etcdserverpb::RangeRequest};
 use conclave_archive::{At, Cut, HistoryId, Restored, Time};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_client::Client;
 use conclave_consensus::{GroupId, node_mutant};
 use conclave_datadir::large_file::Temporary;
+use conclave_kv::snapshot_file::revision_after;
 use conclave_platform::thread;
+use conclave_runtime::utc;
 use futures::future::try_join_all;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -35,16 +37,19 @@ use tokio::time::Instant;
 use super::BUMP;
 use super::moment::Moment;
 use super::plan::{
-    Options, Refusal,
+    Occupant, Options, Refusal,
     store::{Drift, Existing, keep},
 };
-use super::report::{self, Outcome};
+use super::report::{self, Outcome, with_remedy};
 use super::source::{History, Source, lineage};
+use super::users::Owner;
 
 /// Maximum number of stores in progress. Most of them wait for their replicas.
 const WORKERS_MAX: usize = 12;
 /// Maximum time to wait for an import that an interrupted command has begun.
 const IMPORT_MAX: Duration = Duration::from_secs(300);
+/// The result for a store of an earlier attempt whose keys have changed since.
+const KEPT: &str = "kept";
 
 /// The cluster that gets the stores.
 pub(super) struct Target {
@@ -145,6 +150,10 @@ pub(super) struct Job {
     /// The archived store to whose last revision `bump` is added. By default, it is added to the
     /// restored revision.
     pub(super) above: Option<GroupId>,
+    /// Whether the store must also begin above the revisions of earlier restores.
+    pub(super) continues: bool,
+    /// The store whose newest users the new store gets. With `None`, it has those of the moment.
+    pub(super) users_of: Option<Owner>,
     /// The origin of the store, if an earlier attempt has restored it.
     pub(super) earlier: Option<pb::Origin>,
     /// A flag of this attempt whose value that store does not have.
@@ -173,6 +182,8 @@ impl Job {
             request,
             bump: 0,
             above,
+            continues: false,
+            users_of: None,
             earlier,
             unmet: None,
             lineage,
@@ -188,10 +199,33 @@ impl Job {
         self.request.settings.get_or_insert_default().origin.get_or_insert_default()
     }
 
+    /// The first revision of the new store, if `last` is the newest one in the archive.
+    pub(super) fn first_revision(&self, last: i64) -> i64 {
+        match self.continues {
+            true => revision_after(last, self.bump, utc::now_ms()),
+            false => last.saturating_add_unsigned(self.bump),
+        }
+    }
+
     /// Ends a job of a dry run that the real run would carry out.
     pub(super) fn end_as_planned(&mut self) {
         self.cut = None;
         self.upload = None;
+    }
+
+    /// Ends the job of a store that an earlier attempt has restored. `holds` says whether the store
+    /// still has the restored keys.
+    pub(super) fn leave(&mut self, holds: bool) {
+        self.cut = None;
+        self.outcome.result = if holds { "unchanged" } else { KEPT };
+        if !holds {
+            let note = "an earlier attempt has restored it, and its keys can have changed since";
+            self.outcome.notes.push(note.to_owned());
+        }
+        if let Some(earlier) = &self.earlier {
+            self.outcome.archived_id = Some(earlier.store);
+            self.outcome.reached = Some(Time(earlier.reached_ms).to_string());
+        }
     }
 
     pub(super) fn fail(&mut self, error: impl std::fmt::Display) {
@@ -239,6 +273,27 @@ impl Transfer<'_> {
         source.wait(observe::is_readable(self.target.client(), name)).unwrap_or(false)
     }
 
+    /// Whether the running store with this name has the keys of a restored one.
+    pub(super) fn has_keys_of(&self, name: &str, restored: &Restored) -> bool {
+        let (key, revision) = (Bytes::from_static(b"\0"), restored.revision());
+        let all = RangeRequest {
+            range_end: key.clone(),
+            key,
+            revision,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        restored.reader().range(&all).is_ok_and(|all| {
+            let asked = observe::has_only(self.target.client(), name, all.count, revision);
+            self.history.source.wait(asked).unwrap_or(false)
+        })
+    }
+
+    /// Like [`has_keys_of`](Self::has_keys_of), for a store that is not replayed yet.
+    pub(super) fn has_keys_at(&self, name: &str, cut: &Cut) -> bool {
+        self.history.replay(name, cut).is_ok_and(|restored| self.has_keys_of(name, &restored))
+    }
+
     /// Whether `--bump-revision` is above the revision of a store. A standby is never bumped.
     pub(super) fn lacks_bump(&self, name: &str) -> bool {
         let Ok(Some(bump)) = self.arguments.value::<i64>(BUMP) else { return false };
@@ -265,7 +320,7 @@ impl Transfer<'_> {
     /// Chooses the cuts. The stores of an earlier attempt take part, so that each attempt gets the
     /// same cuts.
     pub(super) fn find_cuts(&self, jobs: &mut [Job]) {
-        let Self { history, moment, .. } = *self;
+        let Self { options, history, moment, .. } = *self;
         let at = moment.time().map_or_else(|| moment.request.clone(), |time| time.to_string());
         notice(&format!("reading the history {} at {at}", history.id));
         for problem in history.archive.problems() {
@@ -274,40 +329,37 @@ impl Transfer<'_> {
         let mut groups: Vec<_> = jobs.iter().map(|job| job.from).collect();
         groups.sort();
         groups.dedup();
-        if jobs
-            .iter()
-            .all(|job| job.earlier.as_ref().is_some_and(|origin| !self.can_differ(origin)))
-        {
-            groups.clear();
-        }
         let has_work = jobs.iter().any(|job| job.earlier.is_none() && job.name != DEFAULT_NAME);
         let cuts = history.source.wait(history.archive.plan(&groups, moment.at, &moment.tolerance));
         for job in jobs {
             let cut = cuts.iter().find(|(group, _)| *group == job.from).map(|(_, cut)| cut);
-            let is_rewind = job.origin().replaces != 0;
             match (&job.earlier, cut) {
                 (Some(earlier), cut) => {
+                    let cut = cut.and_then(|cut| cut.as_ref().ok());
                     let existing = Existing {
                         name: &job.name,
                         reached: Time(earlier.reached_ms),
-                        drift: self.drift(earlier, cut.and_then(|cut| cut.as_ref().ok())),
-                        unmet: job
-                            .unmet
-                            .or_else(|| (!is_rewind && self.lacks_bump(&job.name)).then_some(BUMP)),
-                        // The plan of a rewind keeps only readable stores.
-                        is_readable: is_rewind || self.is_readable(&job.name),
+                        drift: self.drift(earlier, cut),
+                        unmet: job.unmet.or_else(|| self.lacks_bump(&job.name).then_some(BUMP)),
+                        is_readable: self.is_readable(&job.name),
                     };
-                    if let Err(refusal) = keep(&existing, has_work) {
-                        job.fail(refusal);
-                        continue;
+                    match keep(&existing, has_work) {
+                        Ok(()) => {
+                            let holds = cut.is_some_and(|cut| self.has_keys_at(&job.name, cut));
+                            job.leave(holds);
+                        }
+                        Err(refusal) => job.fail(refusal),
                     }
-                    job.outcome.result = "unchanged";
-                    job.outcome.archived_id = Some(earlier.store);
-                    job.outcome.reached = Some(Time(earlier.reached_ms).to_string());
                 }
                 (None, Some(Ok(cut))) => {
                     let notes = std::mem::take(&mut job.outcome.notes);
-                    job.outcome = Outcome::planned(&job.name, cut, history, moment);
+                    match Outcome::planned(&job.name, cut, history, moment, options) {
+                        Ok(outcome) => job.outcome = outcome,
+                        Err(refusal) => {
+                            job.fail(refusal);
+                            continue;
+                        }
+                    }
                     job.outcome.notes.extend(notes);
                     job.cut = Some(cut.clone());
                     let origin = job.origin();
@@ -316,20 +368,15 @@ impl Transfer<'_> {
                     origin.requested_ms = moment.time().map_or(0, |time| time.0);
                     origin.request.clone_from(&moment.request);
                 }
-                (None, Some(Err(error))) => job.fail(error),
+                (None, Some(Err(error))) => job.fail(with_remedy(error)),
                 (None, None) => job.fail(conclave_archive::Error::NotArchived),
             }
         }
     }
 
-    /// Whether the same words can mean newer data now. A rewind checks this by itself.
-    fn can_differ(&self, earlier: &pb::Origin) -> bool {
-        !self.moment.is_exact && earlier.replaces == 0
-    }
-
     fn drift(&self, earlier: &pb::Origin, cut: Option<&Cut>) -> Drift {
         let Some(cut) = cut.filter(|cut| cut.slot.0 != earlier.slot) else { return Drift::None };
-        let has_other_keys = self.can_differ(earlier)
+        let has_other_keys = !self.moment.is_exact
             && earlier.slot < cut.slot.0
             && !self.history.is_same(earlier.slot, cut);
         if has_other_keys { Drift::Keys(cut.reached) } else { Drift::Position(cut.reached) }
@@ -358,17 +405,27 @@ impl Transfer<'_> {
         let last = job.above.and_then(|group| self.history.last_revision(&job.name, group));
         let store = self.history.replay(&job.name, cut)?;
         let follows = self.source_of(job, &store)?;
+        let users = match job.users_of.map(|owner| owner.users(self, job, &store)).transpose() {
+            // The member takes the users of the old store's replicas, or refuses.
+            Err(_) if job.origin().replaces != 0 => None,
+            users => users?,
+        };
+        let past = Past {
+            continues: self.arguments.text(BUMP).map(|_| false),
+            old_users: self.options.old_users,
+            has_newest_users: users.is_some(),
+        };
         let mut out = BufWriter::with_capacity(1 << 20, source.scratch()?);
-        source.write(&job.name, &store, &mut out)?;
+        source.write(&job.name, &store, users, &mut out)?;
         let file = Arc::new(out.into_inner().map_err(|error| error.into_error())?.file);
-        let later = last.map_or(0, |last| (last - store.revision()).max(0));
-        let mut bump_revision = job.bump.saturating_add_signed(later);
+        let last = last.unwrap_or(0).max(store.revision());
+        let mut bump_revision = job.first_revision(last).abs_diff(store.revision());
         if !follows.is_empty() {
             // A standby needs the revisions of its source.
             bump_revision = 0;
             job.outcome.notes.push(still_standby(&job.name));
         }
-        job.upload = Some(Upload { file, bump_revision, source: follows });
+        job.upload = Some(Upload { file, bump_revision, source: follows, past });
         job.outcome.revision = Some(store.revision());
         Ok(())
     }
@@ -423,7 +480,18 @@ impl Transfer<'_> {
             Some(_) => Outcome::new(&job.name, "skipped"),
             _ => job.outcome,
         };
-        let all: Vec<_> = jobs.into_iter().map(outcome).chain(others).collect();
+        let mut all: Vec<_> = jobs.into_iter().map(outcome).chain(others).collect();
+        // Stores in use must not stop an interrupted command. But if nothing else was left to do,
+        // the operator has asked for their data.
+        if all.iter().all(|outcome| matches!(outcome.result, "unchanged" | "skipped" | KEPT)) {
+            for outcome in all.iter_mut().filter(|outcome| outcome.result == KEPT) {
+                let refusal = match &*outcome.name {
+                    DEFAULT_NAME => Refusal::DefaultInUse(Occupant::Clients, self.history.id),
+                    name => Refusal::Changed(name.to_owned()),
+                };
+                *outcome = Outcome::failed(&outcome.name, refusal);
+            }
+        }
         report::print(self.arguments, &all)
     }
 }

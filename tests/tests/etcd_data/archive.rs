@@ -140,9 +140,8 @@ async fn stores_are_copied_rewound_and_erased() -> Result<()> {
     ensure!(number(&shop).await? == 1 && run("store show shop")?.contains("weight=7"));
     let resumed = timeout(PATIENCE, shop.watch(Watch::new("n").after(last)).next()).await?;
     ensure!(matches!(resumed, Err(WatchError::Compacted { .. })), "{resumed:?}");
+    ensure!(run(&rewind)?.contains("unchanged"));
     shop.put("n", "3").await?;
-    ensure!(run(&rewind)?.contains("unchanged") && number(&shop).await? == 3);
-    fails(run(&rewind.replace(SHOP, "shop,bank")), "add --again")?;
     run("store undelete shop --new-name=aside")?;
     ensure!(number(&trial.client()?.in_store("aside")?.as_administrator()).await? == 2);
     // A second rewind undoes the first one, and its revisions are higher again.

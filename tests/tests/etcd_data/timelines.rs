@@ -123,8 +123,8 @@ async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -
     let copy = "archive copy URL copy --store=shop --at=latest";
     ensure!(run(copy)?.contains("copied") && run(copy)?.contains("unchanged"));
     shop.put("n", "2").await?;
-    fails(run(rewind), "add --again")?;
     fails(run(copy), "exists already")?;
+    ensure!(run(rewind)?.contains("rewound") && number(&shop).await? == 2);
 
     // A snapshot can replace the data too, and the credentials stay.
     run("archive export URL shop.db --store=shop --revision=2")?;
@@ -172,7 +172,7 @@ async fn a_lost_store_names_its_last_partner_and_repeats_no_revision() -> Result
     trial.cluster.servers_mut()[node].kill()?;
     let rewind = "archive rewind URL --store=bank --at=latest --force";
     fails(operator.run(&trial, rewind), "--store=bank,tenant")?;
-    operator.run(&trial, "store replace bank bank.db --force")?;
+    operator.run(&trial, "store replace bank bank.db --force --old-users")?;
     ensure!(bank.read(Get::new("n")).await?.revision > last);
     Ok(())
 }
@@ -282,6 +282,7 @@ async fn a_store_that_a_forced_cluster_has_lost_is_reported_and_returns() -> Res
     let survivor = usize::from(trial.replicas(SHOP).await? == [0]);
     trial.cluster.servers_mut().iter_mut().try_for_each(|server| server.kill())?;
     trial.cluster.servers_mut()[survivor].add_flag("--force-new-cluster");
+    trial.cluster.servers_mut()[survivor].add_flag("--give-up-stores=shop");
     trial.cluster.servers_mut()[survivor].restart()?;
 
     let endpoint = trial.endpoints().swap_remove(survivor);

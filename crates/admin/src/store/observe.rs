@@ -6,8 +6,8 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::console_client::ConsoleClient;
 use conclave_api::conclave::v1::following_client::FollowingClient;
 use conclave_api::etcdserverpb::{
-    HashKvRequest, Member, MemberListRequest, cluster_client::ClusterClient,
-    maintenance_client::MaintenanceClient,
+    HashKvRequest, Member, MemberListRequest, RangeRequest, cluster_client::ClusterClient,
+    kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use conclave_catalog::{PlaceError, PoolError, check_pool, check_replicas};
 use conclave_client::{Client, Error, EtcdError};
@@ -62,6 +62,29 @@ pub async fn is_readable(client: &Client, name: &str) -> Result<bool, Failure> {
         Err(error) if is_denied(&error) => is_reported_intact(client, name).await,
         answer => Ok(answer.is_ok()),
     }
+}
+
+/// Whether a store has exactly `count` keys, and none of them is newer than `revision`. A store
+/// that was restored at this revision with so many keys then still has the same ones.
+pub async fn has_only(
+    client: &Client,
+    name: &str,
+    count: i64,
+    revision: i64,
+) -> Result<bool, Failure> {
+    let store = client.in_store(name)?.as_administrator().with_timeout(READ_MAX);
+    let newer = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        min_mod_revision: revision + 1,
+        keys_only: true,
+        limit: 1,
+        ..RangeRequest::default()
+    };
+    let range = |way, request| async move { KvClient::new(way).range(request).await };
+    let found = store.ask_once(newer, range).await?;
+    // The count ignores the limit and the filter.
+    Ok(found.kvs.is_empty() && found.count == count)
 }
 
 /// Asks the members instead of the store. They know only the damage that a read has found.

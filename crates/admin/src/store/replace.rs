@@ -15,7 +15,7 @@ use tonic::Code;
 
 use self::plan::{Facts, Plan, Role, Snapshot, plan};
 use super::upload::{Upload, still_standby, warnings};
-use super::{DRY_RUN, calls, client, observe, shown};
+use super::{DRY_RUN, OLD_USERS, calls, client, observe, shown};
 use crate::advice::advise;
 use crate::arguments::{Arguments, Flag};
 use crate::connection::block_on;
@@ -30,10 +30,10 @@ pub const FORCE: Flag =
 pub const COMMAND: Command = Command {
     name: "store replace",
     operands: &["NAME", "FILE"],
-    summary: "Give a store the data of a snapshot. Its name, settings and credentials stay, and \
-              the replaced data can be undeleted.",
+    summary: "Give a store the data of a snapshot. Its name, settings, credentials and users \
+              stay, and the replaced data can be undeleted.",
     connects: true,
-    flags: &[identities::IDENTITY, FORCE, DRY_RUN],
+    flags: &[identities::IDENTITY, FORCE, OLD_USERS, DRY_RUN],
     run: Run::Plain(run),
 };
 
@@ -54,10 +54,15 @@ pub fn id(tenant: &pb::Tenant) -> u64 {
 
 /// Whether this member can hold a new store until [`finish`]. An older one replaces it at once.
 pub async fn can_hold(client: &Client) -> Result<bool, Failure> {
+    Ok(abilities(client).await?.is_some())
+}
+
+/// The member's answer to an empty request. `None` if it lacks the method.
+async fn abilities(client: &Client) -> Result<Option<pb::ReplaceResponse>, Failure> {
     let call = |way, request| async move { TenantsClient::new(way).replace(request).await };
     match client.ask(pb::ReplaceRequest::default(), call).await {
-        Err(Error::Answered { code: Code::Unimplemented, .. }) => Ok(false),
-        answer => Ok(answer.map(|_| true)?),
+        Err(Error::Answered { code: Code::Unimplemented, .. }) => Ok(None),
+        answer => Ok(Some(answer?)),
     }
 }
 
@@ -107,6 +112,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let is_forced = arguments.is_on(FORCE.name);
     let progress = Progress::begin("checking the snapshot");
     let mut upload = Upload::open(file, &identities::read(arguments)?, 0)?;
+    upload.past.old_users = arguments.is_on(OLD_USERS.name);
     let snapshot = match file.with_file_name(STANDBY).try_exists()? {
         true => Snapshot::BackUpOfStandby,
         false => Snapshot::Plain,
@@ -114,7 +120,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     progress.set("waiting for the cluster");
     block_on(async {
         let client = client(arguments).await?;
-        let Plan { old, role } = plan(&observe(&client, name, snapshot).await?, is_forced)?;
+        let facts = observe(&client, name, snapshot).await?;
+        let Plan { old, role } = plan(&facts, is_forced)?;
         if role == Role::Standby {
             upload.keep_standby(file)?;
         }
@@ -140,10 +147,12 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
 pub async fn with(
     client: &Client,
     name: &str,
-    upload: Upload,
+    mut upload: Upload,
     arguments: &Arguments,
     progress: &Progress,
 ) -> Result<(), Failure> {
+    // A standby has the users of its source.
+    upload.past.old_users = true;
     let Plan { old, .. } = plan(&observe(client, name, Snapshot::OfSource).await?, false)?;
     let tenant = execute(client, name, old, upload, false, progress).await?;
     explain(&tenant, old, arguments);
@@ -160,7 +169,8 @@ async fn observe<'a>(
         Some(tenant) => Some((id(tenant), observe::condition(client, tenant).await?)),
         None => None,
     };
-    Ok(Facts { name, holder, can_hold: can_hold(client).await?, snapshot, room })
+    let can_hold = can_hold(client).await?;
+    Ok(Facts { name, holder, can_hold, snapshot, room })
 }
 
 async fn execute(

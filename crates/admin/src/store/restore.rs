@@ -29,7 +29,7 @@ use self::{
     steps::{Steps, Wave},
 };
 use super::upload::{SAME_ID, Upload, still_standby, warnings};
-use super::{BUMP, BUMP_FLAG, DRY_RUN, calls, clients, observe};
+use super::{BUMP, BUMP_FLAG, DRY_RUN, FAR, calls, clients, observe};
 use crate::advice::{advise, with_connection};
 use crate::arguments::{Arguments, Flag};
 use crate::connection::block_on;
@@ -59,7 +59,8 @@ pub const COMMAND: Command = Command {
         DRY_RUN,
         Flag::switch(
             "allow-stale",
-            "Accept a file of a member from which the store has moved away.",
+            "Accept a file of a member from which the store has moved away, and the list of \
+             clients of a minority of the members.",
         ),
         Flag::new("list", "FILE", "Take the stores and their settings from this catalog-*.json."),
     ],
@@ -105,7 +106,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let creation = Creation {
         arguments,
         format: Format::of(arguments)?,
-        bump_revision: arguments.value(BUMP)?.unwrap_or_default(),
+        bump_revision: arguments.value(BUMP)?,
         keys: identities::read(arguments)?,
         is_dry: arguments.is_on(DRY_RUN.name),
         progress: Progress::begin("waiting for the cluster"),
@@ -167,7 +168,7 @@ fn read_list(file: &str) -> Result<List, Refusal> {
 struct Creation<'a> {
     arguments: &'a Arguments,
     format: Format,
-    bump_revision: u64,
+    bump_revision: Option<u64>,
     keys: Identities,
     is_dry: bool,
     progress: Progress,
@@ -210,7 +211,8 @@ impl Creation<'_> {
     ) -> Result<String, Failure> {
         let path = file.display().to_string();
         let step = self.progress.step(&format!("checking {path}"));
-        let mut upload = Upload::open(&file, &self.keys, self.bump_revision)?;
+        let mut upload = Upload::open(&file, &self.keys, self.bump_revision.unwrap_or(FAR))?;
+        upload.past.continues = Some(self.bump_revision.is_none());
         let is_standby = upload.keep_standby(&file)?;
         if self.is_dry {
             return Ok(path);

@@ -65,6 +65,15 @@ pub struct Upload {
     pub bump_revision: u64,
     /// The encoded source that the store follows. Empty if it follows none.
     pub source: Bytes,
+    pub past: Past,
+}
+
+/// How a new store relates to earlier ones. [`pb::TenantPiece`] describes the fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Past {
+    pub continues: Option<bool>,
+    pub old_users: bool,
+    pub has_newest_users: bool,
 }
 
 impl Upload {
@@ -73,7 +82,12 @@ impl Upload {
     pub fn open(path: &Path, keys: &Identities, bump_revision: u64) -> Result<Self, Failure> {
         let file = crate::identities::open(path, keys)?;
         SnapshotFile::of(file.try_clone()?, path, HashCheck::Required)?;
-        Ok(Self { file: Arc::new(file), bump_revision, source: Bytes::new() })
+        Ok(Self {
+            file: Arc::new(file),
+            bump_revision,
+            source: Bytes::new(),
+            past: Past::default(),
+        })
     }
 
     /// Keeps the store closed if `file` is the back-up of a standby. Returns whether it is.
@@ -139,7 +153,8 @@ impl Upload {
             true => step.count(&sent, done_bytes, size_bytes),
             false => step.set(&importing),
         };
-        if self.source.is_empty() && calls::is_empty(store.settings.as_ref()) {
+        let is_plain = self.source.is_empty() && self.past == Past::default();
+        if is_plain && calls::is_empty(store.settings.as_ref()) {
             // Older members have only this service.
             let create = |channel, request: Request<()>| {
                 let pieces = self
@@ -184,6 +199,9 @@ impl Upload {
         let mut first = pb::TenantPiece::default();
         first.settings = store.settings.clone();
         (first.source, first.hold) = (self.source.clone(), hold);
+        first.continues = self.past.continues;
+        first.old_users = self.past.old_users;
+        first.has_newest_users = self.past.has_newest_users;
         let piece = first.piece.get_or_insert_default();
         (piece.store, piece.bump_revision) = (store.store.clone(), self.bump_revision);
         let (file, mut offset) = (Arc::clone(&self.file), 0);

@@ -5132,6 +5132,19 @@ pub struct TenantPiece {
     /// on. Only the first message has this field.
     #[prost(bool, tag = "4")]
     pub hold: bool,
+    /// Whether clients may have seen higher revisions under this name. The store then begins far above
+    /// all of them. Without this field and without `bump_revision`, the member decides by the stores
+    /// that it has known. Only the first message has this field.
+    #[prost(bool, optional, tag = "5")]
+    pub continues: ::core::option::Option<bool>,
+    /// With `origin.replaces`: the new store gets the users of the snapshot, and not those of the old
+    /// store. Only the first message has this field.
+    #[prost(bool, tag = "6")]
+    pub old_users: bool,
+    /// With `origin.replaces`: the snapshot has the users that the old store has archived last. They
+    /// apply if no replica has newer ones. Only the first message has this field.
+    #[prost(bool, tag = "7")]
+    pub has_newest_users: bool,
 }
 /// Replaces stores.
 #[non_exhaustive]
@@ -5150,6 +5163,9 @@ pub struct ReplaceRequest {
 pub struct ReplaceResponse {
     #[prost(message, repeated, tag = "1")]
     pub tenants: ::prost::alloc::vec::Vec<Tenant>,
+    /// Whether the member gives a new store the users of the store that it replaces.
+    #[prost(bool, tag = "2")]
+    pub keeps_users: bool,
 }
 /// Changes a store.
 #[non_exhaustive]

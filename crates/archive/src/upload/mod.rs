@@ -12,12 +12,13 @@
 //! 3. A leader that has not seen the next entries arrive first asks the other members to upload
 //!    them. Next, it reads them from its log, without their times. Only then does it leave a gap,
 //!    and upload a new base.
-//! 4. A manifest calls a group complete only after the leader has applied the entries of the former
-//!    leaders, and a quorum has confirmed it.
+//!    A new leader lets all replicas upload their times, because it may have lagged itself.
+//! 4. A manifest calls a group complete only after the leader has applied all chosen entries, and a
+//!    quorum has confirmed it.
 //! 5. If the bucket has entries that the group has never committed, the cluster begins a new
 //!    history. This happens if all disks return to an earlier state.
-//! 6. A change of the catalog, or of the users of `default`, does not wait for its time. Otherwise
-//!    a restore would bring revoked credentials back.
+//! 6. A change of the catalog, or of the users of a store, does not wait for its time. Otherwise a
+//!    restore would bring revoked credentials back.
 //! 7. New recipients get a new base, after which a restore needs no earlier private key.
 //!
 //! The code uses tokio's timers, but starts no task and has no randomness.
@@ -182,9 +183,10 @@ impl Archiver {
         let (now, kept_bytes) = (self.now(), replica.tail.lock().bytes() as u64);
         let duty = replica.duty.lock();
         let error = duty.lanes.iter().find_map(|lane| lane.error.clone());
+        let is_lag_guessed = duty.confirmed_at == Time(0);
         Some(Progress {
-            lag: now.since(if duty.complete_at == Time(0) { duty.began } else { duty.complete_at }),
-            is_lag_guessed: duty.complete_at == Time(0),
+            lag: now.since(if is_lag_guessed { duty.began } else { duty.confirmed_at }),
+            is_lag_guessed,
             interval: duty.policy.as_ref()?.interval,
             kept_bytes,
             gaps: duty.gaps,

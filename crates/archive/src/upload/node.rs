@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use conclave_catalog::Encryption;
-use conclave_consensus::{Entry, GroupId, Membership, NodeId, SlotRange};
+use conclave_consensus::{Entry, GroupId, Membership, NodeId, Slot, SlotRange};
 use futures::{channel::oneshot, future::BoxFuture};
 
 use super::{Answer, Notice};
@@ -56,6 +56,13 @@ pub trait Node: Send + Sync {
     #[doc(hidden)]
     fn encryption(&self, _group: GroupId) -> Option<Encryption> {
         Some(Encryption::default())
+    }
+
+    /// The last slot that this node knows to be chosen. The default suits a node that applies each
+    /// entry at once.
+    #[doc(hidden)]
+    fn chosen(&self, _group: GroupId) -> Slot {
+        Slot(0)
     }
 
     /// Tries to commit a command without an effect.

@@ -169,7 +169,8 @@ impl Archiver {
             return Answer { clock: Some(self.own_time().0), ..Answer::default() };
         }
         let groups = notice.reached.iter().map(|position| position.group);
-        let followed = groups.filter(|group| node.leader(GroupId(*group)) == Some(from)).collect();
+        let follows = |group: &u64| node.leader(GroupId(*group)) == Some(from);
+        let followed = groups.filter(follows).collect();
         if *self.history.lock() != Some(HistoryId(notice.history)) {
             return Answer { followed, ..Answer::default() };
         }
@@ -178,6 +179,7 @@ impl Archiver {
         }
         for Position { group, slot, complete_at, keys } in notice.reached {
             let Some(replica) = self.replica(GroupId(group)) else { continue };
+            let is_of_leader = follows(&group);
             let mut duty = replica.duty.lock();
             duty.keys_seen = duty.keys_seen.max(keys);
             if duty.archived < Some(Slot(slot)) {
@@ -186,6 +188,9 @@ impl Archiver {
             }
             if duty.archived == Some(Slot(slot)) {
                 (duty.complete_at, duty.uploader) = (Time(complete_at), Some(from));
+                if is_of_leader {
+                    duty.confirmed_at = Time(complete_at);
+                }
             }
             replica.tail.lock().trim(Slot(slot));
         }
@@ -255,11 +260,23 @@ impl Archiver {
 }
 
 impl Uploads<'_> {
-    /// Asks the other members to upload the entries after `end`.
-    pub(super) async fn ask_for_help(&self, members: Vec<NodeId>, replica: &Replica, end: Slot) {
+    /// The request for the entries after `end`.
+    fn missing(&self, replica: &Replica, end: Slot) -> Notice {
         let keys = replica.duty.lock().keys_seen;
         let missing = Some(Position { group: replica.group.0, slot: end.0, complete_at: 0, keys });
-        let notice = Notice { history: self.history.0, missing, ..Notice::default() };
+        Notice { history: self.history.0, missing, ..Notice::default() }
+    }
+
+    /// Lets all other members upload the entries after `end`, each with its own times. Any of them
+    /// may have lagged, but a quorum had each entry when it was acknowledged. A restore takes the
+    /// earliest time.
+    pub(super) async fn ask_for_times(&self, replica: &Replica, end: Slot) {
+        ask_all(self.node, self.node.members(), &self.missing(replica, end)).count().await;
+    }
+
+    /// Asks the other members to upload the entries after `end`.
+    pub(super) async fn ask_for_help(&self, replica: &Replica, end: Slot) {
+        let (members, notice) = (self.node.members(), self.missing(replica, end));
         let has_times = replica.tail.lock().has_times_after(end);
         if !ask_for_upload(self.node, members.clone(), &notice).await && !has_times {
             ask_for_upload(self.node, members, &Notice { is_last_resort: true, ..notice }).await;
@@ -316,6 +333,11 @@ impl Uploads<'_> {
                     members.nodes.get(&voter).is_some_and(follows)
                 });
                 if is_confirmed {
+                    if let Some(replica) = self.archiver.replica(*group)
+                        && claim.0.time > Time(0)
+                    {
+                        replica.duty.lock().confirmed_at = claim.0.time;
+                    }
                     let mut reports = self.archiver.reports.lock();
                     reports.claims.insert(*group, *claim);
                     reports.has_new_claims = true;

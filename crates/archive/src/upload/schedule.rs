@@ -128,8 +128,11 @@ pub(super) struct Duty {
     catch_up: CatchUp,
     /// The last slot in the bucket.
     pub(super) archived: Option<Slot>,
-    /// The bucket has all commands before this time.
+    /// The time at which a leader has last uploaded all that it had applied.
     pub(super) complete_at: Time,
+    /// The bucket has all commands before this time. A leader that is cut off, or that cannot apply
+    /// its log, advances only `complete_at`.
+    pub(super) confirmed_at: Time,
     /// The other member that has uploaded last.
     pub(super) uploader: Option<NodeId>,
     pub(super) listing: Option<Listing>,
@@ -307,12 +310,16 @@ impl Uploads<'_> {
     fn refresh(&self, replica: &Arc<Replica>, now: Time) {
         let group = replica.group;
         let (policy, leader) = (self.node.policy(group), self.node.leader(group));
+        let chosen = self.node.chosen(group);
         let (mut duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
+        if tail.chosen.1 + TICK / 2 <= Instant::now() {
+            tail.overdue = std::mem::replace(&mut tail.chosen, (chosen, Instant::now())).0;
+        }
         tail.is_off = policy.is_none();
         if tail.is_off {
             let end = tail.end();
             tail.restart(end);
-            (duty.began, duty.complete_at) = (now, Time(0));
+            (duty.began, duty.complete_at, duty.confirmed_at) = (now, Time(0), Time(0));
         }
         // An idle store must give up memory too, when other stores grow to their shares.
         self.archiver.enforce_limits(&mut tail);

@@ -21,8 +21,9 @@ use crate::{
 
 /// What follows the end of the archive.
 enum Next {
-    /// Entries of the tail. They are all applied entries if there is a claim.
-    Kept(Vec<Entry>, Vec<Mark>, Option<Claim>),
+    /// Entries of the tail. They are all applied entries if there is a claim. The time beside the
+    /// claim is that until which they are also all chosen entries.
+    Kept(Vec<Entry>, Vec<Mark>, Option<(Claim, Time)>),
     /// Entries that the tail lacks. They were applied by the given time.
     Missing(SlotRange, Time),
 }
@@ -67,7 +68,7 @@ impl Uploads<'_> {
         let (last, mut bytes, mut created) = (marks.last().copied(), 0, None);
         if last.is_some() {
             let _memory = replica.account.count(Memory::Archive, 2 * size_bytes(&entries));
-            let is_final = claim.is_some_and(|claim| claim.is_final);
+            let is_final = claim.is_some_and(|(claim, _)| claim.is_final);
             let (segment, stream) = (
                 Segment { about: about(replica, policy), entries, marks, is_final },
                 self.stream(replica),
@@ -93,7 +94,7 @@ impl Uploads<'_> {
             listing.bytes_after_base += bytes;
             listing.last = created.or(listing.last.take());
         }
-        if let Some(claim) = claim {
+        if let Some((claim, _)) = claim {
             duty.complete_at = claim.time;
             duty.is_hurried &= !is_due || duty.ticket != ticket;
             if claim.is_final {
@@ -102,14 +103,16 @@ impl Uploads<'_> {
         } else if let Some(last) = last.filter(|last| duty.can_claim() && !last.is_late) {
             // A group that never catches up still makes progress. The round stays due.
             (duty.complete_at, duty.is_hurried) = (last.time, duty.is_hurried || is_due);
+            duty.confirmed_at = last.time;
         }
-        let surely = |claim: Claim| (Claim { time: claim.time - doubt, ..claim }, ticket);
+        let surely = |(claim, time): (Claim, Time)| (Claim { time: time - doubt, ..claim }, ticket);
         let claim = claim.filter(|_| is_due).map(surely);
         self.archiver.reports.lock().add(replica.group, &duty, claim);
         Ok(bytes)
     }
 
     fn next(&self, replica: &Replica) -> Option<Next> {
+        let chosen = self.node.chosen(replica.group);
         let (duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
         let end = duty.archived?;
         tail.trim(end);
@@ -140,7 +143,14 @@ impl Uploads<'_> {
             time: self.archiver.now().max(Time(1)),
             is_final: duty.is_ending(),
         };
-        Some(Next::Kept(entries, marks, Some(claim).filter(|_| is_all && duty.can_claim())))
+        // Another member can acknowledge an entry that the leader has not applied yet.
+        let sure_until = match tail.end() {
+            (applied, _) if applied >= chosen => claim.time,
+            (applied, time) if applied >= tail.overdue => time,
+            _ => Time(0),
+        };
+        let claim = (is_all && duty.can_claim()).then_some((claim, sure_until));
+        Some(Next::Kept(entries, marks, claim))
     }
 
     /// Reads from the bucket where the group's archive ends.
@@ -165,25 +175,25 @@ impl Uploads<'_> {
             let _ = timeout(PATIENCE, self.node.replace_history(self.history)).await;
             return Err(BucketError::new("the archive has changes that this cluster lacks"));
         }
-        let helpers = |end: Slot| {
-            let (duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
-            tail.trim(end);
-            if end < tail.start.0 || (!duty.is_witness() && tail.has_commands()) {
-                return Some(self.node.members());
+        if let Some(end) = timeline.end() {
+            let (needs_help, has_followed) = {
+                let (duty, mut tail) = (replica.duty.lock(), replica.tail.lock());
+                tail.trim(end);
+                let needs_help = end < tail.start.0 || (!duty.is_witness() && tail.has_commands());
+                (needs_help, duty.uploader.is_some() && tail.has_commands())
+            };
+            if needs_help {
+                self.ask_for_help(replica, end).await;
+                timeline = self.list_end(stream, known).await?;
+            } else if has_followed {
+                self.ask_for_times(replica, end).await;
             }
-            // This replica may have applied the entries much later than the former leader.
-            duty.uploader.filter(|_| tail.has_commands()).map(|former| vec![former])
-        };
-        if let Some(end) = timeline.end()
-            && let Some(helpers) = helpers(end)
-        {
-            self.ask_for_help(helpers, replica, end).await;
-            timeline = self.list_end(stream, known).await?;
         }
         let mut duty = replica.duty.lock();
         if timeline.end() < known {
             self.report_loss(&mut duty, policy);
             duty.complete_at = timeline.end().map_or(Time(0), |end| timeline.complete_at(end));
+            duty.confirmed_at = duty.complete_at;
             duty.is_hurried = true;
             duty.lanes[Lane::Bases as usize].rests_until = None;
         }

@@ -12,12 +12,11 @@ use conclave_consensus::{Entry, GroupId, Kind, Slot};
 use conclave_fair::{Account, Memory, Reservation};
 use conclave_storage::{SnapshotSource, StateStore, StateView};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::schedule::Duty;
 use crate::{About, Mark, Time};
 
-/// Entries share a mark if they are applied in the same period of this length.
-const MARK_MILLIS: u64 = Mark::SPAN.as_millis() as u64;
 /// A span of this size gets no more entries.
 const SPAN_BYTES: usize = 256 << 10;
 /// Maximum size of the payload of [`Tail::last`]. The last entries of a deleted store are small.
@@ -50,7 +49,7 @@ impl Replica {
     }
 }
 
-/// The entries between two marks.
+/// The entries between two marks. They were applied in the same millisecond.
 #[derive(Debug)]
 struct Span {
     entries: Vec<Entry>,
@@ -72,6 +71,10 @@ pub(super) struct Tail {
     pub(super) new_keys: Option<(u64, Slot)>,
     /// The slot of the last change of access.
     pub(super) urgent: Option<Slot>,
+    /// The last chosen slot at the last look of the schedule, and the time of this look.
+    pub(super) chosen: (Slot, Instant),
+    /// The slot of the look before. If such an entry is applied only now, its time is unknown.
+    pub(super) overdue: Slot,
     pub(super) about: About,
     /// Whether the store has no archive.
     pub(super) is_off: bool,
@@ -106,6 +109,8 @@ impl Tail {
             frozen: None,
             new_keys: None,
             urgent: None,
+            chosen: (Slot(0), Instant::now()),
+            overdue: Slot(0),
             about,
             is_off: false,
             has_ended: false,
@@ -154,14 +159,13 @@ impl Tail {
     }
 
     pub(super) fn push(&mut self, entries: Vec<Entry>, mut mark: Mark) {
-        let (mut bytes, period) =
-            (size_bytes(&entries), |mark: &Mark| mark.time.0.div_ceil(MARK_MILLIS));
+        let mut bytes = size_bytes(&entries);
         let is_closed = std::mem::take(&mut self.is_closed);
         match self.spans.back_mut() {
             Some(span)
                 if !is_closed
                     && span.bytes < SPAN_BYTES
-                    && period(&span.mark) == period(&mark)
+                    && span.mark.time == mark.time
                     && span.mark.is_late == mark.is_late =>
             {
                 match (&mut mark.check, &span.mark.check) {

@@ -1,6 +1,7 @@
 //! Copies the entries that a state machine applies into the replica's tail.
 
 use std::{
+    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -30,7 +31,7 @@ pub trait Archived: StateMachine {
     /// Describes the state, and the effects of the entries since the last call.
     fn take_effects(&mut self) -> (About, Check);
 
-    /// A number that changes whenever this group may have changed who has access to the cluster.
+    /// A number that changes whenever this group may have changed who has access.
     #[doc(hidden)]
     fn access_version(&self, _group: GroupId) -> u64 {
         0
@@ -45,11 +46,7 @@ impl Archived for conclave_kv::Machine {
         self.begin_trace();
     }
 
-    fn access_version(&self, group: GroupId) -> u64 {
-        // The users of a named store are its data.
-        if group != conclave_catalog::DEFAULT {
-            return 0;
-        }
+    fn access_version(&self, _: GroupId) -> u64 {
         let users = self.reader().auth_status();
         users.revision << 1 | u64::from(users.enabled)
     }
@@ -83,13 +80,20 @@ impl Archived for conclave_catalog::Machine {
 }
 
 /// A state machine whose entries go to the archive.
-#[derive(Debug)]
 pub struct Tap<M> {
     machine: M,
     /// `None` if the node has no archive.
     to: Option<(Arc<Archiver>, Arc<Replica>)>,
     replayed: Slot,
+    /// Tells whether the replica has reached its leader. `None` once it has.
+    has_caught_up: Option<Box<dyn Fn() -> bool + Send + Sync>>,
     access_version: u64,
+}
+
+impl<M: fmt::Debug> fmt::Debug for Tap<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tap").field("machine", &self.machine).finish_non_exhaustive()
+    }
 }
 
 impl Archiver {
@@ -120,14 +124,15 @@ impl Archiver {
         replicas.insert(group, Arc::clone(&replica));
         self.replica_count.store(replicas.len(), Relaxed);
         let access_version = machine.access_version(group);
-        Tap { machine, to: Some((Arc::clone(self), replica)), replayed: Slot(0), access_version }
+        let to = Some((Arc::clone(self), replica));
+        Tap { machine, to, replayed: Slot(0), has_caught_up: None, access_version }
     }
 }
 
 impl<M: Archived> Tap<M> {
     /// A tap that copies nothing, for a node without an archive.
     pub fn closed(machine: M) -> Self {
-        Self { machine, to: None, replayed: Slot(0), access_version: 0 }
+        Self { machine, to: None, replayed: Slot(0), has_caught_up: None, access_version: 0 }
     }
 
     /// Says that the entries up to `last` come from an earlier run, so their times are unknown.
@@ -137,7 +142,17 @@ impl<M: Archived> Tap<M> {
         self
     }
 
+    /// Says that the times of all entries are unknown until `has_caught_up` returns true. Before
+    /// that, the replica fetches entries that were chosen while it was away.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn catching_up(mut self, has_caught_up: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        self.has_caught_up = Some(Box::new(has_caught_up));
+        self
+    }
+
     fn copy(&mut self, entries: &[Entry]) {
+        self.has_caught_up.take_if(|has_caught_up| has_caught_up());
         let (Some((archiver, replica)), Some(last)) = (&self.to, entries.last()) else { return };
         let (about, check) = self.machine.take_effects();
         let version = self.machine.access_version(replica.group);
@@ -156,8 +171,9 @@ impl<M: Archived> Tap<M> {
         let Some(copies) = copies.filter(|_| !tail.is_off) else {
             return tail.restart((last.slot, time));
         };
-        let undated =
-            entries.partition_point(|entry| entry.slot <= self.replayed || doubt.is_some());
+        let has_no_times = doubt.is_some() || self.has_caught_up.is_some();
+        let old = self.replayed.max(tail.overdue);
+        let undated = entries.partition_point(|entry| has_no_times || entry.slot <= old);
         let is_late = has_commands(&entries[..undated]);
         let was_pressing = archiver.is_pressing(tail.bytes());
         tail.push(copies, Mark { slot: last.slot, time, is_late, check: Some(check) });

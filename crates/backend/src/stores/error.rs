@@ -102,6 +102,14 @@ pub enum StoreError {
     /// The snapshot for a new store cannot be used.
     #[error("etcdserver: cannot create the store: {0}")]
     Snapshot(String),
+    /// A replaced store cannot return under the name of its successor. The fields are its id and
+    /// this name.
+    #[error(
+        "etcdserver: the store {0} was replaced, so the revisions of {1} would go back: undelete \
+         it with another --new-name, save a snapshot of it, and run `conclave store replace {1} \
+         FILE`"
+    )]
+    Replaced(u64, String),
     /// The cluster has too few nodes for the chosen number of replicas.
     #[error("etcdserver: {0}")]
     Place(PlaceError),
@@ -172,6 +180,7 @@ impl From<StoreError> for Status {
             // exists, etcd returns `FailedPrecondition`.
             StoreError::Default
             | StoreError::NotDeleted(_)
+            | StoreError::Replaced(..)
             | StoreError::Incomplete { .. }
             | StoreError::Ambiguous(_)
             | StoreError::InTransactions(_)

@@ -115,7 +115,8 @@ impl Standby {
         let (events, file) = self.watch_and_download().await?;
         self.progress.show("copying: replacing the data of the store")?;
         let source = self.record().encode_to_vec().into();
-        let upload = Upload { file: file.into(), bump_revision: 0, source };
+        let upload =
+            Upload { file: file.into(), bump_revision: 0, source, past: Default::default() };
         let client = conclave_admin::store::client(arguments).await?;
         let progress = conclave_admin::progress::Progress::begin("waiting for the cluster");
         replace::with(&client, &self.store.name, upload, arguments, &progress).await?;

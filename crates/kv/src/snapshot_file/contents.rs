@@ -1,5 +1,5 @@
-//! Reads the parts of a snapshot, for a store that [follows](crate::following) and needs a second
-//! copy of its source.
+//! Reads the parts of a snapshot: for a store that [follows](crate::following) and needs a second
+//! copy of its source, and for a store that gets old keys but keeps its users.
 
 use std::io::{Read, Seek};
 
@@ -11,15 +11,35 @@ use super::{
     import::{self, ImportError},
     schema::{ChangeKey, KEY},
 };
-use crate::{auth::EtcdAuth, following::Users};
+use crate::{auth::EtcdAuth, following::Users, reader::Reader};
+
+impl From<EtcdAuth> for Users {
+    fn from(EtcdAuth { enabled, revision, users, roles }: EtcdAuth) -> Self {
+        Self { enabled, revision, users, roles }
+    }
+}
+
+impl From<Users> for EtcdAuth {
+    fn from(Users { enabled, revision, users, roles }: Users) -> Self {
+        Self { enabled, revision, users, roles }
+    }
+}
+
+impl Reader {
+    /// All users and roles, with the hashes of the passwords. Does not load an idle store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_users(&self) -> Users {
+        self.shared.state.peek().auth.to_etcd().into()
+    }
+}
 
 /// Reads the users and roles of a database.
 ///
 /// # Errors
 /// See [`ImportError`].
 pub fn read_users<R: Read + Seek>(database: &mut Database<R>) -> Result<Users, ImportError> {
-    let EtcdAuth { enabled, revision, users, roles } = import::users(database)?;
-    Ok(Users { enabled, revision, users, roles })
+    Ok(import::users(database)?.into())
 }
 
 /// Reads the changes of a database, in the order of their revisions. A deletion has the version 0.

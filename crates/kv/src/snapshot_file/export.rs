@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     auth::EtcdAuth,
+    following::Users,
     leases::LeaseInfo,
     observable::{Generation, Moment},
     reader::Reader,
@@ -165,6 +166,17 @@ impl Reader {
 }
 
 impl Export {
+    /// Replaces the users and roles.
+    ///
+    /// # Errors
+    /// Errors of the scratch file.
+    #[doc(hidden)]
+    pub fn set_users(&mut self, users: Users) -> Result<(), ExportError> {
+        (self.auth, self.layout) = (users.into(), Layout::default());
+        self.layout = self.fill(&mut io::sink())?;
+        Ok(())
+    }
+
     /// The key in the bucket `meta` that says how the store is protected. etcd ignores it.
     #[doc(hidden)]
     pub const PROTECTION: &str = "conclaveProtection";

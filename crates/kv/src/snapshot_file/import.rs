@@ -25,6 +25,7 @@ use crate::{
     auth::{Auth, EtcdAuth},
     checkpoint::CheckpointJob,
     feature::{Feature, LEVEL_FIRST},
+    following::Users,
     generations::newest_at,
     head::{HeadEntry, NOWHERE},
     layout::{self, FORMAT_OF_SNAPSHOTS, Numbers},
@@ -128,12 +129,28 @@ pub fn import_at_level<R: Read + Seek>(
     revision_bump: u64,
     first_level: u32,
 ) -> Result<Imported, ImportError> {
+    import_with_users(database, store, meta, revision_bump, first_level, None)
+}
+
+/// Like [`import_at_level`], but `users` replace the users and roles of the database.
+///
+/// # Errors
+/// The same errors as [`import`].
+pub fn import_with_users<R: Read + Seek>(
+    database: &mut Database<R>,
+    store: &Arc<dyn StateStore>,
+    meta: SnapshotMeta,
+    revision_bump: u64,
+    first_level: u32,
+    users: Option<Users>,
+) -> Result<Imported, ImportError> {
     let buckets = database.buckets()?;
     let mut source = Source { database, buckets };
     let numbers = source.numbers()?;
     let leases = source.leases()?;
     let damaged = |why| ImportError::Damaged { bucket: AUTH, key: ENABLED.to_owned(), why };
-    let auth = Auth::from_etcd(source.auth()?).map_err(damaged)?;
+    let auth = users.map_or_else(|| source.auth(), |users| Ok(users.into()))?;
+    let auth = Auth::from_etcd(auth).map_err(damaged)?;
     let of_data = if auth.has_changes() { Feature::Users.level() } else { LEVEL_FIRST };
     let feature_level = of_data.max(first_level);
     let mut parts = Parts {

@@ -15,6 +15,7 @@
 //! - The alarms, and the recorded outcomes of requests that have a request id.
 
 mod contents;
+mod continuing;
 mod crc32c;
 mod export;
 mod import;
@@ -26,7 +27,11 @@ mod summary;
 mod users;
 
 pub use contents::{read_changes, read_users};
+#[doc(hidden)]
+pub use continuing::{revision_after, revision_of_clock};
 pub use export::{Export, ExportError, LogPosition};
+#[doc(hidden)]
+pub use import::import_with_users;
 pub use import::{
     ImportError, Imported, LogState, import, import_at_level, log_state, read_compaction,
     read_revision,

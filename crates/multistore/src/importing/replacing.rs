@@ -7,12 +7,15 @@
 
 use std::{sync::Arc, time::Duration};
 
+use conclave_api::conclave::v1::Origin;
 use conclave_backend::StoreError;
 use conclave_catalog::{Command, Refusal, SettingsChange, State, Store};
 use conclave_consensus::{GroupId, NodeId, node_mutant};
-use conclave_datadir::snapshot_file::SnapshotFile;
-use conclave_kv::{snapshot_file, stores::Seal};
-use conclave_platform::task::spawn_blocking;
+use conclave_kv::{
+    snapshot_file::{revision_after, revision_of_clock},
+    stores::Seal,
+};
+use conclave_runtime::utc;
 use conclave_tasks::{is_lost, purge_time};
 use futures::{
     StreamExt as _,
@@ -43,13 +46,6 @@ struct Pair {
     answers: bool,
 }
 
-/// Finds the revision of a snapshot. This reads the whole snapshot.
-async fn read_revision(mut snapshot: SnapshotFile) -> Result<(i64, SnapshotFile), StoreError> {
-    let read =
-        move || snapshot_file::read_revision(&mut snapshot.database).map(|own| (own, snapshot));
-    spawn_blocking(read).await.map_err(unusable)?.map_err(unusable)
-}
-
 fn silent(store: &Store) -> StoreError {
     unusable(format!(
         "the store {:?} does not answer: start the members with its replicas, or add --force if \
@@ -78,23 +74,53 @@ impl<'a> Replacement<'a> {
         entry.ok_or_else(|| StoreError::NotFound(id.to_string()))
     }
 
-    /// The revision of a snapshot, and the number to add so that the snapshot continues `old`.
+    /// Fails if a deleted store would get a name under which a successor has had higher revisions,
+    /// and perhaps other users.
+    pub(crate) async fn check_return(&self, store: &Store, name: &str) -> Result<(), StoreError> {
+        let catalog = &self.stores.catalog().await.reader;
+        let settings = |of: &Store| catalog.settings(GroupId(of.group)).unwrap_or_default();
+        let is_successor = |other: &Arc<Store>| {
+            let follows = |origin: &Origin| origin.ancestors.contains(&store.group);
+            other.name == name
+                && !other.awaits_snapshot
+                && settings(other).origin.as_ref().is_some_and(follows)
+        };
+        let was_replaced = store.name == name && settings(store).replaced_by != 0;
+        if catalog.named(name).is_some()
+            || !was_replaced && !catalog.stores().iter().any(is_successor)
+        {
+            return Ok(());
+        }
+        Err(StoreError::Replaced(store.group, name.to_owned()))
+    }
+
+    /// The number to add to the revision `own`, so that a new store continues all earlier stores
+    /// with its name.
+    pub(super) async fn bump_above_name(&self, name: &str, own: i64) -> u64 {
+        let mut earlier = self.stores.catalog().await.reader.stores();
+        earlier.retain(|store| store.name == name && !store.awaits_snapshot);
+        let positions = join_all(earlier.iter().map(|old| self.old_position(old, true))).await;
+        let revisions = positions.into_iter().flatten().flatten().map(|last| last.revision);
+        let last = revisions.fold(own, i64::max);
+        revision_after(last, DISTANCE.unsigned_abs(), utc::now_ms()).abs_diff(own)
+    }
+
+    /// The number to add to the revision `own`, so that a snapshot continues `old`. Also returns
+    /// whether `old` has answered.
     pub(super) async fn bump_above(
         &self,
         old: &Store,
-        snapshot: SnapshotFile,
+        own: i64,
         is_forced: bool,
-    ) -> Result<(i64, u64, SnapshotFile), StoreError> {
-        let (own, snapshot) = read_revision(snapshot).await?;
+    ) -> Result<(u64, bool), StoreError> {
         let Some(present) = self.old_position(old, is_forced).await? else {
             // Each earlier replacement can have skipped as many revisions since the snapshot.
             let settings = self.stores.catalog().await.reader.settings(GroupId(old.group));
             let earlier = settings.and_then(|it| Some(it.origin.as_ref()?.ancestors.len()));
-            return Ok((
-                own,
-                DISTANCE.unsigned_abs() * (1 + earlier.unwrap_or(0) as u64),
-                snapshot,
-            ));
+            let skipped = DISTANCE.unsigned_abs() * (1 + earlier.unwrap_or(0) as u64);
+            // So can a restore, which takes its revision from the clock.
+            let to_clock = revision_of_clock(utc::now_ms()).max(own).abs_diff(own);
+            return Ok((to_clock + skipped, false));
         };
         let opens_standby = present.is_following == Some(true);
         let opens_standby = opens_standby && !node_mutant!(RestoreOpensStandby);
@@ -106,7 +132,7 @@ impl<'a> Replacement<'a> {
             )));
         }
         let later = present.revision.saturating_sub(own).max(0);
-        Ok((own, later.saturating_add(DISTANCE).unsigned_abs(), snapshot))
+        Ok((later.saturating_add(DISTANCE).unsigned_abs(), true))
     }
 
     /// Adds the entry of a store that will replace `old`.
@@ -176,7 +202,7 @@ impl<'a> Replacement<'a> {
         Ok(Pair { old, new, start, answers })
     }
 
-    /// Deletes and seals the old store, and checks its last revision.
+    /// Deletes and seals the old store, and checks its last revision and its users.
     async fn end_store(&self, pair: &Pair, is_forced: bool) -> Result<(), StoreError> {
         let mut old = Store::clone(&pair.old);
         if old.state() == State::Active {
@@ -192,6 +218,11 @@ impl<'a> Replacement<'a> {
             "is no standby"
         } else if !is_standby && pair.start.revision - MARGIN < last.revision {
             "has reached the revision of the new store"
+        } else if !is_standby && pair.start.users.is_some() && last.users > pair.start.users {
+            return Err(unusable(format!(
+                "the users of the store {:?} have just changed, so it stays: repeat the command",
+                old.name
+            )));
         } else {
             return Ok(());
         };

@@ -53,6 +53,16 @@ pub(crate) enum Refusal {
          earlier --at"
     )]
     PartialStandby,
+    #[error(
+        "it exists already, but its keys are not known to be the restored ones any more: to \
+         discard them, run `conclave store delete {0}` and repeat this command"
+    )]
+    Changed(String),
+    #[error(
+        "its newest users are unknown ({cause}): remove the cause, or accept the users of the \
+         moment with --old-users"
+    )]
+    UnknownUsers { cause: String },
 
     // A copy.
     #[error("the store {0} exists already: choose another name")]
@@ -89,17 +99,10 @@ pub(crate) enum Refusal {
     )]
     Silent(String),
     #[error(
-        "a command with the same --at has rewound {0} to {1}, and clients have written since: to \
-         rewind the store once more, add --again"
+        "a command with the same --at has just rewound {0} to {1}, and the store has changed \
+         since: give --at={1} for the same data, or add --again for the later time"
     )]
     WrittenSince(String, Time),
-    #[error(
-        "a command with the same --at has rewound {0} to {1}, but the store cannot read its data \
-         now: to rewind it once more, add --again"
-    )]
-    UnreadableSince(String, Time),
-    #[error("{0} was rewound without the others: add --again")]
-    WithoutOthers(String),
     #[error("the store {0} does not come from this --history")]
     NotInHistory(String),
     #[error(

@@ -3,10 +3,14 @@
 
 use conclave_admin::store::{observe::Condition, replace::holder};
 use conclave_api::conclave::v1 as pb;
-use conclave_archive::{At, Time};
+use conclave_archive::Time;
 use conclave_catalog::DEFAULT_NAME;
 
-use super::{Options, Refusal, refusal::torn};
+use super::{
+    Options, Refusal,
+    refusal::torn,
+    store::{check_clocks, check_upload},
+};
 use crate::moment::Moment;
 
 /// The stores to rewind. `is_own_archive` says whether the cluster writes to the archive.
@@ -55,23 +59,16 @@ pub(crate) enum Descent {
 #[derive(Clone, Copy)]
 pub(crate) struct Earlier {
     pub(crate) reached: Time,
-    /// The revision at which the rewound store has begun, if the catalog has recorded it.
-    pub(crate) first_revision: Option<i64>,
-    /// Whether the store has just read all its data.
-    pub(crate) is_readable: bool,
+    /// Whether the store has just read all its data, and still has the keys of the moment.
+    pub(crate) holds: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// In the order of the stores.
-    pub(crate) verdicts: Vec<Verdict>,
+    /// Whether all stores have the wanted keys. Otherwise all are rewound, because those that have
+    /// changed may have had transactions with the others.
+    pub(crate) is_unchanged: bool,
     pub(crate) steps: &'static [Step],
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Rewind,
-    Unchanged,
 }
 
 /// Each step applies to all stores that are rewound. A failure ends the steps.
@@ -89,24 +86,14 @@ pub(crate) enum Step {
 }
 
 pub(crate) fn plan(facts: &Facts, moment: &Moment, options: Options) -> Result<Plan, Refusal> {
-    if let Some(doubt) = moment.doubt(facts.ahead_ms)
-        && !options.members_clock
-    {
-        return Err(Refusal::ClocksDiffer { doubt });
+    check_clocks(facts.ahead_ms, moment, options)?;
+    let holds = |store: &Store| store.earlier.is_some_and(|earlier| earlier.holds);
+    let is_unchanged = !options.again && !options.old_users && facts.stores.iter().all(holds);
+    if !is_unchanged {
+        let is_unfinished = facts.stores.iter().any(|store| store.condition == Condition::Deleted);
+        facts.stores.iter().try_for_each(|store| check(store, is_unfinished, moment, options))?;
     }
-    let is_deleted = |store: &Store| store.condition == Condition::Deleted;
-    let is_unfinished = facts.stores.iter().any(is_deleted);
-    let verdicts = facts.stores.iter().map(|store| verdict(store, is_unfinished, moment, options));
-    let verdicts = verdicts.collect::<Result<Vec<_>, _>>()?;
-    let judged = || facts.stores.iter().zip(verdicts.iter().copied());
-    // After an interruption, the unfinished stores are sealed. A store that still serves may have
-    // had new transactions with the rewound one.
-    if let Some((done, _)) = judged().find(|(_, verdict)| *verdict == Verdict::Unchanged)
-        && judged().any(|(store, verdict)| verdict == Verdict::Rewind && !is_deleted(store))
-    {
-        return Err(Refusal::WithoutOthers(done.name.clone()));
-    }
-    let steps: &[Step] = if !verdicts.contains(&Verdict::Rewind) {
+    let steps: &[Step] = if is_unchanged {
         &[Step::Clean]
     } else if facts.moves_stopped {
         return Err(Refusal::MovesStopped);
@@ -115,46 +102,30 @@ pub(crate) fn plan(facts: &Facts, moment: &Moment, options: Options) -> Result<P
     } else {
         &[Step::Clean, Step::Seal, Step::Build, Step::Switch]
     };
-    Ok(Plan { verdicts, steps })
+    Ok(Plan { is_unchanged, steps })
 }
 
-fn verdict(
+fn check(
     store: &Store,
     is_unfinished: bool,
     moment: &Moment,
     options: Options,
-) -> Result<Verdict, Refusal> {
+) -> Result<(), Refusal> {
     let name = store.name.clone();
-    let is_silent = store.condition == Condition::Silent;
-    if is_silent && !options.force {
+    if store.condition == Condition::Silent && !options.force {
         return Err(Refusal::Silent(name));
     }
-    if let Some(Earlier { reached, first_revision, is_readable }) = store.earlier
-        && !is_silent
-        && !options.again
+    // Soon after a rewind, `10m ago` can mean the same time again, or a time after the mistake.
+    if let Some(Earlier { reached, holds: false }) = store.earlier
+        && moment.time().is_some()
+        && !(moment.is_exact || is_unfinished || options.again)
     {
-        // A rewound store begins with its whole history compacted. That is the weaker sign, because
-        // a later compaction of an idle store looks the same.
-        let is_unused = matches!(
-            &store.condition,
-            Condition::Serves(position) if position.revision == first_revision.unwrap_or(position.compact_revision)
-        );
-        if is_readable && (is_unused || moment.is_exact || is_unfinished) {
-            return Ok(Verdict::Unchanged);
-        }
-        if is_readable {
-            return Err(Refusal::WrittenSince(name, reached));
-        }
-        // The read can also have failed by chance. A mere repetition must then discard no write.
-        let discards_writes = !is_unused && moment.at != At::Latest;
-        if discards_writes || !options.force {
-            return Err(Refusal::UnreadableSince(name, reached));
-        }
+        return Err(Refusal::WrittenSince(name, reached));
     }
     match store.descent {
         Descent::Absent => Err(Refusal::NotInHistory(name)),
         Descent::Unproven if !options.other_cluster => Err(Refusal::OtherCluster(name)),
-        _ => Ok(Verdict::Rewind),
+        _ => Ok(()),
     }
 }
 
@@ -163,8 +134,6 @@ pub(crate) struct Loss {
     pub(crate) reached: Time,
     /// Why the store cannot upload its last changes to the chosen history.
     pub(crate) upload_failure: Option<String>,
-    /// Why the data can have later writes.
-    pub(crate) doubt: Option<String>,
     /// The stores that would keep or lack their halves of its transactions.
     pub(crate) partners: Vec<String>,
 }
@@ -177,19 +146,8 @@ pub(crate) fn accept(
     moment: &Moment,
     options: Options,
 ) -> Result<Option<String>, Refusal> {
-    let Loss { reached, upload_failure, doubt, partners: mut others } = loss;
-    if let Some(cause) = upload_failure
-        && moment.is_after(reached)
-        && !options.force
-        && !options.has_tolerance
-    {
-        return Err(Refusal::NotUploaded { reached, cause });
-    }
-    if let Some(doubt) = doubt
-        && !options.members_clock
-    {
-        return Err(Refusal::ClocksWentBack { doubt });
-    }
+    let Loss { reached, upload_failure, partners: mut others } = loss;
+    check_upload(reached, upload_failure, moment, options)?;
     others.retain(|name| !named.contains(name));
     // A store can be a partner for two reasons, and `--store` takes each name once.
     others.sort();

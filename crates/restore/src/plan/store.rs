@@ -1,8 +1,38 @@
-//! Decides for one store whether the work of an earlier attempt stands, and which keys a copy gets.
+//! Decides for one store whether its data is that of the moment, whether the work of an earlier
+//! attempt stands, and which keys a copy gets.
 
-use conclave_archive::Time;
+use conclave_archive::{At, Time};
 
-use super::Refusal;
+use super::{Options, Refusal};
+use crate::moment::Moment;
+
+/// Refuses a time if the members' clocks are `ahead_ms` ahead of this machine, and that is much.
+pub(crate) fn check_clocks(
+    ahead_ms: i64,
+    moment: &Moment,
+    options: Options,
+) -> Result<(), Refusal> {
+    match moment.doubt(ahead_ms) {
+        Some(doubt) if !options.members_clock => Err(Refusal::ClocksDiffer { doubt }),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses `latest` for a store that could not upload its last changes. For a time, the archive
+/// itself shows whether it is complete.
+pub(crate) fn check_upload(
+    reached: Time,
+    failure: Option<String>,
+    moment: &Moment,
+    options: Options,
+) -> Result<(), Refusal> {
+    match failure {
+        Some(cause) if moment.at == At::Latest && !options.force && !options.has_tolerance => {
+            Err(Refusal::NotUploaded { reached, cause })
+        }
+        _ => Ok(()),
+    }
+}
 
 /// A store that an earlier attempt of the same command has created.
 pub(crate) struct Existing<'a> {
@@ -25,7 +55,7 @@ pub(crate) enum Drift {
     Keys(Time),
 }
 
-/// Succeeds if the store is "unchanged". `has_work` says whether other stores are still missing.
+/// Succeeds if the store can stay. `has_work` says whether other stores are still missing.
 pub(crate) fn keep(store: &Existing<'_>, has_work: bool) -> Result<(), Refusal> {
     let name = store.name.to_owned();
     let earlier = store.reached;

@@ -23,6 +23,7 @@ fn options(case: &str) -> Options {
         force: has(case, "--force"),
         again: has(case, "--again"),
         members_clock: has(case, "--members-clock"),
+        old_users: has(case, "--old-users"),
         other_cluster: has(case, "--other-cluster"),
         tear_transactions: has(case, "--tear"),
         replace_users: has(case, "--replace-users"),
@@ -69,10 +70,7 @@ fn a_rewind_takes_the_store_that_has_the_name() {
 fn plan_rewind(case: &str) -> Result<rewind::Plan, Refusal> {
     use rewind::{Descent, Earlier, Facts, Store};
     let store = |(words, name): (&str, &str)| {
-        let mut position = pb::FollowPosition::default();
-        position.revision = has(words, "written").into();
-        position.compact_revision = has(words, "compacted").into();
-        let mut condition = Condition::Serves(position);
+        let mut condition = Condition::Serves(pb::FollowPosition::default());
         let mut descent = Descent::Proven;
         for word in words.split(' ') {
             match word {
@@ -83,9 +81,8 @@ fn plan_rewind(case: &str) -> Result<rewind::Plan, Refusal> {
                 _ => {}
             }
         }
-        let first_revision = has(words, "recorded").then_some(0);
-        let earlier =
-            Earlier { reached: THEN, first_revision, is_readable: !has(words, "damaged") };
+        let holds = !has(words, "written") && !has(words, "silent");
+        let earlier = Earlier { reached: THEN, holds };
         let earlier = has(words, "rewound").then_some(earlier);
         Store { name: name.to_owned(), condition, descent, earlier }
     };
@@ -100,38 +97,34 @@ fn plan_rewind(case: &str) -> Result<rewind::Plan, Refusal> {
 
 #[test]
 fn a_rewind_is_left_out_only_for_a_store_that_still_has_its_data() {
-    use rewind::Verdict::*;
     let doubt = moment("--at=time").doubt(5_000).unwrap();
+    // `Ok` says whether the stores are unchanged.
     for (case, expected) in [
-        ("written", Ok(vec![Rewind])),
-        ("deleted", Ok(vec![Rewind])),
+        ("written", Ok(false)),
+        ("deleted", Ok(false)),
         ("silent", Err(Silent(a()))),
-        ("silent --force", Ok(vec![Rewind])),
-        ("rewound --force", Ok(vec![Unchanged])),
-        ("rewound --again", Ok(vec![Rewind])),
-        ("rewound written --at=time", Ok(vec![Unchanged])),
+        ("silent --force", Ok(false)),
+        ("rewound --force", Ok(true)),
+        ("rewound --at=ago", Ok(true)),
+        ("rewound --again", Ok(false)),
+        ("rewound --old-users", Ok(false)),
+        ("rewound written", Ok(false)),
+        ("rewound written --at=time", Ok(false)),
         ("rewound written --at=ago", Err(WrittenSince(a(), THEN))),
-        ("rewound written --force", Err(WrittenSince(a(), THEN))),
-        ("rewound recorded", Ok(vec![Unchanged])),
-        ("rewound recorded written compacted", Err(WrittenSince(a(), THEN))),
-        ("rewound silent --force", Ok(vec![Rewind])),
-        ("rewound damaged", Err(UnreadableSince(a(), THEN))),
-        ("rewound damaged --force", Ok(vec![Rewind])),
-        ("rewound damaged --force --at=time", Ok(vec![Rewind])),
-        ("rewound damaged written --force", Ok(vec![Rewind])),
-        ("rewound damaged written --force --at=time", Err(UnreadableSince(a(), THEN))),
-        ("rewound damaged written --again --at=time", Ok(vec![Rewind])),
-        ("rewound written, deleted", Ok(vec![Unchanged, Rewind])),
-        ("rewound, written", Err(WithoutOthers(a()))),
-        ("rewound, rewound damaged --force", Err(WithoutOthers(a()))),
+        ("rewound written --at=ago --again", Ok(false)),
+        ("rewound silent", Err(Silent(a()))),
+        ("rewound silent --force", Ok(false)),
+        ("rewound written --at=ago, deleted", Ok(false)),
+        ("rewound, written", Ok(false)),
+        ("rewound, rewound", Ok(true)),
         ("namesake --force", Err(OtherCluster(a()))),
-        ("namesake --other-cluster", Ok(vec![Rewind])),
+        ("namesake --other-cluster", Ok(false)),
         ("unrelated --other-cluster", Err(NotInHistory(a()))),
-        ("wrong-clock", Ok(vec![Rewind])),
+        ("wrong-clock", Ok(false)),
         ("wrong-clock --at=time --force", Err(ClocksDiffer { doubt })),
-        ("wrong-clock --at=time --members-clock", Ok(vec![Rewind])),
+        ("wrong-clock --at=time --members-clock", Ok(false)),
     ] {
-        assert_eq!(plan_rewind(case).map(|plan| plan.verdicts), expected, "{case}");
+        assert_eq!(plan_rewind(case).map(|plan| plan.is_unchanged), expected, "{case}");
     }
 }
 
@@ -157,8 +150,6 @@ fn each_loss_needs_its_flag() {
         ("no-upload --at=time", "", Ok(false)),
         ("no-upload --tolerance", "", Ok(false)),
         ("no-upload --force", "", Ok(false)),
-        ("setback --force", "", Err(ClocksWentBack { doubt: String::new() })),
-        ("setback --members-clock", "", Ok(false)),
         ("", "b", Ok(false)),
         ("--force", "c b c", Err(Tears { others: names("c"), named: names("a b") })),
         ("", "c default", Err(TearsWithDefault(names("c default")))),
@@ -167,7 +158,6 @@ fn each_loss_needs_its_flag() {
         let loss = rewind::Loss {
             reached: THEN,
             upload_failure: has(case, "no-upload").then(String::new),
-            doubt: has(case, "setback").then(String::new),
             partners: names(partners),
         };
         let accepted = rewind::accept(loss, &names("a b"), &moment(case), options(case));

@@ -11,7 +11,7 @@ pub(super) struct Facts<'a> {
     pub(super) name: &'a str,
     /// The id and the condition of the store that has the name.
     pub(super) holder: Option<(u64, Condition)>,
-    /// See [`can_hold`](super::can_hold).
+    /// Whether the member [can hold](super::can_hold) a store, and give it the wanted users.
     pub(super) can_hold: bool,
     pub(super) snapshot: Snapshot,
     pub(super) room: Result<(), NoRoom>,

@@ -20,7 +20,8 @@ use super::{refusal::Refusal, saved::Saved};
 pub(super) struct Choices<'a> {
     /// The list to use instead of the newest one.
     pub(super) list: Option<&'a List>,
-    /// Whether to accept a file of a member from which the store has moved away.
+    /// Whether to accept a file of a member from which the store has moved away, and the list of a
+    /// minority.
     pub(super) allows_stale: bool,
 }
 
@@ -110,7 +111,7 @@ impl Plan {
                     files.retain(|file| !file.path.starts_with(directory));
                 }
             }
-            plan.add_listed(&saved, list, choices);
+            plan.add_listed(&saved, list, choices)?;
             return Ok(plan);
         }
         let lists = saved.last_lists()?;
@@ -121,7 +122,7 @@ impl Plan {
         if let Some(foreign) = saved.foreign_lists(list).first() {
             return Err(Refusal::SeveralClusters(file.path.clone(), foreign.clone()));
         }
-        plan.add_listed(&saved, list, choices);
+        plan.add_listed(&saved, list, choices)?;
         // A restored cluster can write to the same directory before it has got all stores back.
         for (earlier_file, earlier) in lists.iter().skip(1).filter(|_| list.origin.is_known()) {
             let is_deleted = |name: &str| list.deleted.iter().any(|store| store.name == name);
@@ -148,19 +149,29 @@ impl Plan {
         Ok(plan)
     }
 
-    fn add_listed(&mut self, saved: &Saved, list: &List, choices: Choices<'_>) {
+    fn add_listed(
+        &mut self,
+        saved: &Saved,
+        list: &List,
+        choices: Choices<'_>,
+    ) -> Result<(), Refusal> {
         self.domain = list.domain.clone().filter(|domain| !domain.is_empty());
         for store in &list.stores {
             let file = saved.file(list, store, choices.allows_stale);
             self.stores.insert(store.name.clone(), file.map(|file| (store.clone(), file)));
         }
-        for (id, name) in &list.members {
-            if !saved.lists.iter().any(|(file, _)| file.member == *id) {
-                self.warnings.push(format!(
-                    "the back-ups of the member {name} are missing; they may have newer data and \
-                     newer lists of clients"
-                ));
-            }
+        let is_missing = |id: &String| saved.lists.iter().all(|(file, _)| file.member != *id);
+        let missing = list.members.iter().filter(|(id, _)| is_missing(id));
+        let missing: Vec<&str> = missing.map(|(_, name)| name.as_str()).collect();
+        // A majority can revoke clients without the other members.
+        if 2 * missing.len() > list.members.len() && !choices.allows_stale {
+            return Err(Refusal::Minority(missing.join(", ")));
+        }
+        for name in missing {
+            self.warnings.push(format!(
+                "the back-ups of the member {name} are missing; they may have newer data and \
+                 newer lists of clients"
+            ));
         }
         self.cluster = list.cluster.clone();
         let keeps_tombstones = list.cluster.default_closed.is_some();
@@ -187,6 +198,7 @@ impl Plan {
                         changes: check the clients with `conclave store list`";
             self.warnings.push(text.to_owned());
         }
+        Ok(())
     }
 
     /// Reports the stores that have files, but are not in the list. Such a store was either deleted

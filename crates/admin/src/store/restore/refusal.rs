@@ -26,6 +26,11 @@ pub(super) enum Refusal {
         .file.display()
     )]
     Stale { file: PathBuf, holders: String },
+    #[error(
+        "the back-ups of {0} are missing, and the others can admit revoked clients: add them, or \
+         accept this with --allow-stale"
+    )]
+    Minority(String),
     #[error("there is no back-up in the directory {directory}")]
     NoFile { directory: String },
     #[error("there is no back-up in the directory {directory}: add the back-ups of {holders}")]
