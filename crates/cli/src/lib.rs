@@ -63,6 +63,7 @@ const COMMANDS: &[Command] = &[
     top::COMMAND,
     check::COMMAND,
     snapshot::SAVE,
+    snapshot::EXPORT,
     snapshot::STATUS,
     snapshot::RESTORE,
     conclave_import::COMMAND,

@@ -127,6 +127,14 @@ pub fn new_member_id(peer_urls: &[String], token: &str) -> u64 {
     digest(parts.chain([token.as_bytes().to_vec(), now.to_be_bytes().to_vec()]))
 }
 
+/// An id that stands for the next member at these peer addresses. No member has it.
+#[doc(hidden)]
+pub fn address_id(peer_urls: &[String]) -> u64 {
+    let urls = Vec::from_iter(peer_urls.iter().filter_map(|url| Url::parse(url).ok()));
+    // No flag can give a token this character.
+    member_id(&urls, "\0")
+}
+
 /// Creates a random id that is never zero. Each new data directory gets such an id. After
 /// `--force-new-cluster`, the new cluster also gets such an id.
 pub fn new_incarnation() -> u64 {

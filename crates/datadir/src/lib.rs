@@ -55,6 +55,7 @@ use self::record::{Forced, Record, SharedRecord};
 pub use self::required_level::RequiredLevel;
 use conclave_config::{
     ClusterState, Config,
+    engine::Engine,
     layout::{
         FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NEW, REVOKED, REVOKED_NEW, STATE,
     },
@@ -219,6 +220,23 @@ impl DataDir {
         Ok(bootstrap)
     }
 
+    /// Locks the directory of a stopped member, or a copy of it, and returns the member and its
+    /// engine. A log inside the directory comes first: in a copy, the recorded `--wal-dir` can be
+    /// the path of another member's log.
+    #[doc(hidden)]
+    pub fn open_stopped(path: &Path) -> Result<(Self, Bootstrap, Engine), DataDirError> {
+        let missing = || failed("find the identity in", path)(io::ErrorKind::NotFound.into());
+        record::read(path)?.ok_or_else(missing)?;
+        let mut locked = Self::lock(path)?;
+        let record = record::read(path)?.ok_or_else(missing)?;
+        let (bootstrap, engine) = (record.bootstrap(path)?, record.engine(path)?);
+        if !log_dir::holds_log(&log_dir::default_dir(path)) {
+            locked.wal_dir = log_dir::find(path, record.wal_dir.as_deref(), None)?;
+        }
+        locked.record = Some(Arc::new(Mutex::new(record)));
+        Ok((locked, bootstrap, engine))
+    }
+
     /// Checks that a new member can use the directories that its flags name. Call this before the
     /// cluster's membership is changed for that member.
     pub fn check_new_member(config: &Config) -> Result<(), DataDirError> {
@@ -312,6 +330,19 @@ impl DataDir {
         };
         (record.fenced, record.fenced_with_rejoin) = (true, has_rejoin);
         record.write(&self.path)
+    }
+
+    /// Whether [`fence`](Self::fence) has marked the directory.
+    #[doc(hidden)]
+    pub fn is_fenced(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| record.lock().fenced)
+    }
+
+    /// The id of the cluster that this member has begun to leave, if a crash has interrupted that.
+    #[doc(hidden)]
+    pub fn leaves_cluster(&self) -> Option<u64> {
+        let record = self.record.as_ref()?.lock();
+        if record.forced == Some(Forced::Begun) { record.former_clusters().pop() } else { None }
     }
 
     /// The clusters that this member has left, the oldest first. The log was created in the first

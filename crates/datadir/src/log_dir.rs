@@ -113,7 +113,7 @@ pub(super) fn clear(log_dir: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-fn holds_log(directory: &Path) -> bool {
+pub(super) fn holds_log(directory: &Path) -> bool {
     log_files(directory).is_ok_and(|files| !files.is_empty())
 }
 

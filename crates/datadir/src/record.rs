@@ -197,12 +197,17 @@ impl Record {
         (elect > 0 && commit > 0).then_some(Quorums { elect, commit })
     }
 
-    /// Checks that the data was written by the same consensus engine that `config` selects.
-    pub(super) fn check(&self, path: &Path, config: &Config) -> Result<(), DataDirError> {
-        let engine = Engine::named(&self.engine).ok_or_else(|| DataDirError::Damaged {
+    /// The consensus engine that has written the data.
+    pub(super) fn engine(&self, path: &Path) -> Result<Engine, DataDirError> {
+        Engine::named(&self.engine).ok_or_else(|| DataDirError::Damaged {
             path: path.join(IDENTITY),
             reason: format!("{:?} is no engine", self.engine),
-        })?;
+        })
+    }
+
+    /// Checks that the data was written by the same consensus engine that `config` selects.
+    pub(super) fn check(&self, path: &Path, config: &Config) -> Result<(), DataDirError> {
+        let engine = self.engine(path)?;
         if engine != config.engine {
             let (path, configured) = (path.to_owned(), config.engine);
             return Err(DataDirError::OtherEngine { path, found: engine, configured });

@@ -7,7 +7,7 @@ use conclave_kv::snapshot_file::LogPosition;
 
 use crate::snapshot_file::HashCheck;
 
-/// Creates data directories from etcd's data. The node implements this trait.
+/// Converts between etcd's data and data directories. The node implements this trait.
 pub trait Restorer: fmt::Debug + Sync {
     /// Creates the data directory of `config` from a snapshot, or from the data directory of a
     /// stopped etcd. `from_wal_dir` is the value of etcd's flag `--wal-dir`.
@@ -21,6 +21,18 @@ pub trait Restorer: fmt::Debug + Sync {
         from_wal_dir: Option<&Path>,
         options: Options,
     ) -> Result<(Restored, Provenance), Box<dyn Error + Send + Sync>>;
+
+    /// Saves a store from the data directory of a stopped member, with all entries of its log.
+    /// Returns the size of the file.
+    ///
+    /// # Errors
+    /// A message for the operator.
+    fn export(
+        &self,
+        data_dir: &Path,
+        store: &str,
+        file: &Path,
+    ) -> Result<u64, Box<dyn Error + Send + Sync>>;
 }
 
 /// Settings of a restore, apart from the settings of the member.

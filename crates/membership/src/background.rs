@@ -1,7 +1,10 @@
 //! Does the background work on the membership. The leader completes unfinished changes, and each
 //! member finds out whether it was removed.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
 
 use conclave_config::{
     addresses,
@@ -38,9 +41,10 @@ impl Members {
     pub(super) async fn run_background_work(self: Arc<Self>) {
         // If this member was removed while it was down, it must find this out before it votes.
         if let Some(refusal) = self.check_dismissal().await {
-            self.admission.dismiss(refusal);
+            self.dismiss(refusal);
             return;
         }
+        self.trust.is_accepted.store(true, Ordering::Relaxed);
         let mut orphans = BTreeMap::new();
         let mut leaderless_rounds = 0;
         let mut must_compare_addresses = true;
@@ -59,7 +63,7 @@ impl Members {
                 orphans.clear();
             }
             if let Some(refusal) = self.confirm_data_loss().await {
-                self.admission.dismiss(refusal);
+                self.dismiss(refusal);
                 return;
             }
             if must_compare_addresses && role.leader.is_some() {
@@ -71,7 +75,7 @@ impl Members {
             if leaderless_rounds >= LEADERLESS_ROUNDS {
                 leaderless_rounds = 0;
                 if let Some(refusal) = self.check_dismissal().await {
-                    self.admission.dismiss(refusal);
+                    self.dismiss(refusal);
                     return;
                 }
             }
@@ -128,7 +132,11 @@ impl Members {
         for known in registered.iter().filter(|known| !has_replica(known.id)) {
             let rounds = orphans.entry(known.id).or_insert(0);
             *rounds += 1;
-            if *rounds > ORPHAN_ROUNDS && unregister(&self.group, known.id).await.is_ok() {
+            let is_needed = self.succession().is_some_and(|next| next.needs_address(known.id));
+            if *rounds > ORPHAN_ROUNDS
+                && !is_needed
+                && unregister(&self.group, known.id).await.is_ok()
+            {
                 orphans.remove(&known.id);
             }
         }
@@ -165,9 +173,15 @@ impl Members {
         self.membership().has_removed(ReplicaId(self.admission.bootstrap.replica))
     }
 
+    /// Stops the service at once, and then the node.
+    pub(super) fn dismiss(&self, refusal: Refusal) {
+        self.trust.is_accepted.store(false, Ordering::Relaxed);
+        self.admission.dismiss(refusal);
+    }
+
     /// Asks the other members whether this member still belongs to the cluster. See
     /// [`ask_whether_dismissed`].
-    async fn check_dismissal(&self) -> Option<Refusal> {
+    pub(super) async fn check_dismissal(&self) -> Option<Refusal> {
         let mut others = self.addresses();
         others.remove(&self.own().0);
         let connector = self.transport.connector();

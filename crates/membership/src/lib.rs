@@ -36,8 +36,10 @@ mod introductions;
 mod joining;
 mod known_peers;
 pub mod leadership;
+mod pauses;
 mod recognition;
 mod rejoining;
+mod succession;
 #[cfg(test)]
 mod testing;
 mod wire;
@@ -71,6 +73,8 @@ pub use self::{
     recognition::{Promises, find_duplicate, has_no_data, wait_until_recognised},
     rejoining::rejoin,
 };
+#[doc(hidden)]
+pub use self::{rejoining::RejoinError, succession::Succession};
 use conclave_backend::BoxFuture;
 use conclave_config::{Config, url::Url};
 use conclave_datadir::identity::{Bootstrap, Identity, Peer};
@@ -78,6 +82,7 @@ use conclave_metrics::HistogramSnapshot;
 
 use self::{
     introductions::Introductions,
+    pauses::Trust,
     wire::{MemberInfo, PeerRequest},
 };
 use crate::group::Group;
@@ -117,6 +122,9 @@ pub struct Members {
     knows_role: AtomicBool,
     /// The component that prepares the removal of members. Empty until the stores have started.
     departures: OnceLock<Weak<dyn Departures>>,
+    /// Empty until the stores have started.
+    succession: OnceLock<Weak<dyn Succession>>,
+    trust: Trust,
 }
 
 /// The node's settings that concern the membership.
@@ -186,6 +194,8 @@ impl Members {
             transport,
             changing: tokio::sync::Mutex::default(),
             departures: OnceLock::new(),
+            succession: OnceLock::new(),
+            trust: Trust::new(config.election_timeout),
         });
         members.admission.set_members(Arc::downgrade(&members));
         members
@@ -200,6 +210,7 @@ impl Members {
             handle.spawn_vital("introductions", Arc::clone(self).refresh_introductions()),
             handle.spawn_vital("addresses", Arc::clone(self).follow_changes()),
             handle.spawn_vital("role", Arc::clone(self).find_role()),
+            handle.spawn_vital("pauses", Arc::clone(self).watch_for_pauses()),
             handle.spawn_vital("members", Arc::clone(self).run_background_work()),
         ]
     }

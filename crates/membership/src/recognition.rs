@@ -38,12 +38,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends an *enquiry* to the addresses of a member, one after the other. An enquiry is a request
 /// for a description of the cluster. Stops when the member answers, or when a peer refuses to
-/// accept this node as a member.
+/// accept this node as a member. Without `member`, any member of the cluster can answer.
 ///
 /// # Errors
 /// The refusal, or the error at the last address.
 async fn enquire_member(
-    member: u64,
+    member: Option<u64>,
     addresses: impl Iterator<Item = String>,
     own: (NodeId, ClusterId),
     incarnation: u64,
@@ -54,17 +54,25 @@ async fn enquire_member(
     let mut found = HandshakeError::Io(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses {
         match enquire(connector, &address, &enquiry, patience).await {
-            Ok(about) if about.node.0 == member => return Ok(about),
-            Ok(about) => {
-                found = Refusal::Target { wanted: NodeId(member), here: about.node }.into()
-            }
+            Ok(about) => match member.map(NodeId) {
+                Some(wanted) if wanted != about.node => {
+                    found = Refusal::Target { wanted, here: about.node }.into();
+                }
+                _ => return Ok(about),
+            },
             Err(told @ HandshakeError::Refused(Refusal::Replaced(_) | Refusal::Removed(_))) => {
                 return Err(told);
             }
+            Err(error) if is_revoked(&error) => return Err(error),
             Err(error) => found = error,
         }
     }
     Err(found)
+}
+
+/// Whether the peer has ended the TLS handshake because this member's key is revoked.
+fn is_revoked(error: &HandshakeError) -> bool {
+    matches!(error, HandshakeError::Io(error) if conclave_tls::is_own_revoked(error))
 }
 
 /// Looks for another node that runs on a copy of this member's data, and returns its address. The
@@ -185,7 +193,8 @@ async fn wait_for_recognition(
         let (mut silent, mut why) = (Vec::new(), None);
         for peer in others() {
             let addresses = peer.peer_urls.iter().map(Url::peer_address);
-            match enquire_member(peer.id, addresses, own, incarnation, ANSWER_TIMEOUT, connector)
+            let member = Some(peer.id);
+            match enquire_member(member, addresses, own, incarnation, ANSWER_TIMEOUT, connector)
                 .await
             {
                 Ok(about) if !doorkeeper.knows_otherwise(about.node, about.incarnation) => {
@@ -241,8 +250,10 @@ async fn wait_for_recognition(
 /// Asks the other members whether this member still belongs to the cluster. This member no longer
 /// belongs to the cluster in two cases:
 ///
-/// - Another member refuses this member.
-/// - More than half of the other members report that this member's replica was removed.
+/// - Another member refuses this member. A replaced member gets no answer but the refusal of its
+///   revoked key.
+/// - A member with a leader, or more than half of the other members, report that this member's
+///   replica was removed. They can be successors at the addresses of the members that it knows.
 ///
 /// The refusal `Removed` is ignored if the cluster has a leader and lists this member. In that
 /// case, the sender of the refusal has left the cluster with `--force-new-cluster`.
@@ -255,10 +266,10 @@ pub(super) async fn ask_whether_dismissed(
     let Identity { cluster_id, member_id } = bootstrap.identity;
     let (own, cluster) = (NodeId(member_id), ClusterId(cluster_id));
     let (mut without_us, mut refused, mut still_member) = (0, None, false);
-    let asked = others.iter().map(|(id, urls)| {
+    let asked = others.values().map(|urls| {
         let addresses: Vec<String> = peer_addresses(urls).collect();
         enquire_member(
-            *id,
+            None,
             addresses.into_iter(),
             (own, cluster),
             bootstrap.incarnation,
@@ -273,6 +284,12 @@ pub(super) async fn ask_whether_dismissed(
                 return Some(refusal);
             }
             Err(HandshakeError::Refused(refusal @ Refusal::Removed(_))) => refused = Some(refusal),
+            Err(error) if is_revoked(&error) => {
+                tracing::warn!(
+                    "another member says that the peer certificate of this one is revoked"
+                );
+                refused = Some(Refusal::Removed(own));
+            }
             Ok(about) if !doorkeeper.knows_otherwise(about.node, about.incarnation) => {
                 let cluster = ClusterInfo::decode(about.about).unwrap_or_default();
                 still_member |= cluster.is_led_and_contains(own.0);
@@ -281,9 +298,14 @@ pub(super) async fn ask_whether_dismissed(
                 // list proves a removal only if the peer's `next_replica` is above this member's
                 // replica id.
                 let removed = !listed && bootstrap.replica < cluster.next_replica;
-                without_us += usize::from(removed && !cluster.members.is_empty());
+                if removed && !cluster.members.is_empty() {
+                    if cluster.has_leader {
+                        return Some(Refusal::Removed(own));
+                    }
+                    without_us += 1;
+                }
             }
-            // The remaining cases prove nothing: the peer does not answer, another node uses its
+            // The remaining cases prove nothing: the peer does not answer, another cluster uses its
             // address, or the peer has lost its data.
             Ok(_) | Err(_) => {}
         }

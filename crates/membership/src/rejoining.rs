@@ -8,7 +8,10 @@
 //! # Invariants
 //! 1. The leader never replaces a member that is still in contact with the leader.
 //! 2. A change begins only if the active members can complete it and form a quorum afterwards.
-//! 3. A repeated request, for example after the leader failed, has no further effect. The
+//! 3. An empty directory can be a volume that is not mounted. So the replacement is refused if a
+//!    store needs the old data, unless the operator gives up this store.
+//! 4. The new member has the settings of the old one before it can get a replica.
+//! 5. A repeated request, for example after the leader failed, has no further effect. The
 //!    membership shows whether the new id already has a replica.
 
 use std::io;
@@ -21,6 +24,7 @@ use conclave_consensus::{Membership, MembershipChange, NodeId, Progress, Replica
 use conclave_datadir::identity::{self, Bootstrap};
 use conclave_transport::{Connector, Enquiry, HandshakeError, enquire};
 use prost::Message as _;
+use thiserror::Error;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -42,15 +46,30 @@ const REFUSED_ELECTIONS: u32 = 10;
 /// it continues even after the attempt times out. The next attempt then finds the result.
 const ATTEMPT_TIMEOUT_ELECTIONS: u32 = 2;
 
+/// Why a member cannot rejoin.
+#[doc(hidden)]
+#[derive(Debug, Error)]
+pub enum RejoinError {
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(
+        "these stores need the old data of this member: {}; mount its volume, or, if the data is \
+         lost, add --give-up-stores={}",
+        .0.join(", "),
+        .0.join(",")
+    )]
+    Endangers(Vec<String>),
+}
+
 /// Replaces the lost replica of this member with a new one.
 ///
 /// # Errors
 /// Fails if the other members do not agree within `REJOIN_TIMEOUT_ELECTIONS` election timeouts.
-/// Fails at once if the flags select the wrong engine or name.
-pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootstrap, JoinError> {
+/// Fails at once if the flags select the wrong engine or name, or if a store needs the old data.
+pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootstrap, RejoinError> {
     let mut others = others(config);
     if others.is_empty() {
-        return Err(JoinError::NobodyElse);
+        return Err(JoinError::NobodyElse.into());
     }
     let urls: Vec<String> =
         config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect();
@@ -60,6 +79,7 @@ pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootst
     let mut hosts = ResolvedHosts::default();
     let until = Instant::now() + REJOIN_TIMEOUT_ELECTIONS * config.election_timeout;
     let mut has_warned = false;
+    let mut accepts_loss = false;
     let mut refusals_left = REFUSED_ELECTIONS * config.election_timeout;
     loop {
         // Ask the members in turn, because one of them may be cut off from the leader.
@@ -71,7 +91,15 @@ pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootst
                     return Ok(bootstrap(this, &latest.cluster, &latest.about, incarnation));
                 }
                 Ok(former) => {
-                    ask_to_replace(config, connector, &latest, former, (by, incarnation)).await
+                    ask_to_replace(
+                        config,
+                        connector,
+                        &latest,
+                        former,
+                        (by, incarnation),
+                        accepts_loss,
+                    )
+                    .await
                 }
                 Err(error) => Err(error),
             },
@@ -80,11 +108,15 @@ pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootst
         match attempt {
             // The cluster now contains the new member. The next attempt finds it in the list of
             // members.
-            Ok(()) => {}
-            Err(why @ (JoinError::OtherEngine { .. } | JoinError::OtherName { .. })) => {
-                return Err(why);
+            Ok(endangered) if endangered.is_empty() => {}
+            Ok(endangered) if endangered.iter().all(|it| config.give_up_stores.contains(it)) => {
+                accepts_loss = true;
             }
-            Err(why) if Instant::now() >= until => return Err(why),
+            Ok(endangered) => return Err(RejoinError::Endangers(endangered)),
+            Err(why @ (JoinError::OtherEngine { .. } | JoinError::OtherName { .. })) => {
+                return Err(why.into());
+            }
+            Err(why) if Instant::now() >= until => return Err(why.into()),
             Err(
                 why @ (JoinError::Runs(_)
                 | JoinError::NotAMember(_)
@@ -103,13 +135,15 @@ pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootst
     }
 }
 
+/// Returns the stores because of which the cluster has refused, or none after the replacement.
 async fn ask_to_replace(
     config: &Config,
     connector: &dyn Connector,
     latest: &ClusterAnswer,
     former: &MemberInfo,
     (by, incarnation): (u64, u64),
-) -> Result<(), JoinError> {
+    accepts_loss: bool,
+) -> Result<Vec<String>, JoinError> {
     let urls = || url::join(&config.initial_advertise_peer_urls);
     // The name is empty if no running member knows it.
     if !former.name.is_empty() && former.name != config.name {
@@ -121,7 +155,7 @@ async fn ask_to_replace(
         node: NodeId(by),
         cluster: latest.about.cluster,
         incarnation,
-        question: PeerRequest::of(change).encode_to_vec().into(),
+        question: PeerRequest { accepts_loss, ..PeerRequest::of(change) }.encode_to_vec().into(),
     };
     let patience = ATTEMPT_TIMEOUT_ELECTIONS * config.election_timeout;
     let answer = match enquire(connector, &latest.address, &enquiry, patience).await {
@@ -131,9 +165,13 @@ async fn ask_to_replace(
         }
         Err(error) => return Err(JoinError::Nobody(error)),
     };
-    match ChangeResult::decode(answer.about).map_or(Err(EtcdError::Timeout), ChangeResult::outcome)
-    {
-        Ok(id) if id == by => Ok(()),
+    let result =
+        ChangeResult::decode(answer.about).map_err(|_| JoinError::TooFew(EtcdError::Timeout))?;
+    if !result.endangered.is_empty() {
+        return Ok(result.endangered);
+    }
+    match result.outcome() {
+        Ok(id) if id == by => Ok(Vec::new()),
         Ok(_) => Err(JoinError::TooFew(EtcdError::Stopped)),
         Err(EtcdError::MemberExist) => Err(JoinError::Runs(urls())),
         Err(EtcdError::MemberNotFound) => Err(JoinError::NotAMember(urls())),
@@ -145,18 +183,30 @@ impl PeerAdmission {
     /// Answers a node that is not a member, or no longer a member. Such a node can only ask the
     /// cluster to replace its old replica.
     pub(super) async fn answer_rejoin_request(&self, question: Bytes) -> Bytes {
-        let outcome = match PeerRequest::decode(question).map(|question| question.change) {
-            Ok(Some(change @ Change::Replace(_))) => match self.members() {
-                Some(members) => members.change(change).await,
-                None => Err(EtcdError::Stopped),
-            },
-            _ => Err(EtcdError::MemberNotFound),
+        let question = PeerRequest::decode(question).unwrap_or_default();
+        let result = match (question.change, self.members()) {
+            (Some(Change::Replace(replace)), Some(members)) => {
+                members.replace_unless_needed(replace, question.accepts_loss).await
+            }
+            (Some(Change::Replace(_)), None) => ChangeResult::of(Err(EtcdError::Stopped)),
+            _ => ChangeResult::of(Err(EtcdError::MemberNotFound)),
         };
-        ChangeResult::of(outcome).encode_to_vec().into()
+        result.encode_to_vec().into()
     }
 }
 
 impl Members {
+    async fn replace_unless_needed(&self, replace: Replace, accepts_loss: bool) -> ChangeResult {
+        if !accepts_loss && let Some(succession) = self.succession() {
+            let mut refusal = ChangeResult::of(Err(EtcdError::Unhealthy));
+            refusal.endangered = succession.endangered_without(replace.former).await;
+            if !refusal.endangered.is_empty() {
+                return refusal;
+            }
+        }
+        ChangeResult::of(self.change(Change::Replace(replace)).await)
+    }
+
     /// Replaces a member that has lost its disk. The new member has the same addresses. If the old
     /// member was a voter or a future voter, the new member will become a voter.
     pub(super) async fn replace(
@@ -173,6 +223,9 @@ impl Members {
             || self.future_voters().contains(&former);
         let urls = self.addresses().remove(&former).unwrap_or_default();
         register(&self.group, by, &urls, votes).await?;
+        if let Some(succession) = self.succession() {
+            succession.pass_on(former, by).await?;
+        }
         reconfigure(&self.group, &changes).await?;
         tracing::info!(
             former = format_args!("{former:x}"),

@@ -14,16 +14,19 @@ pub(super) struct PeerRequest {
     /// The sender's own name and addresses. Older versions neither send nor read this field.
     #[prost(message, optional, tag = "10")]
     pub(super) introduction: Option<Introduction>,
+    /// Whether a member that rejoins gives up the stores that need its old data.
+    #[prost(bool, tag = "50")]
+    pub(super) accepts_loss: bool,
 }
 
 impl PeerRequest {
     pub(super) fn of(change: Change) -> Self {
-        Self { change: Some(change), introduction: None }
+        Self { change: Some(change), ..Self::default() }
     }
 }
 
 /// The answer to a request for a membership change.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct ChangeResult {
     /// The number of the [`EtcdError`], or zero if the change succeeded.
     #[prost(uint32, tag = "1")]
@@ -31,13 +34,16 @@ pub(super) struct ChangeResult {
     /// The id of the changed member, or zero after an error.
     #[prost(fixed64, tag = "2")]
     id: u64,
+    /// The stores because of which a rejoin is refused.
+    #[prost(string, repeated, tag = "50")]
+    pub(super) endangered: Vec<String>,
 }
 
 impl ChangeResult {
     pub(super) fn of(outcome: Result<u64, EtcdError>) -> Self {
         match outcome {
-            Ok(id) => Self { error: 0, id },
-            Err(error) => Self { error: u32::from(error.number()), id: 0 },
+            Ok(id) => Self { id, ..Self::default() },
+            Err(error) => Self { error: u32::from(error.number()), ..Self::default() },
         }
     }
 

@@ -49,6 +49,7 @@ mod reports;
 mod requests;
 mod room;
 mod settings;
+mod succession;
 mod tasks;
 mod usage;
 
@@ -76,9 +77,14 @@ use tokio::{
 };
 
 // The tests of `conclave-node` run whole clusters. They need the hidden items of this crate.
-pub use self::{across::DefaultObserver, archive::Archive, recovery::continue_alone};
+pub use self::{across::DefaultObserver, archive::Archive};
 #[doc(hidden)]
-pub use self::{members::DEPARTURE_MAX, readiness::PATIENCE, tasks::RETENTION};
+pub use self::{
+    members::DEPARTURE_MAX,
+    readiness::PATIENCE,
+    recovery::{ForcedStart, ForcedStartError, Survivor},
+    tasks::RETENTION,
+};
 use conclave_backend::StoreError;
 use conclave_datadir::identity::Bootstrap;
 use conclave_membership::leadership;
@@ -241,6 +247,8 @@ impl NodeStores {
         });
         let departures = Arc::downgrade(&stores);
         stores.node.members.set_departures(departures);
+        let succession = Arc::downgrade(&stores);
+        stores.node.members.set_succession(succession);
         stores.add_routes();
         let handle = &stores.handle;
         let judged = Arc::clone(&stores);

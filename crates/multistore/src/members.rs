@@ -23,7 +23,10 @@ use conclave_membership::Departures;
 use conclave_tasks::{self as tasks, Deletions, Moves};
 use tokio::time::{Instant, timeout};
 
-use super::{NodeStores, catalog::CatalogGroup, reports::ReportRequest, room::surveys::Surveys};
+use super::{
+    NodeStores, catalog::CatalogGroup, reports::ReportRequest, room::surveys::Surveys,
+    succession::is_unstarted,
+};
 
 /// Interval at which the leader compares the catalog with the cluster.
 const TICK: Duration = Duration::from_millis(500);
@@ -49,7 +52,8 @@ fn node_change(
         let known = nodes.iter().find(|node| node.id == member.id).cloned();
         let known = known.unwrap_or(Node { id: member.id, ..Node::default() });
         let is_changed = known.incarnation != incarnation;
-        is_changed.then_some(Command::SetNode(Node { incarnation, ..known }))
+        let lost = known.lost && !is_unstarted(&known);
+        is_changed.then_some(Command::SetNode(Node { incarnation, lost, ..known }))
     })
 }
 
@@ -159,11 +163,20 @@ impl<'a> CatalogLeader<'a> {
         let mut nodes = catalog.reader.nodes();
         let next_change = |nodes: &[Node]| {
             let directory = |member| stores.node.members.incarnation(member);
-            node_change(nodes, &stores.node.members.list(), directory)
+            let members = stores.node.members.list();
+            // A node that rejoins has its entry a moment before it is a member.
+            let is_coming = |node: &Node| {
+                is_unstarted(node)
+                    && members.iter().all(|member| member.id != node.id)
+                    && stores.node.members.peer_urls(node.id).is_some()
+            };
+            let nodes = Vec::from_iter(nodes.iter().filter(|node| !is_coming(node)).cloned());
+            node_change(&nodes, &members, directory)
         };
         while next_change(&nodes).is_some() {
             stores.default_barrier().await?;
             if let Some(change) = next_change(&nodes) {
+                stores.keep_pool(&catalog.reader, &change).await?;
                 tasks::Node::change(stores, change).await?;
             }
             nodes = catalog.reader.nodes();
@@ -203,7 +216,7 @@ impl<'a> CatalogLeader<'a> {
 }
 
 /// Changes a node's entry in the catalog, or creates the entry.
-async fn mark(
+pub(super) async fn mark(
     stores: &NodeStores,
     catalog: &CatalogGroup,
     id: u64,

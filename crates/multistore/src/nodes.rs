@@ -196,6 +196,7 @@ impl NodeStores {
         }
         self.node.features.require(Feature::Stores).await?;
         let catalog = self.catalog_barrier().await?;
+        self.enter_unstarted(catalog, id).await?;
         let find = || catalog.reader.nodes().into_iter().find(|node| node.id == id);
         for _ in 0..ATTEMPTS_MAX {
             // A new member has no entry until the catalog's leader adds one. So wait for the entry.

@@ -11,6 +11,7 @@
 
 pub mod commands;
 mod error;
+mod export;
 #[cfg(test)]
 mod feature_tests;
 mod journal;

@@ -10,9 +10,10 @@ use conclave_backend::Backend;
 use conclave_config::{ClusterState, Config, ConfigError, Conflict, addresses, url};
 use conclave_consensus::NodeId;
 use conclave_datadir::{
-    DataDir, StoredMember, Unusable,
+    DataDir, StoredMember, Unusable, failed,
     identity::{self, Bootstrap},
 };
+use conclave_membership::RejoinError;
 use conclave_peers::{
     discovery,
     network::{Network, TunnelServer},
@@ -104,6 +105,16 @@ fn wrong_data(has_rejoin: bool, data_dir: &Path) -> NodeError {
     wrong.for_data_dir(data_dir).into()
 }
 
+/// Asks the cluster to replace this member by a new replica.
+async fn rejoin(config: &Config, peering: &Peering) -> Result<Bootstrap, NodeError> {
+    conclave_membership::rejoin(config, peering).await.map_err(|error| match error {
+        RejoinError::Join(error) => error.into(),
+        refusal @ RejoinError::Endangers(_) => {
+            failed("rejoin with", &config.data_dir)(std::io::Error::other(refusal)).into()
+        }
+    })
+}
+
 /// Lets this member rejoin as a new replica, because its data is wrong. The old data is deleted
 /// only after the other members have agreed to the replacement.
 async fn rebuild(
@@ -127,7 +138,7 @@ async fn rebuild(
         config.initial_cluster =
             members.map(|peer| (peer.name.clone(), peer.peer_urls.clone())).collect();
     }
-    let bootstrap = conclave_membership::rejoin(&config, &**peering).await?;
+    let bootstrap = rejoin(&config, peering).await?;
     tracing::info!("the wrong data of this member is deleted, and it rejoins as a new replica");
     data_dir.clear()?;
     Ok(bootstrap)
@@ -213,7 +224,7 @@ impl Node {
                 let founding = identity::bootstrap(config)?;
                 drop(Network::listen(config, &founding, &peering).await?);
                 DataDir::check_new_member(config)?;
-                conclave_membership::rejoin(config, &*peering).await?
+                rejoin(config, &peering).await?
             }
             None if config.initial_cluster_state == ClusterState::Existing => {
                 conclave_membership::find_cluster(config, &*peering).await?

@@ -5,35 +5,37 @@
 //! other members get no answer.
 //!
 //! # Steps
-//! 1. The identity file records the ids of the new cluster and of the former one. From then on,
+//! 1. The member finds the newest replica of each store, in its own directory and in those of
+//!    `--rescue-from`. It refuses to go on if a store would be lost ([`ForcedStart`]).
+//! 2. The identity file records the ids of the new cluster and of the former one. From then on,
 //!    this member refuses the members of the former cluster, and tells them that they are removed.
-//! 2. The log of the store `default` gets a final configuration that contains only this member
+//! 3. The log of each store gets a final configuration that contains only this member
 //!    ([`Consensus::force_sole_member`]). All entries before this configuration count as chosen.
-//!    The same happens with the logs of all other stores.
-//! 3. The identity file records that the recovery is complete. If the operator leaves
+//! 4. The identity file records that the recovery is complete. If the operator leaves
 //!    `--force-new-cluster` set, later starts ignore this flag.
 //!
-//! If the node crashes between two steps, the next start continues with step 2, with or without the
-//! flag.
+//! If the node crashes after step 2, the next start repeats the steps, with or without the flag.
 //!
 //! [`Consensus::force_sole_member`]: conclave_consensus::Consensus::force_sole_member
 
-use std::sync::Arc;
+use std::{fs, io, path::Path, sync::Arc};
 
 use conclave_config::Config;
-use conclave_consensus::{NodeId, Status};
 use conclave_datadir::{
-    DataDir,
+    DataDir, failed,
     identity::{self, Bootstrap},
+    log_dir,
 };
-use conclave_membership::group::is_sole_member;
+use conclave_membership::has_no_data;
+use conclave_multistore::{ForcedStart, ForcedStartError, Survivor};
 use conclave_peers::{network::Network, peering::Peering};
-use conclave_store::{
-    boot::boot_engine,
-    storage::{DATA, NodeStorage},
-};
+use conclave_storage::{LogStore as _, LsmEngine, LsmOptions};
+use conclave_store::storage::DATA;
 
-use crate::error::NodeError;
+use crate::{error::NodeError, start::until_released};
+
+/// The subdirectory of the data directory through which the stores of other survivors pass.
+const SCRATCH: &str = "interrupted-rescue";
 
 /// Makes this member the only member of a new cluster. The membership stays unchanged if the member
 /// has no data or is already alone.
@@ -46,27 +48,78 @@ pub(crate) async fn force_new_cluster(
     // Test the ports first. If one is in use, the recovery fails before the member leaves its
     // cluster.
     drop(Network::listen(config, bootstrap, peering).await?);
-    let storage = NodeStorage::open(bootstrap, &data_dir, None)?;
-    let node = NodeId(bootstrap.identity.member_id);
-    let data = storage.group(DATA)?;
-    if data.has_no_data() {
-        tracing::warn!("--force-new-cluster has no effect: this member has no data");
-        return Ok(data_dir.record_recovery()?);
-    }
-    let mut core = boot_engine(config.engine, data.boot(bootstrap)?, config.consensus_settings())?;
-    let Status { config: membership, last, .. } = core.status();
-    if !is_sole_member(&membership, node) {
-        data_dir.leave_cluster(identity::new_incarnation())?;
-        conclave_replica::force_sole_member(storage.wal.as_ref(), DATA, core.as_mut(), node)?;
-        tracing::warn!(
-            last = last.0,
-            "--force-new-cluster: this member is a cluster of one now; empty the data directories \
-             of all others before they start again"
-        );
-    }
-    drop((core, data));
-    conclave_multistore::continue_alone(config, bootstrap, &storage)?;
+    let own = Survivor::open(bootstrap.clone(), &data_dir, config.engine)?;
+    let in_use = own.storage.in_use();
+    let outcome = continue_alone(config, bootstrap, &mut data_dir, own);
+    until_released(in_use).await;
+    outcome?;
     Ok(data_dir.record_recovery()?)
+}
+
+fn continue_alone(
+    config: &Config,
+    bootstrap: &Bootstrap,
+    data_dir: &mut DataDir,
+    own: Survivor,
+) -> Result<(), NodeError> {
+    let refusal =
+        |why: String| failed("continue alone with", &config.data_dir)(io::Error::other(why));
+    if has_no_data(&own.storage.wal.state(DATA)) {
+        if !config.rescue_from.is_empty() {
+            return Err(refusal("it has no data: choose another member".to_owned()).into());
+        }
+        tracing::warn!("--force-new-cluster has no effect: this member has no data");
+        return Ok(());
+    }
+    let (mut survivors, mut others) = (vec![own], Vec::new());
+    for path in &config.rescue_from {
+        let (other, survivor) = open_other(path, data_dir, bootstrap)?;
+        others.push(other);
+        survivors.push(survivor);
+    }
+    let path = data_dir.path().join(SCRATCH);
+    let scratch = LsmEngine::open(&path, &LsmOptions::default())?;
+    let prepared = ForcedStart::prepare(&survivors, &config.give_up_stores, &scratch);
+    drop(scratch);
+    fs::remove_dir_all(&path).map_err(failed("remove", &path))?;
+    let start = prepared.map_err(|error| match error {
+        ForcedStartError::Open(error) => NodeError::from(error),
+        lacks @ ForcedStartError::Lacks { .. } => refusal(lacks.to_string()).into(),
+    })?;
+
+    // The data of another survivor can use features that this member has not learned of.
+    let level = data_dir.required_level().expect("the directory is open");
+    for other in others.iter().filter_map(DataDir::required_level) {
+        level.raise(other.get())?;
+    }
+    if start.leaves_cluster {
+        data_dir.leave_cluster(identity::new_incarnation())?;
+        tracing::warn!("--force-new-cluster: this member is a cluster of one now");
+    }
+    Ok(start.complete(&survivors[0])?)
+}
+
+/// Opens a directory of `--rescue-from`.
+fn open_other(
+    path: &Path,
+    own_dir: &DataDir,
+    own: &Bootstrap,
+) -> Result<(DataDir, Survivor), NodeError> {
+    let refusal = |why: &str| Err(failed("rescue stores from", path)(io::Error::other(why)).into());
+    let is_same = |one: &Path, other: &Path| log_dir::absolute(one) == log_dir::absolute(other);
+    if is_same(path, own_dir.path()) {
+        return refusal("it belongs to this member: name only the other members");
+    }
+    let (data_dir, bootstrap, engine) = DataDir::open_stopped(path)?;
+    let cluster = own_dir.leaves_cluster().unwrap_or(own.identity.cluster_id);
+    if bootstrap.identity.cluster_id != cluster {
+        return refusal("it belongs to another cluster, or was started with --force-new-cluster");
+    }
+    if is_same(&data_dir.log_dir(), &own_dir.log_dir()) {
+        return refusal("its log is missing: copy that member's --wal-dir into it, as `log`");
+    }
+    let survivor = Survivor::open(bootstrap, &data_dir, engine)?;
+    Ok((data_dir, survivor))
 }
 
 #[cfg(test)]
@@ -76,9 +129,10 @@ mod tests {
         url::{Url, parse_members},
     };
     use conclave_consensus::{
-        Ballot, Effect, Entry, Kind, LogOp, Membership, ProposalId, ReplicaId, Slot,
+        Ballot, Effect, Entry, Kind, LogOp, Membership, NodeId, ProposalId, ReplicaId, Slot, Status,
     };
-    use conclave_storage::LogStore as _;
+    use conclave_membership::group::is_sole_member;
+    use conclave_store::{boot::boot_engine, storage::NodeStorage};
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Reads the durable data with which a node and its groups start.
 
 use conclave_consensus::{
-    Boot, Consensus, Effect, Epoch, GroupId, LogSlice, Membership, NodeId, ReplicaId, Slot,
+    Boot, Consensus, Effect, Epoch, GroupId, LogOp, LogSlice, Membership, NodeId, ReplicaId, Slot,
     SlotRange, SnapshotMeta, Time,
 };
 use conclave_storage::{HOST_GROUP, LogError, LogStore, is_destroyed};
@@ -169,6 +169,14 @@ pub fn force_sole_member(
     core: &mut dyn Consensus,
     node: NodeId,
 ) -> Result<(), BootError> {
+    // Write all operations as one batch. After a crash, the log has all of them or none.
+    log.append(&[(group, sole_member_ops(core, node)?)])?;
+    Ok(log.sync()?)
+}
+
+/// The operations that [`force_sole_member`] writes.
+#[doc(hidden)]
+pub fn sole_member_ops(core: &mut dyn Consensus, node: NodeId) -> Result<Vec<LogOp>, BootError> {
     let refused = |_| LogError::Misuse("the engine cannot recover from a lost quorum");
     core.force_sole_member(node).map_err(refused)?;
     let mut effects = Vec::new();
@@ -177,7 +185,5 @@ pub fn force_sole_member(
         Effect::Write { ops } | Effect::Persist { ops, .. } => ops,
         _ => Vec::new(),
     });
-    // Write all operations as one batch. After a crash, the log has all of them or none.
-    log.append(&[(group, ops.collect())])?;
-    Ok(log.sync()?)
+    Ok(ops.collect())
 }

@@ -30,6 +30,8 @@ mod shell;
 mod snapshot;
 
 pub use applier::{Applier, ApplyWork, CheckpointPolicy};
+#[doc(hidden)]
+pub use boot::sole_member_ops;
 pub use boot::{BootError, HostRecord, begin_epoch, boot_group, force_sole_member};
 pub use change::ReconfigureError;
 pub use checkpoint::CheckpointOutcome;

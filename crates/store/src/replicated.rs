@@ -332,7 +332,12 @@ impl Backend for ReplicatedBackend {
 
     fn standing(&self) -> Standing {
         let Store { catch_up, group, .. } = &self.store;
-        catch_up.as_ref().map_or(Standing::CURRENT, |catch_up| catch_up.standing(group))
+        let own = catch_up.as_ref().map_or(Standing::CURRENT, |catch_up| catch_up.standing(group));
+        // The store may be deleted by now, or have other users. So each call needs a barrier.
+        if self.node.members.may_be_removed() {
+            return Standing { stage: conclave_backend::Stage::UsersUndecided, ..own };
+        }
+        own
     }
 
     fn task_panicked(&self, name: &'static str) {

@@ -184,6 +184,12 @@ impl NodeStorage {
         Ok(GroupStorage { id, wal: Arc::clone(&self.wal), seed, state, generation, checkpoint })
     }
 
+    /// Opens an empty state that can only receive a new generation. The present files stay.
+    #[doc(hidden)]
+    pub fn state_for_repair(&self, id: GroupId) -> Result<Arc<dyn StateStore>, StateError> {
+        self.engine.store_for_repair(id)
+    }
+
     /// Returns a closure that tells whether the data directory is still in use. The directory is in
     /// use until the log and all states are closed. The closure can outlive `self`.
     pub fn in_use(&self) -> impl Fn() -> bool + Send + 'static {

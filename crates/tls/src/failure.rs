@@ -15,6 +15,7 @@ pub struct Failure {
     text: String,
     /// Whether the other side closed the connection without giving a reason.
     gone: bool,
+    is_own_revoked: bool,
     pub(crate) certificate: Option<String>,
 }
 
@@ -34,7 +35,7 @@ impl Failure {
     }
 
     pub(crate) fn because(text: impl Into<String>) -> Self {
-        Self { text: text.into(), gone: false, certificate: None }
+        Self { text: text.into(), gone: false, is_own_revoked: false, certificate: None }
     }
 }
 
@@ -57,12 +58,25 @@ impl From<Failure> for io::Error {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-            Some(inner) => Self::because(explain(inner)),
-            None => {
-                Self { text: format!("connection lost: {error}"), gone: true, certificate: None }
+            Some(inner) => {
+                Self { is_own_revoked: is_own_revoked(&error), ..Self::because(explain(inner)) }
             }
+            None => Self { gone: true, ..Self::because(format!("connection lost: {error}")) },
         }
     }
+}
+
+/// Whether the other side has ended a connection because this side's certificate is revoked. In
+/// TLS 1.3, a client learns this only when it reads.
+#[doc(hidden)]
+#[must_use]
+pub fn is_own_revoked(error: &io::Error) -> bool {
+    let Some(inner) = error.get_ref() else { return false };
+    inner.downcast_ref::<Failure>().is_some_and(|failure| failure.is_own_revoked)
+        || matches!(
+            inner.downcast_ref(),
+            Some(Error::AlertReceived(AlertDescription::CertificateRevoked))
+        )
 }
 
 fn explain(error: &Error) -> String {

@@ -42,6 +42,8 @@ pub use client::Client;
 pub use client::library_config;
 pub use error::TlsError;
 pub use failure::Failure;
+#[doc(hidden)]
+pub use failure::is_own_revoked;
 pub use files::{open_key_warning, read_authorities};
 pub use foreign::{AuthorityError, check_authority};
 pub use issuers::Issuers;

@@ -2,6 +2,7 @@
 //!
 //! Each command observes, lets `steps` plan, and executes. A repeated command plans only the rest.
 
+mod placement;
 mod steps;
 
 use std::process::ExitCode;
@@ -12,19 +13,17 @@ use conclave_admin::{
     arguments::{Arguments, Flag},
     connection::block_on,
     dangers::{self, GIVE_UP, given_up},
-    nodes,
     output::{Format, notice},
     progress::Progress,
     store::{calls, credentials::Written},
 };
-use conclave_api::conclave::v1::{NodeSettings, SetNodeRequest};
 use conclave_api::etcdserverpb::{Member, MemberAddRequest, cluster_client::ClusterClient};
 use conclave_client::Client;
 use conclave_config::layout::quoted;
 use tokio::time::{Instant, sleep};
 
-pub(super) use self::steps::member_of;
 use self::steps::{Facts, Step, Wish};
+pub(super) use self::{placement::Placement, steps::member_of};
 use super::folder::Folder;
 use super::plan::{Node, is_name};
 use super::running::{has_started, setups};
@@ -32,13 +31,16 @@ use super::{DAYS, DIR, days, dir, how_to_start, how_to_tell_clients, places, rep
 
 const DRY_RUN: Flag = Flag::switch("dry-run", "Only show the steps.");
 const FORCE: Flag = Flag::switch("force", "Go on although the node's keys stay valid.");
+const POOL: Flag =
+    Flag::new("pool", "NAME", "The new node's pool. It gets only stores of this pool.");
+const ZONE: Flag = Flag::new("zone", "NAME", "The new node's zone.");
 
 pub(crate) const ADD: Command = Command {
     name: "init add",
     operands: &["NAME=HOST"],
     summary: "Add a member to the running cluster, and write its folder.",
     connects: false,
-    flags: &[DIR, DAYS, DRY_RUN],
+    flags: &[DIR, DAYS, POOL, ZONE, DRY_RUN],
     run: Run::Plain(|arguments| run(arguments, None, arguments.operands().first())),
 };
 
@@ -48,7 +50,7 @@ pub(crate) const REPLACE: Command = Command {
     summary: "Replace a dead or running node, and revoke its keys. The new node needs a new name. \
               If the old one runs at another address, the command waits for the new one first.",
     connects: false,
-    flags: &[DIR, DAYS, DRY_RUN, FORCE, GIVE_UP],
+    flags: &[DIR, DAYS, POOL, ZONE, DRY_RUN, FORCE, GIVE_UP],
     run: Run::Plain(|arguments| {
         run(arguments, arguments.operands().first(), arguments.operands().last())
     }),
@@ -84,9 +86,10 @@ fn run(
     };
     let mut folder = Folder::open(dir(arguments))?;
     let days = days(arguments)?.unwrap_or(folder.plan.days);
-    let facts = block_on(observe(&folder, &wish))?;
+    let mut facts = block_on(observe(&folder, &wish))?;
     let steps = steps::plan(&wish, &facts)?;
     dangers::permit_removal(&facts.endangered, &wish.given_up)?;
+    facts.placement = block_on(placement(arguments, &folder, &wish, &facts))?;
     folder.inherited(&facts.variables)?;
     // The old node must not leave if the folder cannot make the new one.
     if let (Some(new), true) = (wish.new, steps.contains(&Step::Add)) {
@@ -139,9 +142,6 @@ async fn observe(folder: &Folder, wish: &Wish<'_>) -> Result<Facts, Failure> {
     if let Some(url) = old.client_ur_ls.first() {
         facts.is_old_ready = folder.connection()?.is_ready(url).await;
     }
-    let survey = nodes::survey(&client, None).await.unwrap_or_default();
-    let room = survey.rooms.iter().find(|room| room.id == old.id);
-    facts.old_pool = room.map(|room| room.pool.clone()).unwrap_or_default();
     facts.cannot_revoke = calls::list(&client, "").await?.feature_level.is_none();
     let ids = [format!("{:x}", old.id)];
     facts.endangered = dangers::check(&folder.connection()?, "remove", &ids).await?;
@@ -156,18 +156,21 @@ async fn execute(
     days: u32,
     facts: &Facts,
 ) -> Result<String, Failure> {
-    if let (Some(new), []) = (wish.new, steps) {
-        return Ok(format!("{} is a member already, so nothing has changed.\n", new.name));
+    let mut text = String::new();
+    if let Some(new) = wish.new.filter(|_| !steps.contains(&Step::Add)) {
+        text += &place(folder, new, |_| Ok(())).await?;
+        if steps.is_empty() && text.is_empty() {
+            return Ok(format!("{} is a member already, so nothing has changed.\n", new.name));
+        }
     }
     // The old node can be the last one that has a setting.
     folder.inherit_settings(&facts.variables)?;
     // After an interruption, the cluster may no longer know the old node.
-    if let Some(new) = wish.new.filter(|_| !facts.old_pool.is_empty()) {
-        folder.plan.pools.insert(new.name.clone(), facts.old_pool.clone());
+    if let Some(new) = wish.new.filter(|_| steps.contains(&Step::Add)) {
+        folder.plan.placements.insert(new.name.clone(), facts.placement.clone());
         folder.save()?;
     }
     let mut shared = folder.share_revocations().await;
-    let mut text = String::new();
     for step in steps {
         match (*step, wish.old, wish.new) {
             (Step::Add, _, Some(new)) => text += &add(folder, new, days).await?,
@@ -238,31 +241,75 @@ async fn add(folder: &mut Folder, new: &Node, days: u32) -> Result<String, Failu
     // The plan comes first, so that a repeated command recognises the directory as its own.
     folder.save()?;
     let list = initial_cluster(&folder.plan.nodes, &members);
-    folder.write_node(&folder.signer(days)?, new, &list, "existing")?;
-    folder.save()?;
+    let write = |folder: &mut Folder| {
+        folder.write_node(&folder.signer(days)?, new, &list, "existing")?;
+        folder.save()
+    };
+    if folder.plan.placements.get(&new.name).is_none_or(|own| *own == Placement::default()) {
+        write(folder)?;
+    }
     if !is_added {
         let add = |way, request| async move { ClusterClient::new(way).member_add(request).await };
         client.ask_once(MemberAddRequest { peer_ur_ls, is_learner: false }, add).await?;
     }
-    if let Some(pool) = folder.plan.pools.remove(&new.name) {
-        join_pool(folder, new, &pool).await?;
-        folder.save()?;
-    }
-    let mut text = how_to_start(folder, std::slice::from_ref(new));
+    let mut text = place(folder, new, write).await?;
+    text += &how_to_start(folder, std::slice::from_ref(new));
     if calls::list(&client, conclave_catalog::DEFAULT_NAME).await?.archive_history != 0 {
         text += "If the other machines have /etc/conclave/archive.env, copy this file first.\n";
     }
     Ok(text)
 }
 
-/// Gives a new member its pool before it starts, so that it gets no replicas of other pools.
-async fn join_pool(folder: &Folder, new: &Node, pool: &str) -> Result<(), Failure> {
-    let (client, members) = folder.reach().await?;
-    let member = member_of(&new.name, &folder.plan.nodes, &members).ok_or("the member is gone")?;
-    let mut settings = NodeSettings::default();
-    settings.node = Some(SetNodeRequest { node: format!("{:x}", member.id), ..Default::default() });
-    settings.pool = Some(pool.to_owned());
-    nodes::set(&client, settings).await.map(drop)
+/// What the new node gets: the flags come first, then the old node, then an interrupted attempt.
+async fn placement(
+    arguments: &Arguments,
+    folder: &Folder,
+    wish: &Wish<'_>,
+    facts: &Facts,
+) -> Result<Placement, Failure> {
+    let Some(new) = wish.new else { return Ok(Placement::default()) };
+    let earlier = folder.plan.placements.get(&new.name);
+    let mut placement = earlier.cloned().unwrap_or_default();
+    if let Some(old) = wish.old.and_then(|name| member_of(name, &facts.nodes, &facts.members)) {
+        placement = Placement::of(&folder.client().await?, old.id).await?;
+        // An interrupted removal has drained the old node too.
+        placement.is_drained &= earlier.is_none_or(|earlier| earlier.is_drained);
+    }
+    if let Some(pool) = arguments.text(POOL.name) {
+        placement.pool = conclave_catalog::read_pool(pool)?;
+    }
+    if let Some(zone) = arguments.text(ZONE.name) {
+        zone.clone_into(&mut placement.zone);
+    }
+    Ok(placement)
+}
+
+/// Gives a member the placement that the folder has for it, and then calls `write`. The node cannot
+/// start without its files, so it gets no replicas of other pools.
+async fn place(
+    folder: &mut Folder,
+    new: &Node,
+    write: impl FnOnce(&mut Folder) -> Result<(), Failure>,
+) -> Result<String, Failure> {
+    let placement = folder.plan.placements.get(&new.name).cloned().unwrap_or_default();
+    let mut text = String::new();
+    if placement != Placement::default() {
+        let (client, members) = folder.reach().await?;
+        let member = member_of(&new.name, &folder.plan.nodes, &members);
+        let id = member.ok_or("the member is gone")?.id;
+        placement.set_pool(&client, id).await?;
+        let rest = placement.set_rest(&client, id).await;
+        write(folder)?;
+        let remedy = "repeat this command, if necessary after the start of the node";
+        rest.map_err(|why| {
+            format!("{} lacks its zone, weight or drain ({why}): {remedy}", new.name)
+        })?;
+        text = placement.describe(&new.name);
+    }
+    if folder.plan.placements.remove(&new.name).is_some() {
+        folder.save()?;
+    }
+    Ok(text)
 }
 
 /// The name of a member. The list of a node that has just started can lack it.

@@ -7,7 +7,7 @@ use conclave_admin::arguments::UsageError;
 use conclave_config::{flags::items, url::Url};
 use serde::{Deserialize, Serialize};
 
-use super::revoke::Keys;
+use super::{members::Placement, revoke::Keys};
 
 /// The contents of `cluster.json`.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -32,9 +32,9 @@ pub(super) struct Plan {
     pub(super) also_trusted: Option<Authorities>,
     /// The token of the cluster, if it is not the id of the signing authority for the client port.
     pub(super) token: Option<String>,
-    /// The pools that new nodes must still get, by their names.
+    /// What new nodes must still get, by their names.
     #[serde(default)]
-    pub(super) pools: BTreeMap<String, String>,
+    pub(super) placements: BTreeMap<String, Placement>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]

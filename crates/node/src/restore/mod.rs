@@ -151,6 +151,15 @@ impl Restorer for NodeRestorer {
     ) -> Result<(Restored, Provenance), Box<dyn std::error::Error + Send + Sync>> {
         Ok(restore_from(config, from, from_wal_dir, options)?)
     }
+
+    fn export(
+        &self,
+        data_dir: &Path,
+        store: &str,
+        file: &Path,
+    ) -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
+        crate::export::export(data_dir, store, file)
+    }
 }
 
 /// Like [`restore`]. `from_wal_dir` is the value of etcd's flag `--wal-dir`.

@@ -72,6 +72,7 @@ async fn a_store_without_replicas_is_deleted_after_the_loss_of_the_quorum() {
     cluster.configs = vec![cluster.configs.swap_remove(other)];
     cluster.nodes.truncate(1);
     cluster.configs[0].force_new_cluster = true;
+    cluster.configs[0].give_up_stores = vec!["a".to_owned()];
     cluster.start_all().await;
     let stores = cluster.stores(0);
     let not_found = Some(StoreError::NotFound("a".to_owned()));

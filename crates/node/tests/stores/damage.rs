@@ -19,7 +19,7 @@ impl Cluster {
 
     /// Stops all members, and damages the data of a group at the first member. Then starts only the
     /// first member, as a new cluster.
-    async fn survive_with_damage(&mut self, group: GroupId) {
+    async fn survive_with_damage(&mut self, group: GroupId, given_up: &[&str]) {
         for at in 0..self.nodes.len() {
             self.stop(at).await;
         }
@@ -27,6 +27,11 @@ impl Cluster {
         self.configs.truncate(1);
         self.nodes.truncate(1);
         self.configs[0].force_new_cluster = true;
+        if !given_up.is_empty() {
+            let refusal = Node::start(self.configs[0].clone()).await.unwrap_err().to_string();
+            assert!(refusal.ends_with(&format!("stores={}", given_up.join(","))), "{refusal}");
+        }
+        self.configs[0].give_up_stores = given_up.iter().map(ToString::to_string).collect();
         self.start_all().await;
     }
 }
@@ -38,7 +43,7 @@ async fn a_damaged_store_does_not_keep_the_survivor_of_a_lost_quorum_from_starti
     cluster.create(0, "b").await;
     put(&cluster.open(0, "b").await, "k", "1").await;
     let damaged = GroupId(cluster.open(0, "a").await.store_id());
-    cluster.survive_with_damage(damaged).await;
+    cluster.survive_with_damage(damaged, &["a"]).await;
     put(&cluster.open(0, "default").await, "k", "1").await;
     assert_eq!(get(&cluster.open(0, "b").await, "k").await, Some("1".to_owned()));
     assert!(cluster.stores(0).running("a").is_none());
@@ -47,15 +52,35 @@ async fn a_damaged_store_does_not_keep_the_survivor_of_a_lost_quorum_from_starti
 #[testbed::test]
 async fn a_damaged_catalog_does_not_keep_the_survivor_of_a_lost_quorum_from_starting() {
     let mut cluster = Cluster::with_short_logs(2, Engine::Raft).await;
-    cluster.survive_with_damage(CATALOG).await;
+    cluster.survive_with_damage(CATALOG, &["default"]).await;
     put(&cluster.open(0, "default").await, "k", "1").await;
+}
+
+/// The state of the first survivor does not open. The damage of the second shows only in a copy.
+#[testbed::test]
+async fn a_forced_start_takes_the_intact_replica_of_any_survivor() {
+    for (engine, name) in [(Engine::Raft, "a"), (Engine::Paxos, "a"), (Engine::Raft, "default")] {
+        let (mut cluster, group) = Cluster::with_saved_key(3, engine, name).await;
+        cluster.damage(0, group);
+        cluster.damage_value(1, group);
+        let others = cluster.configs.split_off(1);
+        cluster.nodes.truncate(1);
+        cluster.configs[0].force_new_cluster = true;
+        cluster.configs[0].rescue_from = others.into_iter().map(|other| other.data_dir).collect();
+        cluster.start_all().await;
+        let store = cluster.open(0, name).await;
+        assert_eq!(get(&store, "k").await, Some("new".to_owned()));
+        put(&store, "k", "newer").await;
+        drop(store);
+        cluster.shutdown().await;
+    }
 }
 
 #[testbed::test]
 async fn the_survivor_of_a_lost_quorum_rebuilds_its_catalog_from_a_complete_log() {
     let mut cluster = Cluster::start(2).await;
     cluster.create(0, "a").await;
-    cluster.survive_with_damage(CATALOG).await;
+    cluster.survive_with_damage(CATALOG, &[]).await;
     put(&cluster.open(0, "a").await, "k", "1").await;
 }
 

@@ -3,6 +3,7 @@
 use conclave_api::{conclave::v1::Danger, etcdserverpb::Member};
 use thiserror::Error;
 
+use super::Placement;
 use crate::init::{plan::Node, running::has_started};
 
 /// What the operator asks for.
@@ -25,8 +26,8 @@ pub(super) struct Facts {
     pub(super) is_old_ready: bool,
     /// The settings that the members report.
     pub(super) variables: Vec<String>,
-    /// The pool of the old node, which the new node gets. Empty for the default pool.
-    pub(super) old_pool: String,
+    /// What the new node gets.
+    pub(super) placement: Placement,
     pub(super) knows_old_keys: bool,
     /// The stores that the removal of the old node would endanger.
     pub(super) endangered: Vec<Danger>,
