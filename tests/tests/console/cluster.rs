@@ -47,13 +47,13 @@ fn a_node_is_drained_after_a_preview() -> Result<()> {
     site.page.until("pick('.picture a', 'tenant-7')")?;
     site.page.until("pick('.picture tbody').innerText.includes('★')")?;
     site.page.click("td button", "Drain… n3")?;
-    site.page.until("pick('dialog tr', 'n3')?.innerText.trim().endsWith('1')")?;
-    let warning = "'▲ Too few nodes remain, so the drain reduces the replicas of 1 store.'";
+    site.page.until("pick('dialog tr', 'n3')?.innerText.trim().endsWith('0')")?;
+    let warning = "'▲ Too few nodes remain, so the replicas of 1 store stay on draining nodes.'";
     site.page.until(&format!("pick('dialog p', {warning})"))?;
     let nodes = site.node.call("nodes/list", &json!({}))?;
     ensure!(!nodes.to_string().contains("draining"), "drained without a confirmation");
     site.page.click("dialog button", "Drain")?;
-    site.page.until("pick('td', '▲ Draining') || pick('td', '○ Drained')")?;
+    site.page.until("pick('td', '▲ Draining')")?;
     site.page.until(&format!("!pick('dialog') && pick('p', {warning})"))?;
     site.page.click("td button", "Use again… n3")?;
     site.page.click("dialog button", "Use again")?;

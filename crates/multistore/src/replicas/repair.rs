@@ -16,7 +16,10 @@ use std::{
 };
 
 use conclave_backend::Backend as _;
-use conclave_catalog::{CATALOG, FIRST, Reader, Replica, safety::Redundancy};
+use conclave_catalog::{
+    CATALOG, FIRST, Reader, Replica,
+    safety::{Danger, Plan, Redundancy},
+};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_membership::{
     calls::{self, Call, Field},
@@ -218,7 +221,7 @@ impl Repairs {
     /// Waits until this node should restart, to replace the state of `default` or of the catalog.
     /// Returns the damage.
     ///
-    /// The restart must not take the quorum from any store. So all other members must be ready, and
+    /// The restart must not take the quorum from any store. All other members must be ready, and
     /// damaged members take turns in the order of their ids.
     pub(crate) async fn restart_for_repair(&self, stores: &NodeStores) -> StateError {
         let (mut found, own) = (stores.node.storage.damage.found.subscribe(), stores.place.node);
@@ -244,6 +247,7 @@ impl Repairs {
                 if (group == DATA || has_catalog)
                     && !intact.contains(&None)
                     && intact.contains(&Some(true))
+                    && !is_needed(stores).await
                 {
                     return error;
                 }
@@ -303,6 +307,16 @@ impl Repairs {
             self.advance(group, Stage::Destroyed, Stage::Rebuilt);
         }
     }
+}
+
+/// Whether a named store needs this node for its quorum. `default` and the catalog do not count,
+/// because the damaged replicas of most members could block each other forever.
+async fn is_needed(stores: &NodeStores) -> bool {
+    let census = stores.take_census(None).await;
+    census
+        .endangered(Plan::Stop(&[stores.place.node]))
+        .iter()
+        .any(|Danger { store, cause }| store.group >= FIRST.0 && cause.blocks() && !store.is_dead())
 }
 
 async fn give_up(stores: &NodeStores, catalog: &Reader, condition: Arc<Condition>) {
