@@ -166,7 +166,8 @@ fn write_secrets(work: &Path) -> Result<()> {
         (&clients, "admin", &[]),
         (&clients, "tenant-7", &[]),
     ] {
-        let made = authority.issue(&Subject::new(name, hosts.iter().copied()))?;
+        let common_name = if name == "admin" { "root" } else { name };
+        let made = authority.issue(&Subject::new(common_name, hosts.iter().copied()))?;
         fs::write(work.join(format!("{name}.pem")), &made.certificate)?;
         fs::write(work.join(format!("{name}.key")), &made.key)?;
     }
