@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_across::Sender;
-use conclave_kv::auth::Caller;
+use conclave_kv::auth::{Caller, ROOT};
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderValue};
 use tonic::Request;
@@ -59,15 +59,28 @@ impl Credentials {
             return known.clone();
         }
         let Some(given) = metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) else {
-            let secured = extensions.get::<Secured>().filter(|_| !metadata.contains_key(GATEWAY));
-            let name = secured.and_then(|secured| secured.common_name.clone());
-            return name.map_or(Self::Anonymous, Self::Certificate);
+            return Self::of_certificate(metadata, extensions);
         };
         Self::of_token(match given.as_bytes().strip_prefix(b"Bearer ") {
             // A part of a valid header value is also valid, so the conversion never fails.
             Some(token) => HeaderValue::from_bytes(token).unwrap_or_else(|_| given.clone()),
             None => given.clone(),
         })
+    }
+
+    /// What the certificate of the connection says about the user, whatever token the request has.
+    #[doc(hidden)]
+    pub fn of_certificate(metadata: &HeaderMap, extensions: &Extensions) -> Self {
+        let secured = extensions.get::<Secured>().filter(|_| !metadata.contains_key(GATEWAY));
+        let name = secured.and_then(|secured| secured.common_name.clone());
+        name.map_or(Self::Anonymous, Self::Certificate)
+    }
+
+    /// Whether this is a certificate with the common name `root`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_certificate_of_root(&self) -> bool {
+        matches!(self, Self::Certificate(name) if &**name == ROOT)
     }
 
     /// The credentials of a client that has sent this token.

@@ -179,6 +179,22 @@ impl Reader {
         self.shared.read().catalog.cluster.is_some()
     }
 
+    /// Whether a store serves only its own clients. Deleted stores count, because they can return.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_protected_store(&self) -> bool {
+        let catalog = &self.shared.read().catalog;
+        catalog.settings.values().any(|settings| settings.had_authority)
+            || catalog.stores.values().any(|store| !store.client_names.is_empty())
+    }
+
+    /// Whether a store has this name, even a deleted one. The call looks at all stores.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn knows_name(&self, name: &str) -> bool {
+        self.shared.read().catalog.stores.values().any(|store| store.name == name)
+    }
+
     /// Whether only administrators can use the store `default`.
     #[must_use]
     pub fn is_default_closed(&self) -> bool {

@@ -393,8 +393,14 @@ impl Dispatch {
                 let client = self.client.as_deref();
                 let account = self.tenants().enter(payer, method.map(|it| &METHODS[it]), client);
                 let memory = account.and_then(|it| CallMemory::admit(&it, Memory::Requests, bytes));
-                let call = |call: Request<Body>| match known.clone() {
-                    Ok(()) => self.grpc(call.map(CallBody::Gateway), payer, by_host.clone()),
+                let authority = stores::authority(&request);
+                let call = |mut call: Request<Body>| match known.clone() {
+                    Ok(()) => {
+                        if let Some(authority) = authority.clone() {
+                            call.extensions_mut().insert(authority);
+                        }
+                        self.grpc(call.map(CallBody::Gateway), payer, by_host.clone())
+                    }
                     Err(status) => Answer::ready(status),
                 };
                 gateway.answer(request, memory, call).await

@@ -1,7 +1,8 @@
 //! Lets a call into the store that its metadata, its host name or its certificate chooses.
 //!
-//! Two cases depend on the users of `default`: that store can be closed to all but administrators,
-//! and an administrator can enter any other store by asking for it.
+//! Three cases depend on who administers the cluster: `default` can be closed to all others, only
+//! an administrator can change a cluster with protected stores, and an administrator can enter any
+//! store by asking for it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,11 +41,11 @@ const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 pub(super) enum Administrator {
     /// The caller has the role `root` in `default`, and so has all permissions in the store.
     Root,
-    /// `default` has no users, so only a certificate identifies the caller. The users of the store
-    /// still apply.
-    Certified,
-    /// `default` has no users, and the caller has no certificate. The names, authorities and users
+    /// `default` has no users, and the caller's certificate has the common name `root`. The users
     /// of the store still apply.
+    Certified,
+    /// `default` has no users, and the caller has no such certificate. The names, authorities and
+    /// users of the store still apply.
     Anonymous,
 }
 
@@ -141,7 +142,11 @@ impl OtherStores {
         let is_of_cluster = matches!(need, Need::Admin | Need::Overview);
         if let Some(access) = access.filter(|_| !is_named && !is_of_cluster) {
             match access.identity.choice(&*self.stores) {
-                Choice::Free => {}
+                Choice::Free => {
+                    if let Err(status) = self.check_host(&request, access) {
+                        return refused(status);
+                    }
+                }
                 Choice::Store(own) if self.keeps_tombstones() => store = Some(own.name.clone()),
                 // The parts can name their stores.
                 _ if need == Need::Parts => {}
@@ -297,24 +302,32 @@ impl OtherStores {
         request: Request<CallBody>,
         is_named: bool,
     ) -> ResponseFuture {
-        if !self.stores.is_default_closed() {
+        let called = &METHODS[method];
+        let is_closed = self.stores.is_default_closed();
+        if !is_closed && !called.administers() {
             return self.default_servers.answer(method, request);
         }
-        let called = &METHODS[method];
         let default = Arc::clone(&self.default_servers);
+        let stores = Arc::clone(&self.stores);
+        let checks_certificates = self.config.client_tls.asks_for_certificates();
         boxed(async move {
             let context = &default.context;
-            if context.backend.standing().stage == Stage::UsersUndecided {
+            let (head, body) = request.into_parts();
+            if is_closed && context.backend.standing().stage == Stage::UsersUndecided {
                 context.read_barrier().await?;
             }
-            if uses_data(called)
-                || (called.need != Need::Nothing
-                    && context.backend.reader().requires_authentication())
-            {
-                let credentials = Credentials::read(request.headers(), request.extensions());
+            let needs_user =
+                called.need != Need::Nothing && context.backend.reader().requires_authentication();
+            if is_closed && (uses_data(called) || needs_user) {
+                let credentials = Credentials::read(&head.headers, &head.extensions);
                 let check = context.admit_to_closed(&credentials, is_named);
                 context.admit_viewer_or(&credentials, called.path, check).await?;
             }
+            if called.administers() {
+                let guard = context.guard_protected_stores(&*stores, checks_certificates, &head);
+                Box::pin(guard).await?;
+            }
+            let request = Request::from_parts(head, body);
             let Ok(answer) = default.answer(method, request).await;
             match answer.extensions().get::<Status>() {
                 // The user may belong to a store that the client has failed to choose.
@@ -339,13 +352,14 @@ impl OtherStores {
         check_access(Some(&client), DEFAULT_NAME)?;
         let access = client.access().ok_or(EtcdError::PermissionDenied)?;
         let credentials = Credentials::read(request.headers(), request.extensions());
+        let certified = Credentials::of_certificate(request.headers(), request.extensions());
         let role = match self.default.has_users().await? {
             true if METHODS[method].path == AUTHENTICATE => {
                 let Ok(answer) = default.answer(method, request).await;
                 return Ok(answer);
             }
             true => self.default.require_root(&credentials).await.map(|()| Administrator::Root)?,
-            false if access.has_certificate() => Administrator::Certified,
+            false if certified.is_certificate_of_root() => Administrator::Certified,
             false => Administrator::Anonymous,
         };
         let id = self.stores.find(&store).await?;

@@ -33,6 +33,7 @@ mod exposition;
 mod forwarded;
 mod forwarding;
 mod handshake;
+mod host_names;
 mod identity;
 mod last_answers;
 mod leaderless;

@@ -18,6 +18,7 @@ use conclave_catalog::{Choice, DEFAULT_NAME, Reader};
 use conclave_config::flags::clean;
 use conclave_services::OwnNames;
 use conclave_tls::KeyId;
+use http::uri::Authority;
 use parking_lot::Mutex;
 use tonic::Status;
 
@@ -45,6 +46,8 @@ pub(super) struct StoreAccess {
     pub(super) needs_open_default: AtomicBool,
     /// The stores that the client has used as an administrator. Each is logged once.
     pub(super) administered: Mutex<HashSet<u64>>,
+    /// The last host name that was found to mean `default`, with the version of the catalog.
+    pub(super) host_of_default: Mutex<Option<(u64, Authority)>>,
 }
 
 impl StoreAccess {
@@ -67,6 +70,7 @@ impl StoreAccess {
             checked: AtomicU64::new(0),
             needs_open_default: AtomicBool::new(false),
             administered: Mutex::default(),
+            host_of_default: Mutex::default(),
         }
     }
 

@@ -6,7 +6,8 @@
 //! 2. The host of the request is `NAME.DOMAIN`, where `DOMAIN` is the cluster's DNS domain for
 //!    stores.
 //! 3. The client's certificate belongs to exactly one store (`entrance`).
-//! 4. The request uses the store `default`.
+//! 4. The request uses the store `default`, unless its host looks like that of a store
+//!    (`host_names`).
 //!
 //! A request that names an unknown store gets an error. It never falls back to `default`.
 //!
@@ -312,10 +313,12 @@ fn by_metadata(headers: &HeaderMap) -> Result<Option<String>, Status> {
     Ok(Some(name.to_owned()))
 }
 
-/// The host and port that the client wants to reach.
+/// The host and port that the client wants to reach. A call of the gateway has them in its
+/// extensions.
 pub(super) fn authority<B>(request: &Request<B>) -> Option<Authority> {
     let header = || request.headers().get(HOST)?.to_str().ok()?.parse().ok();
-    request.uri().authority().cloned().or_else(header)
+    let known = request.extensions().get::<Authority>().or(request.uri().authority());
+    known.cloned().or_else(header)
 }
 
 pub(super) fn refused(status: Status) -> ResponseFuture {

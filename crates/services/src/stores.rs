@@ -2,6 +2,7 @@
 
 mod archive;
 mod audit;
+mod protection;
 mod tenants;
 
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::stores_server;
 use conclave_api::etcdserverpb::Member;
 use conclave_backend::{NewStore, StoreChange, StoreError, Stores};
-use conclave_catalog::{DEFAULT, DEFAULT_NAME, State, Store};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME, FIRST, State, Store};
 use conclave_config::{Config, engine::Engine, flags::clean, url::Url};
 use conclave_runtime::limiter::Limiter;
 use tonic::{Extensions, Request, Response, Status, Streaming, async_trait};
@@ -44,11 +45,12 @@ impl StoresService {
         Self { context, stores, config, snapshots: Limiter::new(SNAPSHOTS_MAX) }
     }
 
-    async fn create_empty(&self, actor: Actor, store: NewStore) -> Result<Store, StoreError> {
+    async fn create_empty(&self, actor: Actor, store: NewStore) -> Result<Store, Status> {
+        self.check_protection(&actor, &store.client_names, &store.settings).await?;
         let (stores, name, details) =
             (Arc::clone(&self.stores), store.name.clone(), Details::of_new(&store));
         let work = async move { stores.create(store).await };
-        actor.record("store create", name, details.0, work).await
+        Ok(actor.record("store create", name, details.0, work).await?)
     }
 
     async fn create_filled(
@@ -58,6 +60,7 @@ impl StoresService {
         first: pb::SnapshotPiece,
         mut rest: impl new_snapshot::Pieces,
     ) -> Result<Store, Status> {
+        self.check_protection(&actor, &store.client_names, &store.settings).await?;
         let turn = self.snapshots.next().await;
         let directory = self.config.data_dir.clone();
         let snapshot = new_snapshot::receive(first.blob, &mut rest, directory).await?;
@@ -75,11 +78,13 @@ impl StoresService {
         actor: Actor,
         name: String,
         change: StoreChange,
-    ) -> Result<Store, StoreError> {
+    ) -> Result<Store, Status> {
+        let client_names = change.client_names.as_deref().unwrap_or_default();
+        self.check_protection(&actor, client_names, &change.settings).await?;
         let (stores, object, details) =
             (Arc::clone(&self.stores), name.clone(), Details::of_store(&change));
         let work = async move { stores.set(&name, change).await };
-        actor.record("store set", object, details.0, work).await
+        Ok(actor.record("store set", object, details.0, work).await?)
     }
 
     /// Describes the store `default`, which has no entry in the catalog.
@@ -130,6 +135,21 @@ impl StoresService {
             client_cert_names: store.client_names,
             name: store.name,
         }
+    }
+
+    /// Refuses to give up a domain while the clients of former stores would then reach `default`.
+    /// The catalog itself refuses this while a store is active.
+    async fn spare_former_clients(&self, new: &str) -> Result<(), Status> {
+        let Some(old) = self.stores.domain().filter(|old| &**old != new) else { return Ok(()) };
+        let are_gone = self.stores.list().await?.iter().all(|store| store.state() != State::Active);
+        let had_stores = self.stores.catalog_reader().is_some_and(|all| all.next_group() != FIRST);
+        if had_stores && are_gone && !self.stores.is_default_closed() {
+            return Err(Status::failed_precondition(format!(
+                "clients that still use the domain {old} would reach the store \"default\": first \
+                 run `conclave store close-default`"
+            )));
+        }
+        Ok(())
     }
 
     /// Checks the DNS domain under which each store gets a host name. Refuses the domain if the
@@ -366,6 +386,7 @@ impl stores_server::Stores for StoresService {
         let domain = request.into_inner().domain;
         let domain = domain.trim_matches('.').to_ascii_lowercase();
         self.check_domain(&domain)?;
+        self.spare_former_clients(&domain).await?;
         let (stores, new) = (Arc::clone(&self.stores), domain.clone());
         let work = async move { stores.set_domain(&new).await };
         actor.record("cluster set", String::new(), format!("domain={domain}"), work).await?;

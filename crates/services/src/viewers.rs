@@ -8,7 +8,7 @@ use conclave_kv::auth::Caller;
 use super::ServiceContext;
 
 /// The methods that the role allows. `Alarm` checks for itself that only `root` changes an alarm.
-const PATHS: [&str; 15] = [
+pub(crate) const PATHS: [&str; 15] = [
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Alarm",

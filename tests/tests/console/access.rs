@@ -73,9 +73,10 @@ fn a_closed_default_asks_for_a_login_that_also_opens_protected_stores() -> Resul
     let Some(site) = Site::own(1)? else { return Ok(()) };
     site.node.call("stores/create", &json!({"name": "shop"}))?;
     site.node.store("shop").put("k", "of shop")?;
-    site.node.call("stores/set", &json!({"name": "shop", "client_cert_names": ["shop"]}))?;
     create_users(&site)?;
-    site.node.login("root", "root's")?.call("tenants/cluster", &json!({"default_closed": true}))?;
+    let root = site.node.login("root", "root's")?;
+    root.call("stores/set", &json!({"name": "shop", "client_cert_names": ["shop"]}))?;
+    root.call("tenants/cluster", &json!({"default_closed": true}))?;
     site.open("")?;
     log_in(&site, "ann", "ann's")?;
     site.page.click(".notice button", "Log in as another user")?;

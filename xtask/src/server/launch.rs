@@ -194,6 +194,8 @@ impl Launch {
             if let Some(dir) = &self.certificates {
                 let flag = |(flag, file)| format!("--{flag}={}", dir.join(file).display());
                 command.args(CERTIFICATES.map(flag));
+                // Both ports trust one authority, so a client could otherwise pose as a member.
+                command.arg("--peer-cert-allowed-cn=server");
             }
         }
         command.args(&self.flags).envs(self.environment.iter().cloned());

@@ -11,6 +11,7 @@ mod damage;
 #[path = "../shared/cluster.rs"]
 mod harness;
 mod help;
+mod host_names;
 mod import;
 mod init;
 mod input;

@@ -16,6 +16,7 @@ use serde_json::json;
 use testbed::{LIMIT, free_port, until};
 
 use crate::cluster::{Cluster, Outcome, conclave};
+use crate::secured::require_users;
 use crate::store::shown;
 
 /// The newest file that any member has written. Each file name ends with a member id and a time.
@@ -152,9 +153,16 @@ async fn a_lost_cluster_gets_its_stores_back() {
 
 /// Runs a command at the first member, and checks its exit code.
 async fn expect(cluster: &Cluster, code: i32, line: &str) -> Outcome {
-    let outcome = conclave(&format!("{line} --endpoints={}", cluster.endpoint(0))).await;
+    let flags = format!("--endpoints={} --user=root:secret", cluster.endpoint(0));
+    let outcome = conclave(&format!("{line} {flags}")).await;
     assert_eq!(outcome.code, code, "{line}: {outcome:?}");
     outcome
+}
+
+/// A cluster without TLS needs users before it can protect a store.
+async fn with_users(cluster: Cluster) -> Cluster {
+    require_users(&Client::connect([cluster.endpoint(0)]).unwrap(), "secret").await;
+    cluster
 }
 
 /// Starts members that save their back-ups in a subdirectory of `root` each.
@@ -181,7 +189,7 @@ async fn clients(cluster: &Cluster, store: &str) -> serde_json::Value {
 async fn a_store_never_comes_back_more_open_than_it_was() {
     let root = tempfile::tempdir().unwrap();
     let (stores, interval) = (root.path().join("n0/stores"), Duration::from_secs(60));
-    let lost = saving_to(root.path(), 1, interval).await;
+    let lost = with_users(saving_to(root.path(), 1, interval).await).await;
     expect(&lost, 0, "store create changed").await;
     expect(&lost, 0, "store create reused").await;
     saved(&stores.join("changed.16"), 0).await;
@@ -195,7 +203,7 @@ async fn a_store_never_comes_back_more_open_than_it_was() {
     fs::create_dir(stores.join("late.19")).unwrap();
     fs::copy(file, stores.join("late.19/backup-0000000000000001-2999.db")).unwrap();
 
-    let new = Cluster::start(1, |_| {}).await;
+    let new = with_users(Cluster::start(1, |_| {}).await).await;
     let restore = format!("store restore {}/n0", root.path().display());
     let refused = expect(&new, 1, &restore).await.output;
     assert_eq!(clients(&new, "changed").await, json!(["a"]));
@@ -259,11 +267,11 @@ async fn the_lists_of_a_new_cluster_do_not_hide_the_stores_of_the_lost_one() {
         config.initial_advertise_peer_urls = urls.clone();
         config.initial_cluster = [(config.name.clone(), urls.clone())].into_iter().collect();
     };
-    let lost = Cluster::start(1, same).await;
+    let lost = with_users(Cluster::start(1, same).await).await;
     expect(&lost, 0, "store create old --client-cert-name=a").await;
     saved(&root.path().join("stores/old.16"), 0).await;
     lost.shutdown().await;
-    let new = Cluster::start(1, same).await;
+    let new = with_users(Cluster::start(1, same).await).await;
     expect(&new, 0, "store create new").await;
     saved(&root.path().join("stores/new.16"), 0).await;
     let restore = format!("store restore {}", root.path().display());

@@ -9,10 +9,11 @@ use conclave_api::etcdserverpb::auth_client::AuthClient;
 use conclave_api::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use conclave_client::{Client, Tls};
 use conclave_node::Config;
-use conclave_tls::{Authority, Subject};
+use conclave_tls::{Authority, Names, Subject};
 use testbed::LIMIT;
 
 use crate::cluster::{Cluster, Outcome, outcome_of};
+use crate::init::fails;
 
 pub(crate) fn secure(config: &mut Config, directory: &Path) {
     let own = [
@@ -30,6 +31,7 @@ pub(crate) fn secure(config: &mut Config, directory: &Path) {
         tls.trusted_ca_file = Some(directory.join("the ca.pem"));
         tls.client_cert_auth = true;
     }
+    config.peer_tls.allowed_names = Names::Common(vec!["own".to_owned()]);
     config.bcrypt_cost = 4;
 }
 
@@ -134,4 +136,33 @@ async fn all_commands_and_their_advice_work_with_tls_users_and_a_store() {
     };
     tokio::time::timeout(LIMIT, full).await.unwrap();
     cluster.shutdown().await;
+}
+
+#[testbed::test]
+async fn no_store_is_protected_while_a_client_can_pose_as_a_member() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, authority) = (directory.path(), Authority::new("test").unwrap());
+    for name in ["own", "root"] {
+        let made = authority.issue(&Subject::new(name, ["127.0.0.1"])).unwrap();
+        fs::write(path.join(format!("{name}.pem")), made.certificate).unwrap();
+        fs::write(path.join(format!("{name}.key")), made.key).unwrap();
+    }
+    for name in ["the ca.pem", "ca.pem"] {
+        fs::write(path.join(name), authority.certificate()).unwrap();
+    }
+    for (names, code) in [(Names::Any, 1), (Names::Common(vec!["own".to_owned()]), 0)] {
+        let cluster = Cluster::start(1, |config| {
+            secure(config, path);
+            config.peer_tls.allowed_names = names.clone();
+        })
+        .await;
+        let (dir, endpoint) = (path.display(), cluster.endpoint(0));
+        let line = format!(
+            "store create shop --credentials={dir}/shop --endpoints={endpoint} \
+             --cacert={dir}/ca.pem --cert={dir}/root.pem --key={dir}/root.key"
+        );
+        fs::remove_dir_all(path.join("shop")).ok();
+        fails(&line, code, if code == 1 { "--peer-cert-allowed-cn" } else { "" }).await;
+        cluster.shutdown().await;
+    }
 }

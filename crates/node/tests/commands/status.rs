@@ -94,9 +94,10 @@ async fn a_peer_port_that_accepts_the_certificates_of_clients_is_named() {
         }
         let trusted = if config.name == "n0" { "both/peers.crt" } else { "both" };
         config.peer_tls.trusted_ca_file = Some(path.join(trusted));
-        if config.name == "n1" {
-            config.peer_tls.allowed_names = Names::Common(vec!["peers".to_owned()]);
-        }
+        config.peer_tls.allowed_names = match &*config.name {
+            "n1" => Names::Common(vec!["peers".to_owned()]),
+            _ => Names::Any,
+        };
     })
     .await;
     let (dir, endpoint) = (path.display(), cluster.endpoint(2));

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::cluster::{Cluster, Outcome, conclave};
+use crate::secured::require_users;
 
 /// Checks that a command succeeded, and returns its JSON output.
 pub(crate) fn shown(outcome: &Outcome) -> Value {
@@ -57,6 +58,9 @@ async fn a_store_is_created_used_deleted_and_restored() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("t2.db").display().to_string();
     assert_eq!(run(1, &format!("snapshot save {file} --store t2")).await.code, 0);
+    require_users(&client(0), "secret").await;
+    let run =
+        async |member: usize, line: &str| run(member, &format!("{line} --user=root:secret")).await;
     let create =
         "store create t3 --bump-revision 1000 --client-cert-name a,\u{feff}b --json --snapshot";
     let copied = shown(&run(2, &format!("{create} {file}")).await);
@@ -82,6 +86,10 @@ async fn mistakes_with_stores_are_named() {
     let cluster = Cluster::start(1, |_| {}).await;
     let run =
         async |line: &str| conclave(&format!("{line} --endpoints {}", cluster.endpoint(0))).await;
+    let refused = run("store create t1 --client-cert-name=a").await;
+    assert!(refused.code == 1 && refused.errors.contains("enable users"), "{refused:?}");
+    require_users(&Client::connect([cluster.endpoint(0)]).unwrap(), "secret").await;
+    let run = async |line: &str| run(&format!("{line} --user=root:secret")).await;
     for (line, code, hint) in [
         ("store", 2, "use one of: conclave store create, conclave store list"),
         ("store create", 2, "expected: conclave store create NAME [flags]"),

@@ -23,6 +23,7 @@ pub(crate) struct Actor {
     user: String,
     certificate: String,
     address: String,
+    pub(super) has_root_certificate: bool,
 }
 
 impl Actor {
@@ -31,10 +32,12 @@ impl Actor {
         let caller = context.auth.caller(&Credentials::of(request)).ok().flatten();
         let names = extensions.get::<OwnNames>().map(|names| names.0.join(","));
         let common_name = || Some(extensions.get::<Secured>()?.common_name.as_deref()?.to_owned());
+        let certified = Credentials::of_certificate(request.metadata().as_ref(), extensions);
         Self {
             user: caller.map(|caller| caller.user).unwrap_or_default(),
             certificate: names.or_else(common_name).unwrap_or_default(),
             address: extensions.get().map(SocketAddr::to_string).unwrap_or_default(),
+            has_root_certificate: certified.is_certificate_of_root(),
         }
     }
 
@@ -51,7 +54,7 @@ impl Actor {
         let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
         let [user, certificate, address] =
             METADATA.map(|name| headers.get(name).map(text).unwrap_or_default());
-        Self { user, certificate, address }
+        Self { user, certificate, address, has_root_certificate: false }
     }
 
     /// Makes a change, and logs its outcome. The work continues if the client disconnects: a change
@@ -74,7 +77,7 @@ impl Actor {
     }
 
     fn log(self, change: &str, object: &str, details: &str, outcome: &str) {
-        let Self { user, certificate, address } = self;
+        let Self { user, certificate, address, .. } = self;
         tracing::info!(change, object, details, user, certificate, address, outcome, "audit");
     }
 }

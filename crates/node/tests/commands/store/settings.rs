@@ -16,7 +16,9 @@ use crate::cluster::conclave;
 async fn changes_are_logged_and_a_restore_admits_the_same_clients() {
     let root = tempfile::tempdir().unwrap();
     let (dir, file) = (root.path().display(), |name: &str| root.path().join(name));
-    for (ca, clients) in [("ca", &["server", "left"][..]), ("ca1", &["one"]), ("ca2", &["two"])] {
+    for (ca, clients) in
+        [("ca", &["server", "root", "left"][..]), ("ca1", &["one"]), ("ca2", &["two"])]
+    {
         let authority = Authority::new(ca).unwrap();
         fs::write(file(&format!("{ca}.pem")), authority.certificate()).unwrap();
         for name in clients {
@@ -28,7 +30,7 @@ async fn changes_are_logged_and_a_restore_admits_the_same_clients() {
     let program = Path::new(env!("CARGO_BIN_EXE_conclave"));
     let launch = || Launch::nodes(1).program(program).certificates(Some(root.path()));
     let run = async |cluster: &Cluster, line: &str| {
-        let tls = format!("--cacert={dir}/ca.pem --cert={dir}/server.pem --key={dir}/server.key");
+        let tls = format!("--cacert={dir}/ca.pem --cert={dir}/root.pem --key={dir}/root.key");
         conclave(&format!("{line} --json --endpoints={} {tls}", cluster.endpoints()[0])).await
     };
     let saves = [format!("--backup-dir={dir}/saved"), "--backup-interval=1s".to_owned()];
@@ -53,7 +55,7 @@ async fn changes_are_logged_and_a_restore_admits_the_same_clients() {
     let text = |at: usize, field: &str| audit[at][field].as_str().unwrap();
     assert_eq!(audit.len(), 9, "{log}");
     for (at, line) in audit.iter().enumerate() {
-        assert!(text(at, "certificate").contains("server"), "{line}");
+        assert!(text(at, "certificate").contains("root"), "{line}");
         assert!(text(at, "address").starts_with("127.0.0.1:"), "{line}");
         assert_eq!(text(at, "outcome") == "done", at < 8, "{line}");
     }

@@ -131,7 +131,9 @@ async fn an_authority_that_moves_to_a_store_loses_its_open_connections_to_defaul
     std::fs::write(file("client-ca.pem"), next_authority.certificate()).unwrap();
     std::fs::write(file("client.pem"), server.certificate).unwrap();
     std::fs::write(file("client.key"), server.key).unwrap();
-    fleet.create("a", &[&fleet.authority]).await.unwrap();
+    sleep(2 * conclave_tls::CHECK_EVERY).await;
+    let root = fleet.connect(SERVES, &next_authority, "root").await;
+    fleet.create_as(&root, "a", &[&fleet.authority]).await.unwrap();
     assert!(before.put("k", &[]).await.is_err());
     assert_eq!(next(&mut watch).await, None);
     fleet.connect(SERVES, &fleet.authority, "root").await.put("k", &[]).await.unwrap();

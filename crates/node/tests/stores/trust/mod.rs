@@ -5,7 +5,7 @@ mod certificates;
 mod matrix;
 
 use bytes::Bytes;
-use conclave_api::conclave::v1::{self as pb, tenants_client::TenantsClient};
+use conclave_api::conclave::v1 as pb;
 use conclave_api::etcdserverpb::{self as etcd, watch_request::RequestUnion};
 use conclave_backend::StoreChange;
 use conclave_platform::net::TcpStream;
@@ -92,6 +92,16 @@ impl Fleet {
     }
 
     async fn create(&self, name: &str, authorities: &[&Authority]) -> Result<(), Status> {
+        self.create_as(&self.connect(SERVES, &self.authority, "root").await, name, authorities)
+            .await
+    }
+
+    async fn create_as(
+        &self,
+        caller: &Caller,
+        name: &str,
+        authorities: &[&Authority],
+    ) -> Result<(), Status> {
         let mut request = pb::CreateTenantRequest::default();
         request.store = Some(pb::CreateRequest {
             name: name.to_owned(),
@@ -103,7 +113,7 @@ impl Fleet {
             new.certificate = authority.der().into();
             request.settings.get_or_insert_default().add_authorities.push(new);
         }
-        TenantsClient::new(self.cluster.channel(SERVES)).create(request).await.map(drop)
+        caller.call("/conclave.v1.Tenants/Create", &[], request).await
     }
 
     async fn create_listing(&self, name: &str, clients: &[&str]) {

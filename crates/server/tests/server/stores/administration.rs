@@ -55,7 +55,7 @@ async fn stores_are_administered_with_short_requests() {
         set {"name": "t1"}
           200 {"engine":"paxos","id":"16","name":"t1","quota_bytes":"4096","replica_count":1,"replicas":[{"node_id":"10","node_name":"m1"}],"state":"active"}
         set {"name": "t1", "client_cert_names": ["a", " b"]}
-          200 {"client_cert_names":["a","b"],"engine":"paxos","id":"16","name":"t1","quota_bytes":"4096","replica_count":1,"replicas":[{"node_id":"10","node_name":"m1"}],"state":"active"}
+          403 "etcdserver: permission denied: without users in the store \"default\", only a client certificate with the common name \"root\" can administer protected stores: use one, or first enable users"
         set {"name": "t1", "client_cert_names": [""]}
           200 {"engine":"paxos","id":"16","name":"t1","quota_bytes":"4096","replica_count":1,"replicas":[{"node_id":"10","node_name":"m1"}],"state":"active"}
         set {"name": "default", "quota_bytes": 4096}
