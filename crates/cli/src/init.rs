@@ -3,6 +3,8 @@
 //! The nodes demand client certificates from their first start, and only the administrator has one.
 //! This protects the cluster until `init finish` has enabled its users.
 
+mod clients;
+mod compare;
 mod folder;
 mod members;
 mod plan;

@@ -290,11 +290,21 @@ impl Revoked {
         &self,
         mut certificates: impl Iterator<Item = &'a CertificateDer<'a>>,
     ) -> bool {
-        let is_listed = |found: Certificate| {
+        let is_listed = |found: &Certificate| {
             self.0.get(found.serial()).is_some_and(|issuers| issuers.contains(&found.issuer().0))
         };
-        !self.0.is_empty()
-            && certificates.any(|der| Certificate::parse(der).ok().is_none_or(is_listed))
+        !self.is_empty() && certificates.any(|der| self.has(der, is_listed))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty() && self.1.is_empty()
+    }
+
+    /// People also write the fingerprint of a certificate in place of the hash of its key.
+    fn has(&self, der: &[u8], is_listed: impl Fn(&Certificate) -> bool) -> bool {
+        Certificate::parse(der).ok().is_none_or(|found| {
+            is_listed(&found) || self.1.contains(&found.key_id()) || self.1.contains(&key_id(der))
+        })
     }
 
     /// Whether one of these certificates is revoked. A malformed certificate counts as revoked. As
@@ -303,13 +313,8 @@ impl Revoked {
         &self,
         mut certificates: impl Iterator<Item = &'a CertificateDer<'a>>,
     ) -> bool {
-        !(self.0.is_empty() && self.1.is_empty())
-            && certificates.any(|bytes| match Certificate::parse(bytes) {
-                Ok(found) => {
-                    self.0.contains_key(found.serial()) || self.1.contains(&found.key_id())
-                }
-                Err(_) => true,
-            })
+        let is_listed = |found: &Certificate| self.0.contains_key(found.serial());
+        !self.is_empty() && certificates.any(|der| self.has(der, is_listed))
     }
 }
 

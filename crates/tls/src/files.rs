@@ -17,7 +17,7 @@ use crate::certificate::{Certificate, Revoked};
 use crate::in_use::InUse;
 use crate::leaf::Leaf;
 use crate::settings::{KeyPair, Trust};
-use crate::{TlsError, failure, keys, revoked_keys};
+use crate::{KeyId, TlsError, failure, keys, revoked_keys};
 
 const CERTIFICATE: &str = "certificate file";
 const KEY: &str = "key file";
@@ -32,6 +32,29 @@ const MADE: &str = "made by this program";
 struct File {
     path: PathBuf,
     bytes: Vec<u8>,
+}
+
+impl File {
+    fn is_der(&self) -> bool {
+        self.bytes.starts_with(b"\x30")
+    }
+
+    fn into_text(self) -> Self {
+        Self { bytes: plain_text(&self.bytes), path: self.path }
+    }
+
+    fn revoked_keys(&self, what: &'static str) -> Result<Vec<KeyId>, TlsError> {
+        revoked_keys::read(&self.bytes).map_err(|line| unusable(what, self, line.to_string()))
+    }
+}
+
+/// Removes indentation, and the encodings and line ends of other systems. A parser of PEM would
+/// skip a block with any of these.
+pub(crate) fn plain_text(bytes: &[u8]) -> Vec<u8> {
+    // PEM is ASCII, so this removes a byte order mark, and converts UTF-16.
+    let ascii = Vec::from_iter(bytes.iter().copied().filter(|byte| (1..0x80).contains(byte)));
+    let lines = ascii.split(|byte| b"\r\n".contains(byte)).map(<[u8]>::trim_ascii);
+    Vec::from_iter(lines.filter(|line| !line.is_empty())).join(&b'\n')
 }
 
 /// The contents of all files of a server or client. If two reads give equal contents, no file has
@@ -65,11 +88,13 @@ impl Contents {
         };
         let authorities = trust.and_then(|trust| trust.authorities.as_ref());
         let revoked = trust.and_then(|trust| trust.revoked.as_ref());
+        let authorities = authorities.map(|path| read_joined(AUTHORITIES, path)).transpose()?;
+        let revoked = revoked.map(|path| read(REVOKED, path)).transpose()?;
         Ok(Self {
             certificate,
             key,
-            authorities: authorities.map(|path| read_joined(AUTHORITIES, path)).transpose()?,
-            revoked: revoked.map(|path| read(REVOKED, path)).transpose()?,
+            authorities: authorities.map(File::into_text),
+            revoked: revoked.map(|file| if file.is_der() { file } else { file.into_text() }),
         })
     }
 
@@ -123,13 +148,19 @@ impl Contents {
     /// The revoked certificates.
     ///
     /// # Errors
-    /// Fails if the revocation list is malformed.
+    /// Fails if the revocation list is malformed, or a line about a revoked key is unclear.
     pub(crate) fn revoked(&self) -> Result<Revoked, TlsError> {
-        let keys = self.authorities.as_ref().map(|file| revoked_keys::read(&file.bytes));
-        let mut revoked = Revoked::of_keys(keys.unwrap_or_default());
+        let mut keys = Vec::new();
+        if let Some(file) = &self.authorities {
+            keys.extend(file.revoked_keys(AUTHORITIES)?);
+        }
+        if let Some(file) = self.revoked.as_ref().filter(|file| !file.is_der()) {
+            keys.extend(file.revoked_keys(REVOKED)?);
+        }
+        let mut revoked = Revoked::of_keys(keys);
         let Some(file) = &self.revoked else { return Ok(revoked) };
         let malformed = |why: String| unusable(REVOKED, file, why);
-        let lists: Vec<CertificateRevocationListDer<'_>> = if file.bytes.starts_with(b"\x30") {
+        let lists: Vec<CertificateRevocationListDer<'_>> = if file.is_der() {
             vec![file.bytes.as_slice().into()]
         } else {
             let lists = CertificateRevocationListDer::pem_slice_iter(&file.bytes);
@@ -227,7 +258,7 @@ pub fn open_key_warning(_: &Path) -> Option<String> {
 
 /// Reads the certificates of a PEM file or of a directory, which must hold at least one.
 pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    certificates(CERTIFICATE, &read_joined(CERTIFICATE, path)?)
+    certificates(CERTIFICATE, &read_joined(CERTIFICATE, path)?.into_text())
 }
 
 /// Reads the certificates of a file in PEM or DER form, and returns them in DER form. The text can
@@ -236,15 +267,11 @@ pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
 /// # Errors
 /// Fails if the file cannot be read or holds no certificate.
 pub fn read_authorities(path: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
-    let mut file = read(CERTIFICATE, path)?;
+    let file = read_joined(CERTIFICATE, path)?;
     if Certificate::parse(&file.bytes).is_ok() {
         return Ok(vec![file.bytes]);
     }
-    // PEM is ASCII, so this removes a byte order mark, and converts UTF-16.
-    file.bytes.retain(|byte| (1..0x80).contains(byte));
-    let lines: Vec<_> = file.bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect();
-    file.bytes = lines.join(&b'\n');
-    Ok(certificates(CERTIFICATE, &file)?.iter().map(|der| der.to_vec()).collect())
+    Ok(certificates(CERTIFICATE, &file.into_text())?.iter().map(|der| der.to_vec()).collect())
 }
 
 pub(crate) fn malformed(path: &Path, error: &x509_cert::der::Error) -> TlsError {

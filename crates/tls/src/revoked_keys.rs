@@ -4,9 +4,11 @@
 //! programs ignore them. A revocation list of X.509 would not do: it names serial numbers, and each
 //! renewal gives a key another one.
 
-use crate::KeyId;
+use crate::{KeyId, files::plain_text};
 
 const START: &str = "Revoked key: ";
+/// An error shows only this much of a line.
+const SHOWN_CHARS_MAX: usize = 160;
 
 pub fn to_hex(key: &KeyId) -> String {
     key.map(|byte| format!("{byte:02x}")).concat()
@@ -22,8 +24,57 @@ pub fn write(keys: impl IntoIterator<Item = KeyId>) -> String {
     keys.into_iter().map(|key| format!("{START}{}\n", to_hex(&key))).collect()
 }
 
-/// Finds the lines from [`write()`] in any text.
-pub fn read(text: &[u8]) -> Vec<KeyId> {
-    let text = String::from_utf8_lossy(text);
-    text.lines().filter_map(|line| from_hex(line.trim().strip_prefix(START)?)).collect()
+/// A line that seems to revoke a key, but does not say clearly which one.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "has the unclear line {0:?}: write \"{START}\" and the 64 hexadecimal digits of one SHA-256, \
+     or delete the line"
+)]
+pub struct UnclearLine(String);
+
+/// Finds the lines from [`write()`] in any text, also as people type them: in any case, with colons
+/// between the digits, with a comment after them, or with `#` before them.
+///
+/// # Errors
+/// Fails instead of ignoring a revocation.
+pub fn read(text: &[u8]) -> Result<Vec<KeyId>, UnclearLine> {
+    let mut keys = Vec::new();
+    let mut was_mentioned = false;
+    for line in String::from_utf8_lossy(&plain_text(text)).lines() {
+        let lower = line.to_ascii_lowercase();
+        let letters: String = lower.chars().filter(char::is_ascii_alphanumeric).collect();
+        let hashes = hashes(&lower);
+        let key = if let [only] = &hashes[..] { from_hex(only) } else { None };
+        if let (Some(key), true) = (key, letters.contains("revokedkey")) {
+            keys.push(key);
+        } else {
+            let mentions = letters.contains("revok");
+            let is_entry = letters.starts_with("revokedkey") && !line.starts_with('#');
+            let is_mistyped = (mentions || letters.starts_with("rev"))
+                && (key.is_some() || (letters.contains("key") && !hashes.is_empty()));
+            let is_wrapped = was_mentioned && from_hex(&letters).is_some();
+            if is_entry || is_mistyped || is_wrapped {
+                return Err(UnclearLine(line.chars().take(SHOWN_CHARS_MAX).collect()));
+            }
+        }
+        was_mentioned |= lower.contains("revoked");
+    }
+    Ok(keys)
+}
+
+/// The parts of a line that look like a hash: very long words, and long rows of hexadecimal pairs.
+fn hashes(line: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for part in line.split('#') {
+        let words = part.split(|letter: char| !letter.is_ascii_alphanumeric());
+        let words = Vec::from_iter(words.filter(|word| !word.is_empty()));
+        let is_pair = |word: &str| word.len() == 2 && u8::from_str_radix(word, 16).is_ok();
+        for row in words.chunk_by(|left, right| is_pair(left) && is_pair(right)) {
+            let digits = row.concat();
+            if row.len() >= 8 || digits.len() >= 32 {
+                found.push(digits.trim_start_matches("0x").to_owned());
+            }
+        }
+    }
+    found
 }

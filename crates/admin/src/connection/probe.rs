@@ -16,6 +16,10 @@ use super::{Connection, REQUEST_TIMEOUT};
 /// A member that stays silent for this time after the handshake has accepted the certificate.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(1);
 
+fn presented(stream: &ClientStream<TcpStream>) -> Option<Certificate> {
+    Certificate::parse(stream.get_ref().1.peer_certificates()?.first()?).ok()
+}
+
 impl Connection {
     /// `None` without TLS, without a certificate, and if the member does not answer.
     async fn open(&self, url: &str) -> Option<ClientStream<TcpStream>> {
@@ -31,6 +35,28 @@ impl Connection {
         let url = Url::parse(url).ok()?;
         let stream = TcpStream::connect(address.to_owned()).await.ok()?;
         Client::new(settings, &[]).ok()?.connect(stream, url.host()).await.ok()
+    }
+
+    /// The certificate that the server at this URL presents, whoever has signed it.
+    pub async fn certificate_at(url: &str) -> Option<Certificate> {
+        let ask = async {
+            let url = Url::parse(url).ok()?;
+            let settings = ClientSettings {
+                key_pair: None,
+                servers: None,
+                server_name: None,
+                protocol: Protocol::default(),
+            };
+            let stream = TcpStream::connect(url.authority()).await.ok()?;
+            let stream = Client::new(settings, &[]).ok()?.connect(stream, url.host()).await.ok()?;
+            presented(&stream)
+        };
+        timeout(REQUEST_TIMEOUT, ask).await.ok()?
+    }
+
+    /// The certificate of the server at this URL, if it is trusted.
+    pub async fn trusted_certificate_at(&self, url: &str) -> Option<Certificate> {
+        presented(&timeout(REQUEST_TIMEOUT, self.open(url)).await.ok()??)
     }
 
     /// The user of the requests, if the cluster requires one.

@@ -5,6 +5,7 @@ mod commands;
 mod folder;
 mod platform;
 mod refresh;
+mod servers;
 
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -22,6 +23,8 @@ use self::platform::Form;
 #[doc(hidden)]
 pub use self::platform::{HOME_FLAG, OBJECT_FLAG, PLATFORM_FLAG};
 pub use self::refresh::{REFRESH, Written};
+#[doc(hidden)]
+pub use self::servers::{INIT_AUTHORITY, has_mark};
 use super::{calls, client, settings};
 use crate::Failure;
 use crate::arguments::{Arguments, Flag, UsageError};
@@ -222,7 +225,7 @@ impl Issuer {
             return Err("credentials need addresses with https: set --tenant-endpoints".into());
         }
         Ok(Self {
-            servers: read_authorities(servers.as_ref())?,
+            servers: servers::present(client, servers.as_ref()).await?,
             endpoints: urls.join(","),
             advertised: if arguments.text(URLS_FLAG.name).is_none() { urls } else { Vec::new() },
             subject,
@@ -278,10 +281,12 @@ impl Issuer {
             None => authority(order.folder.write(&self.servers, &self.subject)?)?,
         };
         // The files of an earlier attempt can have other addresses.
-        let named = Written(&order.folder.path).endpoints().unwrap_or_default();
+        let written = Written(&order.folder.path);
+        let named = written.endpoints().unwrap_or_default();
         if named.iter().any(|url| self.advertised.contains(url)) {
             issued.endpoints = named;
         }
+        issued.endpoints.extend(written.marks());
         Ok(issued)
     }
 }

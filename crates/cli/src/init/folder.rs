@@ -48,7 +48,7 @@ impl Folder {
     pub(super) fn create(dir: &str, plan: Plan) -> Result<Self, Failure> {
         let path = absolute(dir)?;
         if path.join(PLAN).exists() {
-            let found = Self::open(dir)?;
+            let found = Self::load(dir)?;
             if !found.plan.is_like(&plan) {
                 let add = format!("`conclave init add NAME=HOST --dir={}`", quoted(dir));
                 let remedy = format!("choose another --dir, or add a node with {add}");
@@ -82,7 +82,8 @@ impl Folder {
         Ok(Self { place: path, ..folder })
     }
 
-    pub(super) fn open(dir: &str) -> Result<Self, Failure> {
+    /// Reads a folder, which may be an old copy. See [`open`](Self::open).
+    pub(super) fn load(dir: &str) -> Result<Self, Failure> {
         let path = absolute(dir)?;
         let file = path.join(PLAN);
         let failed = |error: io::Error| {
@@ -162,6 +163,7 @@ impl Folder {
     /// Adds to the plan what must be known after a node has left, or a directory is lost.
     fn remember(&mut self) {
         self.plan.addresses.extend(self.plan.nodes.iter().map(|node| node.urls()[0].clone()));
+        self.plan.known_hosts.extend(self.plan.hosts.clone());
         // A plan of 0.1.2 has forgotten the nodes that have left, but their directories remain.
         let mut former = self.below("nodes");
         former.retain(|dir| self.plan.nodes.iter().all(|node| node.folder() != *dir));

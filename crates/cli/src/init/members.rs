@@ -84,7 +84,8 @@ fn run(
         is_forced: arguments.is_on(FORCE.name),
         given_up: given_up(arguments),
     };
-    let mut folder = Folder::open(dir(arguments))?;
+    let words = old.map(|name| format!("remove {name}")).unwrap_or_default();
+    let mut folder = Folder::open_for(dir(arguments), &words)?;
     let days = days(arguments)?.unwrap_or(folder.plan.days);
     let mut facts = block_on(observe(&folder, &wish))?;
     let steps = steps::plan(&wish, &facts)?;

@@ -19,6 +19,9 @@ pub(super) struct Plan {
     pub(super) days: u32,
     /// Further names in the certificates for the client port.
     pub(super) hosts: Vec<String>,
+    /// All names that `hosts` has ever had. The operator has dropped those that it lacks now.
+    #[serde(default)]
+    pub(super) known_hosts: BTreeSet<String>,
     pub(super) nodes: Vec<Node>,
     /// The client URLs of all present and former nodes.
     #[serde(default)]

@@ -27,7 +27,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     for operand in arguments.operands() {
         wanted.add(Node::parse(operand)?)?;
     }
-    let mut folder = Folder::open(dir(arguments))?;
+    let mut folder = Folder::load(dir(arguments))?;
     let signer = folder.signer(folder.plan.days)?;
     // A node can run without a quorum, or refuse an expired administrator.
     let runs = async {
@@ -44,6 +44,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         )
         .into());
     }
+    block_on(folder.require_current(""))?;
     let former = folder.plan.nodes.clone();
     let nodes = if wanted.nodes.is_empty() { former.clone() } else { wanted.nodes };
     if nodes.is_empty() {

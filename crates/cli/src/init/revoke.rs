@@ -58,7 +58,7 @@ impl Keys {
         self.issued.contains_key(holder)
     }
 
-    fn of(&self, holder: &str) -> Vec<KeyId> {
+    pub(super) fn of(&self, holder: &str) -> Vec<KeyId> {
         self.issued.get(holder).into_iter().flatten().filter_map(|key| from_hex(key)).collect()
     }
 
@@ -70,12 +70,18 @@ impl Keys {
         self.revoked.contains(&to_hex(key))
     }
 
-    fn revoked(&self) -> impl Iterator<Item = KeyId> {
+    pub(super) fn revoked(&self) -> impl Iterator<Item = KeyId> {
         self.revoked.iter().filter_map(|key| from_hex(key))
     }
 
-    pub(super) fn revoked_lines(&self) -> String {
-        revoked_keys::write(self.revoked())
+    /// Takes over the revocations of the cluster.
+    pub(super) fn adopt(&mut self, revoked: &BTreeSet<KeyId>) {
+        self.revoked.extend(revoked.iter().map(to_hex));
+    }
+
+    /// Whether a directory has had keys, and all of them are revoked.
+    pub(super) fn has_retired(&self, holder: &str) -> bool {
+        self.knows(holder) && self.of(holder).iter().all(|key| self.is_revoked(key))
     }
 }
 
@@ -104,6 +110,12 @@ impl Folder {
         }
     }
 
+    /// The revoked keys in a file of trusted authorities, which may be missing.
+    pub(super) fn listed_keys(&self, name: &str) -> Result<Vec<KeyId>, Failure> {
+        let text = fs::read(self.file(name)).unwrap_or_default();
+        revoked_keys::read(&text).map_err(|line| format!("{} {line}", self.shown(name)).into())
+    }
+
     /// Adds the missing revoked keys to the files of trusted authorities.
     pub(super) fn list_revoked_keys(&self) -> Result<(), Failure> {
         let of_nodes = self.plan.nodes.iter().flat_map(|node| {
@@ -111,7 +123,7 @@ impl Folder {
         });
         for file in of_nodes.chain([TRUSTED.to_owned()]) {
             let Ok(text) = self.read(&file) else { continue };
-            let listed = revoked_keys::read(text.as_bytes());
+            let listed = self.listed_keys(&file)?;
             let missing = self.plan.keys.revoked().filter(|key| !listed.contains(key));
             self.write(&file, revoked_keys::write(missing) + &text)?;
         }
@@ -156,7 +168,7 @@ impl Folder {
         let client = self.client().await?;
         let listed = calls::list(&client.with_timeout(2 * REQUEST_TIMEOUT), "").await?;
         let known = BTreeSet::from_iter(listed.tombstones.iter().filter_map(revoked_key));
-        self.plan.keys.revoked.extend(known.iter().map(to_hex));
+        self.plan.keys.adopt(&known);
         if self.plan.keys.revoked.len() == known.len() && !self.plan.keys.are_unsent {
             return Ok(());
         }
@@ -194,13 +206,14 @@ fn holder(keys: &Keys, who: &str) -> Result<Option<String>, Failure> {
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let who = &arguments.operands()[0];
-    let mut folder = Folder::open(dir(arguments))?;
+    let words = format!("revoke {}", who.trim_end_matches('/'));
+    let mut folder = Folder::open_for(dir(arguments), &words)?;
     let holder = holder(&folder.plan.keys, who)?;
     let mut text = format!("The cluster refuses the former keys of {who}.\n");
     block_on(async {
         match holder.as_deref() {
             Some(ADMIN) => {
-                replace_administrator(&mut folder).await?;
+                replace_administrator(&mut folder)?;
                 if folder.plan.keys.began_late {
                     text = format!(
                         "The cluster refuses the former keys that the folder has recorded. If \
@@ -234,21 +247,12 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn replace_administrator(folder: &mut Folder) -> Result<(), Failure> {
+fn replace_administrator(folder: &mut Folder) -> Result<(), Failure> {
     // Without the authorities, there would be no successor.
     let signer = folder.signer(folder.plan.days)?;
     folder.plan.keys.has_unknown |= !folder.plan.keys.knows(ADMIN);
-    let mut last = folder.plan.keys.of(ADMIN);
-    last.retain(|key| !folder.plan.keys.is_revoked(key));
     folder.retire(ADMIN)?;
     folder.certify_administrator(&signer)?;
-    folder.save()?;
-    // If another copy of the folder has revoked the key, only that copy knows the successor.
-    // The caller reports a cluster that does not answer.
-    let client = folder.client().await?.with_timeout(2 * REQUEST_TIMEOUT);
-    let listed = calls::list(&client, "").await.unwrap_or_default();
-    folder.plan.keys.has_unknown |=
-        listed.tombstones.iter().filter_map(revoked_key).any(|key| last.contains(&key));
     folder.save()
 }
 

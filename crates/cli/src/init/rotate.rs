@@ -1,7 +1,8 @@
 //! `conclave init rotate`: changes both authorities of a running cluster, in three steps.
 //!
 //! The files of one step work together with those of the step before, so the machines can get them
-//! in any order. A step is refused until every member runs with the files of the step before.
+//! in any order. A step is refused until every member runs with the files of the step before, and
+//! while it would lock out clients.
 
 use std::process::ExitCode;
 
@@ -13,9 +14,11 @@ use conclave_admin::{
     store::credentials::id,
 };
 use conclave_api::conclave::v1::PortSetup;
+use conclave_config::flags::items;
 use conclave_platform::clock;
 use conclave_tls::Certificate;
 
+use super::clients::{GIVE_UP, Needed};
 use super::folder::Folder;
 use super::members::name_of;
 use super::plan::Authorities;
@@ -28,28 +31,30 @@ pub(crate) const ROTATE: Command = Command {
     summary: "Change the authorities without an outage. The step begin adds new ones, switch lets \
               them sign all certificates, and end revokes the old ones.",
     connects: false,
-    flags: &[DIR],
+    flags: &[DIR, GIVE_UP],
     run: Run::Plain(run),
 };
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    let mut folder = Folder::open(dir(arguments))?;
-    let next = match &*arguments.operands()[0] {
+    let step = &*arguments.operands()[0];
+    let given_up = Vec::from_iter(items(arguments.text(GIVE_UP.name).unwrap_or_default()));
+    let mut folder = Folder::open_for(dir(arguments), &format!("rotate {step}"))?;
+    let next = match step {
         "begin" => {
             begin(&mut folder)?;
             let next = folder.command("rotate switch");
-            format!("When ALL clients have the new ca.crt, run {next}. It locks the others out.")
+            format!("When all clients use the new ca.crt, run {next}.")
         }
         "switch" => {
-            switch(&mut folder)?;
+            switch(&mut folder, &given_up)?;
             format!(
                 "When all operators have their new tls.crt, run {}.",
                 folder.command("rotate end")
             )
         }
         "end" => {
-            end(&mut folder)?;
+            end(&mut folder, &given_up)?;
             "The old authorities are revoked. A client trusts them until it has the new ca.crt."
                 .into()
         }
@@ -81,10 +86,11 @@ fn begin(folder: &mut Folder) -> Result<(), Failure> {
     folder.renew()
 }
 
-fn switch(folder: &mut Folder) -> Result<(), Failure> {
+fn switch(folder: &mut Folder, given_up: &[&str]) -> Result<(), Failure> {
     let new = folder.plan.also_trusted.clone().ok_or_else(|| too_early(folder, "begin"))?;
     if new.generation > folder.plan.generation {
         require(folder, &new, |port, wanted| port.trusted.iter().any(|key| id(key) == wanted))?;
+        block_on(folder.spare_clients(Needed::Trust(&new.ids[0]), given_up))?;
         let plan = &mut folder.plan;
         plan.token.get_or_insert_with(|| plan.authorities[0].clone());
         plan.also_trusted = Some(plan.signing());
@@ -108,7 +114,7 @@ fn sign_all(folder: &mut Folder) -> Result<(), Failure> {
     folder.renew()
 }
 
-fn end(folder: &mut Folder) -> Result<(), Failure> {
+fn end(folder: &mut Folder, given_up: &[&str]) -> Result<(), Failure> {
     match folder.plan.also_trusted.clone() {
         None if folder.plan.generation == 0 => return Err(too_early(folder, "begin")),
         None => {}
@@ -117,6 +123,7 @@ fn end(folder: &mut Folder) -> Result<(), Failure> {
         }
         Some(old) => {
             require(folder, &folder.plan.signing(), |port, wanted| id(&port.issuer) == wanted)?;
+            block_on(folder.spare_clients(Needed::Certificates, given_up))?;
             // An interrupted `switch` can have left certificates of the old authority.
             sign_all(folder)?;
             for port in 0..old.ids.len() {

@@ -17,8 +17,8 @@ use conclave_admin::{
 };
 use conclave_api::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest,
-    AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, Member, MemberListRequest,
-    auth_client::AuthClient, cluster_client::ClusterClient,
+    AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
+    Member, MemberListRequest, auth_client::AuthClient, cluster_client::ClusterClient,
 };
 use conclave_api::{authpb::UserAddOptions, conclave::v1::ClusterChange};
 use conclave_client::{Client, Error, EtcdError};
@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use super::folder::{Folder, VARIABLES};
 use super::plan::is_name;
+use super::revoke::ADMIN;
 use super::{DAYS, DIR, days, dir, report};
 
 pub(crate) const FINISH: Command = Command {
@@ -58,13 +59,18 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The arguments with which the administrator would run `store create` for `store`.
 fn as_administrator(folder: &Folder, store: &str) -> Result<Arguments, Failure> {
+    with_credentials(folder, ADMIN, store)
+}
+
+/// Like [`as_administrator`], with the credentials in `dir`.
+fn with_credentials(folder: &Folder, dir: &str, store: &str) -> Result<Arguments, Failure> {
     let mut words: Vec<OsString> =
         vec![store.into(), "--endpoints".into(), folder.plan.endpoints().into()];
     for (flag, file) in [
-        ("--cacert", "admin/ca.crt"),
-        ("--cert", "admin/tls.crt"),
-        ("--key", "admin/tls.key"),
-        ("--credentials", &format!("stores/{store}")),
+        ("--cacert", format!("{dir}/ca.crt")),
+        ("--cert", format!("{dir}/tls.crt")),
+        ("--key", format!("{dir}/tls.key")),
+        ("--credentials", format!("stores/{store}")),
     ] {
         words.extend([flag.into(), folder.path.join(file).into()]);
     }
@@ -77,7 +83,12 @@ impl Folder {
     }
 
     pub(super) async fn client(&self) -> Result<Client, Failure> {
-        client(&as_administrator(self, "")?).await
+        self.client_with(ADMIN).await
+    }
+
+    /// Connects with the credentials in a directory of the folder.
+    pub(super) async fn client_with(&self, dir: &str) -> Result<Client, Failure> {
+        client(&with_credentials(self, dir, "")?).await
     }
 
     /// Connects, and lists the members.
@@ -100,7 +111,8 @@ impl Folder {
 fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, store) = (Format::of(arguments)?, arguments.text("store"));
     store.map(conclave_catalog::check_name).transpose()?;
-    let mut folder = Folder::open(dir(arguments))?;
+    // The nodes may still be starting, so the comparison with the cluster comes later.
+    let mut folder = Folder::load(dir(arguments))?;
     let admin = as_administrator(&folder, store.unwrap_or_default())?;
     let shared = block_on(async {
         let (client, began) = (client(&admin).await?, Instant::now());
@@ -112,11 +124,13 @@ fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
                 return Err(format!("the set-up is not finished: {why}; {remedy}").into());
             }
             if why != told {
+                folder.compare("").await?;
                 notice(&format!("waiting for the nodes: {why}"));
                 told = why;
             }
             sleep(Duration::from_millis(500)).await;
         }
+        folder.require_current("").await?;
         super::members::record_addresses(&folder, &client).await?;
         // This also saves the variables, whose full paths are wrong if the folder has moved.
         Ok(folder.share_revocations().await)
@@ -230,6 +244,18 @@ pub(super) async fn members(client: &Client) -> Result<Vec<Member>, Error> {
 
 pub(super) fn has_started(member: &Member) -> bool {
     !member.client_ur_ls.is_empty()
+}
+
+/// The users with the role of a viewer.
+pub(super) async fn viewers(client: &Client) -> Result<Vec<String>, Error> {
+    let mut found = Vec::new();
+    for name in auth!(client, user_list, AuthUserListRequest {}).await?.users {
+        let user = auth!(client, user_get, AuthUserGetRequest { name: name.clone() }).await?;
+        if user.roles.iter().any(|role| role == conclave_catalog::VIEWER) {
+            found.push(name);
+        }
+    }
+    Ok(found)
 }
 
 /// Deletes a user, unless it has got further roles.

@@ -1,9 +1,12 @@
 //! Makes and renews the certificates in a cluster's folder. No function here replaces a key.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use conclave_admin::{Failure, output::notice, store::credentials};
-use conclave_tls::{Authority, Certificate, Subject, Usage, private_key};
+use conclave_tls::{
+    Authority, Certificate, Subject, Usage, private_key, read_authorities, revoked_keys,
+};
 
 use super::folder::{Folder, TRUSTED, VARIABLES};
 use super::plan::{Authorities, Node};
@@ -12,7 +15,7 @@ use super::revoke::ADMIN;
 /// The file and the name of each authority. With a single authority, a client's certificate would
 /// also open the peer port.
 const AUTHORITIES: [(&str, &str); 2] =
-    [("authorities/ca", "Conclave clients"), ("authorities/peer-ca", "Conclave peers")];
+    [("authorities/ca", credentials::INIT_AUTHORITY), ("authorities/peer-ca", "Conclave peers")];
 
 const CLIENTS: usize = 0;
 const PEERS: usize = 1;
@@ -101,10 +104,13 @@ impl Folder {
         self.check(&signer.trusted[PEERS], &format!("{dir}/peer"))
     }
 
-    /// The revoked keys stand here too, so that a node refuses them from its first start.
+    /// The revoked keys stand here too, so that a node refuses them from its first start. Those
+    /// that the operator has added to the file stay.
     fn write_trusted(&self, name: &str, trusted: &[Authority]) -> Result<(), Failure> {
         let certificates: String = trusted.iter().map(Authority::certificate).collect();
-        self.write(name, self.plan.keys.revoked_lines() + &certificates)
+        let mut revoked = BTreeSet::from_iter(self.listed_keys(name)?);
+        revoked.extend(self.plan.keys.revoked());
+        self.write(name, revoked_keys::write(revoked) + &certificates)
     }
 
     /// Checks that an authority has certified this key before. A renewal must not admit the keys of
@@ -141,8 +147,24 @@ impl Folder {
     }
 
     pub(super) fn certify_administrator(&self, signer: &Signer) -> Result<(), Failure> {
-        self.certify(signer, "admin/tls", Subject::new("root", [""; 0]), Usage::Client)?;
-        self.write_trusted(TRUSTED, &signer.trusted[CLIENTS])
+        self.certify_root(signer, ADMIN)
+    }
+
+    /// Writes or renews credentials of the user `root` in `dir`.
+    pub(super) fn certify_root(&self, signer: &Signer, dir: &str) -> Result<(), Failure> {
+        self.certify(signer, &format!("{dir}/tls"), Subject::new("root", [""; 0]), Usage::Client)?;
+        self.write_trusted(&format!("{dir}/ca.crt"), &signer.trusted[CLIENTS])
+    }
+
+    /// The present and former authorities of the client port, as far as their files are here.
+    pub(super) fn client_authorities(&self) -> Vec<Certificate> {
+        let next = self.plan.also_trusted.as_ref().map_or(0, |pair| pair.generation);
+        let mut all = read_authorities(&self.file(TRUSTED)).unwrap_or_default();
+        for generation in 0..=self.plan.generation.max(next) {
+            let key = self.read(&key_file(CLIENTS, generation)).unwrap_or_default();
+            all.extend(Authority::with_key(AUTHORITIES[CLIENTS].1, &key).map(|own| own.der()));
+        }
+        all.iter().flat_map(|der| Certificate::parse(der)).collect()
     }
 
     /// Writes or renews the certificate of a viewer in `dir`. `save` adds the other files.

@@ -161,7 +161,10 @@ impl<'a> Survey<'a> {
     fn are_outdated(&self, endpoints: &[String]) -> bool {
         let may_be_named =
             |urls: &&Vec<String>| urls.is_empty() || urls.iter().any(|url| endpoints.contains(url));
-        let is_gone = |url: &String| !self.client_urls.iter().any(|urls| urls.contains(url));
+        // The list can have other entries than addresses.
+        let is_gone = |url: &String| {
+            url.contains("://") && !self.client_urls.iter().any(|urls| urls.contains(url))
+        };
         self.client_urls.iter().filter(may_be_named).count() < self.client_urls.len().min(2)
             && endpoints.iter().any(is_gone)
     }

@@ -148,7 +148,9 @@ async fn credentials_are_created_rotated_and_revoked() {
         assert!(client.get("key").await.unwrap().is_some());
     }
     site.refuses("revoke t7 --except='the ca.pem'", "lacks these credentials").await;
-    site.json("revoke t7 --except=new/authority.crt").await;
+    site.refuses("revoke t7 --except=new/authority.crt", "clients still use").await;
+    let id = &site.json("credentials").await["credentials"][0]["id"];
+    site.json(&format!("revoke t7 --id={id}")).await;
     assert!(old.get("key").await.is_err() && site.tenant("new").get("key").await.is_ok());
     site.refuses("rotate t7 --credentials=\"it's old\"", "revoked").await;
     let listed = &site.json("credentials").await["credentials"];

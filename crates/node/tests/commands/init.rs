@@ -24,12 +24,12 @@ pub(crate) async fn fails(line: &str, code: i32, text: &str) {
     assert!(outcome.code == code && outcome.errors.contains(text), "{line}: {outcome:?}");
 }
 
-fn operand(name: &str) -> String {
+pub(crate) fn operand(name: &str) -> String {
     format!("{name}=127.0.0.1:{}:{}", free_port(), free_port())
 }
 
 /// All files below `dir` whose names end with `end`. Checks that they are private.
-fn files(dir: &Path, end: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(crate) fn files(dir: &Path, end: &str) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o77, 0, "{path:?}");

@@ -18,6 +18,7 @@ mod input;
 mod keys;
 mod metrics;
 mod node;
+mod old_folders;
 mod progress;
 mod restore;
 mod secrets;

@@ -174,7 +174,7 @@ impl Peering {
             local: local_address(config),
             refusals: Refusals::default(),
             tenants: Tenants::default(),
-            revoked: Arc::new(RevokedKeys::open(&config.data_dir)),
+            revoked: Arc::new(RevokedKeys::open(&config.data_dir)?),
         };
         this.listeners.warn(tls);
         Ok(this)

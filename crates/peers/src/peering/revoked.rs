@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::{fs, io};
 
 use conclave_config::layout::{REVOKED, REVOKED_NEW, replace_text};
-use conclave_tls::{Certificate, KeyId, revoked_keys};
+use conclave_tls::{Certificate, KeyId, TlsError, revoked_keys};
 use conclave_transport::Stream;
 use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -28,11 +28,23 @@ pub struct RevokedKeys {
 }
 
 impl RevokedKeys {
-    /// A file that cannot be read counts as empty, because the catalog fills it again.
-    pub(super) fn open(data_dir: &Path) -> Self {
-        let text = fs::read(data_dir.join(REVOKED)).unwrap_or_default();
-        let keys = BTreeSet::from_iter(revoked_keys::read(&text));
-        Self { data_dir: data_dir.to_owned(), saved: Mutex::new(0), keys: Arc::new(keys.into()) }
+    /// A missing file counts as empty, because the catalog fills it again.
+    pub(super) fn open(data_dir: &Path) -> Result<Self, TlsError> {
+        let what = "list of revoked keys";
+        let path = data_dir.join(REVOKED);
+        let text = match fs::read(&path) {
+            Err(source) if path.exists() => {
+                return Err(TlsError::Unreadable { what, path, source });
+            }
+            text => text.unwrap_or_default(),
+        };
+        let keys = revoked_keys::read(&text).map_err(|line| TlsError::Unusable {
+            what,
+            path,
+            reason: line.to_string(),
+        })?;
+        let keys = Arc::new(BTreeSet::from_iter(keys).into());
+        Ok(Self { data_dir: data_dir.to_owned(), saved: Mutex::new(0), keys })
     }
 
     /// Refuses these keys from now on.
@@ -136,7 +148,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let peer = self_signed(&Subject::new("n1", ["h"])).unwrap().parse().unwrap();
         let key = peer.key_id();
-        let revoked = RevokedKeys::open(dir.path());
+        let revoked = RevokedKeys::open(dir.path()).unwrap();
         let (near, mut far) = duplex(8);
         let mut near = revoked.guard(Some(peer), near);
         far.write_all(b"ab").await.unwrap();
@@ -144,6 +156,6 @@ mod tests {
         revoked.add(vec![key]);
         assert!(near.read_u8().await.is_err() && near.write_u8(0).await.is_err());
         revoked.save().unwrap();
-        assert_eq!(RevokedKeys::open(dir.path()).all(), [key]);
+        assert_eq!(RevokedKeys::open(dir.path()).unwrap().all(), [key]);
     }
 }

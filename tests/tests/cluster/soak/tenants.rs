@@ -140,10 +140,16 @@ impl Tenants {
         let (tenant, name) = (&mut self.0[round % COUNT], format!("rotated-{round}"));
         operator.run(trial, &format!("store rotate {} --credentials={name}", tenant.store))?;
         tenant.stop().await?;
-        let old = std::mem::replace(&mut tenant.client, connect(trial, operator, &name)?);
+        tenant.client = connect(trial, operator, &name)?;
         tenant.start().await?;
         let revoke = format!("store revoke {} --except={name}/authority.crt", tenant.store);
-        operator.run(trial, &revoke)?;
+        // The command is refused until the old connections have ended.
+        testbed::retry("the revocation", async || operator.run(trial, &revoke)).await;
+        let former = match round.checked_sub(COUNT) {
+            Some(earlier) => format!("rotated-{earlier}"),
+            None => tenant.store.clone(),
+        };
+        let old = connect(trial, operator, &former)?;
         // The members learn of the revocation one after the other.
         let refused = async {
             while old.with_timeout(Duration::from_secs(3)).get("key/1").await.is_ok() {

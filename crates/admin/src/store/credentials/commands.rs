@@ -1,14 +1,17 @@
 //! Lists, rotates, revokes and releases the credentials of stores.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::console_client::ConsoleClient;
 use conclave_client::Client;
+use conclave_config::layout::quoted;
 use conclave_runtime::utc;
 use serde::Serialize;
 
+use super::folder::AUTHORITY;
 use super::{
     CA_FLAG, Credentials, DAYS_FLAG, DIR_FLAG, HOME_FLAG, NAME_FLAG, OBJECT_FLAG, PLATFORM_FLAG,
     REUSE_FLAG, URLS_FLAG, authorities_of, has_key, id, in_file,
@@ -54,8 +57,12 @@ pub const REVOKE: Command = Command {
     summary: "Revoke credentials of a store, and end the connections that use them.",
     connects: true,
     flags: &[
-        Flag::new("id", "ID", "Revoke the credentials with this id."),
-        Flag::new("except", "FILE", "Revoke all authorities except those in this file."),
+        Flag::new("id", "ID", "Revoke the credentials with this id, even if they are in use."),
+        Flag::new(
+            "except",
+            "FILE",
+            "Revoke all authorities except those in this file, unless clients still use them.",
+        ),
     ],
     run: Run::Plain(revoke),
 };
@@ -209,8 +216,18 @@ fn rotate(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let add = |change: &mut pb::SettingsChange| change.add_authorities = new.authorities();
     let tenant = block_on(async { change(&client(arguments).await?, name, add).await })?;
     let older = authorities_of(&tenant).iter().filter(|old| !has_key(&new.authorities, old));
-    let advice = older.map(|old| {
-        let command = format!("conclave store revoke {name} --id={}", id(&old.key));
+    let mut flags = Vec::from_iter(older.map(|old| format!("--id={}", id(&old.key))));
+    let kept = match (arguments.text(DIR_FLAG.name), arguments.text(CA_FLAG.name)) {
+        (Some(dir), None) => Some(Path::new(dir).join(AUTHORITY)),
+        (None, Some(file)) => Some(file.into()),
+        _ => None,
+    };
+    // With this flag, the command checks that no client uses the old credentials.
+    if let (Some(file), false) = (kept, flags.is_empty()) {
+        flags = vec![format!("--except={}", quoted(file))];
+    }
+    let advice = flags.iter().map(|flag| {
+        let command = format!("conclave store revoke {name} {flag}");
         with_connection(
             &format!("\nWhen no client uses the old credentials, run `{command}`.\n"),
             arguments,
@@ -242,6 +259,9 @@ fn revoke(arguments: &Arguments) -> Result<ExitCode, Failure> {
             .into());
         }
         let revoked = if kept.is_some() { others } else { named };
+        if kept.is_some() && !revoked.is_empty() {
+            spare_clients(&client, name, &revoked).await?;
+        }
         let keys = revoked.iter().map(|authority| authority.key.clone()).collect();
         if !revoked.is_empty() {
             change(&client, name, |change| change.revoke_keys = keys).await?;
@@ -254,6 +274,22 @@ fn revoke(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Ok(rows)
     })?;
     show(format, &rows, "")
+}
+
+/// Fails if a client is connected with one of these authorities of `store`.
+async fn spare_clients(
+    client: &Client,
+    store: &str,
+    revoked: &[&pb::Authority],
+) -> Result<(), Failure> {
+    let mut uses = ask_uses(client).await.uses;
+    uses.retain(|used| used.connections > 0 && revoked.iter().any(|old| old.key == used.key));
+    let Some(id) = uses.first().map(|used| id(&used.key)) else { return Ok(()) };
+    Err(format!(
+        "clients still use the credentials {id}: give them the new files, or cut them off with \
+         `conclave store revoke {store} --id={id}`"
+    )
+    .into())
 }
 
 fn release(arguments: &Arguments) -> Result<ExitCode, Failure> {

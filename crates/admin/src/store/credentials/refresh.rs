@@ -16,6 +16,7 @@ use conclave_tls::{Certificate, read_authorities};
 use super::commands::change;
 use super::folder::{AUTHORITY, pem};
 use super::platform::{hosts, is_of_home};
+use super::servers::is_mark;
 use super::{Issuer, URLS_FLAG, authorities_of, in_file};
 use crate::arguments::Arguments;
 use crate::connection::{Connection, block_on};
@@ -144,12 +145,13 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         for (dir, found) in dirs().zip(found) {
             let former = dir.endpoints()?;
             let may_be_balancer = arguments.text(URLS_FLAG.name).is_none()
-                && found.1.endpoints.is_empty()
+                && found.1.endpoints.iter().all(|entry| is_mark(entry))
                 && !former.iter().any(|url| issuer.advertised.contains(url));
             if may_be_balancer {
                 let list = former.join(",");
                 if Connection::of(arguments)?.answers(&former[0]).await {
                     dir.update(&list, &issuer.servers)?;
+                    Written::record(&client, found, &dir.marks()).await?;
                     named.insert(list);
                     continue;
                 }
@@ -162,7 +164,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             }
             named.insert(issuer.endpoints.clone());
             dir.update(&issuer.endpoints, &issuer.servers)?;
-            Written::record(&client, found, &issuer.advertised).await?;
+            let recorded = [issuer.advertised.clone(), dir.marks()].concat();
+            Written::record(&client, found, &recorded).await?;
         }
         Ok(Vec::from_iter(named).join(","))
     })?;
