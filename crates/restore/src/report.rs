@@ -41,7 +41,7 @@ impl Outcome {
         Self { error: Some(error.to_string()), ..Self::new(name, "failed") }
     }
 
-    /// Fails if the cut can have writes from after the moment.
+    /// Fails if the cut can have writes from after the moment, or lack transactions from before it.
     pub(super) fn planned(
         name: &str,
         cut: &Cut,
@@ -71,6 +71,9 @@ impl Outcome {
             notes.push(doubt);
         }
         if cut.in_doubt > 0 {
+            if moment.time().is_some() && !options.has_tolerance {
+                return Err(Refusal::InDoubt { count: cut.in_doubt });
+            }
             notes.push(format!(
                 "{} transactions are left out, because the archive of the store that decided them \
                  cannot be read",

@@ -36,7 +36,9 @@ impl Owner {
     ) -> Result<Users, Refusal> {
         let version = |users: &Users| Some((users.revision, users.enabled));
         let mut users = restored.reader().all_users();
-        let is_newest = transfer.moment.at == At::Latest || version(&users) == self.present;
+        let is_held_back = job.cut.as_ref().is_some_and(|cut| cut.held_back_by.is_some());
+        let is_end = transfer.moment.at == At::Latest && !is_held_back;
+        let is_newest = is_end || version(&users) == self.present;
         if self.group != job.from || !is_newest {
             let latest = transfer.history.latest(&job.name, self.group);
             let latest =

@@ -10,11 +10,11 @@ use conclave_api::{
 };
 use conclave_client::{Client, Get, Revision, Watch, WatchError};
 use conclave_tests::{
-    access::{DEFAULT, NAMELESS, PASSWORD, STORE, USER},
+    access::{DEFAULT, NAMELESS, PASSWORD, ROOT, STORE, USER},
     archive::Operator,
     trial::{Setup, Trial},
 };
-use testbed::retry;
+use testbed::{Speed, Work, retry, set_speed};
 use tokio::time::{sleep, timeout};
 
 use super::archive::{PATIENCE, fails, number};
@@ -118,6 +118,30 @@ async fn a_member_that_has_missed_writes_does_not_date_them() -> Result<()> {
     upload(&operator, &trial).await;
     let rewound = operator.run(&trial, &format!("archive rewind URL --store=bank --at={time}"));
     ensure!(number(&bank).await? == 11, "{rewound:?}");
+    Ok(())
+}
+
+#[testbed::test]
+async fn a_leader_that_cannot_apply_does_not_call_the_archive_complete() -> Result<()> {
+    let operator = Operator::new()?;
+    let mut trial = Trial::start(&operator.setup(Setup::default())).await?;
+    operator.run(&trial, "store create bank")?;
+    operator.archived(&trial, "bank").await?;
+    let leader = trial.leader_of("bank").await?;
+    let machine = trial.cluster.servers()[leader].name().to_owned();
+    let follower = vec![trial.endpoints().swap_remove((leader + 1) % 3)];
+    set_speed(&machine, Work::Apply, Speed::HANGS);
+    trial.client_of(follower, ROOT)?.in_store("bank")?.put("n", "1").await?;
+    let time = moment().await;
+    for (name, speed) in [("a", Speed::HANGS), ("b", Speed::delay(Duration::ZERO))] {
+        set_speed(&machine, Work::Apply, speed);
+        sleep(Duration::from_secs(2)).await;
+        let export = format!("archive export URL {name}.db --store=bank --at={time} --json");
+        match operator.run(&trial, &export) {
+            Ok(said) => ensure!(said.contains("\"revision\":2"), "{said}"),
+            refused => fails(refused, "does not have the moment")?,
+        }
+    }
     Ok(())
 }
 

@@ -120,7 +120,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     progress.set("waiting for the cluster");
     block_on(async {
         let client = client(arguments).await?;
-        let facts = observe(&client, name, snapshot).await?;
+        let facts = observe(&client, name, snapshot, &upload).await?;
         let Plan { old, role } = plan(&facts, is_forced)?;
         if role == Role::Standby {
             upload.keep_standby(file)?;
@@ -153,7 +153,7 @@ pub async fn with(
 ) -> Result<(), Failure> {
     // A standby has the users of its source.
     upload.past.old_users = true;
-    let Plan { old, .. } = plan(&observe(client, name, Snapshot::OfSource).await?, false)?;
+    let Plan { old, .. } = plan(&observe(client, name, Snapshot::OfSource, &upload).await?, false)?;
     let tenant = execute(client, name, old, upload, false, progress).await?;
     explain(&tenant, old, arguments);
     Ok(())
@@ -163,13 +163,15 @@ async fn observe<'a>(
     client: &Client,
     name: &'a str,
     snapshot: Snapshot,
+    upload: &Upload,
 ) -> Result<Facts<'a>, Failure> {
     let room = observe::nodes(client).await?.check_room(0, None);
     let holder = match holder(&calls::list(client, "").await?, name) {
         Some(tenant) => Some((id(tenant), observe::condition(client, tenant).await?)),
         None => None,
     };
-    let can_hold = can_hold(client).await?;
+    let is_able = |member: pb::ReplaceResponse| member.keeps_users || upload.past.old_users;
+    let can_hold = abilities(client).await?.is_some_and(is_able);
     Ok(Facts { name, holder, can_hold, snapshot, room })
 }
 

@@ -63,6 +63,11 @@ pub(crate) enum Refusal {
          moment with --old-users"
     )]
     UnknownUsers { cause: String },
+    #[error(
+        "the archive does not show whether {count} of its transactions had committed: choose \
+         another time, or leave them out with --tolerance=5m"
+    )]
+    InDoubt { count: usize },
 
     // A copy.
     #[error("the store {0} exists already: choose another name")]

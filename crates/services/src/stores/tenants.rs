@@ -131,6 +131,8 @@ impl Tenants for StoresService {
         let mut store = new_store(piece.store.take().unwrap_or_default(), &extensions)?;
         store.settings = self.checked(first.settings).await?;
         (store.source, store.is_held) = (first.source, first.hold);
+        store.continues = first.continues;
+        (store.old_users, store.has_newest_users) = (first.old_users, first.has_newest_users);
         let rest = pieces.map_ok(|next| next.piece.unwrap_or_default());
         Ok(self.answer(self.create_filled(actor, store, piece, rest).await?))
     }
@@ -142,6 +144,7 @@ impl Tenants for StoresService {
         let actor = Actor::of(&self.context, &request);
         let pb::ReplaceRequest { mut ids, force, .. } = request.into_inner();
         let mut answer = pb::ReplaceResponse::default();
+        answer.keeps_users = true;
         ids.sort_unstable();
         ids.dedup();
         if ids.len() > STORES_MAX {

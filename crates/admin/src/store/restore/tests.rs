@@ -64,6 +64,17 @@ fn the_newest_back_up_of_each_store_is_found() {
 }
 
 #[test]
+fn the_list_of_a_minority_is_refused() {
+    let root = Root::new();
+    let members = BTreeMap::from([1, 2, 3].map(|id| (format!("{id:016x}"), format!("n{id}"))));
+    let list = json!({"members": members});
+    root.list(1, 20, &list);
+    assert_eq!(root.plan_with(None).unwrap_err(), Refusal::Minority("n2, n3".to_owned()));
+    root.list(2, 20, &list);
+    assert!(root.plan().warnings.concat().contains("member n3 are missing"));
+}
+
+#[test]
 fn no_store_gets_the_data_of_another_one() {
     let root = Root::new();
     root.list(1, 21, &json!({"stores": [{"id": 16, "name": "a"}, {"id": 17, "name": "b"}]}));

@@ -59,6 +59,7 @@ async fn a_deposed_leader_does_not_hide_a_lost_tail() {
     let lost = cluster.now();
     cluster.write_for(30).await;
     assert!(cluster.restore(At::Latest).await.unwrap().0 < lost);
+    assert!(cluster.archiver(0).progress(GROUP).unwrap().lag > 2 * INTERVAL);
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,13 +99,18 @@ async fn a_restarted_leader_lets_another_member_upload_what_it_has_missed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_has_just_caught_up_gets_the_times_from_the_former_leader() {
-    let mut cluster = Cluster::start(Limits::default()).await;
-    let lagging = cluster.taps.remove(&1).unwrap();
-    let moments = cluster.write_for(5).await;
-    cluster.taps.insert(1, lagging);
-    cluster.elect(1);
-    cluster.check(&moments).await;
+async fn a_leader_that_has_just_caught_up_gets_the_times_from_the_other_replicas() {
+    for is_former_leader_dead in [false, true] {
+        let mut cluster = Cluster::start(Limits::default()).await;
+        let lagging = cluster.taps.remove(&1).unwrap();
+        let moments = cluster.write_for(5).await;
+        cluster.taps.insert(1, lagging);
+        if is_former_leader_dead {
+            cluster.kill(0);
+        }
+        cluster.elect(1);
+        cluster.check(&moments).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
