@@ -174,3 +174,15 @@ async fn a_second_store_is_chosen_by_its_host_and_its_watches_end_with_the_acces
     let stranger = Caller { host, ..fleet.connect(SERVES, &fleet.authority, "stranger").await };
     assert_denied(stranger.put("k", &[]).await, "not for the store");
 }
+
+#[testbed::test]
+async fn the_gateway_leads_no_host_name_of_a_store_to_default() {
+    let fleet = Fleet::start().await;
+    fleet.create_listing("shop", &[]).await;
+    let mut caller = fleet.connect(SERVES, &fleet.authority, CLIENT).await;
+    for (host, status) in [("Shop.example.", 400), ("shop", 400), ("shopping.example", 200)] {
+        caller.host = host;
+        let answer = caller.send("/v3/kv/put", &[], r#"{"key":"aw=="}"#.into()).await.unwrap();
+        assert_eq!(answer.status(), status, "{host}");
+    }
+}
