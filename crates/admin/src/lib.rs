@@ -22,6 +22,8 @@ pub mod output;
 #[doc(hidden)]
 pub mod progress;
 #[doc(hidden)]
+pub mod protection;
+#[doc(hidden)]
 pub mod store;
 #[doc(hidden)]
 pub mod uploads;

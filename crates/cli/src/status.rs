@@ -89,6 +89,21 @@ struct Report {
     backed_up_stores: u32,
     /// The largest age of their newest back-ups.
     backup_age_seconds: u64,
+    /// Since this time, members have read each of these back-ups. `None` if they have not.
+    backup_checked_at: Option<String>,
+    /// The same for the objects of the archive that a restore needs.
+    archive_checked_at: Option<String>,
+}
+
+/// Seconds since 1970 in the form of RFC 3339. `None` for 0.
+fn time(seconds: u64) -> Option<String> {
+    (seconds > 0).then(|| format!("{}Z", &conclave_runtime::utc::timestamp(seconds, 0)[..19]))
+}
+
+fn last_check(time: Option<&str>) -> String {
+    time.map_or("Not all were checked yet.".to_owned(), |time| {
+        format!("All were checked at {time} or later.")
+    })
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -112,6 +127,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let reported = fleet.as_ref().ok().and_then(Option::as_ref);
     let backed_up_stores = reported.map_or(0, |fleet| fleet.backed_up_count);
     let backup_age_seconds = reported.map_or(0, |fleet| fleet.backup_age_seconds);
+    let backup_checked_at = reported.and_then(|fleet| time(fleet.backup_checked_at));
+    let archive_checked_at = reported.and_then(|fleet| time(fleet.archive_checked_at));
     let mut notes = Vec::new();
     match fleet {
         Ok(Some(fleet)) => {
@@ -153,6 +170,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         archive_lag_seconds,
         backed_up_stores,
         backup_age_seconds,
+        backup_checked_at,
+        archive_checked_at,
     };
     format.print(&report, || report.text())?;
     Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -290,11 +309,15 @@ impl Report {
         };
         text.push_str(&format!("\n{}{stores}", table(&rows)));
         if let (count @ 1.., lag) = (self.archived_stores, self.archive_lag_seconds) {
-            text.push_str(&format!("\nArchived stores: {count}. The largest lag is {lag} s.\n"));
+            let check = last_check(self.archive_checked_at.as_deref());
+            text.push_str(&format!(
+                "\nArchived stores: {count}. The largest lag is {lag} s. {check}\n"
+            ));
         }
         if let (count @ 1.., age) = (self.backed_up_stores, self.backup_age_seconds) {
+            let check = last_check(self.backup_checked_at.as_deref());
             text.push_str(&format!(
-                "\nStores with back-ups: {count}. The largest age is {age} s.\n"
+                "\nStores with back-ups: {count}. The largest age is {age} s. {check}\n"
             ));
         }
         for Problem { what, remedy, .. } in &self.notes {

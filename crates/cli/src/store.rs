@@ -26,6 +26,7 @@ use conclave_admin::{
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::stores_client::StoresClient;
 use conclave_catalog::DEFAULT_NAME;
+use conclave_datadir::snapshot_file::Protection;
 
 use crate::top;
 
@@ -222,12 +223,6 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             // First send a short request, to check that a member answers. Without this check, an
             // upload to an unreachable cluster would fail only after its long timeout.
             let cluster = calls::list(&client, DEFAULT_NAME).await?;
-            let has_keys = !cluster.archive_recipients().is_empty()
-                || arguments.text(settings::RECIPIENT.name).is_some();
-            let file = arguments.text(SNAPSHOT).and_then(|path| std::fs::File::open(path).ok());
-            if !has_keys && file.as_ref().is_some_and(conclave_encryption::is_encrypted) {
-                notice(conclave_admin::store::restore::NOT_ENCRYPTED);
-            }
             let is_standby = !upload.source.is_empty();
             if is_standby {
                 inherited::complete(&mut request, &cluster, arguments).await?;
@@ -254,8 +249,14 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             return Err(UsageError::Contradiction(why).into());
         }
         return conclave_import::create_store(arguments, &|file, source| {
-            let upload =
-                Upload { file: file.into(), bump_revision, source, past: Default::default() };
+            let protection = Protection::of_file(&file)?;
+            let upload = Upload {
+                file: file.into(),
+                bump_revision,
+                source,
+                past: Default::default(),
+                protection,
+            };
             send(Some((upload, Progress::begin("connecting to the cluster")))).map(drop)
         });
     }

@@ -13,6 +13,7 @@ use saphyr_parser::Parser;
 use super::error::{ConfigError, Source};
 use super::flags::{self, Flag, Kind};
 use super::settings::Settings;
+use super::unknown;
 use super::values::{clean, yaml_bool, yaml_number};
 
 /// Maps the keys in the sections of etcd's configuration file to their flags.
@@ -236,16 +237,33 @@ impl<M: Fn(String) -> ConfigError> Reader<'_, M> {
                     let outcome = self.set(flag, path, value);
                     self.settings.warn_if_removed(name, outcome)?;
                 }
-                None => {
-                    // In a section, a key often differs from the name of its flag.
-                    let meant = SECTION_KEYS.iter().find(|(_, flag)| *flag == key.text);
-                    let meant = meant.map(|(key, _)| format!(" (did you mean {key}?)"));
-                    let meant = meant.unwrap_or_default();
-                    let notice = format!("unrecognized configuration file key {path}{meant}");
-                    self.settings.notices.push(notice);
-                }
+                None => self.unknown(prefix, key.text, value)?,
             }
         }
+        Ok(())
+    }
+
+    /// Refuses an unknown key if it probably means a protection. Otherwise only warns, as in etcd.
+    fn unknown(&mut self, prefix: &str, key: &str, value: &Yaml<'_>) -> Result<(), ConfigError> {
+        let (setting, key) =
+            (format!("configuration file key {prefix}{key}"), key.to_ascii_lowercase());
+        let value = scalar(value);
+        // Some versions of etcd's sample file have wrong keys that switch nothing on.
+        let is_off = value.as_ref().is_some_and(|value| {
+            value.is_null() || clean(value.text).is_empty() || yaml_bool(value.text) == Some(false)
+        });
+        let in_section = SECTION_KEYS.iter().find_map(|(known, flag)| {
+            let next = known.strip_prefix(prefix)?.split('.').next()?;
+            // In a section, a key often differs from the name of its flag.
+            (*flag == key || unknown::is_near(&key, next))
+                .then(|| &known[..prefix.len() + next.len()])
+        });
+        let meant = in_section
+            .or_else(|| unknown::key_meant(&key, value.as_ref().map_or("", |value| value.text)));
+        if meant.is_some() && !is_off {
+            return Err(unknown::refusal(&setting, meant));
+        }
+        self.settings.notices.push(format!("unrecognized {setting}"));
         Ok(())
     }
 

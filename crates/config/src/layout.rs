@@ -24,6 +24,9 @@ pub const REVOKED: &str = "REVOKED";
 /// The next version of [`REVOKED`], while the node writes it.
 #[doc(hidden)]
 pub const REVOKED_NEW: &str = "REVOKED.new";
+/// The recipients and the revoked keys of a restored snapshot, until the catalog has them.
+#[doc(hidden)]
+pub const PROTECTION: &str = "PROTECTION";
 /// The directory of the certificate that the node made for its client port.
 pub const FIXTURES: &str = "fixtures";
 /// The default directory of the log.
@@ -69,11 +72,11 @@ pub fn has_run(data_dir: &Path) -> bool {
 
 /// Writes JSON to the file `temporary`, syncs it, and renames it to `file`. After a crash, `file`
 /// has either its old or its new contents. The caller must sync the directory afterwards to make
-/// the rename durable.
+/// the rename durable. Only the owner can read the file.
 pub fn replace(temporary: &Path, file: &Path, contents: &impl Serialize) -> io::Result<()> {
     let mut text = serde_json::to_vec_pretty(contents)?;
     text.push(b'\n');
-    replace_text(temporary, file, &text, 0o666)
+    replace_text(temporary, file, &text, 0o600)
 }
 
 /// Like [`replace`], but writes any text instead of JSON. The process's umask limits the
@@ -92,6 +95,38 @@ pub fn replace_text(temporary: &Path, file: &Path, text: &[u8], mode: u32) -> io
     out.write_all(text)?;
     out.sync_all()?;
     fs::rename(temporary, file)
+}
+
+/// Creates a directory and its parents, which only the owner can enter.
+#[doc(hidden)]
+pub fn create_private(directory: &Path) -> io::Result<()> {
+    let mut builder = fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(directory)
+}
+
+/// Leaves a file or a whole tree to its owner, if all users can read it. Earlier versions have
+/// written such files.
+///
+/// The choices of an operator stay: access for the group alone, and a directory to which other
+/// users can write. Errors are ignored, because the files of other users and those of some file
+/// systems cannot be changed.
+#[doc(hidden)]
+pub fn make_private(path: &Path) {
+    let Ok(metadata) = path.symlink_metadata() else { return };
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::PermissionsExt as _;
+        let mode = metadata.permissions().mode();
+        let is_own = metadata.is_file() || metadata.is_dir() && mode & 0o022 == 0;
+        if is_own && mode & 0o004 != 0 {
+            let _ = fs::set_permissions(path, fs::Permissions::from_mode(mode & 0o7700));
+        }
+    }
+    if metadata.is_dir() {
+        fs::read_dir(path).into_iter().flatten().flatten().for_each(|it| make_private(&it.path()));
+    }
 }
 
 /// Removes a file if it exists.

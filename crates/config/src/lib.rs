@@ -32,6 +32,7 @@ mod sources;
 mod table;
 mod tls;
 mod tokens;
+mod unknown;
 pub mod url;
 mod values;
 
@@ -59,6 +60,8 @@ use sources::Line;
 pub use table::CHECKPOINT_BYTES;
 pub use tls::Tls;
 pub use tokens::{AuthTokenError, AuthTokens};
+#[doc(hidden)]
+pub use unknown::check_variable;
 use url::{Members, Url, UrlError};
 
 /// Maximum election timeout, as in etcd.

@@ -13,6 +13,7 @@ use super::file;
 use super::flags::{self, Flag, Kind};
 use super::settings::Settings;
 use super::table::{IGNORED, RENAMED};
+use super::unknown::{check_variable, is_of_copies};
 use super::values::clean;
 
 /// The action that the command line requests.
@@ -41,6 +42,9 @@ pub(super) fn collect(
         return Ok(line);
     }
     let environment = Vec::from_iter(environment);
+    for (name, value) in &environment {
+        check_variable(&name.to_string_lossy(), &value.to_string_lossy())?;
+    }
     let home = environment.iter().find(|(name, _)| name == "HOME");
     settings.home = home.and_then(|(_, path)| path.to_str()).map(str::to_owned);
     let variables = variables(environment);
@@ -51,6 +55,7 @@ pub(super) fn collect(
         *settings = Settings::default();
         settings.home = home;
         file::read(&file, settings)?;
+        check_ignored(&given, &variables, settings)?;
         settings.notices.insert(0, format!(
             "loaded the configuration file {}; other flags and environment variables are ignored",
             file.display()
@@ -62,6 +67,25 @@ pub(super) fn collect(
     }
     read_environment(variables, settings)?;
     Ok(Line::Serve)
+}
+
+/// Refuses a setting of the archive or the back-ups that the configuration file would cancel.
+fn check_ignored(
+    given: &[Argument],
+    variables: &BTreeMap<String, OsString>,
+    of_file: &Settings,
+) -> Result<(), ConfigError> {
+    let names = flags::FLAGS.iter().map(|flag| flag.name);
+    for name in names.filter(|name| is_of_copies(name) && !of_file.is_set(name)) {
+        let has_variable = |prefix: &&str| variables.contains_key(&flags::variable(name, prefix));
+        if PREFIXES.iter().any(has_variable) || given.iter().any(|(flag, ..)| flag.name == name) {
+            let reason = format!(
+                "--config-file replaces all flags and variables: write {name} into the file"
+            );
+            return Err(ConfigError::FileForm { path: PathBuf::new(), reason });
+        }
+    }
+    Ok(())
 }
 
 fn config_file(

@@ -112,13 +112,12 @@ fn a_flag_overrides_conclave_variables_and_these_override_etcd_variables() {
         ]
     "#]]
     .assert_debug_eq(&notices);
-    let (config, notices) =
-        serve(&["--name", "f"], &[("ETCD_NAME", "e"), ("CONCLAVE_NONSENSE", "1")]);
+    let (config, notices) = serve(&["--name", "f"], &[("ETCD_NAME", "e"), ("ETCD_NONSENSE", "1")]);
     assert_eq!(config.name, "f");
     expect![[r#"
         [
             "ETCD_NAME is ignored: the flag --name overrides it",
-            "unrecognized environment variable CONCLAVE_NONSENSE",
+            "unrecognized environment variable ETCD_NONSENSE",
         ]
     "#]]
     .assert_debug_eq(&notices);

@@ -1,6 +1,7 @@
 //! Reads and writes the file of an etcd snapshot: the database, followed by its SHA-256.
 
 mod early_hash;
+mod protection;
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -18,6 +19,8 @@ use ring::digest::{Context, SHA256};
 use thiserror::Error;
 
 use self::early_hash::{EarlyHash, Prefix};
+#[doc(hidden)]
+pub use self::protection::Protection;
 use crate::large_file::{LastHandle, Pace, Temporary, paced};
 
 /// Length of the checksum at the end of a snapshot's file, in bytes.
@@ -215,8 +218,10 @@ fn save_as<E: From<SnapshotFileError>>(
     write: impl FnOnce(&mut BufWriter<File>, &Path) -> Result<Prefix, E>,
 ) -> Result<u64, E> {
     let failed = |source| SnapshotFileError::Write { path: unfinished.to_owned(), source };
+    // The rest of an interrupted attempt can have other permissions.
+    conclave_config::layout::remove(unfinished).map_err(failed)?;
     let mut options = File::options();
-    options.write(true).create(true).truncate(true);
+    options.write(true).create_new(true);
     // Only the file's owner gets the permission to read the snapshot, because it contains the data
     // of all users.
     #[cfg(unix)]

@@ -3,11 +3,11 @@
 use std::{
     fmt,
     fs::File,
-    io::{self, BufRead, Read},
+    io::{self, BufRead, BufReader, Read, Seek as _},
     os::unix::fs::FileExt as _,
 };
 
-use age::{DecryptError, Decryptor, Identity, IdentityFile, secrecy::ExposeSecret as _};
+use age::{DecryptError, Decryptor, Identity, secrecy::ExposeSecret as _};
 
 const MAGIC: [u8; 19] = *b"age-encryption.org/";
 /// Maximum size of a file of private keys.
@@ -15,7 +15,20 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Private keys. Only commands have them, and never a member.
 #[derive(Default)]
-pub struct Identities(Vec<Box<dyn Identity + Send + Sync>>);
+pub struct Identities(Vec<KeyPair>);
+
+struct KeyPair {
+    public: String,
+    private: Box<dyn Identity + Send + Sync>,
+}
+
+fn parse_key(line: &str) -> Option<KeyPair> {
+    if let Ok(key) = line.parse::<age::x25519::Identity>() {
+        return Some(KeyPair { public: key.to_public().to_string(), private: Box::new(key) });
+    }
+    let key = line.parse::<age::pq::Identity>().ok()?;
+    Some(KeyPair { public: key.to_public().to_string(), private: Box::new(key) })
+}
 
 impl Identities {
     /// Adds the keys of a file as `age-keygen` writes it: one key or comment on each line.
@@ -27,8 +40,9 @@ impl Identities {
         file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
         // Keys are ASCII. This drops byte order marks, and the zeros of UTF-16.
         bytes.retain(|byte| byte.is_ascii_graphic() || *byte == b'\n');
-        let keys =
-            IdentityFile::from_buffer(&*bytes).ok().and_then(|file| file.into_identities().ok());
+        let text = String::from_utf8_lossy(&bytes);
+        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let keys: Option<Vec<_>> = lines.map(parse_key).collect();
         let expected =
             "expected private keys without a passphrase, which begin with AGE-SECRET-KEY";
         self.0.extend(
@@ -43,13 +57,25 @@ impl Identities {
     /// # Errors
     /// Fails if the start of the stream is damaged.
     pub fn decrypt<R: BufRead>(&self, input: R) -> io::Result<Option<impl Read + use<R>>> {
-        let keys = self.0.iter().map(|key| &**key as &dyn Identity);
+        let keys = self.0.iter().map(|key| &*key.private as &dyn Identity);
         match Decryptor::new_buffered(input).and_then(|stream| stream.decrypt(keys)) {
             Ok(clear) => Ok(Some(clear)),
             Err(DecryptError::NoMatchingKeys) => Ok(None),
             Err(DecryptError::Io(error)) => Err(error),
             Err(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "the header is damaged")),
         }
+    }
+
+    /// The public key of the first private key that opens an encrypted file.
+    #[must_use]
+    pub fn recipient_of(&self, mut file: &File) -> Option<&str> {
+        let found = self.0.iter().find(|key| {
+            let private = std::iter::once(&*key.private as &dyn Identity);
+            file.rewind().is_ok()
+                && Decryptor::new_buffered(BufReader::new(file))
+                    .is_ok_and(|stream| stream.decrypt(private).is_ok())
+        });
+        found.map(|key| &*key.public)
     }
 }
 

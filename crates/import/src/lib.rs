@@ -175,6 +175,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let target = Connection::of(arguments)?;
     block_on(async {
         let import = Import::begin(options, &source, &target).await?;
+        conclave_admin::protection::check_import(arguments).await?;
         let too_late = import.interrupt.clone().then(|()| sleep(END_TIMEOUT));
         tokio::select! {
             ended = import.run() => ended,

@@ -74,6 +74,14 @@ pub struct StoreFacts {
     #[doc(hidden)]
     #[prost(bool, tag = "55")]
     pub pool_lacks_nodes: bool,
+    /// When this member has last read its newest back-up of the store, in seconds since 1970.
+    #[doc(hidden)]
+    #[prost(uint64, optional, tag = "70")]
+    pub backup_checked_at: Option<u64>,
+    /// Whether the member's flag names other recipients than the cluster has. Only for `default`.
+    #[doc(hidden)]
+    #[prost(bool, tag = "71")]
+    pub has_other_recipients: bool,
 }
 
 /// What one member knows about disk space.
@@ -155,10 +163,14 @@ pub struct ArchiveFacts {
     #[doc(hidden)]
     #[prost(bool, tag = "7")]
     pub is_lag_guessed: bool,
-    /// Whether the member's flag names other recipients than the cluster has. Only for `default`.
+    /// The same as [`StoreFacts::has_other_recipients`], which older members do not know.
     #[doc(hidden)]
     #[prost(bool, tag = "8")]
     pub has_other_recipients: bool,
+    /// When this member has last read the objects that a restore needs, in seconds since 1970.
+    #[doc(hidden)]
+    #[prost(uint64, optional, tag = "50")]
+    pub checked_at: Option<u64>,
 }
 
 /// The work of a member for the archive, since the member started.

@@ -10,7 +10,7 @@ use std::{
 
 use conclave_archive::{
     Bucket, HistoryId,
-    upload::{self, Answer, Archived, Archiver, Limits, Notice, Policy, Tap},
+    upload::{self, Answer, Archived, Archiver, Checker, Limits, Notice, Policy, Tap},
 };
 use conclave_backend::{BoxFuture, StoreError};
 use conclave_bucket::Probe;
@@ -20,7 +20,6 @@ use conclave_catalog::{
 use conclave_consensus::{Boot, Entry, GroupId, LogSlice, Membership, NodeId, Slot, SlotRange};
 use conclave_datadir::identity::new_incarnation;
 use conclave_fair::{Budget, Resource};
-use conclave_kv::feature::Feature;
 use conclave_membership::calls::{self, Call, Field};
 use conclave_metrics::{ArchiveFacts, ArchiveMetrics, StoreFacts};
 use conclave_platform::task::spawn;
@@ -48,6 +47,7 @@ pub struct Archive {
     archiver: Arc<Archiver>,
     bucket: Arc<dyn Bucket>,
     probe: Probe,
+    checker: Checker,
     /// Why the cluster has no history yet.
     start_error: Mutex<Option<String>>,
     limiter: Limiter,
@@ -68,6 +68,7 @@ impl Archive {
             archiver: Archiver::new(budget.clone(), Arc::new(utc::now), Limits::default()),
             bucket: conclave_bucket::open(url)?,
             probe: Probe::default(),
+            checker: Checker::default(),
             start_error: Mutex::default(),
             limiter: Limiter::new(THREADS),
             is_current: AtomicBool::new(false),
@@ -132,7 +133,8 @@ impl Archive {
         let (bucket, cluster) = (&*self.bucket, stores.node.members.identity().cluster_id);
         let probe = self.probe.run(bucket, cluster, stores.place.node, || stores.reachable());
         let clocks = self.archiver.watch_clocks(stores);
-        futures::join!(begin, probe, clocks, self.archiver.run(stores, bucket));
+        let checks = self.checker.run(&self.archiver, stores, bucket);
+        futures::join!(begin, probe, clocks, checks, self.archiver.run(stores, bucket));
     }
 
     /// Uploads the last entries before the node stops, because their times are only in memory.
@@ -194,6 +196,7 @@ impl Archive {
         facts.interval_seconds = progress.interval.as_secs();
         facts.gap_age_seconds = progress.gap_age.map(|age| age.as_secs());
         facts.error = progress.error;
+        facts.checked_at = self.checker.checked_at(group).map(|time| time.0 / 1_000);
         Some(facts)
     }
 
@@ -226,17 +229,10 @@ impl Archive {
 }
 
 /// Brings this node's catalog up to date, and makes sure that it has a history. If the cluster
-/// has no recipients, it first gets those of this node.
+/// has no recipients, it first gets those that a member knows.
 async fn begin_history(stores: &NodeStores) -> Result<(), StoreError> {
-    stores.node.features.require(Feature::Tenants).await?;
-    let catalog = &stores.catalog_barrier().await?.reader;
-    let recipients = &stores.node.config.archive_recipients;
-    if !recipients.is_empty() && catalog.encryption(CATALOG).recipients.is_empty() {
-        let mut change = ClusterChange::default();
-        change.archive_recipients.clone_from(recipients);
-        stores.set_cluster(change).await?;
-    }
-    if catalog.history() == 0 {
+    stores.record_protection().await?;
+    if stores.catalog().await.reader.history() == 0 {
         change_history(stores, 0).await?;
     }
     Ok(())

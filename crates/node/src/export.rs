@@ -18,9 +18,10 @@ pub(crate) fn export(path: &Path, store: &str, file: &Path) -> Result<u64, Failu
     }
     let (data_dir, bootstrap, engine) = DataDir::open_stopped(path)?;
     let survivor = Survivor::open(bootstrap, &data_dir, engine)?;
-    let saved = survivor.read_store(store, |reader, log| {
+    let saved = survivor.read_store(store, |reader, log, protection| {
         snapshot_file::save_large(file, |out| {
             let mut export = snapshot_file::export(reader, log, path)?;
+            protection.add_to(&mut export)?;
             Ok::<_, Failure>(snapshot_file::write(&mut export, out)?)
         })
     })?;

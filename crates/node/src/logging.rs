@@ -4,7 +4,7 @@
 mod rotation;
 
 use std::fmt::{self, Write as _};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -141,9 +141,12 @@ impl Target {
             LogOutput::Stdout => return Ok(Self::Stdout),
             LogOutput::File(path) => path,
         };
+        if path.is_file() {
+            conclave_config::layout::make_private(path);
+        }
         let opened = match rotation.filter(|_| may_rotate(path)) {
             Some(limits) => RotatingFile::open(path, limits).map(Mutex::new).map(Self::Rotating),
-            None => OpenOptions::new().create(true).append(true).open(path).map(Self::File),
+            None => rotation::append_to(path).map(Self::File),
         };
         opened.map_err(|source| LoggingError::Open { path: path.clone(), source })
     }

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use conclave_datadir::snapshot_file::Protection;
 use conclave_multistore::NodeStores;
 use conclave_peers::peering::RevokedKeys;
 use conclave_platform::task::spawn_blocking;
@@ -12,6 +13,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// Runs until the task is aborted.
 pub(crate) async fn follow(stores: Arc<NodeStores>, copy: Arc<RevokedKeys>) {
+    // The catalog of a restored cluster gets these keys only when all members run.
+    let restored = Protection::pending(&stores.node.config.data_dir).unwrap_or_default();
+    copy.add(restored.revoked_keys());
     let mut saved = 0;
     loop {
         let (version, keys) = stores.revoked_keys_after(saved).await;

@@ -7,7 +7,7 @@ use conclave_config::{API_VERSION, CONCLAVE_VERSION, Config, url};
 use conclave_platform::{process::Signals, task::Runtime};
 use conclave_replica::Fatal;
 use conclave_runtime::open_files;
-use rustix::io::Errno;
+use rustix::{fs::Mode, io::Errno, process::umask};
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -97,6 +97,7 @@ pub fn run(config: Config, notices: &[String]) -> Result<(), RunError> {
     // The nodes of a simulation share one process, which has its own log and limits.
     if conclave_platform::is_system() {
         conclave_storage::scheduling::limit_allocator();
+        hide_new_files();
         logging::init_with_rotation(&config.log, config.log_rotation.as_ref())?;
     }
     for notice in notices {
@@ -109,6 +110,14 @@ pub fn run(config: Config, notices: &[String]) -> Result<(), RunError> {
         tracing::error!(error = error as &dyn std::error::Error, "the node failed");
     }
     outcome
+}
+
+/// Lets only the owner read new files, if the umask would let all users read them. The permissions
+/// to write stay, because they decide who can connect to a Unix socket.
+fn hide_new_files() {
+    let former = umask(Mode::RWXG | Mode::RWXO);
+    let hidden = Mode::RGRP | Mode::XGRP | Mode::ROTH | Mode::XOTH;
+    umask(if former.contains(Mode::ROTH) { former } else { former | hidden });
 }
 
 async fn serve(config: Config) -> Result<(), RunError> {

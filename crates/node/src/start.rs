@@ -4,9 +4,14 @@
 use std::{sync::Arc, time::Duration};
 
 use conclave_across::InTransactions;
-use conclave_config::{CHECKPOINT_BYTES, Config, Conflict};
+use conclave_config::{
+    CHECKPOINT_BYTES, Config, Conflict,
+    layout::{self, FIXTURES, IDENTITY, LOCK, LOG, PEERS, REVOKED, STATE},
+};
 use conclave_consensus::{Epoch, NodeId};
-use conclave_datadir::{DataDir, DefaultQuota, RequiredLevel, identity::Bootstrap};
+use conclave_datadir::{
+    DataDir, DefaultQuota, RequiredLevel, identity::Bootstrap, log_dir, snapshot_file::Protection,
+};
 use conclave_fair::Budget;
 use conclave_kv::{Machine, feature::LEVEL_FIRST};
 use conclave_membership::{
@@ -151,6 +156,10 @@ fn open(
     bootstrap: &Bootstrap,
     data_dir: &mut DataDir,
 ) -> Result<(Opened, Machine), NodeError> {
+    make_private(data_dir);
+    // Without this file, the member could save clear text and admit revoked keys.
+    Protection::pending(data_dir.path())
+        .map_err(|error| NodeError::Config(Conflict::Archive(error.to_string()).into()))?;
     let budget = conclave_runtime::memory::budget(config.memory_limit);
     let archive = config.archive.as_ref().map(|archive| Archive::open(&archive.url, &budget));
     let archive = archive
@@ -198,6 +207,15 @@ fn open(
         store,
     };
     Ok((opened, machine))
+}
+
+/// Protects the node's own files. The directory itself can belong to other programs too.
+fn make_private(data_dir: &DataDir) {
+    let own = [LOCK, IDENTITY, PEERS, REVOKED, FIXTURES, STATE, LOG];
+    let log_files = log_dir::log_files(&data_dir.log_dir()).unwrap_or_default();
+    for path in own.map(|name| data_dir.path().join(name)).into_iter().chain(log_files) {
+        layout::make_private(&path);
+    }
 }
 
 /// Starts the tasks of a node whose shell runs. Calls `accept_packets` as soon as the node can

@@ -10,20 +10,18 @@ use conclave_admin::{
     output::{Format, print},
     store::{
         credentials::{Credentials, authorities_of, has_key, in_file},
-        observe, replace,
-        restore::NOT_ENCRYPTED,
-        settings,
+        observe, replace, settings,
     },
 };
 use conclave_api::conclave::v1 as pb;
-use conclave_catalog::{DEFAULT, Reader, check_name};
+use conclave_catalog::{DEFAULT, check_name};
 use conclave_config::engine::Engine;
 use conclave_consensus::GroupId;
 
 use super::moment::Moment;
 use super::plan::{
     Refusal,
-    store::{Keys, check_clocks, check_upload, keys_of_copy},
+    store::{check_clocks, check_upload},
 };
 use super::source::{History, Source, lineage, missing};
 use super::transfer::{Job, Target, Transfer, has_failure};
@@ -92,7 +90,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             job.unmet =
                 settings::unmet(&chosen, tenant).or(lacks_authority.then_some(CA_FLAG.name));
         }
-        keep_recipients(&transfer, &mut job)?;
+        require_recipients(&transfer, &job)?;
         if !is_open(&transfer, from) {
             job.request.settings.get_or_insert_default().protect = true;
             if !has_authority
@@ -169,34 +167,19 @@ fn request(
     Ok(settings::for_new(chosen, engine))
 }
 
-/// Gives a copy the newest own keys of the original.
-fn keep_recipients(transfer: &Transfer<'_>, job: &mut Job) -> Result<(), Failure> {
-    let Transfer { history, target, moment, .. } = *transfer;
-    let (from, settings) = (job.from, job.request.settings.get_or_insert_default());
-    if settings.archive_recipients.is_some() {
+/// Refuses a copy of encrypted data if nobody knows its recipients. The upload keeps known ones.
+fn require_recipients(transfer: &Transfer<'_>, job: &Job) -> Result<(), Failure> {
+    let Transfer { history, moment, .. } = *transfer;
+    if job.request.settings.iter().any(|settings| settings.archive_recipients.is_some()) {
         return Ok(());
     }
     if history.lacks_catalog_key() {
         history.newest()?;
     }
-    let newest_settings = |catalog: &Reader| {
-        let all = catalog
-            .stores()
-            .into_iter()
-            .map(|store| (store.group, catalog.settings(GroupId(store.group)).unwrap_or_default()));
-        all.filter(|(id, own)| lineage(*id, Some(own)).contains(&from))
-            .max_by_key(|(id, own)| (own.replaced_by == 0, *id))
-    };
-    let known =
-        history.newest().ok().into_iter().chain(history.then(moment)?).find_map(newest_settings);
-    let own = known.as_ref().map(|(_, own)| &*own.archive_recipients);
-    // The store `default` has no entry in the catalog, and no keys of its own.
-    let own = if from == DEFAULT { Some("") } else { own };
-    let was_encrypted = history.source.wait(history.archive.is_encrypted(from));
-    match keys_of_copy(own, was_encrypted, !target.listed.archive_recipients().is_empty())? {
-        Keys::Own(keys) => settings.archive_recipients = Some(keys.to_owned()),
-        Keys::OfCluster => {}
-        Keys::Lost => job.outcome.notes.push(NOT_ENCRYPTED.to_owned()),
+    if history.protection(job.from, moment)?.is_none()
+        && history.source.wait(history.archive.is_encrypted(job.from))
+    {
+        return Err(Refusal::UnknownKeys.into());
     }
     Ok(())
 }

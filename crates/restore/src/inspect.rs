@@ -177,10 +177,11 @@ pub(super) fn export(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let cut = cut.map_err(|error| with_remedy(&error))?;
     let mut outcome = Outcome::planned(name, &cut, &history, &moment, options(arguments))?;
     let store = history.replay(name, &cut)?;
+    let protection = history.protection(cut.group, &moment)?.unwrap_or_default();
     // This text appears when the steps of `write` have ended.
     source.progress.set("checking the file");
     snapshot_file::save_large(arguments.operands()[1].as_ref(), |out| {
-        source.write(name, &store, None, out)
+        source.write(name, &store, None, &protection, out)
     })?;
     (outcome.result, outcome.revision) = ("exported", Some(store.revision()));
     report::print(arguments, &[outcome])

@@ -20,7 +20,7 @@ use conclave_bucket::Patience;
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME, Listing, Reader};
 use conclave_consensus::{GroupId, Slot};
 use conclave_datadir::large_file::Temporary;
-use conclave_datadir::snapshot_file::{self, Bounded};
+use conclave_datadir::snapshot_file::{self, Bounded, Protection};
 use conclave_encryption::Identities;
 use conclave_kv::{following::Users, snapshot_file::Scratch};
 use conclave_platform::{
@@ -156,6 +156,7 @@ impl Source {
         name: &str,
         store: &Restored,
         users: Option<Users>,
+        protection: &Protection,
         out: &mut dyn Write,
     ) -> Result<(), Failure> {
         let step = self.progress.step(&format!("{name}: sorting the data"));
@@ -168,6 +169,7 @@ impl Source {
         if let Some(users) = users {
             export.set_users(users)?;
         }
+        protection.add_to(&mut export)?;
         step.count(&format!("{name}: wrote"), 0, export.size_bytes());
         snapshot_file::write(&mut export, &mut step.counting(out))?;
         Ok(())
@@ -231,6 +233,30 @@ impl History<'_> {
     pub(super) fn newest(&self) -> Result<&Reader, Failure> {
         let newest = self.newest.get_or_init(|| self.catalog(At::Latest)).as_ref();
         newest.map_err(|error| format!("cannot read the archived catalog: {error}").into())
+    }
+
+    /// The newest protection of a store, or of the store that has replaced it. `None` if no
+    /// readable catalog has the store.
+    pub(super) fn protection(
+        &self,
+        from: GroupId,
+        moment: &Moment,
+    ) -> Result<Option<Protection>, Failure> {
+        let find = |catalog: &Reader| {
+            let all = catalog.stores().into_iter().map(|store| GroupId(store.group));
+            let all = all.map(|group| (group, catalog.settings(group).unwrap_or_default()));
+            let newest = all
+                .filter(|(group, own)| lineage(group.0, Some(own)).contains(&from))
+                .max_by_key(|(group, own)| (own.replaced_by == 0, *group));
+            // The store `default` has no entry in the catalog.
+            let group = if from == DEFAULT { DEFAULT } else { newest?.0 };
+            Some(Protection::of(catalog, group))
+        };
+        match self.newest().ok().and_then(find) {
+            None if self.lacks_catalog_key() => Ok(None),
+            None => Ok(self.then(moment)?.and_then(find)),
+            found => Ok(found),
+        }
     }
 
     /// Whether the catalog is encrypted, and `--identity` lacks its key.

@@ -416,7 +416,8 @@ impl Transfer<'_> {
             has_newest_users: users.is_some(),
         };
         let mut out = BufWriter::with_capacity(1 << 20, source.scratch()?);
-        source.write(&job.name, &store, users, &mut out)?;
+        let protection = self.history.protection(job.from, self.moment)?.unwrap_or_default();
+        source.write(&job.name, &store, users, &protection, &mut out)?;
         let file = Arc::new(out.into_inner().map_err(|error| error.into_error())?.file);
         let last = last.unwrap_or(0).max(store.revision());
         let mut bump_revision = job.first_revision(last).abs_diff(store.revision());
@@ -425,7 +426,7 @@ impl Transfer<'_> {
             bump_revision = 0;
             job.outcome.notes.push(still_standby(&job.name));
         }
-        job.upload = Some(Upload { file, bump_revision, source: follows, past });
+        job.upload = Some(Upload { file, bump_revision, source: follows, past, protection });
         job.outcome.revision = Some(store.revision());
         Ok(())
     }

@@ -20,6 +20,7 @@ use conclave_backend::{Backend, Stores};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_config::Config;
 use conclave_console::{Console, page};
+use conclave_datadir::snapshot_file::Protection;
 use conclave_fair::Memory;
 use conclave_gateway::Gateway;
 use conclave_load::Connected;
@@ -111,6 +112,7 @@ impl Dispatch {
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let context = Arc::new(ServiceContext::new(config, backend, stopping.clone()));
+        context.describe_snapshots_with(&stores);
         let calls = Arc::new(Calls::default());
         let administration = StoresService::new(config, context.clone(), Arc::clone(&stores));
         let router = Arc::new(TransactionRouter::new(&stores));
@@ -154,6 +156,8 @@ impl Dispatch {
         let default = Arc::new(Servers::new(config, context, node.clone()));
         let others = OtherStores::new(stores, config, Arc::clone(&default), node, stopping);
         router.set_stores(&others);
+        let restored = Protection::pending(&config.data_dir).unwrap_or_default();
+        others.authorities.refuse_restored(restored.revoked_keys());
         let endpoints = endpoints.with_fleet(Arc::clone(&console), Arc::clone(&others));
         let shared = Shared {
             audit: Audit::new(default.context.clone()),

@@ -118,6 +118,7 @@ impl Maintenance for MaintenanceService {
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Parts>, Status> {
         self.0.admit(request.metadata(), true)?;
+        self.0.snapshots.check_choice(&*self.0.backend, &request)?;
         Ok(Response::new(self.0.snapshots.send(&self.0.backend)))
     }
 

@@ -9,13 +9,16 @@
 
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use conclave_api::etcdserverpb::SnapshotResponse;
-use conclave_backend::Backend;
-use conclave_datadir::snapshot_file::{self, Bounded};
+use conclave_api::metadata::NAMES_STORES_HEADER;
+use conclave_backend::{Backend, Stores};
+use conclave_catalog::{DEFAULT, State};
+use conclave_consensus::GroupId;
+use conclave_datadir::snapshot_file::{self, Bounded, Protection};
 use conclave_fair::{Account, Limit, Memory, Resource};
 use conclave_kv::Reader;
 use conclave_kv::snapshot_file::{ExportError, LogPosition};
@@ -32,7 +35,9 @@ use tokio::sync::mpsc::{Sender, channel};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Request, Status};
+
+use crate::{ServiceContext, StoreHost};
 
 /// Maximum number of bytes of snapshot data in one message. etcd has the same limit.
 const PIECE_BYTES: usize = 32 << 10;
@@ -72,12 +77,59 @@ pub(crate) struct Snapshots {
     open: Arc<Semaphore>,
     /// A directory for data that does not fit into memory.
     directory: Arc<PathBuf>,
+    /// The stores of the node, whose catalog has the protection of each store.
+    stores: Arc<OnceLock<Weak<dyn Stores>>>,
+}
+
+impl ServiceContext {
+    /// Lets the snapshots of all stores use the catalog. Call this for the context of `default`.
+    #[doc(hidden)]
+    pub fn describe_snapshots_with(&self, stores: &Arc<dyn Stores>) {
+        self.snapshots.stores.get_or_init(|| Arc::downgrade(stores));
+    }
 }
 
 impl Snapshots {
     pub(crate) fn new(directory: PathBuf) -> Self {
         let limiter = Limiter::new(SNAPSHOTS_MAX).with_spares(2);
-        Self { limiter, open: Semaphore::new(SNAPSHOTS_MAX).into(), directory: directory.into() }
+        let open = Semaphore::new(SNAPSHOTS_MAX).into();
+        Self { limiter, open, directory: directory.into(), stores: Arc::default() }
+    }
+
+    fn read_catalog<T>(&self, read: impl FnOnce(&conclave_catalog::Reader) -> T) -> Option<T> {
+        self.stores.get()?.upgrade()?.catalog_reader().map(read)
+    }
+
+    /// Refuses a snapshot of `default` that would pass for one of the whole cluster.
+    ///
+    /// etcd's tools cannot name a store. They still get the snapshot while `default` has clients
+    /// and keys, because these clients have no other way to their back-up.
+    pub(crate) fn check_choice<T>(
+        &self,
+        backend: &dyn Backend,
+        request: &Request<T>,
+    ) -> Result<(), Status> {
+        let metadata = request.metadata();
+        if backend.store_id() != DEFAULT.0
+            || metadata.contains_key("conclave-store")
+            || request.extensions().get::<StoreHost>().is_some()
+        {
+            return Ok(());
+        }
+        let is_misleading = self.read_catalog(|catalog| {
+            catalog.stores().iter().any(|store| store.state() == State::Active)
+                && (metadata.contains_key(NAMES_STORES_HEADER)
+                    || catalog.is_default_closed()
+                    || backend.reader().stats().keys == 0)
+        });
+        if is_misleading == Some(true) {
+            return Err(Status::failed_precondition(
+                "this cluster has named stores, and a snapshot has only one: give the members \
+                 --backup-dir, or run `conclave snapshot save --store=NAME FILE` for each store \
+                 and for default",
+            ));
+        }
+        Ok(())
     }
 
     /// Creates the value for a store. All stores share the threads.
@@ -105,11 +157,16 @@ impl Snapshots {
             let raft = backend.raft();
             let log = LogPosition { index: raft.applied_index, term: raft.term };
             let reader = backend.reader().clone();
+            let group = GroupId(backend.store_id());
+            let protection = this.read_catalog(|catalog| Protection::of(catalog, group));
+            let protection = protection.unwrap_or_default();
             drop(backend);
             let (out, directory) = (pieces.clone(), Arc::clone(&this.directory));
             let sorting = this.limiter.account().count(Memory::Answers, SORT_BYTES);
             let store = this.limiter.account().name();
-            let written = permit.run(move || write(&store, &reader, log, &directory, &out)).await;
+            let written = permit
+                .run(move || write(&store, &reader, log, &protection, &directory, &out))
+                .await;
             drop(sorting);
             let sent = match written.unwrap_or_else(|error| Err(error.into())) {
                 Ok(Some(spool)) => spool
@@ -185,11 +242,13 @@ fn write(
     store: &str,
     reader: &Reader,
     log: LogPosition,
+    protection: &Protection,
     directory: &Path,
     pieces: &Pieces,
 ) -> Result<Option<Spool>, Status> {
     let began = Instant::now();
     let outcome = snapshot_file::export(reader, log, directory).and_then(|mut export| {
+        protection.add_to(&mut export)?;
         let (size_bytes, revision) = (export.size_bytes(), export.revision());
         tracing::info!(store, size_bytes, revision, "sending a snapshot to a client");
         let version = export.version();

@@ -3,14 +3,16 @@
 //!
 //! A member checks each file before it gives the file its final name. So every file with a final
 //! name is complete. Members can share a directory, because each one deletes only its own files.
+//! Before each back-up, a member reads its newest file again (`newest`).
 
+mod newest;
 mod room;
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
@@ -25,12 +27,13 @@ use prost::Message;
 use thiserror::Error;
 use tokio::time::{Instant, timeout};
 
+use self::newest::Newest;
 pub use self::room::Room;
 use conclave_config::{Backup, layout};
 use conclave_datadir::{
     backup_list::List,
     backup_names::{self, DATA, Kind, LIST, STORES},
-    snapshot_file::{self, SnapshotFileError},
+    snapshot_file::{self, Protection, SnapshotFileError},
 };
 use conclave_membership::group::Group;
 use conclave_metrics::{BackupMetrics, Counter};
@@ -44,6 +47,8 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 /// Follows the time in the name of a file that may lack acknowledged writes. An older file of
 /// another member can have newer data.
 const UNCONFIRMED: &str = "-unconfirmed";
+/// Follows the time in the name of an encrypted file.
+const ENCRYPTED: &str = "-encrypted";
 /// The additional suffix of an unfinished file's name, as in `.db.part`.
 const UNFINISHED: &str = ".part";
 
@@ -53,10 +58,24 @@ pub(crate) struct Backups {
     interval: Duration,
     files: Files,
     counts: BackupCounts,
-    /// The time of the newest file, in seconds since 1970, or 0.
-    found_at: AtomicU64,
+    /// The newest file, if it has passed its last check.
+    found: Mutex<Option<Found>>,
+    /// The protection in the catalog, if it has changed since the last look at the files.
+    wanted: Mutex<Option<Protection>>,
     /// The time of the next back-up. `None` until this member has looked at its files.
     due: Mutex<Option<Instant>>,
+}
+
+/// A back-up that can be read.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// When the file was saved or renewed, as the time since 1970.
+    pub saved_at: Duration,
+    /// When the file was last read, as the time since 1970.
+    pub checked_at: Duration,
+    /// The protection that the file names.
+    pub protection: Protection,
 }
 
 /// The results of back-ups since this member started.
@@ -79,28 +98,42 @@ impl crate::Store {
         keys: impl Future<Output = Result<Keys, BackupError>>,
     ) -> Option<Instant> {
         let backups = self.backups.as_ref()?;
-        let due = *backups.due.lock();
-        let pause_min = match due {
-            Some(due) if Instant::now() < due => return Some(due),
-            Some(_) if !backups.save_now(&self.group, keys).await => {
-                backups.interval.min(RETRY_PAUSE_MAX)
-            }
-            // The file can seem old at once, if its time comes from the clock of a file server.
-            Some(_) => backups.interval,
-            None => Duration::ZERO,
+        let (due, wanted) = (*backups.due.lock(), backups.wanted.lock().take());
+        let is_outdated = || {
+            let found = backups.found.lock();
+            wanted.is_some() && wanted.as_ref() != found.as_ref().map(|found| &found.protection)
         };
-        // A failed back-up can have written its file, if only the removal of an old one has failed.
-        // If the directory cannot be read, the next back-up reports the error.
-        let own = Arc::clone(backups);
-        let pause =
-            spawn_blocking(move || own.pause().unwrap_or_default()).await.ok()?.max(pause_min);
+        if due.is_some_and(|due| Instant::now() < due) && !is_outdated() {
+            return due;
+        }
+        if due.is_none() {
+            let room = backups.files.room.clone();
+            spawn_blocking(move || room.make_private()).await.ok()?;
+        }
+        *backups.found.lock() = backups.counts.check(backups.files.clone()).await;
+        let mut pause = backups.pause();
+        if due.is_some() || pause.is_zero() || is_outdated() {
+            pause = match backups.save_now(&self.group, keys).await {
+                true => backups.interval,
+                false => backups.interval.min(RETRY_PAUSE_MAX),
+            };
+        }
         Some(*backups.due.lock().insert(Instant::now().checked_add(pause)?))
     }
 
-    /// The time of the newest back-up of a store that saves itself, in seconds since 1970, or 0.
+    /// Makes the next call of [`save_if_due`](Self::save_if_due) save the store, unless the newest
+    /// file names this protection. A restore of an older file would admit revoked keys.
     #[doc(hidden)]
-    pub fn backed_up_at(&self) -> u64 {
-        self.backups.as_ref().map_or(0, |backups| backups.found_at.load(Relaxed))
+    pub fn require_in_backup(&self, protection: Protection) {
+        if let Some(backups) = &self.backups {
+            *backups.wanted.lock() = Some(protection);
+        }
+    }
+
+    /// The newest back-up of a store that saves itself.
+    #[doc(hidden)]
+    pub fn newest_backup(&self) -> Option<Found> {
+        self.backups.as_ref()?.found.lock().clone()
     }
 
     /// Why the last back-up has failed, for a store that saves itself.
@@ -113,6 +146,16 @@ impl BackupCounts {
     /// The present values.
     pub fn metrics(&self) -> BackupMetrics {
         BackupMetrics { failed: self.failed.value(), saved_at: self.saved_at.load(Relaxed) }
+    }
+
+    /// Reads the newest file, and reports damage. `None` if the store needs a new file.
+    #[doc(hidden)]
+    pub async fn check(&self, files: Files) -> Option<Found> {
+        spawn_blocking(move || files.check()).await.ok()?.unwrap_or_else(|error| {
+            self.failed.increment();
+            tracing::error!(%error, "a back-up is damaged, and will be replaced: check its disk");
+            None
+        })
     }
 }
 
@@ -156,13 +199,15 @@ impl BackupError {
 }
 
 impl Backups {
-    pub(crate) fn new(settings: Backup, member_id: u64) -> Self {
+    pub(crate) fn new(settings: Backup, member_id: u64, incarnation: u64) -> Self {
         let files = Files::new(&settings, member_id, settings.dir.clone(), DATA);
+        let files = Files { incarnation, ..files };
         Self {
             interval: settings.interval,
             files,
             counts: BackupCounts::default(),
-            found_at: AtomicU64::new(0),
+            found: Mutex::default(),
+            wanted: Mutex::default(),
             due: Mutex::default(),
         }
     }
@@ -183,10 +228,17 @@ impl Backups {
         // there is no leader. In that case, save the current state anyway.
         let caught_up = timeout(CATCH_UP_MAX, group.read_barrier()).await;
         let mark = if matches!(caught_up, Ok(Ok(()))) { "" } else { UNCONFIRMED };
-        let saving =
-            async { save(Files { mark, keys: keys.await?, ..self.files.clone() }, group).await };
+        let saving = async {
+            let keys = keys.await?;
+            let protection = keys.protection.clone();
+            save(Files { mark, keys, ..self.files.clone() }, group)
+                .await
+                .map(|saved| (saved, protection))
+        };
         match saving.await {
-            Ok((file, size_bytes)) => {
+            Ok(((file, size_bytes), protection)) => {
+                let now = utc::now();
+                *self.found.lock() = Some(Found { saved_at: now, checked_at: now, protection });
                 self.counts.saved_at.store(began_at, Relaxed);
                 self.counts.errors.lock().clear();
                 let (file, took) = (file.display(), began.elapsed());
@@ -216,12 +268,9 @@ impl Backups {
     /// Returns the time until the next back-up. The time depends on the age of the newest file, so
     /// a restart of the node does not delay the back-up. Even if the clock was set back, the result
     /// is at most one interval.
-    fn pause(&self) -> Result<Duration, BackupError> {
-        let Some(saved_at) = self.files.newest()? else { return Ok(Duration::ZERO) };
-        // After a restart, only the file knows the time of the last back-up.
-        let seconds = saved_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        self.found_at.store(seconds, Relaxed);
-        Ok(self.interval.saturating_sub(clock::since(saved_at).unwrap_or_default()))
+    fn pause(&self) -> Duration {
+        let age = self.found.lock().as_ref().map(|found| utc::now().saturating_sub(found.saved_at));
+        age.map_or(Duration::ZERO, |age| self.interval.saturating_sub(age))
     }
 }
 
@@ -241,8 +290,10 @@ pub async fn save(files: Files, group: &Group) -> Result<(PathBuf, u64), BackupE
 #[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
-    /// The public keys. Without keys, nothing is encrypted.
-    pub recipients: String,
+    /// Without recipients, nothing is encrypted.
+    pub protection: Protection,
+    /// Whether the cluster may have recipients of which this member has not heard.
+    pub is_unconfirmed: bool,
     /// The place for temporary data, which is not encrypted.
     pub data_dir: PathBuf,
 }
@@ -251,7 +302,9 @@ impl Keys {
     /// The keys of a member's flags.
     #[must_use]
     pub fn of(config: &conclave_config::Config) -> Self {
-        Self { recipients: config.archive_recipients.clone(), data_dir: config.data_dir.clone() }
+        let mut protection = Protection::default();
+        protection.cluster_recipients.clone_from(&config.archive_recipients);
+        Self { protection, is_unconfirmed: false, data_dir: config.data_dir.clone() }
     }
 }
 
@@ -265,9 +318,16 @@ pub struct Files {
     /// The text between the time and `ending` in the name of a new file.
     mark: &'static str,
     keep: u32,
+    /// The time for which `keep` files of a busy store last.
+    lifetime: Duration,
     room: Room,
+    /// The path of the record about the newest file.
+    record: PathBuf,
     #[doc(hidden)]
     pub keys: Keys,
+    /// The id of the member's data directory.
+    #[doc(hidden)]
+    pub incarnation: u64,
 }
 
 impl Files {
@@ -275,13 +335,16 @@ impl Files {
         let room = Room::new(&settings.dir, member_id);
         let prefix = format!("{}{}-", kind.prefix, room.member);
         Self {
+            record: room.record(&directory, kind),
             directory,
             prefix,
             ending: kind.ending,
             mark: "",
             keep: settings.keep,
+            lifetime: settings.interval.saturating_mul(settings.keep),
             room,
             keys: Keys::default(),
+            incarnation: 0,
         }
     }
 
@@ -301,27 +364,63 @@ impl Files {
         Ok(self.find(self.ending)?.pop().map(|(saved_at, _)| saved_at))
     }
 
+    /// Reads the newest file that was saved from this data directory. `None` if there is none, or
+    /// if an earlier check has failed.
+    fn check(&self) -> io::Result<Option<Found>> {
+        let newest = Newest::read(&self.record);
+        let Some(newest) = newest.filter(|it| it.incarnation == self.incarnation && !it.is_damaged)
+        else {
+            return Ok(None);
+        };
+        let file = self.directory.join(&newest.name);
+        match newest.check(&file).and_then(|()| file.metadata()?.modified()) {
+            Ok(time) => Ok(Some(Found {
+                saved_at: time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(),
+                checked_at: utc::now(),
+                protection: newest.protection,
+            })),
+            Err(error) => {
+                // If this fails, the next check finds the damage again.
+                let _ = Newest { is_damaged: true, ..newest }.write(&self.record);
+                Err(backup_names::at(&file, &error))
+            }
+        }
+    }
+
     /// Sets the modification time of the newest file to now, to record that the data in the file is
     /// still up to date. Returns false if there is no file.
     pub fn renew(&self) -> Result<bool, BackupError> {
-        let Some((_, path)) = self.find(self.ending)?.pop() else { return Ok(false) };
+        let Some(newest) = Newest::read(&self.record) else { return Ok(false) };
+        let path = self.directory.join(&newest.name);
         let renewed = File::open(&path).and_then(|file| file.set_modified(clock::wall()));
         renewed.map_err(|source| BackupError::Directory { path, source })?;
+        // An idle store saves no files that push out those in clear text or for former keys.
+        if !newest.rekeyed_file.is_empty()
+            && utc::now().saturating_sub(Duration::from_secs(newest.rekeyed_at)) > self.lifetime
+        {
+            for (_, old) in self.find(self.ending)? {
+                let name = name_of(&old);
+                if name < newest.rekeyed_file && name != newest.name && !newest.keeps(&old) {
+                    remove(&old)?;
+                }
+            }
+        }
         Ok(true)
     }
 
     /// Records whether the store is a standby, so that a restore keeps it closed.
-    fn mark_standby(&self, reader: &Reader) -> Result<(), BackupError> {
+    #[doc(hidden)]
+    pub fn mark_standby(&self, reader: &Reader) -> Result<(), BackupError> {
         let path = self.directory.join(backup_names::STANDBY);
         let source = reader.following().and_then(|following| following.source);
         let marked = match source.as_ref().map(Message::encode_to_vec) {
             None if !path.exists() => Ok(()),
             None => fs::remove_file(&path),
             Some(source) if fs::read(&path).is_ok_and(|known| known == source) => Ok(()),
-            Some(source) => fs::create_dir_all(&self.directory).and_then(|()| {
-                let mut file = File::create(&path)?;
-                file.write_all(&source)?;
-                file.sync_all()
+            Some(source) => layout::create_private(&self.directory).and_then(|()| {
+                // Members can share the directory.
+                let unfinished = path.with_extension(format!("{}{UNFINISHED}", self.room.member));
+                layout::replace_text(&unfinished, &path, &source, 0o600)
             }),
         };
         marked.map_err(|source| BackupError::Directory { path, source })
@@ -331,7 +430,7 @@ impl Files {
     fn find(&self, ending: &str) -> Result<Vec<(SystemTime, PathBuf)>, BackupError> {
         let path = &self.directory;
         let directory = |source| BackupError::Directory { path: path.clone(), source };
-        fs::create_dir_all(path).map_err(directory)?;
+        layout::create_private(path).map_err(directory)?;
         let mut files = Vec::new();
         for entry in fs::read_dir(path).map_err(directory)? {
             let entry = entry.map_err(directory)?;
@@ -350,20 +449,32 @@ impl Files {
     }
 
     fn save_store(&self, reader: &Reader, log: LogPosition) -> Result<(PathBuf, u64), BackupError> {
+        let protection = &self.keys.protection;
+        // A new member must not take the lack of news for a cluster without recipients.
+        if protection.recipients().is_empty()
+            && self.keys.is_unconfirmed
+            && self.find(self.ending)?.last().is_none_or(|(_, file)| is_encrypted(file))
+        {
+            return Err(BackupError::Behind);
+        }
+        let export = |directory: &Path| {
+            let mut export = snapshot_file::export(reader, log, directory)?;
+            protection.add_to(&mut export).map(|()| export)
+        };
         // The state also contains replaced data, so the file can be smaller than the state.
         self.save(reader.usage().size_bytes / 2, |file| {
             snapshot_file::save(file, |out| {
                 let out = &mut conclave_datadir::large_file::paced(out);
-                if self.keys.recipients.is_empty() {
-                    let mut export = snapshot_file::export(reader, log, &self.directory)?;
+                if protection.recipients().is_empty() {
+                    let mut export = export(&self.directory)?;
                     return Ok::<_, BackupError>(snapshot_file::write(&mut export, out)?);
                 }
                 let failed = |source| SnapshotFileError::Write { path: file.to_owned(), source };
-                let keys = self.keys.recipients.parse::<Recipients>().map_err(io::Error::other);
+                let keys = protection.recipients().parse::<Recipients>().map_err(io::Error::other);
                 let mut out = keys.and_then(|keys| keys.encrypt(out)).map_err(failed)?;
                 // If the data directory is full, the deletion of older back-ups would not help.
-                let mut export = snapshot_file::export(reader, log, &self.keys.data_dir)
-                    .map_err(|error| failed(io::Error::other(error)))?;
+                let mut export =
+                    export(&self.keys.data_dir).map_err(|error| failed(io::Error::other(error)))?;
                 snapshot_file::write(&mut export, &mut out)?;
                 Ok(out.finish().map(drop).map_err(failed)?)
             })
@@ -405,7 +516,7 @@ impl Files {
         size_bytes_min: u64,
         write: impl Fn(&Path) -> Result<T, BackupError>,
     ) -> Result<(PathBuf, T), BackupError> {
-        let encrypted = if self.keys.recipients.is_empty() { "" } else { "-encrypted" };
+        let encrypted = if self.keys.protection.recipients().is_empty() { "" } else { ENCRYPTED };
         let name = format!(
             "{}{}{encrypted}{}{}",
             self.prefix,
@@ -414,19 +525,22 @@ impl Files {
             self.ending
         );
         let file = self.directory.join(name);
-        let written = self.room.write(size_bytes_min, || {
+        let previous = Newest::read(&self.record);
+        let (written, newest) = self.room.write(size_bytes_min, || {
             // Remove the unfinished files of interrupted back-ups.
             for (_, unfinished) in self.find(&format!("{}{UNFINISHED}", self.ending))? {
                 remove(&unfinished)?;
             }
-            write(&file)
+            let written = write(&file)?;
+            Ok((written, self.record_newest(&file, previous.as_ref())?))
         })?;
-        clock::date_file(&file)
-            .map_err(|source| BackupError::Directory { path: file.clone(), source })?;
+        if let Some(damaged) = previous.filter(|it| it.is_damaged && it.name != newest.name) {
+            remove(&self.directory.join(damaged.name))?;
+        }
         let mut older = self.find(self.ending)?;
         // Never delete the new file. If the clock was set back, the new file can seem to be the
         // oldest file.
-        older.retain(|(_, path)| *path != file);
+        older.retain(|(_, path)| *path != file && !newest.keeps(path));
         // If the clock was set back, older files can have a later date in their name than the new
         // file. Delete these files first.
         older.sort_by_key(|(_, path)| *path < file);
@@ -441,6 +555,49 @@ impl Files {
         }
         Ok((file, written))
     }
+
+    /// Dates a new file, and records it with its checksum.
+    fn record_newest(&self, file: &Path, previous: Option<&Newest>) -> Result<Newest, BackupError> {
+        let failed = |source| BackupError::Directory { path: file.to_owned(), source };
+        clock::date_file(file).map_err(failed)?;
+        let mut newest = Newest {
+            name: name_of(file),
+            sha256: newest::sha256(file).map_err(failed)?,
+            is_damaged: false,
+            incarnation: self.incarnation,
+            protection: self.keys.protection.clone(),
+            ..previous.cloned().unwrap_or_default()
+        };
+        let older = Vec::from_iter(self.find(self.ending)?.into_iter().map(|(_, path)| path));
+        newest.kept.retain(|name| older.iter().any(|path| path.ends_with(name)));
+        if let Some(last) = previous.filter(|last| last.incarnation != self.incarnation) {
+            let is_good = |path: &&PathBuf| match name_of(path).cmp(&last.name) {
+                Ordering::Equal => is_confirmed(path) && !last.is_damaged,
+                order => is_confirmed(path) && order == Ordering::Less,
+            };
+            newest.kept.extend(older.iter().filter(is_good).max().map(|path| name_of(path)));
+            newest.kept.push(last.name.clone());
+        }
+        let recipients = newest.protection.recipients();
+        let is_rekeyed = match previous {
+            Some(previous) => previous.protection.recipients() != recipients,
+            None => !older.iter().all(|path| is_encrypted(path)),
+        };
+        if is_rekeyed && !recipients.is_empty() {
+            (newest.rekeyed_file, newest.rekeyed_at) = (name_of(file), utc::now().as_secs());
+        }
+        let path = self.record.clone();
+        newest.write(&path).map_err(|source| BackupError::Directory { path, source })?;
+        Ok(newest)
+    }
+}
+
+fn name_of(file: &Path) -> String {
+    file.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+fn is_encrypted(file: &Path) -> bool {
+    name_of(file).contains(ENCRYPTED)
 }
 
 /// Whether the file has all writes that were acknowledged before its time. An unconfirmed file
@@ -455,6 +612,8 @@ fn remove(file: &Path) -> Result<(), BackupError> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use conclave_consensus::GroupId;
     use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
     use conclave_kv::{Machine, Options};
@@ -464,7 +623,7 @@ mod tests {
 
     fn backups(dir: &Path, member_id: u64) -> Backups {
         let interval = Duration::from_secs(3600);
-        Backups::new(Backup { dir: dir.to_owned(), interval, keep: 2 }, member_id)
+        Backups::new(Backup { dir: dir.to_owned(), interval, keep: 2 }, member_id, 0)
     }
 
     fn reader() -> Reader {
@@ -477,7 +636,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/directory");
         let (one, two) = (backups(&path, 1), backups(&path, 2));
-        assert_eq!(one.pause().unwrap(), Duration::ZERO);
+        assert_eq!(one.pause(), Duration::ZERO);
         let others = two.files.save_store(&reader(), LogPosition::default()).unwrap().0;
         fs::write(path.join("notes.txt"), "").unwrap();
         let interrupted = path.join(format!("{}2026.db.part", one.files.prefix));
@@ -491,7 +650,8 @@ mod tests {
         assert!(!interrupted.exists());
         assert!(others.exists() && path.join("notes.txt").exists());
         SnapshotFile::open(&saved[3], HashCheck::Required).unwrap();
-        let pause = one.pause().unwrap();
+        *one.found.lock() = one.files.check().unwrap();
+        let pause = one.pause();
         assert!((Duration::from_secs(3500)..=one.interval).contains(&pause), "{pause:?}");
         assert!(one.files.renew().unwrap() && !backups(dir.path(), 3).files.renew().unwrap());
     }
@@ -505,11 +665,13 @@ mod tests {
             let file = File::create(dir.path().join(format!("{}{name}.db", backups.files.prefix)));
             file.unwrap().set_modified(tomorrow).unwrap();
         }
-        assert_eq!(backups.pause().unwrap(), backups.interval);
         let save = || backups.files.save_store(&reader(), LogPosition::default()).unwrap().0;
         let saved = [save(), save()];
         let left = backups.files.find(DATA.ending).unwrap().into_iter().map(|(_, file)| file);
-        assert!(left.eq(saved), "the files from before the clock was set back are left");
+        assert!(left.eq(saved.clone()), "the files from before the clock was set back are left");
+        File::open(&saved[1]).unwrap().set_modified(tomorrow).unwrap();
+        *backups.found.lock() = backups.files.check().unwrap();
+        assert_eq!(backups.pause(), backups.interval);
     }
 
     #[test]
@@ -532,7 +694,9 @@ mod tests {
         let full = || fail(io::ErrorKind::StorageFull);
         new.save(u64::MAX, |_| full()).unwrap_err();
         assert_eq!(left(&a), [true; 3], "this file can never fit");
-        new.save(0, |_| if a[0].exists() { full() } else { Ok(()) }).unwrap();
+        let write =
+            |file: &Path| fs::write(file, "").map_err(|error| ExportError::from(error).into());
+        new.save(0, |file| if a[0].exists() { full() } else { write(file) }).unwrap();
         assert_eq!((left(&a), left(&b)), ([false, true, true], [true; 3]));
         new.save(0, |_| full()).unwrap_err();
         assert_eq!((left(&a), left(&b)), ([false, false, true], [false, true, true]));
@@ -568,8 +732,7 @@ mod tests {
             Ok::<_, BackupError>(())
         });
         assert!(matches!(failed, Err(BackupError::File(_))), "{failed:?}");
-        let left: Vec<_> =
-            fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
-        assert_eq!(left, [saved]);
+        let left = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+        assert_eq!(Vec::from_iter(left.filter(|path| path.is_file())), [saved]);
     }
 }

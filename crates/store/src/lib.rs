@@ -165,7 +165,8 @@ impl OpenStore {
             QuotaEnforcer { own: member, quota, group: group.clone(), features, account };
         tasks.push(group.handle.spawn_vital("quota", enforcer.follow(updates)));
         let settings = config.backup.clone().filter(|_| group.id() == DATA);
-        let backups = settings.map(|settings| Arc::new(Backups::new(settings, member.0)));
+        let incarnation = node.members.incarnation(member.0).unwrap_or_default();
+        let backups = settings.map(|settings| Backups::new(settings, member.0, incarnation).into());
         let catch_up = self.catch_up.clone();
         let store = Store { group, leases, awaited, state, tokens, contact, catch_up, backups };
         (Arc::new(ReplicatedBackend::new(Arc::clone(node), store, quota_bytes)), tasks)

@@ -70,7 +70,7 @@ impl DirectoryLock {
     }
 }
 
-/// Creates a directory and its parents, and makes each name durable.
+/// Creates a directory and its parents, and makes each name durable. Only the owner can enter them.
 pub fn create_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
@@ -80,7 +80,10 @@ pub fn create_directory(directory: &Path) -> io::Result<()> {
         _ => Path::new("."),
     };
     create_directory(parent)?;
-    match fs::create_dir(directory) {
+    let mut builder = fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    match builder.create(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => File::open(parent)?.sync_all(),
     }

@@ -43,10 +43,6 @@ const UPLOADS_MAX: usize = 12;
 /// Maximum number of tombstones in one request.
 const TOMBSTONES_MAX: usize = 32;
 
-/// The warning for encrypted data that goes to a cluster without recipients.
-pub const NOT_ENCRYPTED: &str = "warning: the data was encrypted, but this cluster does not encrypt \
-    its archive and its back-ups: see `conclave archive encrypt --help`";
-
 pub const COMMAND: Command = Command {
     name: "store restore",
     operands: &["DIRECTORY"],

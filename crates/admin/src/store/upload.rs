@@ -18,6 +18,7 @@ use futures::stream::{self, Stream, StreamExt as _};
 use tonic::Request;
 
 use super::{CHANGE_TIMEOUT, calls};
+use crate::protection::{self, Protection};
 use crate::{Failure, progress::Progress};
 
 /// Maximum time to send a small snapshot and to create the store.
@@ -65,6 +66,8 @@ pub struct Upload {
     pub bump_revision: u64,
     /// The encoded source that the store follows. Empty if it follows none.
     pub source: Bytes,
+    /// How the data was protected where it comes from.
+    pub protection: Protection,
     pub past: Past,
 }
 
@@ -82,11 +85,13 @@ impl Upload {
     pub fn open(path: &Path, keys: &Identities, bump_revision: u64) -> Result<Self, Failure> {
         let file = crate::identities::open(path, keys)?;
         SnapshotFile::of(file.try_clone()?, path, HashCheck::Required)?;
+        let protection = protection::with_key_of(Protection::of_file(&file)?, path, keys);
         Ok(Self {
             file: Arc::new(file),
             bump_revision,
             source: Bytes::new(),
             past: Past::default(),
+            protection,
         })
     }
 
@@ -137,10 +142,11 @@ impl Upload {
     async fn upload(
         self,
         client: &Client,
-        store: pb::CreateTenantRequest,
+        mut store: pb::CreateTenantRequest,
         hold: bool,
         progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
+        protection::keep(&self.protection, client, &mut store).await?;
         calls::require_settings(client, store.settings.as_ref()).await?;
         let size_bytes = self.file.metadata()?.len();
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);

@@ -378,6 +378,13 @@ pub struct FleetResponse {
     /// Unsafe settings. Unlike problems, they do not affect the health of the cluster.
     #[prost(message, repeated, tag = "33")]
     pub notes: ::prost::alloc::vec::Vec<FleetProblem>,
+    /// Since this time, members have read the newest back-up of each store that has one. In seconds
+    /// since 1970, or 0 if there is no such time.
+    #[prost(uint64, tag = "50")]
+    pub backup_checked_at: u64,
+    /// The same for the objects of the archive that a restore of each store needs.
+    #[prost(uint64, tag = "51")]
+    pub archive_checked_at: u64,
 }
 /// The certificates and settings with which a member runs now.
 #[non_exhaustive]

@@ -24,6 +24,7 @@
 //! The code uses tokio's timers, but starts no task and has no randomness.
 
 mod bases;
+mod check;
 mod clocks;
 mod counted;
 mod demands;
@@ -56,6 +57,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+#[doc(hidden)]
+pub use self::check::Checker;
 use self::tail::{Replica, Tail};
 pub use self::{
     node::{Node, Policy},

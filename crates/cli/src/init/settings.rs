@@ -105,10 +105,15 @@ impl Folder {
         }
         let text = self.read(SHARED)?;
         let check = |(line, number)| {
-            checked(line).ok_or_else(|| {
-                let form = "write NAME=value, or NAME='value' if it has spaces or signs such as $";
-                format!("line {number} of {} is invalid: {form}", self.shown(SHARED)).into()
-            })
+            let invalid =
+                |why| format!("line {number} of {} is invalid: {why}", self.shown(SHARED));
+            let form = "write NAME=value, or NAME='value' if it has spaces or signs such as $";
+            let line = checked(line).ok_or_else(|| invalid(form.to_owned()))?;
+            if let Some(name) = name(&line) {
+                conclave_config::check_variable(name, &line[name.len() + 1..])
+                    .map_err(|error| invalid(error.to_string()))?;
+            }
+            Ok(line)
         };
         text.trim_start_matches('\u{feff}').lines().zip(1..).map(check).collect()
     }

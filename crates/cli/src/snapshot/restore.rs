@@ -12,12 +12,14 @@ use conclave_admin::{
     identities,
     output::{Format, notice},
     progress::Progress,
+    protection::{Protection, with_key_of},
 };
 use conclave_config::{Config, Invocation};
 use conclave_datadir::{
     restorer::{Options, Provenance, Restored, Restorer},
     snapshot_file::HashCheck,
 };
+use conclave_encryption::shortened;
 use serde::Serialize;
 
 /// Number of flags that only this command has. They are the first flags in [`FLAGS`].
@@ -98,13 +100,20 @@ fn run(arguments: &Arguments, restorer: &dyn Restorer) -> Result<ExitCode, Failu
     let config = configuration(arguments)?;
     let (from, from_wal_dir) = (&arguments.operands()[0], arguments.text("from-wal-dir"));
     let _progress = Progress::begin(&format!("restoring {from}"));
-    let clear = identities::decrypted(from.as_ref(), &identities::read(arguments)?)?;
+    let (file, keys) = (Path::new(from), identities::read(arguments)?);
+    let clear = identities::decrypted(file, &keys)?;
     let unnamed = clear.as_ref().map(|file| format!("/dev/fd/{}", file.as_raw_fd()));
     let from = unnamed.as_ref().unwrap_or(from);
     let (Restored { revision, from_log }, Provenance { cluster_id, log_end, etcd_voters }) =
         restorer.restore(&config, Path::new(from), from_wal_dir.map(Path::new), options)?;
-    if clear.is_some() {
-        notice("the snapshot was encrypted: start the members with --archive-recipient");
+    let protection = with_key_of(Protection::pending(&config.data_dir)?, file, &keys);
+    if !protection.recipients().is_empty() {
+        protection.set_pending(&config.data_dir)?;
+        notice(&format!(
+            "the cluster keeps the recipients of the snapshot: its back-ups and its archive need \
+             the private key of {}",
+            shortened(protection.recipients())
+        ));
     }
     if etcd_voters > 1 && arguments.text("initial-cluster").is_none() {
         notice(&format!(

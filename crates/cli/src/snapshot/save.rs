@@ -1,4 +1,4 @@
-//! `conclave snapshot save`: saves all data of a member to a file.
+//! `conclave snapshot save`: saves one store to a file.
 
 use std::io::Write;
 use std::path::Path;
@@ -13,14 +13,16 @@ use conclave_admin::{
 };
 use conclave_api::etcdserverpb::SnapshotRequest;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use conclave_api::metadata::NAMES_STORES_HEADER;
 use conclave_datadir::snapshot_file;
 use serde::Serialize;
+use tonic::metadata::MetadataValue;
 
 pub(crate) const COMMAND: Command = Command {
     name: "snapshot save",
     operands: &["FILE"],
-    summary: "Save all data of a member to a file. The file has etcd's format, and is checked \
-              before it gets its name.",
+    summary: "Save one store to a file in etcd's format. A cluster with named stores needs \
+              --store, or the credentials of a tenant.",
     connects: true,
     flags: &[],
     run: Run::Plain(run),
@@ -54,7 +56,10 @@ fn receive(connection: &Connection, out: &mut dyn Write) -> Result<Progress, Fai
     block_on(async {
         let client = connection.client().await?;
         let mut pieces = client
-            .ask(SnapshotRequest {}, |channel, request| async move {
+            .ask(SnapshotRequest {}, |channel, mut request| async move {
+                request
+                    .metadata_mut()
+                    .insert(NAMES_STORES_HEADER, MetadataValue::from_static("true"));
                 MaintenanceClient::new(channel).snapshot(request).await
             })
             .await?;

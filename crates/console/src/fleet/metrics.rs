@@ -107,6 +107,12 @@ impl Console {
         if let Some(interval) = self.backup_interval {
             let help = "The value of --backup-interval.";
             out.gauge("conclave_backup_interval_seconds", help, interval.as_secs_f64());
+            let checks = stores.facts.iter().filter_map(|store| store.backup_checked_at);
+            out.gauge(
+                "conclave_backup_check_timestamp_seconds",
+                "The member has read all its newest back-ups since this time. 0 if it has none.",
+                checks.min().unwrap_or(0),
+            );
         }
         expose_sickness(out, stores);
         expose_archive(out, stores);
@@ -151,6 +157,12 @@ fn expose_archive(out: &mut Exposition, stores: &StoresMetrics) {
         }
     }
     let Some(of) = stores.archive else { return };
+    let checks = stores.facts.iter().filter_map(|store| store.archive.as_ref()?.checked_at);
+    out.gauge(
+        "conclave_archive_check_timestamp_seconds",
+        "When the member has last checked the archive of a store. 0 if it never has.",
+        checks.max().unwrap_or(0),
+    );
     out.counter("conclave_archive_requests_total", "Requests to the bucket.", of.requests);
     out.counter("conclave_archive_failures_total", "Failed requests to the bucket.", of.failures);
     out.counter("conclave_archive_uploaded_bytes_total", "Uploaded bytes.", of.uploaded_bytes);

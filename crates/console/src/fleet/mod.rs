@@ -19,6 +19,7 @@ use std::time::Duration;
 use conclave_api::conclave::v1 as pb;
 use conclave_api::etcdserverpb::Member;
 use conclave_catalog::{CATALOG, DEFAULT, FIRST};
+use conclave_metrics::StoreFacts;
 use futures::future::{join, join3};
 use tokio::time::sleep;
 
@@ -206,7 +207,18 @@ fn overview(
     let stores = views.keys().filter(|id| **id != CATALOG.0).count();
     fleet.checked_count = count(stores) - fleet.unknown_count;
     fleet.problems = problems.into_values().collect();
+    fleet.backup_checked_at = checked_at(views, |facts| {
+        facts.backup_age_seconds.map(|_| facts.backup_checked_at.unwrap_or(0))
+    });
+    fleet.archive_checked_at =
+        checked_at(views, |facts| facts.archive.as_ref().map(|of| of.checked_at.unwrap_or(0)));
     fleet
+}
+
+/// The oldest of the stores' last checks. `time` is `None` if a member has nothing to check.
+fn checked_at(views: &Views, time: fn(&StoreFacts) -> Option<u64>) -> u64 {
+    let last = |views: &Vec<View>| views.iter().filter_map(|view| time(&view.facts)).max();
+    views.values().filter_map(last).min().unwrap_or(0)
 }
 
 const UNKNOWN: &str = "unknown";

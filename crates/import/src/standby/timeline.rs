@@ -115,8 +115,14 @@ impl Standby {
         let (events, file) = self.watch_and_download().await?;
         self.progress.show("copying: replacing the data of the store")?;
         let source = self.record().encode_to_vec().into();
-        let upload =
-            Upload { file: file.into(), bump_revision: 0, source, past: Default::default() };
+        let protection = conclave_admin::protection::Protection::of_file(&file)?;
+        let upload = Upload {
+            file: file.into(),
+            bump_revision: 0,
+            source,
+            past: Default::default(),
+            protection,
+        };
         let client = conclave_admin::store::client(arguments).await?;
         let progress = conclave_admin::progress::Progress::begin("waiting for the cluster");
         replace::with(&client, &self.store.name, upload, arguments, &progress).await?;

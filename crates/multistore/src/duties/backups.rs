@@ -1,30 +1,26 @@
 //! Backs up the stores of this node, and the list of all stores, at regular intervals.
 //!
 //! The node saves one named store at a time, and pauses after each. Each store has its own offset
-//! within the interval, to spread the load. If a store has not changed since its last back-up, the
-//! node only updates the modification time of the newest file.
+//! within the interval, to spread the load. The node first reads the store's newest file. If the
+//! file is intact and the store has not changed, the node only updates its modification time.
 //!
 //! A member must apply all acknowledged writes before it writes a back-up. Otherwise a new file
 //! could contain old data. `conclave store restore` could then restore this old data, because it
 //! picks the newest file among the back-ups of all members.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use conclave_backend::BoxFuture;
 use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_config::Backup;
 use conclave_consensus::{GroupId, Slot};
-use conclave_kv::feature::Feature;
+use conclave_datadir::{backup_list::List, snapshot_file::Protection};
 use conclave_membership::group::Group;
 use conclave_metrics::BackupMetrics;
 use conclave_platform::task::spawn_blocking;
 use conclave_runtime::utc;
 use conclave_store::backups::{
-    BackupCounts, BackupError, Files, Keys, RETRY_PAUSE_MAX, Room, save,
+    BackupCounts, BackupError, Files, Found, RETRY_PAUSE_MAX, Room, save,
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -34,7 +30,6 @@ use tokio::{
 
 use super::{
     Local,
-    list_backups::SavedList,
     queue::{Duty, LOOK_AGAIN},
 };
 use crate::catalog::catch_up;
@@ -44,7 +39,7 @@ pub(super) const THE_LIST: &str = "the list of stores";
 /// Maximum time that a back-up waits until this member has applied all acknowledged writes of a
 /// store. The member saves no other store while it waits. If the time runs out, the back-up fails,
 /// and the member tries again later.
-const CATCH_UP_MAX: Duration = Duration::from_secs(5);
+pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 /// Duration of the pause after each back-up, as a multiple of the back-up's duration. With the
 /// value 9, back-ups take at most a tenth of the time.
 pub(super) const REST: u32 = 9;
@@ -59,8 +54,8 @@ struct Saved {
     end: Option<Slot>,
     /// Whether this member has looked for the files of its earlier runs.
     is_read: bool,
-    /// The version of the recipients.
-    keys: u64,
+    /// When this member has last read the file. Zero if there is no back-up.
+    checked_at: Duration,
 }
 
 /// Returns the most recent time at which a back-up of the store became due. Each store is due once
@@ -81,39 +76,14 @@ pub(super) async fn apply_all<R>(group: &Group<R>) -> Result<(), BackupError> {
     if is_current { Ok(()) } else { Err(BackupError::Behind) }
 }
 
-/// Sets the modification time of the newest back-up file to the current time. Returns false if
-/// there is no file, or if the time cannot be set.
-async fn renew(files: Files) -> bool {
-    spawn_blocking(move || files.renew().unwrap_or(false)).await.unwrap_or(false)
-}
-
-impl Local {
-    /// The keys for a back-up. A store needs back-ups while the catalog has no quorum too, so the
-    /// last known keys apply then.
-    async fn backup_keys(&self, group: GroupId) -> Result<Keys, BackupError> {
-        let (mut keys, default) = (Keys::of(&self.node.config), &self.default.store.group.reader);
-        let level = default.feature_level().max(self.node.features.promised_level());
-        if level < Feature::Timelines.level() {
-            return Ok(keys);
-        }
-        let Ok(catalog) = timeout(CATCH_UP_MAX, self.catalog()).await else {
-            return if default.catalog_founders().is_empty() {
-                Ok(keys)
-            } else {
-                Err(BackupError::Behind)
-            };
-        };
-        let is_known = apply_all(catalog).await.is_ok() || catalog.reader.version() > 0;
-        let recipients = catalog.reader.encryption(group).recipients;
-        // A purge removes the store's own recipients.
-        if !is_known || group != DEFAULT && catalog.reader.store(group).is_none() {
-            return Err(BackupError::Behind);
-        }
-        if !recipients.is_empty() {
-            keys.recipients = recipients;
-        }
-        Ok(keys)
-    }
+/// Sets the modification time of the newest back-up file to the current time, and checks the mark
+/// of a standby. Returns false if there is no file, or after an error.
+async fn renew(files: Files, store: Option<Group>) -> bool {
+    let renewing = spawn_blocking(move || {
+        store.map_or(Ok(()), |store| files.mark_standby(&store.reader))?;
+        files.renew()
+    });
+    matches!(renewing.await, Ok(Ok(true)))
 }
 
 /// The back-ups of `default` never wait for named stores.
@@ -137,7 +107,9 @@ impl Duty for DefaultBackups {
 pub(crate) struct Backups {
     pub(super) local: Local,
     pub(super) settings: Backup,
-    pub(super) list: Arc<tokio::sync::Mutex<SavedList>>,
+    /// The list that this member has saved last. `None` if the next attempt must write a file, even
+    /// if nothing has changed.
+    pub(super) list: Arc<tokio::sync::Mutex<Option<List>>>,
     pub(crate) counts: BackupCounts,
     saved: Mutex<BTreeMap<GroupId, Saved>>,
     prepared: OnceCell<()>,
@@ -170,18 +142,24 @@ impl Duty for Backups {
     fn visit(&self, group: GroupId) -> BoxFuture<'_, Option<Instant>> {
         Box::pin(async move {
             self.prepare().await;
-            let mut is_due = self.changed(group)? <= Instant::now();
+            let is_due = self.changed(group)? <= Instant::now();
             let (mut saved, mut pause) = (*self.saved.lock().get(&group)?, Duration::ZERO);
-            if !std::mem::replace(&mut saved.is_read, true) {
-                saved.until = self.find_saved(group).await.unwrap_or_default();
-                // A store that has a back-up waits for another turn, behind those that have none.
-                is_due = saved.until.is_zero();
-            }
             if is_due {
                 let began = Instant::now();
-                pause = match self.save_one(group, &mut saved, utc::now()).await {
-                    true => REST * began.elapsed(),
-                    false => self.settings.interval.min(RETRY_PAUSE_MAX),
+                let is_first = !std::mem::replace(&mut saved.is_read, true);
+                let found = self.check(group).await;
+                saved.checked_at = found.as_ref().map_or(Duration::ZERO, |found| found.checked_at);
+                if is_first || found.is_none() {
+                    saved.until = found.as_ref().map_or(Duration::ZERO, |found| found.saved_at);
+                }
+                self.saved.lock().insert(group, saved);
+                pause = if is_first && found.is_some() {
+                    // A store that has a back-up waits for its turn, behind those that have none.
+                    began.elapsed()
+                } else if self.save_one(group, &mut saved, found).await {
+                    REST * began.elapsed()
+                } else {
+                    self.settings.interval.min(RETRY_PAUSE_MAX)
                 };
             }
             self.saved.lock().insert(group, saved);
@@ -216,42 +194,57 @@ impl Backups {
         self.saved.lock().get(&group).map_or(0, |saved| saved.until.as_secs())
     }
 
+    /// When this member has last read that back-up, in seconds since 1970, or 0.
+    pub(crate) fn checked_at(&self, group: GroupId) -> u64 {
+        self.saved.lock().get(&group).map_or(0, |saved| saved.checked_at.as_secs())
+    }
+
     pub(super) async fn prepare(&self) {
         let once = async {
             self.local.catalog().await;
             let room = Room::new(&self.settings.dir, self.local.place.node);
             let _ = spawn_blocking(move || room.remove_unfinished()).await;
-            // This attempt finds out whose files the directory has. `save_lists` reports an error.
+            // This attempt preserves the list of another cluster. `save_lists` reports an error.
             let _ = self.save_list().await;
         };
         self.prepared.get_or_init(|| once).await;
     }
 
-    /// The time of the newest back-up from an earlier run of this member. A directory that cannot
-    /// be read counts as empty. The next back-up then reports the error.
-    async fn find_saved(&self, group: GroupId) -> Option<Duration> {
-        let is_own = !self.list.lock().await.follows_other_cluster;
-        let files = self.files(group).filter(|_| is_own)?;
-        let newest = spawn_blocking(move || files.newest()).await.ok()?.ok()??;
-        newest.duration_since(SystemTime::UNIX_EPOCH).ok()
+    /// Reads this member's newest file of a store, or of the list.
+    async fn check(&self, group: GroupId) -> Option<Found> {
+        // A new list would delete the file that is being read.
+        let _list = if group == CATALOG { Some(self.list.lock().await) } else { None };
+        self.counts.check(self.files(group)?).await
     }
 
-    /// The back-up files of a store, or of the list of all stores.
+    /// The back-up files of a store.
     fn files(&self, group: GroupId) -> Option<Files> {
         if group == CATALOG {
-            return Some(Files::of_list(&self.settings, self.local.place.node));
+            return Some(self.files_of_list());
         }
-        let store = self.local.catalog.get()?.reader.store(group)?;
-        Some(Files::of_store(&self.settings, self.local.place.node, &store.name, store.group))
+        let (store, place) = (self.local.catalog.get()?.reader.store(group)?, self.local.place);
+        let mut files = Files::of_store(&self.settings, place.node, &store.name, store.group);
+        files.incarnation = place.incarnation;
+        Some(files)
     }
 
-    /// Saves a store or the list of all stores. Returns false after an error.
-    async fn save_one(&self, group: GroupId, last: &mut Saved, now: Duration) -> bool {
+    pub(super) fn files_of_list(&self) -> Files {
+        let mut files = Files::of_list(&self.settings, self.local.place.node);
+        files.incarnation = self.local.place.incarnation;
+        files
+    }
+
+    /// Saves a store or the list of all stores, unless the file that was `found` is up to date.
+    /// Returns false after an error.
+    async fn save_one(&self, group: GroupId, last: &mut Saved, found: Option<Found>) -> bool {
+        let now = utc::now();
         let (Some(files), Some((name, end))) = (self.files(group), self.end(group)) else {
             return true;
         };
-        let keys = self.local.catalog().await.reader.encryption(group).version;
-        if (last.end, last.keys) != (Some(end), keys) || !renew(files.clone()).await {
+        let protection = Protection::of(&self.local.catalog().await.reader, group);
+        let is_current = last.end == Some(end)
+            && found.is_some_and(|found| group == CATALOG || found.protection == protection);
+        if !is_current || !renew(files.clone(), self.local.group(group)).await {
             if let Err(error) = self.save_current(files, group).await {
                 self.report_failed_backup(&name, &error);
                 self.counts.errors.lock().insert(group, error.to_string());
@@ -260,7 +253,7 @@ impl Backups {
             tracing::debug!(store = name, "saved a back-up");
         }
         self.counts.errors.lock().remove(&group);
-        (last.until, last.end, last.keys) = (now, Some(end), keys);
+        (last.until, last.checked_at, last.end) = (now, now, Some(end));
         true
     }
 
@@ -283,7 +276,7 @@ impl Backups {
     /// Saves the current state of a store or of the list of all stores.
     async fn save_current(&self, mut files: Files, id: GroupId) -> Result<(), BackupError> {
         if id == CATALOG {
-            self.list.lock().await.list = None;
+            *self.list.lock().await = None;
             return self.save_list().await;
         }
         // The list comes first, so that no data is newer than the list of its clients. But a store

@@ -6,15 +6,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use conclave_catalog::{ClusterChange, Reader, State, Store};
+use conclave_catalog::{ClusterChange, DEFAULT, Reader, State, Store};
 use conclave_config::engine::Engine;
 use conclave_consensus::GroupId;
 use conclave_datadir::{
     backup_list::{List, Listed, Origin},
     backup_names::id,
+    snapshot_file::Protection,
 };
 use conclave_platform::task::spawn_blocking;
-use conclave_store::backups::{BackupError, Files};
+use conclave_store::backups::BackupError;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -28,27 +29,26 @@ const ANSWER_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Maximum pause between two attempts to save a changed list.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// What this member has saved since it started.
-#[derive(Debug, Default)]
-pub(super) struct SavedList {
-    /// `None` if the next attempt must write a file, even if nothing has changed.
-    pub(super) list: Option<List>,
-    /// Whether another cluster has used the directory before. Its stores can have the same names
-    /// and ids as the stores of this cluster.
-    pub(super) follows_other_cluster: bool,
-}
-
 impl Backups {
     /// Saves the list after each change of the catalog. Never returns.
     pub(crate) async fn save_lists(self: Arc<Self>) {
         self.prepare().await;
         let reader = &self.local.catalog().await.reader;
         let mut has_failed = false;
+        let mut protection = None;
         loop {
             let (version, began) = (reader.version(), Instant::now());
             match self.save_list().await {
                 Ok(()) => {
                     has_failed = false;
+                    // After `snapshot restore`, a cluster has only what the file of `default` says.
+                    let present = Protection::of(reader, DEFAULT);
+                    if protection.replace(present.clone()).as_ref() != Some(&present)
+                        && present != Protection::default()
+                    {
+                        self.local.default.store.require_in_backup(present);
+                        self.local.changes.add(&[DEFAULT]);
+                    }
                     sleep((REST * began.elapsed()).min(PAUSE_MAX)).await;
                     self.local
                         .changes
@@ -76,7 +76,7 @@ impl Backups {
     /// Saves the list, unless this member has already saved the same contents.
     pub(super) async fn save_list(&self) -> Result<(), BackupError> {
         let catalog = self.local.catalog().await;
-        let version = self.list.lock().await.list.as_ref().map(|list| list.version);
+        let version = self.list.lock().await.as_ref().map(|list| list.version);
         if version == Some(catalog.reader.version()) {
             return Ok(());
         }
@@ -84,16 +84,16 @@ impl Backups {
         // The thread below owns the lock, because it continues if this call is cancelled.
         let mut saved = Arc::clone(&self.list).lock_owned().await;
         let list = self.list_to_save(&catalog.reader);
-        let files = Files::of_list(&self.settings, self.local.place.node);
+        let files = self.files_of_list();
         let saving = spawn_blocking(move || {
-            let last = saved.list.take().map(|last| List { version: list.version, ..last });
+            let last = saved.take().map(|last| List { version: list.version, ..last });
             if last.is_none() {
-                saved.follows_other_cluster |= files.preserve_list_of_other_cluster(&list)?;
+                files.preserve_list_of_other_cluster(&list)?;
             }
             if last.as_ref() != Some(&list) {
                 files.save_list(&list)?;
             }
-            saved.list = Some(list);
+            *saved = Some(list);
             Ok(())
         });
         saving.await.unwrap_or(Err(BackupError::Stopped))

@@ -8,6 +8,7 @@ mod compaction;
 mod hash_checks;
 mod leader_balance;
 mod list_backups;
+mod protection;
 mod queue;
 mod reconcile;
 mod scrubbing;
@@ -84,6 +85,11 @@ impl Local {
 
 /// Runs the duties until the task is aborted. Those of `default` do not need the catalog.
 pub(crate) async fn run(stores: Arc<NodeStores>, local: Local) {
+    stores.share_recipients();
+    futures::join!(stores.record_own_protection(), run_queue(Arc::clone(&stores), local));
+}
+
+async fn run_queue(stores: Arc<NodeStores>, local: Local) {
     let mut queue = Queue::default();
     queue.add(Arc::new(Reconciliation(Arc::clone(&stores))));
     queue.add(Arc::new(LeaderBalance::new(local.clone())));

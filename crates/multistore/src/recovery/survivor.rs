@@ -5,7 +5,7 @@ use conclave_catalog::{
 };
 use conclave_config::engine::Engine;
 use conclave_consensus::{GroupId, Membership, NodeId, ReplicaId, Slot};
-use conclave_datadir::{DataDir, identity::Bootstrap};
+use conclave_datadir::{DataDir, identity::Bootstrap, snapshot_file::Protection};
 use conclave_kv::snapshot_file::LogPosition;
 use conclave_store::storage::{GroupStorage, NodeStorage, OpenError};
 
@@ -101,22 +101,27 @@ impl Survivor {
     pub fn read_store<T>(
         &self,
         name_or_id: &str,
-        use_data: impl FnOnce(&conclave_kv::Reader, LogPosition) -> T,
+        use_data: impl FnOnce(&conclave_kv::Reader, LogPosition, Protection) -> T,
     ) -> Result<Option<T>, OpenError> {
-        let replica = if name_or_id == DEFAULT_NAME {
-            self.replica(Wanted::Default)?
+        let (replica, protection) = if name_or_id == DEFAULT_NAME {
+            // A damaged catalog must not prevent the rescue of `default`.
+            let catalog = self.replica(Wanted::Catalog).ok().flatten();
+            let catalog = catalog.and_then(|replica| replica.catalog().ok());
+            let protection = catalog.map(|(_machine, catalog)| Protection::of(&catalog, DEFAULT));
+            (self.replica(Wanted::Default)?, protection.unwrap_or_default())
         } else {
             let Some(catalog) = self.replica(Wanted::Catalog)? else { return Ok(None) };
-            let stores = catalog.catalog()?.1.stores();
+            let catalog = catalog.catalog()?.1;
+            let stores = catalog.stores();
             let is_named =
                 |store: &Store| store.state() == State::Active && store.name == name_or_id;
             let named = stores.iter().find(|store| is_named(store));
             let with_id = || stores.iter().find(|store| store.group.to_string() == name_or_id);
             let Some(store) = named.or_else(with_id) else { return Ok(None) };
-            self.replica(Wanted::Store(store))?
+            (self.replica(Wanted::Store(store))?, Protection::of(&catalog, GroupId(store.group)))
         };
         let Some(replica) = replica else { return Ok(None) };
         let (_machine, reader) = replica.store()?;
-        Ok(Some(use_data(&reader, LogPosition { index: replica.end().0, term: 0 })))
+        Ok(Some(use_data(&reader, LogPosition { index: replica.end().0, term: 0 }, protection)))
     }
 }

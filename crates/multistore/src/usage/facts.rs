@@ -80,14 +80,18 @@ impl<'a> Survey<'a> {
             !default.is_learner() && self.is_catching_up(Some(default.standing()));
         add_data(&mut facts, &store.group, self.stores.node.config.quota, wanted);
         facts.backup_error = store.backup_error();
-        facts.backup_age_seconds = age_seconds(store.backed_up_at());
+        let newest = store.newest_backup();
+        facts.backup_age_seconds =
+            newest.as_ref().and_then(|it| age_seconds(it.saved_at.as_secs()));
+        facts.backup_checked_at = newest.map(|newest| newest.checked_at.as_secs());
+        let keys = self.stores.catalog.get().map(|catalog| catalog.reader.encryption(CATALOG));
+        let (used, own) =
+            (keys.unwrap_or_default().recipients, &self.stores.node.config.archive_recipients);
+        facts.has_other_recipients = !used.is_empty() && !own.is_empty() && used != *own;
         if let Some(archive) = &self.stores.archive {
             let of = facts.archive.get_or_insert_default();
             archive.add_problems(of);
-            let keys = self.stores.catalog.get().map(|catalog| catalog.reader.encryption(CATALOG));
-            let (used, own) =
-                (keys.unwrap_or_default().recipients, &self.stores.node.config.archive_recipients);
-            of.has_other_recipients = !used.is_empty() && !own.is_empty() && used != *own;
+            of.has_other_recipients = facts.has_other_recipients;
         }
         facts
     }
@@ -185,6 +189,7 @@ impl<'a> Survey<'a> {
         let backups = self.stores.backups.as_ref();
         facts.makes_backups = Some(backups.is_some());
         facts.backup_age_seconds = backups.and_then(|backups| age_seconds(backups.saved_at(id)));
+        facts.backup_checked_at = backups.map(|all| all.checked_at(id)).filter(|time| *time > 0);
         facts.damage = self.stores.damage(id);
         facts.damage_age_seconds = self.stores.repairs.damage_age(id).map(|age| age.as_secs());
         facts.backup_error =

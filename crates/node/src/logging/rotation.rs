@@ -77,7 +77,7 @@ impl RotatingFile {
 }
 
 /// Opens a file. As in etcd, only the owner can read a new file.
-fn append_to(path: &Path) -> io::Result<File> {
+pub(super) fn append_to(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);

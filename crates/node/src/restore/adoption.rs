@@ -179,6 +179,7 @@ fn build(config: &Config, chosen: &Config, mut source: Source) -> Result<(), Res
     staged_log.as_deref().map_or(Ok(()), remove)?;
     let stage = path.join(UNFINISHED_ADOPTION);
     let bootstrap = restored_bootstrap(chosen, &mut source, 0)?;
+    super::keep_protection(&mut source, path)?;
     let staged = Config { wal_dir: staged_log, ..config.clone() };
     let restored = fill(&DataDir::open(&stage, &bootstrap, &staged)?, &bootstrap, source, 0)?;
     let aside = free_name(&[path.as_path(), wal_dir.as_deref().unwrap_or(path)]);

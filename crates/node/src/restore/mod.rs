@@ -44,7 +44,7 @@ use conclave_datadir::{
     DataDir, DataDirError,
     identity::{self, Bootstrap, IdentityError},
     restorer::{Provenance, Restorer},
-    snapshot_file::SnapshotFileError,
+    snapshot_file::{Protection, SnapshotFileError},
 };
 use conclave_store::storage::{DATA, NodeStorage, OpenError};
 
@@ -184,7 +184,8 @@ fn restore_from(
 
     let unfinished = path.join(UNFINISHED_RESTORE);
     let built = DataDir::open(&unfinished, &bootstrap, config)?;
-    let restored = fill(&built, &bootstrap, source, options.revision_bump)
+    let restored = keep_protection(&mut source, path)
+        .and_then(|()| fill(&built, &bootstrap, source, options.revision_bump))
         .and_then(|restored| complete(path, &unfinished).map(|()| restored));
     if restored.is_err() {
         // `clear` also removes the log if the log has a separate directory. An error in this
@@ -192,8 +193,18 @@ fn restore_from(
         // file.
         let _ = built.clear();
         let _ = fs::remove_dir_all(&unfinished);
+        let _ = Protection::default().set_pending(path);
     }
     Ok((restored?, provenance))
+}
+
+/// Leaves the recipients and the revoked keys of the data for the new cluster.
+fn keep_protection(source: &mut Source, data_dir: &Path) -> Result<(), RestoreError> {
+    let failed =
+        |action, path: &Path, source| RestoreError::Io { action, path: path.into(), source };
+    let protection = Protection::read(&mut source.database)
+        .map_err(|error| failed("read", &source.path, error))?;
+    protection.set_pending(data_dir).map_err(|error| failed("write to", data_dir, error))
 }
 
 fn restored_bootstrap(

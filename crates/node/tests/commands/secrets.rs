@@ -1,6 +1,9 @@
 //! Searches the archive, the back-ups and the data directories for what must not be there. The
 //! clusters have TLS, users and named stores.
 
+mod checks;
+mod recipients;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -8,8 +11,8 @@ use std::{
 };
 
 use conclave_client::{Client, Tls};
-use conclave_config::{Archive, Backup};
-use conclave_tls::{Authority, Subject};
+use conclave_config::{Archive, Backup, Config};
+use conclave_tls::{Authority, KeyId, Subject};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -27,6 +30,8 @@ const PASSWORD_HASH: &str = "$04$";
 struct Site {
     directory: TempDir,
     cluster: Cluster,
+    /// The key of a second operator, whose files are `former.pem` and `former.key`.
+    former_key: KeyId,
 }
 
 fn files(path: &Path) -> Vec<PathBuf> {
@@ -61,6 +66,10 @@ async fn keygen(directory: &TempDir, name: &str) -> (String, String) {
 
 impl Site {
     async fn start(size: usize, recipients: &str) -> Self {
+        Self::start_with(size, |config| recipients.clone_into(&mut config.archive_recipients)).await
+    }
+
+    async fn start_with(size: usize, adjust: impl Fn(&mut Config)) -> Self {
         let (directory, authority) =
             (tempfile::tempdir().unwrap(), Authority::new("test").unwrap());
         let (path, own) =
@@ -70,6 +79,9 @@ impl Site {
         }
         fs::write(path.join("own.pem"), &own.certificate).unwrap();
         fs::write(path.join("own.key"), &own.key).unwrap();
+        let former = authority.issue(&Subject::new("former", ["127.0.0.1"])).unwrap();
+        fs::write(path.join("former.pem"), &former.certificate).unwrap();
+        fs::write(path.join("former.key"), &former.key).unwrap();
         let cluster = Cluster::start(size, |config| {
             secure(config, path);
             let archive =
@@ -77,10 +89,10 @@ impl Site {
             archive.interval = 5 * SECOND;
             config.backup =
                 Some(Backup { dir: path.join("backup"), interval: 10 * SECOND, keep: 1 });
-            recipients.clone_into(&mut config.archive_recipients);
+            adjust(config);
         })
         .await;
-        Self { directory, cluster }
+        Self { directory, cluster, former_key: former.parse().unwrap().key_id() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -96,15 +108,19 @@ impl Site {
         )
     }
 
-    /// Gives `default` and a new store `a` the secrets.
-    async fn fill(&self) {
+    fn client(&self) -> Client {
         let tls = Tls {
             authorities: Some(self.path("ca.pem")),
             certificate: Some((self.path("own.pem"), self.path("own.key"))),
             ..Tls::default()
         };
         let config = conclave_client::Config::of([format!("https://{}", self.cluster.endpoint(0))]);
-        let client = Client::secured(config, &tls).unwrap();
+        Client::secured(config, &tls).unwrap()
+    }
+
+    /// Gives `default` and a new store `a` the secrets.
+    async fn fill(&self) {
+        let client = self.client();
         well(&self.at("store create a")).await;
         for client in [client.in_store("a").unwrap(), client] {
             require_users(&client, "secret").await;

@@ -68,27 +68,3 @@ pub(crate) fn keep(store: &Existing<'_>, has_work: bool) -> Result<(), Refusal> 
         _ => store.unmet.map_or(Ok(()), |flag| Err(Refusal::OtherSetting { name, flag })),
     }
 }
-
-/// The public keys of a copy.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Keys<'a> {
-    Own(&'a str),
-    OfCluster,
-    /// The original was encrypted, and the copy is not.
-    Lost,
-}
-
-/// `own` are the newest own keys of the original, or `None` if no catalog has it. A copy keeps
-/// them. Otherwise the tenant's data would outlive them.
-pub(crate) fn keys_of_copy(
-    own: Option<&str>,
-    was_encrypted: bool,
-    cluster_encrypts: bool,
-) -> Result<Keys<'_>, Refusal> {
-    match own {
-        Some(keys) if !keys.is_empty() => Ok(Keys::Own(keys)),
-        None if was_encrypted => Err(Refusal::UnknownKeys),
-        _ if was_encrypted && !cluster_encrypts => Ok(Keys::Lost),
-        _ => Ok(Keys::OfCluster),
-    }
-}

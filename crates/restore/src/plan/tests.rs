@@ -274,21 +274,6 @@ fn the_store_of_an_earlier_attempt_must_fit_and_be_readable() {
 }
 
 #[test]
-fn a_copy_never_loses_its_encryption_silently() {
-    use store::{Keys, keys_of_copy};
-    for (own, case, expected) in [
-        (Some("key"), "cluster-keys", Ok(Keys::Own("key"))),
-        (Some(""), "encrypted cluster-keys", Ok(Keys::OfCluster)),
-        (Some(""), "encrypted", Ok(Keys::Lost)),
-        (None, "encrypted cluster-keys", Err(UnknownKeys)),
-        (None, "", Ok(Keys::OfCluster)),
-    ] {
-        let keys = keys_of_copy(own, has(case, "encrypted"), has(case, "cluster-keys"));
-        assert_eq!(keys, expected, "{own:?} {case}");
-    }
-}
-
-#[test]
 fn only_former_stores_of_one_cluster_are_erased() {
     let until = Time(NOW.0 + 3_600_000);
     for (case, word, expected) in [

@@ -15,7 +15,10 @@ use conclave_datadir::{
 };
 use conclave_storage::DiskSpace;
 
-use super::{BackupError, is_confirmed};
+use super::{BackupError, is_confirmed, newest::Newest};
+
+/// The directory of the records about the newest files.
+const CHECKSUMS: &str = ".checksums";
 
 /// One member's part of a `--backup-dir`.
 #[derive(Clone, Debug)]
@@ -28,6 +31,22 @@ impl Room {
     /// Manages the files that the member `member_id` has under `root`.
     pub fn new(root: &Path, member_id: u64) -> Self {
         Self { root: root.to_owned(), member: backup_names::id(member_id) }
+    }
+
+    /// The path of the [record](Newest) about this member's files of one kind in a directory.
+    pub(super) fn record(&self, directory: &Path, kind: Kind) -> PathBuf {
+        let store = directory.strip_prefix(self.root.join(STORES)).unwrap_or(Path::new(""));
+        let name = format!("{}{}-{}", kind.prefix, self.member, store.display());
+        self.root.join(CHECKSUMS).join(name.trim_end_matches('-'))
+    }
+
+    /// Protects the files that all users can read. The directory itself belongs to the operator.
+    pub(super) fn make_private(&self) {
+        let of_default = backup_names::files(&self.root, DATA).unwrap_or_default();
+        let others = [STORES, CHECKSUMS].map(|name| self.root.join(name));
+        for path in of_default.into_iter().map(|file| file.path).chain(others) {
+            layout::make_private(&path);
+        }
     }
 
     /// Calls `write` until it no longer fails for lack of space, or until no file can be deleted.
@@ -115,7 +134,10 @@ impl Room {
                 break;
             }
             let (kind, files) = &series[at];
-            let spare = checked.entry(at).or_insert_with(|| spare(*kind, files));
+            let spare = checked.entry(at).or_insert_with(|| {
+                let record = self.record(file.path.parent().unwrap_or(&self.root), *kind);
+                spare(*kind, files, &Newest::read(&record).unwrap_or_default())
+            });
             let size_bytes = size(&file);
             if spare.contains(&&file) && layout::remove(&file.path).is_ok() {
                 freed_bytes += size_bytes;
@@ -136,9 +158,12 @@ fn size(file: &Named) -> u64 {
 
 /// The files of one store that are older than its newest intact file. After the clock was set back,
 /// the last file with a future time or the last file with a past time can be the newest. Both stay.
-/// The newest confirmed file stays too. A member cannot check an encrypted file, and trusts it.
-fn spare(kind: Kind, files: &[Named]) -> Vec<&Named> {
+/// The newest confirmed file stays too. An older encrypted file has no checksum, and is trusted.
+fn spare<'a>(kind: Kind, files: &'a [Named], record: &Newest) -> Vec<&'a Named> {
     let is_intact = |file: &Named| match kind == LIST {
+        _ if file.path.file_name().is_some_and(|name| *name == *record.name) => {
+            record.check(&file.path).is_ok()
+        }
         true => List::read(&file.path).is_ok(),
         false => matches!(
             SnapshotFile::open(&file.path, HashCheck::Required),
@@ -156,5 +181,6 @@ fn spare(kind: Kind, files: &[Named]) -> Vec<&Named> {
         let good = (0..=newest).rfind(is_good);
         spare.extend((0..newest).filter(|at| Some(*at) != good).map(|at| &files[at]));
     }
+    spare.retain(|file| !record.keeps(&file.path));
     spare
 }

@@ -6,7 +6,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_catalog::DEFAULT_NAME;
 use conclave_datadir::backup_list::Listed;
 
-use super::{NOT_ENCRYPTED, plan::Plan, refusal::Refusal};
+use super::{plan::Plan, refusal::Refusal};
 use crate::store::{
     observe::{Nodes, checked_pool},
     settings::as_restored,
@@ -77,11 +77,8 @@ pub fn keep_rules(
              as it is",
         );
     }
-    if !std::mem::take(&mut saved.archive_recipients).is_empty()
-        && present.archive_recipients().is_empty()
-    {
-        warnings.push(NOT_ENCRYPTED);
-    }
+    // If this cluster has no recipients, each restored store keeps these as its own.
+    saved.archive_recipients.clear();
     saved.default_closed = saved.default_closed.map(|_| false);
     saved.restore.retain(|tombstone| is_restored(&tombstone.store));
     warnings

@@ -27,6 +27,7 @@ pub(in crate::fleet) fn lag_seconds(views: &[View]) -> Option<u64> {
 impl Case<'_> {
     pub(super) fn archive(&mut self) {
         let views = self.views;
+        self.same_recipients();
         let all =
             || views.iter().filter_map(|view| Some((view.member, view.facts.archive.as_ref()?)));
         let Some(interval) = all().map(|(_, facts)| facts.interval_seconds).max() else { return };
@@ -58,12 +59,20 @@ impl Case<'_> {
                 Kind::ArchiveGap,
                 "The archive got a gap in the last hour, so some moments cannot be restored.",
                 "The archive continues by itself. \"conclave archive list URL\" shows the gap. \
-                 If the members' logs report lost objects, find out what has removed them.",
+                 If the members' logs report lost or damaged objects, check the bucket.",
             );
         }
-        let others = self
-            .names
-            .of(all().filter(|(_, facts)| facts.has_other_recipients).map(|(member, _)| member));
+        if self.store.id == DEFAULT.0 {
+            self.same_archive();
+        }
+    }
+
+    /// The recipients also apply to the back-ups of a cluster without an archive.
+    fn same_recipients(&mut self) {
+        let differs = |View { facts, .. }: &&View| {
+            facts.has_other_recipients || facts.archive.iter().any(|of| of.has_other_recipients)
+        };
+        let others = self.names.of(self.views.iter().filter(differs).map(|view| view.member));
         if !others.is_empty() {
             self.add(
                 Kind::ArchiveDiffers,
@@ -71,9 +80,6 @@ impl Case<'_> {
                 "To change the keys, run \"conclave archive encrypt KEYS\". Otherwise give the \
                  flag the keys that `conclave store list` shows.",
             );
-        }
-        if self.store.id == DEFAULT.0 {
-            self.same_archive();
         }
     }
 
