@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     /// The configuration of one member of a new cluster with two members.
-    fn founder(engine: Engine, data_dir: &std::path::Path) -> (Config, Bootstrap) {
+    fn founder(engine: Engine, data_dir: &Path) -> (Config, Bootstrap) {
         let config = Config {
             engine,
             name: "m1".to_owned(),
