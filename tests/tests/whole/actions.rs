@@ -37,7 +37,11 @@ pub(crate) enum Action {
     LoseAndRestore,
     AdmitGreedyTenant,
     CheckStatus,
+    LoseDisks,
+    StopWhatMayStop,
+    DrainOrUndrain,
     ReplaceNode,
+    RemoveOrReplaceAtOnce,
     GrowAndShrink,
     ForceNewCluster,
     LoseKey,
@@ -78,7 +82,11 @@ pub(crate) const WEIGHTS: &[(Action, usize)] = &[
     (LoseAndRestore, 2),
     (AdmitGreedyTenant, 1),
     (CheckStatus, 2),
+    (LoseDisks, 1),
+    (StopWhatMayStop, 3),
+    (DrainOrUndrain, 4),
     (ReplaceNode, 2),
+    (RemoveOrReplaceAtOnce, 2),
     (GrowAndShrink, 1),
     (ForceNewCluster, 1),
     (LoseKey, 2),
@@ -125,9 +133,15 @@ impl Operator {
             UndeleteOrPurge => self.undelete_or_purge(at).await,
             RotateOrRevoke => self.rotate_or_revoke(store).await,
             ChangeSetting => self.change_setting(store).await,
-            ChangeKeys => self.change_keys(store).await,
+            ChangeKeys => {
+                let owner = self.one_in(2).then_some(store);
+                self.change_keys(at, owner).await
+            }
             ChangeHome => self.change_home(at).await,
-            ToggleUser if is_calm => self.clusters[at].toggle_user("guest").await,
+            ToggleUser if is_calm => {
+                self.clusters[at].toggle_user("guest").await?;
+                self.change_users(store).await
+            }
             ToggleUser | WriteToTwo => self.write_to_two(at).await,
             MakeMistake => self.make_mistake(store).await,
             Rewind => self.rewind(store).await,
@@ -143,7 +157,11 @@ impl Operator {
                 self.admit_greedy_tenant(at).await
             }
             AdmitGreedyTenant | CheckStatus => self.check_status(at).await.map(drop),
+            LoseDisks => Box::pin(self.lose_disks(store)).await,
+            StopWhatMayStop => Box::pin(self.stop_what_may_stop(at)).await,
+            DrainOrUndrain => self.drain_or_undrain(at).await,
             ReplaceNode => Box::pin(self.replace_any_node(at)).await,
+            RemoveOrReplaceAtOnce => Box::pin(self.remove_or_replace_at_once(at)).await,
             GrowAndShrink => Box::pin(self.grow_and_shrink(at)).await,
             ForceNewCluster => Box::pin(self.force_new_cluster(at)).await,
             LoseKey => Box::pin(self.lose_any_key(at)).await,
@@ -191,7 +209,7 @@ impl Operator {
         self.add(Store { name, cluster: at, credentials, ..Store::default() }).await
     }
 
-    async fn delete(&mut self, index: usize) -> Result<()> {
+    pub(crate) async fn delete(&mut self, index: usize) -> Result<()> {
         if self
             .stores
             .iter()
@@ -208,18 +226,23 @@ impl Operator {
 
     async fn undelete_or_purge(&mut self, at: usize) -> Result<()> {
         let Some(index) = self.any(&self.stores_in(at, State::Deleted)) else { return Ok(()) };
-        let id = self.stores[index].id;
-        if let Some(name) = self.free_name(at).filter(|_| self.one_in(2)) {
-            self.insist(at, &format!("store undelete {id} --new-name={name}")).await?;
-            let store = &mut self.stores[index];
-            (store.name, store.state, store.since) = (name, State::Active, elapsed());
-            // Nodes may have left meanwhile.
-            self.refresh(index).await?;
-            self.start_tenant(index);
-        } else {
-            self.insist(at, &format!("store purge {id}")).await?;
-            self.stores[index].state = State::Purged;
+        if self.one_in(2) {
+            return self.undelete(index).await;
         }
+        self.insist(at, &format!("store purge {}", self.stores[index].id)).await?;
+        self.stores[index].state = State::Purged;
+        Ok(())
+    }
+
+    pub(crate) async fn undelete(&mut self, index: usize) -> Result<()> {
+        let Store { cluster: at, id, .. } = self.stores[index];
+        let Some(name) = self.free_name(at) else { return Ok(()) };
+        self.insist(at, &format!("store undelete {id} --new-name={name}")).await?;
+        let store = &mut self.stores[index];
+        (store.name, store.state, store.since) = (name, State::Active, elapsed());
+        // Nodes may have left meanwhile.
+        self.refresh(index).await?;
+        self.start_tenant(index);
         Ok(())
     }
 
@@ -257,14 +280,14 @@ impl Operator {
         Ok(())
     }
 
-    /// Gives a store or its cluster a new public key. The later restores must cross the change.
-    async fn change_keys(&mut self, index: usize) -> Result<()> {
-        let is_own = self.one_in(2);
-        let Store { cluster, ref name, .. } = self.stores[index];
+    /// Gives a store, or else the cluster, a new public key. Later restores must cross the change.
+    pub(crate) async fn change_keys(&mut self, cluster: usize, store: Option<usize>) -> Result<()> {
         let key = self.clusters[cluster].new_key()?;
-        let words = if is_own {
-            format!("store set {name} --archive-recipient={key}")
+        let words = if let Some(index) = store {
+            self.stores[index].has_recipients = true;
+            format!("store set {} --archive-recipient={key}", self.stores[index].name)
         } else {
+            self.clusters[cluster].has_recipients = true;
             format!("archive encrypt {key}")
         };
         let said = self.insist(cluster, &words).await?;
@@ -274,28 +297,16 @@ impl Operator {
             !listed.is_ok() || listed.text.contains(&key),
             "check commands: the key is not set"
         );
-        Ok(())
+        self.plant_secrets(cluster).await
     }
 
     async fn change_setting(&mut self, index: usize) -> Result<()> {
         let Store { cluster, ref name, .. } = self.stores[index];
         let weight = self.random.between(1, 9);
-        let node = &self.clusters[0].names[1];
-        match self.random.below(3) {
-            0 if cluster == 0 => drop(self.insist(0, &format!("node drain {node}")).await?),
-            1 if cluster == 0 => drop(self.insist(0, &format!("node undrain {node}")).await?),
-            _ => {
-                self.insist(
-                    cluster,
-                    &format!("store set {name} --weight={weight} --compaction=20s"),
-                )
-                .await?;
-                ensure!(
-                    self.learn_id(index).await?["weight"] == weight,
-                    "check commands: the weight is not set"
-                );
-            }
-        }
+        self.insist(cluster, &format!("store set {name} --weight={weight} --compaction=20s"))
+            .await?;
+        let shown = self.learn_id(index).await?;
+        ensure!(shown["weight"] == weight, "check commands: the weight is not set");
         Ok(())
     }
 

@@ -4,13 +4,14 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_platform::clock;
+use conclave_sim::rng::Rng;
 use serde_json::Value;
 use testbed::elapsed;
 use tokio::time::sleep;
 
 use crate::{
     cluster::{Cluster, SECOND, items},
-    faults::files,
+    faults::{damage, files},
     model::{State, Store},
     operator::Operator,
 };
@@ -20,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(20);
 const AGE_MAX: Duration = Duration::from_secs(50);
 
 impl Cluster {
-    fn backup_dir(&self) -> PathBuf {
+    pub(crate) fn backup_dir(&self) -> PathBuf {
         self.bucket().with_file_name("backup")
     }
 
@@ -30,6 +31,19 @@ impl Cluster {
             self.backup_dir().display(),
             INTERVAL.as_secs()
         )
+    }
+
+    /// Damages all finished files in one directory of the back-ups.
+    pub(crate) fn damage_backups(&mut self, random: &mut Rng) -> Result<()> {
+        let mut all = files(&self.backup_dir());
+        all.retain(|file| file.extension().is_some_and(|end| end == "db" || end == "json"));
+        let Some(chosen) = all.get(random.index(all.len().max(1))) else { return Ok(()) };
+        for file in all.iter().filter(|file| file.parent() == chosen.parent()) {
+            if self.damaged_backups.insert(file.clone()) {
+                damage(file, random)?;
+            }
+        }
+        Ok(())
     }
 
     /// Turns the back-ups on at one machine, without telling the folder.
@@ -62,7 +76,8 @@ impl Operator {
         let Some(begun) = cluster.backups_since else { return Ok(()) };
         let oldest = clock::wall() - (elapsed() - asked) - AGE_MAX;
         let is_recent = |file: &PathBuf| {
-            file.metadata().and_then(|file| file.modified()).is_ok_and(|time| time > oldest)
+            let time = file.metadata().and_then(|file| file.modified());
+            time.is_ok_and(|time| time > oldest) && !cluster.damaged_backups.contains(file)
         };
         for index in self.stores_in(at, State::Active) {
             let Store { name, id, since, .. } = &self.stores[index];
@@ -71,19 +86,26 @@ impl Operator {
             let saved = files(&cluster.backup_dir().join(format!("stores/{name}.{id}")));
             ensure!(
                 !is_due || saved.iter().any(is_recent),
-                "check health: {name} has no recent back-up"
+                "check health: {name} has no recent and intact back-up"
             );
         }
         Ok(())
     }
 
-    /// Loses all machines and the archive. The tenants pause before, so no write may be missing.
+    /// Loses all machines and the archive. Only the writes of the last two intervals may be missing.
     pub(crate) async fn restore_from_backups(&mut self, at: usize) -> Result<()> {
         self.begin_backups(at).await?;
         let stores = self.stores_in(at, State::Active);
-        stores.iter().for_each(|index| self.stop_user(*index));
+        if self.one_in(2) {
+            // An idle store gets no new files by itself.
+            stores.iter().for_each(|index| self.stop_user(*index));
+            sleep(INTERVAL * 3 / 2).await;
+            self.clusters[at].damage_backups(&mut self.random)?;
+        }
+        let saved_until = elapsed();
         sleep(AGE_MAX).await;
-        self.settle(at).await?;
+        self.check_cluster(at).await?;
+        stores.iter().for_each(|index| self.stop_user(*index));
         let cluster = &mut self.clusters[at];
         let saved = cluster.backup_dir();
         cluster.lose_machines().await?;
@@ -93,14 +115,10 @@ impl Operator {
         of_default.retain(|file| file.extension().is_some_and(|ending| ending == "db"));
         let time = |file: &&PathBuf| file.metadata().and_then(|file| file.modified()).ok();
         let newest = of_default.iter().max_by_key(time).context("check health: no back-up")?;
-        let common = format!(
-            "--bump-revision={} --identity={}/keys",
-            1_000_000_000,
-            cluster.directory.display()
-        );
+        let identity = format!("--identity={}/keys", cluster.directory.display());
         for node in 0..cluster.nodes.len() {
             let mut words = format!(
-                "snapshot restore {} --mark-compacted {common} --data-dir={}",
+                "snapshot restore {} {identity} --data-dir={}",
                 newest.display(),
                 cluster.data_dir(node).display()
             );
@@ -114,7 +132,7 @@ impl Operator {
             cluster.must(&words).await?;
         }
         cluster.start_all().await?;
-        let restore = format!("store restore {} {common}", saved.display());
+        let restore = format!("store restore {} {identity}", saved.display());
         let prediction = self.predict(at, &restore).await?;
         let mut said = self.insist(at, &restore).await?;
         self.check_prediction(at, prediction, &said)?;
@@ -132,7 +150,9 @@ impl Operator {
                 (store.state, store.id) = (State::Purged, 0);
             }
         }
+        self.allow_copies();
         for index in stores {
+            self.stores[index].data.lock().doubt_after(saved_until);
             self.stores[index].data.lock().replaced_until = elapsed();
             self.learn_id(index).await?;
             // A store can get its former id again.

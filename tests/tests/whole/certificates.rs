@@ -24,7 +24,9 @@ use crate::{
     cluster::{Cluster, SECOND, Said, start},
     faults::files,
     go_client::GoClient,
+    model::State,
     operator::Operator,
+    refusals::reason_of,
     service::Promise,
 };
 
@@ -76,7 +78,10 @@ impl Cluster {
 
     /// Checks that no running node accepts the peer certificate on a former machine.
     pub(crate) async fn check_peer_refused(&self, machine: &Path) -> Result<()> {
-        let is_closed = is_refused(&self.machine_dir(1).join("peer"), self.ports[1].peer).await?;
+        let running =
+            self.nodes.iter().position(|node| !node.has_ended()).context("no node runs")?;
+        let own = self.machine_dir(running).join("peer");
+        let is_closed = is_refused(&own, self.ports[running].peer).await?;
         ensure!(!is_closed, "check access: the key of a member is refused");
         for (node, ports) in self.nodes.iter().zip(&self.ports) {
             ensure!(
@@ -124,13 +129,14 @@ impl Operator {
         let copy = self.copy_credentials(&dir)?;
         if loss == Loss::AdministratorLost {
             self.settle(at).await?;
+            self.copy_folder(at)?;
             fs::remove_dir_all(dir)?;
             self.achieve(at, "init renew").await?;
         } else {
-            self.achieve(at, &format!("init revoke {holder}")).await?;
+            self.init(at, &format!("init revoke {holder}")).await?;
         }
         if loss == Loss::Viewer {
-            self.achieve(at, &format!("init viewer {VIEWER}")).await?;
+            self.init(at, &format!("init viewer {VIEWER}")).await?;
         }
         self.clusters[at].take_credentials()?;
         self.clusters[at].revoked.push(copy);
@@ -172,18 +178,50 @@ impl Operator {
         let old = self.copy_credentials(&self.clusters[at].folder().join("admin"))?;
         let clients = [GoClient::new(&self.clusters[at], DEFAULT, ROOT)?];
         let steps = async {
-            self.rotate(at, "begin", "switch").await?;
-            self.rotate(at, "switch", "end").await
+            self.init(at, "init rotate begin").await?;
+            self.deliver_step(at, "switch").await?;
+            self.rotate(at, "switch").await?;
+            self.deliver_step(at, "end").await
         };
         Promise::PLANNED.check(&clients, steps).await?;
-        self.achieve(at, "init rotate end").await?;
+        for index in self.stores_in(at, State::Active) {
+            self.check_data(index).await.context("check access: a tenant is locked out")?;
+        }
+        self.rotate(at, "end").await?;
         self.clusters[at].revoked.push(old);
         self.tell_addresses(at).await
     }
 
-    /// Runs a step. The next step must be refused until the last machine has the new files.
-    async fn rotate(&mut self, at: usize, step: &str, next: &str) -> Result<()> {
-        self.achieve(at, &format!("init rotate {step}")).await?;
+    /// Runs a step, and cares only for the stores that its refusal names.
+    async fn rotate(&mut self, at: usize, step: &str) -> Result<()> {
+        let mut words = format!("init rotate {step}");
+        self.copy_folder(at)?;
+        let said = self.dare(at, &words).await?;
+        if said.is_ok() {
+            return Ok(());
+        }
+        let mut open = Vec::new();
+        for index in self.stores_in(at, State::Active) {
+            let store = &self.stores[index];
+            if !reason_of(&said)?.contains(&store.name) {
+                continue;
+            }
+            if store.credentials.is_empty() {
+                // Its clients use the administrator's files.
+                open.push(store.name.clone());
+            }
+            self.refresh(index).await?;
+            self.start_tenant(index);
+        }
+        if !open.is_empty() {
+            words += &format!(" --give-up={}", open.join(","));
+        }
+        self.init(at, &words).await
+    }
+
+    /// Carries the files of a step to the machines. The next step must be refused until the last
+    /// machine has them.
+    async fn deliver_step(&mut self, at: usize, next: &str) -> Result<()> {
         let cluster = &mut self.clusters[at];
         cluster.take_credentials()?;
         (1..cluster.nodes.len()).try_for_each(|node| cluster.deliver(node))?;

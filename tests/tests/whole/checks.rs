@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use conclave_api::etcdserverpb::{AuthUserListRequest, auth_client::AuthClient};
 use conclave_client::{Client, Config, Watch};
 use serde_json::Value;
 use testbed::elapsed;
@@ -19,6 +18,7 @@ use crate::{
     model::{State, Store},
     operator::Operator,
     restores::revision_of,
+    secrets::users_of,
     tenants::read_all,
 };
 
@@ -68,15 +68,37 @@ impl Operator {
                 store.state
             );
         }
-        let list = |to, request| async { AuthClient::new(to).user_list(request).await };
-        let users = self.clusters[at].client(None)?.ask(AuthUserListRequest {}, list).await?.users;
+        let users = users_of(&self.clusters[at].client(None)?).await?;
         ensure!(
             BTreeSet::from_iter(users.clone()) == self.clusters[at].users,
             "check access: the users are {users:?}"
         );
+        for &index in &active {
+            self.check_users(index).await?;
+        }
+        self.check_files(at)?;
+        self.check_wishes(at).await?;
         self.check_viewer(at).await?;
         self.clusters[at].check_certificates().await?;
         self.check_credentials(at).await
+    }
+
+    /// Each node has the settings that it or its predecessor has got.
+    pub(crate) async fn check_wishes(&self, at: usize) -> Result<()> {
+        let cluster = &self.clusters[at];
+        if cluster.wishes.is_empty() {
+            return Ok(());
+        }
+        let listed = cluster.must("node list").await?.json;
+        for ((node, field), wanted) in &cluster.wishes {
+            let name = &cluster.names[*node];
+            let shown = items(&listed["nodes"]).iter().find(|shown| shown["name"] == *name);
+            ensure!(
+                shown.is_some_and(|shown| shown[*field] == *wanted),
+                "check placement: {name} has lost `{field}: {wanted}`: {listed}"
+            );
+        }
+        Ok(())
     }
 
     /// The viewer sees a store, but can neither read nor change it.
@@ -124,10 +146,7 @@ impl Operator {
     /// Runs `conclave status`, and takes it at its word. Returns the time until which the archive
     /// is complete, if the command says that all is well.
     pub(crate) async fn check_status(&mut self, at: usize) -> Result<Option<Duration>> {
-        if self.fault.is_some() {
-            // The members need some time to notice a fault.
-            sleep(10 * SECOND).await;
-        }
+        self.let_fault_show().await;
         let (asked, status) = (elapsed(), self.clusters[at].run("status").await);
         if is_well(&status) { self.check_promises(at, &status, asked).await } else { Ok(None) }
     }

@@ -4,7 +4,6 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::etcdserverpb::{RangeRequest, kv_client::KvClient};
-use serde_json::Value;
 use testbed::elapsed;
 use tokio::time::sleep;
 
@@ -15,23 +14,17 @@ use crate::{
 
 impl Operator {
     pub(crate) async fn change_placement(&mut self, at: usize) -> Result<()> {
-        let node = self.random.pick(&self.clusters[at].names).clone();
+        let node = self.random.index(self.clusters[at].nodes.len());
+        let name = self.clusters[at].names[node].clone();
         let weight = self.random.between(500, 2_000);
-        let listed = loop {
-            self.achieve(at, "node stop-moves").await?;
-            let changed = self.achieve(at, &format!("node weight {node} {weight}")).await?.json;
-            self.achieve(at, &format!("node set {node} --zone=of-{node}")).await?;
-            let listed = self.achieve(at, "node resume-moves").await?.json;
-            // A node that has rejoined meanwhile is a new member, without the old one's settings.
-            let is_new = |shown: &Value| shown["name"] == node && shown["id"] != changed["id"];
-            if !items(&listed["nodes"]).iter().any(is_new) {
-                break listed;
-            }
-        };
-        let is_set = items(&listed["nodes"])
-            .iter()
-            .any(|shown| shown["weight"] == weight && shown["zone"] == format!("of-{node}"));
-        ensure!(is_set && listed["moves_stopped"] == false, "check commands: {listed}");
+        let zone = format!("of-{name}");
+        self.achieve(at, "node stop-moves").await?;
+        self.achieve(at, &format!("node weight {name} {weight}")).await?;
+        self.achieve(at, &format!("node set {name} --zone={zone}")).await?;
+        let listed = self.achieve(at, "node resume-moves").await?.json;
+        ensure!(listed["moves_stopped"] == false, "check commands: {listed}");
+        let wishes = [((node, "weight"), weight.into()), ((node, "zone"), zone.into())];
+        self.clusters[at].wishes.extend(wishes);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Starts the nodes of one cluster, and runs commands on it.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     process::Command,
@@ -9,7 +9,6 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use conclave_api::etcdserverpb::{self as pb, auth_client::AuthClient};
 use conclave_catalog::VIEWER;
 use conclave_client::{Client, Config, Tls};
 use conclave_tests::{
@@ -20,6 +19,8 @@ use serde_json::Value;
 use testbed::{Process, Speed, Work, set_speed, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use xtask::server::Ports;
+
+use crate::secrets::{add_user, delete_user};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MEMORY_BYTES: usize = 128 << 20;
@@ -33,6 +34,17 @@ pub(crate) struct Cluster {
     /// The name of each node, which is also that of its machine.
     pub(crate) names: Vec<String>,
     pub(crate) ports: Vec<Ports>,
+    /// The node that the operator is taking away. It need not run.
+    pub(crate) leaving: Option<usize>,
+    /// The node that may have a damaged file.
+    pub(crate) damaged: Option<usize>,
+    /// What `conclave node` has set, by the node and the field of `node list`.
+    pub(crate) wishes: BTreeMap<(usize, &'static str), Value>,
+    pub(crate) old_folders: Vec<PathBuf>,
+    pub(crate) has_recipients: bool,
+    /// The back-ups and the objects of the archive that have no clear text.
+    pub(crate) checked_files: BTreeSet<PathBuf>,
+    pub(crate) damaged_backups: BTreeSet<PathBuf>,
     /// Copies of the administrators' and viewers' credentials that must no longer work.
     pub(crate) revoked: Vec<PathBuf>,
     /// Since when the operator has wanted back-ups.
@@ -98,6 +110,13 @@ impl Cluster {
             nodes: Vec::new(),
             names: (0..size).map(|node| format!("{name}{node}")).collect(),
             ports: Ports::free(size),
+            leaving: None,
+            damaged: None,
+            wishes: BTreeMap::new(),
+            old_folders: Vec::new(),
+            has_recipients: false,
+            checked_files: BTreeSet::new(),
+            damaged_backups: BTreeSet::new(),
             revoked: Vec::new(),
             backups_since: None,
             uses_password: false,
@@ -145,7 +164,10 @@ impl Cluster {
     }
 
     pub(crate) async fn wait_ready(&self) -> Result<()> {
-        for node in &self.nodes {
+        for (index, node) in self.nodes.iter().enumerate() {
+            if self.leaving == Some(index) {
+                continue;
+            }
             let is_ready = async || node.has_ended() || node.errors().contains("ready to serve");
             until("check health: a node becomes ready", is_ready).await;
             ensure!(
@@ -200,6 +222,9 @@ impl Cluster {
         let own =
             credentials.map(|directory| (directory.join("tls.crt"), directory.join("tls.key")));
         tls.certificate = own.or(tls.certificate);
+        // A tenant trusts only the authorities that it has got.
+        let given = credentials.map(|directory| directory.join("ca.crt"));
+        tls.authorities = given.filter(|file| file.exists()).or(tls.authorities);
         (Config::of(self.endpoints()), tls)
     }
 
@@ -257,17 +282,12 @@ impl Cluster {
 
     /// Adds a user to `default`, or deletes the user who has this name.
     pub(crate) async fn toggle_user(&mut self, name: &str) -> Result<()> {
-        let (root, name) = (self.client(None)?, name.to_owned());
-        if self.users.remove(&name) {
-            let delete = |to, request| async { AuthClient::new(to).user_delete(request).await };
-            root.ask(pb::AuthUserDeleteRequest { name }, delete).await?;
+        if self.users.remove(name) {
+            delete_user(&self.client(None)?, name).await
         } else {
-            self.users.insert(name.clone());
-            let user =
-                pb::AuthUserAddRequest { name, password: PASSWORD.into(), ..Default::default() };
-            root.ask(user, |to, user| async { AuthClient::new(to).user_add(user).await }).await?;
+            self.users.insert(name.to_owned());
+            add_user(&self.client(None)?, name).await
         }
-        Ok(())
     }
 
     /// A node's answer to an HTTP request, with its head.

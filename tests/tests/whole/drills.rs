@@ -3,9 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use conclave_api::etcdserverpb::{self as pb, auth_client::AuthClient};
-use conclave_client::{Client, MultiTxn, Put, Txn};
-use conclave_tests::access::{DEFAULT, NAMELESS, PASSWORD, ROOT};
+use conclave_client::{MultiTxn, Put, Txn};
+use conclave_tests::access::{DEFAULT, NAMELESS, ROOT};
 use futures::future::{join_all, try_join_all};
 use testbed::{Process, Speed, Stall, Work, elapsed, set_link_speed, set_speed, until, within};
 use tokio::time::sleep;
@@ -17,6 +16,7 @@ use crate::{
     model::State,
     operator::Operator,
     overloads::Overload,
+    secrets::require_users,
     service::Promise,
     sickness::{self, Sickness},
     tenants::read_at,
@@ -38,7 +38,7 @@ pub(crate) enum Drill {
     SickTwice,
     /// All nodes stop or crash, just after a store has got users.
     RestartAll,
-    /// Each node restarts as soon as the previous one passes `/readyz`.
+    /// Each node restarts as soon as the previous one passes `/readyz`, and the cluster allows it.
     RollingRestart,
     /// A rolling restart in which one node misses much data, and gets it over a slow link.
     ReturnFarBehind,
@@ -170,6 +170,7 @@ impl Operator {
         let count = cluster.nodes.len();
         let first = self.random.index(count);
         for node in (first..count).chain(0..first) {
+            cluster.must(&format!("node ok-to-stop {} --wait", cluster.names[node])).await?;
             cluster.nodes[node].terminate();
             within("a node stops", cluster.nodes[node].wait()).await;
             let is_behind = is_first_behind && node == first;
@@ -266,19 +267,6 @@ impl Operator {
         sleep(FAULT_LASTS).await;
         Ok(())
     }
-}
-
-async fn require_users(root: &Client) -> Result<()> {
-    let user = pb::AuthUserAddRequest {
-        name: ROOT.into(),
-        password: PASSWORD.into(),
-        ..Default::default()
-    };
-    root.ask(user, |to, user| async { AuthClient::new(to).user_add(user).await }).await?;
-    let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
-    root.ask(grant, |to, grant| async { AuthClient::new(to).user_grant_role(grant).await }).await?;
-    let enable = |to, request| async { AuthClient::new(to).auth_enable(request).await };
-    Ok(root.ask(pb::AuthEnableRequest {}, enable).await.map(drop)?)
 }
 
 /// Runs one drill on each engine, beside stores with credentials.

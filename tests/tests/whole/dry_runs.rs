@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use conclave_api::etcdserverpb::{AuthUserListRequest, auth_client::AuthClient};
 use testbed::elapsed;
 
 use crate::{
     cluster::{Said, items},
     operator::Operator,
+    restores::is_done_already,
 };
 
 /// The result of a dry run.
@@ -29,21 +29,11 @@ fn results(said: &Said) -> Vec<(Option<&str>, Option<&str>)> {
 impl Operator {
     async fn dry_run(&self, at: usize, words: &str) -> Result<Said> {
         let cluster = &self.clusters[at];
-        let states = async || {
-            let listed = cluster.must("store list").await?.json;
-            let stores = items(&listed["stores"]).iter();
-            let states = stores.map(|shown| format!("{} {}", shown["id"], shown["state"]));
-            let rules = ["domain", "default_closed"].map(|field| listed[field].to_string());
-            let root = cluster.client(None)?;
-            let users = |to, request| async { AuthClient::new(to).user_list(request).await };
-            let users = root.ask(AuthUserListRequest {}, users).await?.users;
-            anyhow::Ok(Vec::from_iter(states.chain(rules).chain(users)))
-        };
-        let before = states().await?;
+        let before = cluster.outline().await?;
         let said = cluster.run(&format!("{words} --dry-run")).await;
         ensure!(said.code != Some(2), "the command line is wrong: {}", said.text);
         ensure!(
-            states().await? == before,
+            cluster.outline().await? == before,
             "check commands: a dry run changes the cluster: {words}"
         );
         Ok(said)
@@ -80,7 +70,10 @@ impl Operator {
     ) -> Result<()> {
         let Some(Prediction { began, said }) = prediction else { return Ok(()) };
         ensure!(
-            real.is_ok() || !said.is_ok() || !self.clusters[at].was_calm_at(began),
+            real.is_ok()
+                || is_done_already(real)
+                || !said.is_ok()
+                || !self.clusters[at].was_calm_at(began),
             "check commands: the dry run says\n{}but the real run says\n{}",
             said.text,
             real.text

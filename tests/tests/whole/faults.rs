@@ -9,15 +9,12 @@ use std::{
 
 use anyhow::Result;
 use conclave_catalog::{CATALOG, DEFAULT};
+use conclave_sim::rng::Rng;
 use conclave_tests::processes::OPERATOR;
 use testbed::{Process, cut, elapsed, set_clock_error};
 use tokio::time::sleep;
 
 use crate::{cluster::SECOND, operator::Operator, sickness};
-
-/// Only this node gets damaged files or loses its disk. Damage can stay unnoticed for long, and
-/// damage on two nodes would be the loss of a quorum.
-pub(crate) const FRAIL: usize = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -32,6 +29,8 @@ pub(crate) enum Fault {
     OperatorsLink,
     WrongClock,
     DamagedFile,
+    /// All back-ups of one store, or all lists of stores, are damaged.
+    DamagedBackups,
     LostDisk,
     BucketAway,
     BucketEmptied,
@@ -57,6 +56,7 @@ pub(crate) const WEIGHTS: &[(Fault, usize)] = &[
     (OperatorsLink, 1),
     (WrongClock, 1),
     (DamagedFile, 2),
+    (DamagedBackups, 1),
     (LostDisk, 1),
     (BucketAway, 1),
     (BucketEmptied, 1),
@@ -75,16 +75,27 @@ pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     all
 }
 
+/// Changes some bytes of a file, but not its time.
+pub(crate) fn damage(file: &Path, random: &mut Rng) -> Result<()> {
+    let mut bytes = fs::read(file)?;
+    let modified = file.metadata()?.modified()?;
+    let offset = random.index(bytes.len());
+    tracing::info!("damaged: {} at {offset}", file.display());
+    bytes[offset..].iter_mut().take(16).for_each(|byte| *byte ^= 0x55);
+    fs::write(file, bytes)?;
+    Ok(fs::File::open(file)?.set_modified(modified)?)
+}
+
 impl Operator {
     pub(crate) async fn begin_fault(&mut self, at: usize) -> Result<()> {
         let fault = *self.random.pick(&self.faults);
         let store = self.pick(at, |_| true);
-        let (cluster, random) = (&mut self.clusters[at], &mut self.random);
         let index = if matches!(fault, DamagedFile | LostDisk) {
-            FRAIL
+            self.victim(at)
         } else {
-            random.index(cluster.nodes.len())
+            self.random.index(self.clusters[at].nodes.len())
         };
+        let (cluster, random) = (&mut self.clusters[at], &mut self.random);
         let (node, bucket) = (cluster.nodes[index].clone(), cluster.bucket());
         tracing::info!("fault: {fault:?} at {}", node.machine());
         (self.fault, cluster.calm_since) = (Some((fault, at, index)), Duration::MAX);
@@ -122,15 +133,12 @@ impl Operator {
                 let mut all = files(&cluster.data_dir(index).join(format!("state/group-{id}")));
                 all.retain(|file| file.metadata().is_ok_and(|file| file.len() > 0));
                 if !all.is_empty() {
-                    let file = random.pick(&all);
-                    let mut bytes = fs::read(file)?;
-                    let offset = random.index(bytes.len());
-                    tracing::info!("damaged: {} at {offset}", file.display());
-                    bytes[offset..].iter_mut().take(16).for_each(|byte| *byte ^= 0x55);
-                    fs::write(file, bytes)?;
+                    damage(random.pick::<PathBuf>(&all), random)?;
+                    cluster.damaged = Some(index);
                 }
                 cluster.nodes[index] = cluster.start_node(index, "");
             }
+            DamagedBackups => cluster.damage_backups(random)?,
             BucketAway => {
                 fs::rename(&bucket, bucket.with_extension("away"))?;
                 fs::write(&bucket, "")?;
@@ -171,6 +179,7 @@ impl Operator {
             LostDisk => {
                 node.wait().await;
                 fs::remove_dir_all(cluster.data_dir(index))?;
+                cluster.damaged = None;
                 cluster.nodes[index] = cluster.start_node(index, "--rejoin");
             }
             PowerCut => {
@@ -190,7 +199,7 @@ impl Operator {
                 fs::remove_file(&bucket)?;
                 fs::rename(bucket.with_extension("away"), bucket)?;
             }
-            DamagedFile | BucketEmptied | LostObject => {}
+            DamagedFile | DamagedBackups | BucketEmptied | LostObject => {}
         }
         cluster.wait_ready().await?;
         // Requests that were on their way take effect now, and not after the next command.

@@ -89,6 +89,8 @@ impl Cluster {
     pub(crate) async fn lose_machines(&mut self) -> Result<()> {
         self.kill_all().await;
         self.generation += 1;
+        self.damaged = None;
+        self.wishes.clear();
         if self.backups_since.is_some() {
             self.backups_since = Some(elapsed());
             fs::write(self.folder().join("settings.env"), self.backup_settings())?;

@@ -7,6 +7,9 @@
 //! runs some real commands, with right or wrong arguments, and is sometimes interrupted. At the end
 //! of the round, the fault ends, and the clusters are compared with a model.
 //!
+//! The operator is careless. It gives no flag for safety, uses old copies of the cluster's folder,
+//! and believes each exit code 0. Whenever status says that all is well, it may destroy any disk.
+//!
 //! Some actions are *drills*: the operator keeps a fault in place or restarts the nodes, and checks
 //! meanwhile that clients are served. Each run uses a random subset of the actions and the faults.
 //!
@@ -15,9 +18,14 @@
 //! - `durability`: An acknowledged write stays, unless a command has said that it discards it.
 //! - `commands`: A command that exits with 0 has done what it says. A command that fails has
 //!   changed nothing, or finishes when it is repeated. A dry run predicts the real run. A remedy
-//!   runs as it is printed.
-//! - `access`: A credential opens exactly the stores that the model lists, also after a start.
-//! - `order`: Under one `cluster_id`, revisions and terms never fall. No watch skips an event.
+//!   runs as it is printed. A refusal is one line.
+//! - `safety`: No stop or removal that the cluster allows costs a store its quorum.
+//! - `access`: A credential opens exactly the stores that the model lists, also after a start. No
+//!   rewind or restore brings a deleted user back. A replaced node serves nothing.
+//! - `secrets`: No back-up and no object of the archive has clear text of a store with recipients,
+//!   or is readable by everybody. The machine of a pool gets no data of other stores.
+//! - `order`: Revisions never fall, and under one `cluster_id` terms do not. No watch skips an
+//!   event.
 //! - `monotonic`: No member shows less than it has shown, except to a read that asks for `stale`.
 //! - `service`: Five seconds after a fault has begun, etcd's Go client is served as usual. It keeps
 //!   its lease, and its watch is not silent. Planned work and slow nodes cause no error at all.
@@ -29,9 +37,11 @@
 //!   they began.
 //! - `isolation`: Beside a greedy tenant, the other stores accept writes, and each node stays
 //!   within its memory limit and its disk.
-//! - `placement`: Stores are in their pools, and steady tenants come to rest.
+//! - `placement`: Stores are in their pools, and steady tenants come to rest. A node keeps its
+//!   zone, pool, weight and drain through a rejoin, and passes them to its successor.
 //!
-//! `cargo xtask sim --whole` runs any seeds.
+//! `cargo xtask sim --whole` runs any seeds. `CONCLAVE_ONLY=Rewind,PowerCut` chooses the actions
+//! and the faults of each run.
 
 mod actions;
 mod backups;
@@ -44,18 +54,22 @@ mod commands;
 mod drills;
 mod dry_runs;
 mod faults;
+mod folders;
 mod go_client;
 mod greed;
 mod machines;
 mod members;
 mod model;
 mod operator;
+mod outages;
 mod overloads;
 mod recoveries;
+mod refusals;
 mod remedies;
 mod restores;
 mod room;
 mod safety;
+mod secrets;
 mod service;
 mod sickness;
 mod tenants;
@@ -79,6 +93,7 @@ fn run(seed: u64, rounds: u32) -> Result<()> {
     Run { seed, limit: Duration::from_secs(600) * (rounds + 2), command }.execute(async move || {
         let mut operator = Operator::start(seed).await?;
         operator.end_unneeded_cluster();
+        operator.choose_protection().await?;
         let at_start = operator.resources().await?;
         for _ in 0..rounds {
             operator.round().await?;

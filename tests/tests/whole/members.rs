@@ -1,19 +1,22 @@
 //! The actions that add, replace and remove nodes.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_api::etcdserverpb::{MemberRemoveRequest, cluster_client::ClusterClient};
+use conclave_tests::access::{DEFAULT, ROOT};
+use futures::future::join_all;
 use testbed::{Process, elapsed, until};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use xtask::server::Ports;
 
 use crate::{
     checks::is_well,
-    cluster::{SECOND, Said, items},
-    faults::{FRAIL, Fault},
+    cluster::{Cluster, SECOND, Said, items},
+    go_client::{GoClient, Read},
     model::State,
     operator::Operator,
+    refusals::{check_still_served, reason_of},
 };
 
 /// The part of a node's name that its successor has too.
@@ -22,11 +25,24 @@ pub(crate) fn place(node: &Process) -> &str {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Old {
+pub(crate) enum Old {
     Runs,
     IsDead,
+    /// The node hangs, and wakes up after its replacement.
+    Hangs,
     /// The node runs, and its successor needs its address.
     HasTheAddress,
+}
+
+impl Cluster {
+    /// Forces a start. Returns what the node has said, if it has ended.
+    async fn force(&mut self, node: usize, flags: &str) -> Option<Said> {
+        self.nodes[node] = self.start_node(node, &format!("--force-new-cluster {flags}"));
+        let forced = &self.nodes[node];
+        let has_decided = async || forced.has_ended() || self.passes_readyz(node).await;
+        until("check health: one node serves", has_decided).await;
+        if forced.has_ended() { Some(Said::by(forced).await) } else { None }
+    }
 }
 
 impl Operator {
@@ -39,7 +55,7 @@ impl Operator {
         let name = self.new_name(at, node);
         self.clusters[at].names.push(name);
         self.clusters[at].ports.extend(Ports::free(1));
-        self.achieve(at, &format!("init add {}", self.clusters[at].operand(node))).await?;
+        self.init(at, &format!("init add {}", self.clusters[at].operand(node))).await?;
         let cluster = &mut self.clusters[at];
         cluster.deliver(node)?;
         cluster.nodes.push(cluster.start_node(node, ""));
@@ -51,7 +67,7 @@ impl Operator {
         self.settle(at).await?;
         let node = self.add_node(at).await?;
         sleep(self.random.between(0, 10) as u32 * SECOND).await;
-        if self.one_in(2) && !self.faults.contains(&Fault::DamagedFile) {
+        if self.one_in(2) && self.clusters[at].damaged.is_none() {
             self.clusters[at].nodes[node].kill();
             sleep(5 * SECOND).await;
         }
@@ -60,7 +76,7 @@ impl Operator {
         let name = cluster.names.remove(node);
         let process = cluster.nodes.remove(node);
         cluster.ports.remove(node);
-        self.achieve(at, &format!("init remove {name}")).await?;
+        self.init(at, &format!("init remove {name}")).await?;
         process.kill();
         self.clusters[at].check_peer_refused(&machine).await?;
         self.tell_addresses(at).await
@@ -68,22 +84,79 @@ impl Operator {
 
     pub(crate) async fn replace_any_node(&mut self, at: usize) -> Result<()> {
         self.settle(at).await?;
-        let old = *self.random.pick(&[Old::Runs, Old::IsDead, Old::HasTheAddress]);
-        let mut node = self.random.index(self.clusters[at].nodes.len());
-        if self.faults.contains(&Fault::DamagedFile) {
-            node = FRAIL;
-        }
+        let old = *self.random.pick(&[Old::Runs, Old::IsDead, Old::Hangs, Old::HasTheAddress]);
+        let node = self.victim(at);
         self.replace_node(at, node, old).await?;
         self.tell_addresses(at).await
     }
 
-    async fn replace_node(&mut self, at: usize, node: usize, old: Old) -> Result<()> {
+    /// Takes any node away, whatever status says, and then starts a new one at its address.
+    pub(crate) async fn remove_or_replace_at_once(&mut self, at: usize) -> Result<()> {
+        let node = self.victim(at);
+        let is_removal = self.one_in(2);
+        let name = self.new_name(at, node);
+        self.let_fault_show().await;
+        let served = self.served_clients(at).await?;
+        self.copy_folder(at)?;
+        let cluster = &mut self.clusters[at];
+        let old = cluster.names[node].clone();
+        let new = cluster.operand(node).replacen(&old, &name, 1);
+        let words = if is_removal {
+            format!("init remove {old}")
+        } else {
+            format!("init replace {old} {new}")
+        };
+        cluster.leaving = Some(node);
+        // After a removal without the folder, `init remove` must still revoke the keys.
+        let first =
+            if is_removal && self.one_in(2) { format!("node remove {old}") } else { words.clone() };
+        let has_left = self.dare(at, &first).await?.is_ok();
+        if has_left {
+            self.clusters[at].nodes[node].kill();
+            check_still_served(&served, &first).await;
+        }
+        self.heal().await?;
+        let cluster = &mut self.clusters[at];
+        if !has_left || first != words {
+            cluster.repeat(&words).await;
+        }
+        cluster.nodes[node].kill();
+        cluster.nodes[node].wait().await;
+        cluster.names[node] = name;
+        cluster.damaged = None;
+        if is_removal {
+            cluster.wishes.retain(|(other, _), _| *other != node);
+            self.init(at, &format!("init add {new}")).await?;
+        }
+        let cluster = &mut self.clusters[at];
+        cluster.leaving = None;
+        cluster.deliver(node)?;
+        cluster.nodes[node] = cluster.start_node(node, "");
+        self.settle(at).await?;
+        self.tell_addresses(at).await
+    }
+
+    /// A client of each store that knows only this node.
+    fn clients_at(&self, at: usize, node: usize) -> Result<Vec<GoClient>> {
+        let mut clients = vec![GoClient::new(&self.clusters[at], DEFAULT, ROOT)?.only_at(node)];
+        for index in self.stores_in(at, State::Active) {
+            clients.push(self.go_client(index)?.only_at(node));
+        }
+        Ok(clients)
+    }
+
+    pub(crate) async fn replace_node(&mut self, at: usize, node: usize, old: Old) -> Result<()> {
+        let old_clients = self.clients_at(at, node)?;
         let name = self.new_name(at, node);
         let cluster = &mut self.clusters[at];
         let machine = cluster.machine_dir(node);
         let process = cluster.nodes[node].clone();
-        if old == Old::IsDead {
-            process.kill();
+        if matches!(old, Old::IsDead | Old::Hangs) {
+            if old == Old::IsDead {
+                process.kill()
+            } else {
+                process.pause()
+            }
             sleep(5 * SECOND).await;
         }
         if old == Old::Runs {
@@ -111,10 +184,22 @@ impl Operator {
                 "check commands: {said:?} follows the dry run {planned:?}"
             );
         }
-        self.achieve(at, &words).await?;
+        self.init(at, &words).await?;
+        if old == Old::Hangs {
+            process.resume();
+            sleep(5 * SECOND).await;
+            let reads = old_clients.iter().map(|client| client.read_once(Read::Serializable));
+            for read in join_all(reads.map(|read| timeout(2 * SECOND, read))).await {
+                ensure!(
+                    !matches!(read, Ok(Ok(_))),
+                    "check access: a replaced node serves {read:?}"
+                );
+            }
+        }
         process.kill();
         process.wait().await;
         let cluster = &mut self.clusters[at];
+        cluster.damaged.take_if(|damaged| *damaged == node);
         if old != Old::Runs {
             cluster.deliver(node)?;
             cluster.nodes[node] = cluster.start_node(node, "");
@@ -155,29 +240,51 @@ impl Operator {
         Ok(())
     }
 
-    /// Loses two of three machines. In a larger cluster, the last node would lack some stores.
+    /// Loses most machines, and forces a start on any other one.
     pub(crate) async fn force_new_cluster(&mut self, at: usize) -> Result<()> {
-        const SURVIVOR: usize = FRAIL + 1;
-        if self.clusters[at].nodes.len() > 3 {
-            return Ok(());
-        }
         self.settle(at).await?;
+        let count = self.clusters[at].nodes.len();
+        let survivor = (self.victim(at) + 1) % count;
         let stores = self.stores_in(at, State::Active);
-        // The last node then has all writes.
         stores.iter().for_each(|index| self.stop_user(*index));
-        sleep(3 * SECOND).await;
+        self.check_files(at)?;
+        let lost_at = elapsed();
+        let others_return = self.one_in(3);
         let cluster = &mut self.clusters[at];
         cluster.kill_all().await;
+        cluster.calm_since = Duration::MAX;
         // The other actions expect one history in the archive.
-        fs::remove_dir_all(cluster.bucket())?;
+        let former_archive = cluster.bucket().with_extension(lost_at.as_millis().to_string());
+        fs::rename(cluster.bucket(), &former_archive)?;
         fs::create_dir(cluster.bucket())?;
-        cluster.nodes[SURVIVOR] = cluster.start_node(SURVIVOR, "--force-new-cluster");
-        until("check health: one node serves", async || cluster.passes_readyz(SURVIVOR).await)
-            .await;
-        // The flag works again only after a start without it.
-        cluster.restart(SURVIVOR).await;
-        for node in [FRAIL, SURVIVOR + 1] {
+        if let Some(refusal) = cluster.force(survivor, "").await {
+            ensure!(
+                count > 3 && reason_of(&refusal)?.contains("--rescue-from"),
+                "check commands: a forced start fails: {refusal:?}"
+            );
+            if others_return {
+                fs::rename(former_archive, cluster.bucket())?;
+                cluster.start_all().await?;
+                return self.tell_addresses(at).await;
+            }
+            // Any two of four nodes have all stores.
+            let second = cluster.data_dir((survivor + 1) % count);
+            let refusal =
+                cluster.force(survivor, &format!("--rescue-from={}", second.display())).await;
+            ensure!(refusal.is_none(), "check commands: a rescue fails: {refusal:?}");
+        }
+        // The operator takes the flags out of the settings.
+        cluster.restart(survivor).await;
+        cluster.wishes.retain(|(node, _), _| *node == survivor);
+        for node in (0..count).filter(|node| *node != survivor) {
             self.replace_node(at, node, Old::IsDead).await?;
+        }
+        self.allow_copies();
+        for store in self.stores.iter_mut().filter(|store| store.cluster == at) {
+            // The last writes may not have reached the survivor.
+            store.logins.doubt_after(lost_at - SECOND);
+            store.data.lock().doubt_after(lost_at - SECOND);
+            store.data.lock().headers.clear();
         }
         stores.iter().for_each(|index| self.stores[*index].since = elapsed());
         self.tell_addresses(at).await

@@ -13,6 +13,8 @@ use conclave_api::etcdserverpb::ResponseHeader;
 use parking_lot::Mutex;
 use testbed::{Process, elapsed};
 
+use crate::secrets::Logins;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum State {
     #[default]
@@ -32,6 +34,9 @@ pub(crate) struct Store {
     /// The directories with valid credentials. Without any, the administrator's certificate works.
     pub(crate) credentials: Vec<PathBuf>,
     pub(crate) revoked: Vec<PathBuf>,
+    pub(crate) logins: Logins,
+    /// Whether the store has public keys of its own.
+    pub(crate) has_recipients: bool,
     /// The index of the store whose credentials open this store too.
     pub(crate) home: Option<usize>,
     /// For a standby, the index of its source.
@@ -83,6 +88,12 @@ impl Data {
             .collect()
     }
 
+    /// Whether a client has written since the last replacement of the data.
+    pub(crate) fn has_new_writes(&self) -> bool {
+        let is_new = |write: &Write| write.began > self.replaced_until && write.confirmed.is_some();
+        self.writes.values().any(is_new)
+    }
+
     /// Compares the result of a read that began at `asked`. What the read has found must stay.
     pub(crate) fn compare(&mut self, found: &BTreeMap<String, i64>, asked: Duration) -> Result<()> {
         for (key, revision) in self.confirmed_before(asked) {
@@ -122,10 +133,18 @@ impl Data {
         self.writes.values_mut().for_each(|write| write.confirmed = None);
     }
 
+    /// Allows the store to have lost the writes that were confirmed after this time.
+    pub(crate) fn doubt_after(&mut self, time: Duration) {
+        for write in self.writes.values_mut() {
+            write.confirmed.take_if(|(at, _)| *at >= time);
+        }
+    }
+
     pub(crate) fn check_headers(&self) -> Result<()> {
-        let (mut revisions, mut terms) = (BTreeMap::new(), BTreeMap::new());
+        let mut last_revision = None;
+        let mut terms = BTreeMap::new();
         for header in &self.headers {
-            let revision = revisions.insert(header.cluster_id, header.revision);
+            let revision = last_revision.replace(header.revision);
             let term = terms.insert((header.cluster_id, header.member_id), header.raft_term);
             ensure!(
                 revision <= Some(header.revision) && term <= Some(header.raft_term),

@@ -1,6 +1,6 @@
 //! Runs the rounds, and the commands within them.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, env, fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_client::Client;
@@ -43,9 +43,13 @@ pub(crate) struct Operator {
 }
 
 /// Between a quarter and a half of the choices. Each appears as often as its weight says.
-fn subset<T: Copy>(random: &mut Rng, all: &[(T, usize)]) -> Vec<T> {
+fn subset<T: Copy + Debug>(random: &mut Rng, all: &[(T, usize)]) -> Vec<T> {
     let mut chosen = all.to_vec();
-    let count = all.len() / 4 + random.index(all.len() / 4 + 1);
+    let mut count = all.len() / 4 + random.index(all.len() / 4 + 1);
+    if let Ok(only) = env::var("CONCLAVE_ONLY") {
+        chosen.retain(|(choice, _)| only.split(',').any(|name| name == format!("{choice:?}")));
+        count = chosen.len();
+    }
     while chosen.len() > count {
         chosen.remove(random.index(chosen.len()));
     }
@@ -65,6 +69,8 @@ impl Operator {
         let mut actions = subset(&mut random, actions::WEIGHTS);
         // Several actions need a second store.
         actions.extend([Action::Create; 2]);
+        // Each action must leave a cluster that can lose a disk.
+        actions.push(Action::LoseDisks);
         let faults = subset(&mut random, faults::WEIGHTS);
         tracing::info!("actions: {actions:?}, faults: {faults:?}");
         Ok(Self {
@@ -93,9 +99,22 @@ impl Operator {
         }
     }
 
+    /// Lets some runs have recipients or back-ups from their start.
+    pub(crate) async fn choose_protection(&mut self) -> Result<()> {
+        for at in self.running.clone() {
+            if self.one_in(3) {
+                self.change_keys(at, None).await?;
+            }
+            if self.faults.contains(&Fault::DamagedBackups) && self.one_in(2) {
+                self.begin_backups(at).await?;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) async fn round(&mut self) -> Result<()> {
         let at = *self.random.pick(&self.running);
-        if self.one_in(2) {
+        if self.one_in(2) && !self.faults.is_empty() {
             self.begin_fault(at).await?;
         }
         for _ in 0..self.random.between(2, 5) {
@@ -103,6 +122,9 @@ impl Operator {
             self.act(at).await?;
         }
         self.heal().await?;
+        if self.one_in(2) {
+            self.renew_in_old_folder(at).await?;
+        }
         self.check_cluster(at).await
     }
 
@@ -156,9 +178,13 @@ impl Operator {
             _ => {}
         }
         let said = Said::by(&command).await;
+        self.count(words, &said);
+        said
+    }
+
+    pub(crate) fn count(&mut self, words: &str, said: &Said) {
         let name = Vec::from_iter(words.split(' ').take(2)).join(" ");
         *self.done.entry(name).or_default() += u32::from(said.is_ok());
-        said
     }
 
     /// Runs a command. If it fails, ends the fault and repeats the command. The repetition can fail
@@ -200,10 +226,11 @@ impl Operator {
 
     /// Adds a store that a command has created to the model, and starts its tenant.
     pub(crate) async fn add(&mut self, store: Store) -> Result<()> {
+        let at = store.cluster;
         self.stores.push(store);
         self.learn_id(self.stores.len() - 1).await?;
         self.start_tenant(self.stores.len() - 1);
-        Ok(())
+        self.plant_secrets(at).await
     }
 
     /// Asks for the id of an active store. Returns the answer of `store show`.

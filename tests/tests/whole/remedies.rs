@@ -50,7 +50,7 @@ impl Operator {
         let said = cluster.run(&rewind("default")).await;
         follow(&said, "archive copy", &[("NEW-NAME", SCRATCH)]).await?;
         let copy = |name| format!("archive copy {url} {name} --store=default --at=latest");
-        for flag in ["--replicas=1", "--client-cert-name=zed", "--bump-revision=900000000000"] {
+        for flag in ["--replicas=1", "--client-cert-name=zed", "--bump-revision=90000000000000"] {
             let said = self.run_as_predicted(at, &format!("{} {flag}", copy(SCRATCH))).await?;
             ensure!(!said.is_ok(), "check commands: {flag} has no effect: {}", said.text);
         }

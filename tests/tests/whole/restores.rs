@@ -14,8 +14,19 @@ use crate::{
     cluster::{Cluster, SECOND, Said, items},
     model::{Data, State, Store},
     operator::Operator,
+    secrets::check_private,
     tenants::read_all,
 };
+
+const TEAR: &str = "--tear-transactions";
+
+/// Whether a repeated command has failed only because an interrupted one has created its stores,
+/// whose leases have expired since.
+pub(crate) fn is_done_already(said: &Said) -> bool {
+    let mut failed = items(&said.json).iter().filter(|row| row["result"] == "failed").peekable();
+    failed.peek().is_some()
+        && failed.all(|row| row["error"].to_string().contains("exists already, but its keys"))
+}
 
 /// The revision that a command has printed for a store.
 pub(crate) fn revision_of(said: &Said, name: &str) -> Option<i64> {
@@ -40,9 +51,7 @@ impl Operator {
                 own > revision || write.began <= moment,
                 "check commands: {key} is after {moment:?}, but stays"
             );
-            // A fault can leave a gap, or a period without exact times.
-            let is_archived =
-                cluster.was_calm_at(write.began) && cluster.archive_doubtful_until < write.began;
+            let is_archived = cluster.archive_doubtful_until < write.began;
             let is_good = is_archived && confirmed + SECOND * 3 / 2 < moment;
             ensure!(
                 own <= revision || !is_good,
@@ -88,13 +97,36 @@ impl Operator {
         let at = self.stores[index].cluster;
         let stores = if self.one_in(3) { self.stores_in(at, State::Active) } else { vec![index] };
         let Some((moment, time)) = self.moment(&stores) else { return Ok(()) };
+        if self.one_in(2) {
+            self.change_users(index).await?;
+        }
         let names = Vec::from_iter(stores.iter().map(|index| &*self.stores[*index].name)).join(",");
-        let (url, tears) = (self.clusters[at].archive(), self.one_in(4));
-        let words =
-            format!("archive rewind {url} --store={names} --at={time} --tear-transactions={tears}");
-        let (said, true) = self.replace(&stores, &words).await? else { return Ok(()) };
+        let url = self.clusters[at].archive();
+        let mut words = format!("archive rewind {url} --store={names} --at={time}");
+        let mut said = self.rewind_to(&stores, moment, &words).await?;
+        if !said.is_ok() && said.text.contains(TEAR) && self.one_in(2) {
+            words += &format!(" {TEAR}");
+            said = self.rewind_to(&stores, moment, &words).await?;
+        }
+        if said.is_ok() && self.one_in(3) {
+            // The tenants do the damage again.
+            sleep(5 * SECOND).await;
+            if stores.iter().all(|index| self.stores[*index].data.lock().has_new_writes()) {
+                self.rewind_to(&stores, moment, &words).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn rewind_to(&mut self, stores: &[usize], moment: Duration, words: &str) -> Result<Said> {
+        let at = self.stores[stores[0]].cluster;
+        let (said, is_replaced) = self.replace(stores, words).await?;
+        if !is_replaced {
+            return Ok(said);
+        }
+        let tears = words.contains(TEAR);
         let mut discarded = Vec::new();
-        for &index in &stores {
+        for &index in stores {
             let Store { name, data, source, .. } = &self.stores[index];
             match revision_of(&said, name).filter(|_| said.is_ok() && source.is_none()) {
                 Some(revision) => {
@@ -115,7 +147,7 @@ impl Operator {
                 "check commands: {name} keeps half of {torn:?}"
             );
         }
-        Ok(())
+        Ok(said)
     }
 
     pub(crate) async fn copy(&mut self, index: usize) -> Result<()> {
@@ -133,7 +165,7 @@ impl Operator {
         let prediction = self.predict(at, &words).await?;
         let said = self.insist(at, &words).await?;
         self.check_prediction(at, prediction, &said)?;
-        if !said.is_ok() {
+        if !said.is_ok() && !is_done_already(&said) {
             return Ok(());
         }
         let mut data = Data {
@@ -149,17 +181,27 @@ impl Operator {
             None => data.doubt(),
         }
         let (data, credentials) = (Arc::new(Mutex::new(data)), vec![path]);
-        self.add(Store { name, cluster: at, credentials, data, ..Store::default() }).await
+        let mut copy = Store { name, cluster: at, credentials, data, ..Store::default() };
+        copy.logins = self.stores[index].logins.clone();
+        copy.has_recipients = self.stores[index].has_recipients;
+        self.add(copy).await
     }
 
     pub(crate) async fn replace_by_snapshot(&mut self, index: usize) -> Result<()> {
         let (at, name, file) =
             (self.stores[index].cluster, self.stores[index].name.clone(), self.new_path());
-        self.insist(at, &format!("snapshot save {} --store={name}", file.display())).await?;
+        let save = format!("snapshot save {}", file.display());
+        if self.one_in(2) {
+            let said = self.dare(at, &save).await?;
+            ensure!(!said.is_ok(), "check commands: `default` passes for all stores: {said:?}");
+        }
+        self.insist(at, &format!("{save} --store={name}")).await?;
+        check_private(&file)?;
         let saved = self.clusters[at].run(&format!("snapshot status {}", file.display())).await;
         let revision = saved.json["revision"]
             .as_i64()
             .with_context(|| format!("check commands: {saved:?}"))?;
+        self.change_users(index).await?;
         sleep(3 * SECOND).await;
         let words = format!("store replace {name} {}", file.display());
         let (said, is_replaced) = self.replace(&[index], &words).await?;
@@ -248,6 +290,7 @@ impl Operator {
         let (url, stores) = (self.clusters[at].archive(), self.stores_in(at, State::Active));
         stores.iter().for_each(|index| self.stop_user(*index));
         tracing::info!("fault: all disks of {} are lost", self.clusters[at].name);
+        self.check_files(at)?;
         self.clusters[at].replace().await?;
         let prediction = self.predict(at, &format!("archive restore {url}")).await?;
         let mut said = self.insist(at, &format!("archive restore {url}")).await?;
@@ -261,12 +304,17 @@ impl Operator {
             }
             said = self.insist(at, &format!("archive restore {url}")).await?;
         }
-        ensure!(said.is_ok(), "check health: the cluster cannot be restored: {}", said.text);
+        ensure!(
+            said.is_ok() || is_done_already(&said),
+            "check health: the cluster cannot be restored: {}",
+            said.text
+        );
         self.allow_copies();
         for index in self.stores_in(at, State::Deleted) {
             self.stores[index].state = State::Purged;
         }
         for index in stores {
+            self.stores[index].logins.doubt_after(archived_until);
             let Store { name, data, source, .. } = &self.stores[index];
             data.lock().replaced_until = elapsed();
             match revision_of(&said, name).filter(|_| source.is_none()) {

@@ -11,11 +11,13 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::{Cluster, SECOND, items},
-    faults::FRAIL,
+    faults::files,
     go_client::GoClient,
     model::State,
     operator::Operator,
+    secrets::has_text,
     service::Promise,
+    tenants::PREFIX,
 };
 
 const MIB: u64 = 1 << 20;
@@ -107,11 +109,13 @@ impl Operator {
         let at = self.stores[index].cluster;
         let name = self.stores[index].name.clone();
         self.settle(at).await?;
-        for node in self.clusters[at].names.clone() {
-            self.achieve(at, &format!("node undrain {node}")).await?;
+        for node in 0..self.clusters[at].nodes.len() {
+            self.set_draining(at, node, false).await?;
         }
         let cluster = &self.clusters[at];
-        let node = cluster.names[FRAIL + 1].clone();
+        // The only replica of the store must not meet a damaged file.
+        let place = usize::from(cluster.damaged == Some(0));
+        let node = cluster.names[place].clone();
         let join = format!("node set {node} --pool=solo");
         cluster.refuses(&format!("store set {name} --pool=solo"), "no node is in the pool").await?;
         if cluster.nodes.len() == 3 || self.stores[index].source.is_some() {
@@ -120,7 +124,11 @@ impl Operator {
         }
         self.achieve(at, &join).await?;
         self.settle(at).await?;
+        if self.clusters[at].damaged.is_none() && self.one_in(2) {
+            self.renew_pool_machine(at, place).await?;
+        }
         let cluster = &self.clusters[at];
+        let node = cluster.names[place].clone();
         cluster.refuses(&format!("store set {name} --pool=solo"), "needs 3 nodes").await?;
         let moving = async {
             cluster.must(&format!("store set {name} --pool=solo --replicas=1")).await?;
@@ -137,6 +145,18 @@ impl Operator {
         Promise::PLANNED.check(&[self.go_client(index)?], moving).await?;
         self.achieve(at, &format!("node set {node} --pool=default")).await?;
         self.settle(at).await
+    }
+
+    /// The machine of an empty pool loses its disk. The new disk must get no data of any tenant.
+    async fn renew_pool_machine(&mut self, at: usize, node: usize) -> Result<()> {
+        self.clusters[at].rest().await?;
+        self.lose_disk(at, node).await?;
+        self.settle(at).await?;
+        self.clusters[at].rest().await?;
+        for file in files(&self.clusters[at].data_dir(node)) {
+            ensure!(!has_text(&file, PREFIX), "check secrets: {file:?} has data of another pool");
+        }
+        Ok(())
     }
 
     /// A tenant within its quota writes until the small disks refuse it. The others go on.

@@ -220,7 +220,7 @@ async fn check_node(
     seen: &Cell<i64>,
 ) -> Result<()> {
     let is_alone = all.contains(&CutOff) || all.contains(&Mute);
-    if is_alone || all == [LogHangs] {
+    if is_alone || all == [LogHangs] || all == [DiskFull] {
         ensure!(!cluster.passes_readyz(node).await, "check health: a useless node is ready");
     }
     if is_alone {

@@ -15,7 +15,7 @@ use crate::{
     model::Data,
 };
 
-const PREFIX: &str = "write/";
+pub(crate) const PREFIX: &str = "write/";
 
 /// A key that no other write has.
 pub(crate) fn new_key(writer: &str) -> String {
