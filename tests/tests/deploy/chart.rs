@@ -426,13 +426,23 @@ fn the_recipe_for_azure_labels_the_pods() -> Result<()> {
 }
 
 /// Renders an upgrade. Each letter of `pods` is a pod that is ready, down, terminating or missing.
+/// With `u`, it runs but is unready. With `x`, it does so after the removal of its member.
 fn upgrade(helm: &Helm, pods: &str, mut values: Json) -> Result<Vec<Json>> {
     let chart = in_upgrade("_upgrade.tpl", &[r#"lookup "v1" "Pod" $.Release.Namespace"#])?;
     for (number, state) in pods.chars().enumerate() {
-        let ready = if state == 'd' { "False" } else { "True" };
+        let ready = if "rt".contains(state) { "True" } else { "False" };
+        let phase = if state == 'd' { "waiting" } else { "running" };
+        let container = json!({
+            "name": "conclave",
+            "state": { phase: { "startedAt": "now" } },
+            "lastState": { "terminated": { "exitCode": if state == 'x' { 4 } else { 1 } } },
+        });
         let pod = json!({
             "metadata": { "deletionTimestamp": if state == 't' { "now" } else { "" } },
-            "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+            "status": {
+                "conditions": [{ "type": "Ready", "status": ready }],
+                "containerStatuses": [container],
+            },
         });
         let name = format!("db-conclave-{number}");
         values["global"][name] = if state == 'm' { json!({}) } else { pod };
@@ -446,6 +456,7 @@ fn an_upgrade_restarts_no_ready_member_while_another_is_down() {
     for (pods, values, is_refused) in [
         ("rrr", json!({}), false),
         ("rdr", json!({}), true),
+        ("rur", json!({}), true),
         ("rtr", json!({}), true),
         ("rmr", json!({}), true),
         ("rrd", json!({}), false),
@@ -467,7 +478,6 @@ fn an_upgrade_restarts_no_ready_member_while_another_is_down() {
 #[test]
 fn an_upgrade_takes_away_only_the_pods_of_removed_members() {
     let Some(helm) = Helm::find() else { return };
-    // The pod of a removed member is down.
     for (pods, values, serving) in [
         ("rrrrr", json!({}), Some(4)),
         ("rrrrd", json!({}), Some(3)),
@@ -475,7 +485,8 @@ fn an_upgrade_takes_away_only_the_pods_of_removed_members() {
         ("rrrmr", json!({}), Some(4)),
         ("rrrr", json!({ "updateStrategy": { "type": "OnDelete" } }), Some(3)),
         ("rrr", json!({ "replicaCount": 1 }), Some(2)),
-        ("rrrdd", json!({}), None),
+        ("rrru", json!({}), Some(3)),
+        ("rrrdx", json!({}), None),
         ("rdd", json!({ "replicaCount": 1 }), None),
         ("rrr", json!({ "replicaCount": 1, "checkBeforeUpgrade": false }), None),
     ] {

@@ -23,6 +23,7 @@ mod progress;
 mod restore;
 mod secrets;
 mod secured;
+mod shrinking;
 mod status;
 mod store;
 mod top;

@@ -1,11 +1,18 @@
-{{- /* Says whether a pod is `ready`, `down` or `missing`. The argument is a list: the context, and
-the pod's name. */ -}}
+{{- /* Says whether a pod is `ready`, `running` without being ready, `down` or `missing`. The
+argument is a list: the context, and the pod's name. */ -}}
 {{- define "conclave.podState" -}}
 {{- $name := index . 1 -}}
 {{- $ = index . 0 -}}
 {{- $pod := lookup "v1" "Pod" $.Release.Namespace $name | default dict -}}
 {{- $state := ternary "missing" "down" (empty $pod) -}}
 {{- if not (dig "metadata" "deletionTimestamp" "" $pod) -}}
+{{- range dig "status" "containerStatuses" list $pod -}}
+{{- /* A removed member exits with the code 4, and Kubernetes starts it again and again. */ -}}
+{{- $wasRemoved := eq (dig "lastState" "terminated" "exitCode" 0 . | int) 4 -}}
+{{- if and (eq (get . "name") "conclave") (dig "state" "running" "" .) (not $wasRemoved) -}}
+{{- $state = "running" -}}
+{{- end -}}
+{{- end -}}
 {{- range dig "status" "conditions" list $pod -}}
 {{- if and (eq (get . "type") "Ready") (eq (get . "status") "True") -}}
 {{- $state = "ready" -}}
@@ -22,7 +29,7 @@ the pod's name. */ -}}
 {{- $count := int .Values.replicaCount -}}
 
 {{- /* A lower replicaCount deletes pods at once, with the replicas that they have. A removed member
-has given its replicas away, and is never ready again. A cluster has at most 64 members. */ -}}
+has given its replicas away, and has stopped. A cluster has at most 64 members. */ -}}
 {{- $member := "" -}}
 {{- $missing := 0 -}}
 {{- range $number := untilStep $count 64 1 -}}
@@ -30,7 +37,7 @@ has given its replicas away, and is never ready again. A cluster has at most 64 
 {{- if lt $missing 2 -}}
 {{- $name := printf "%s-%d" $prefix $number -}}
 {{- $state := include "conclave.podState" (list $ $name) -}}
-{{- if eq $state "ready" -}}
+{{- if has $state (list "ready" "running") -}}
 {{- $member = $name -}}
 {{- else if eq $state "missing" -}}
 {{- $missing = add1 $missing -}}
@@ -38,7 +45,7 @@ has given its replicas away, and is never ready again. A cluster has at most 64 
 {{- end -}}
 {{- end -}}
 {{- if $member -}}
-{{- fail (printf "%s is still a member, and replicaCount=%d would take its replicas away: run `etcdctl member remove` for it, and wait until its pod is not ready" $member $count) -}}
+{{- fail (printf "%s is still a member, and replicaCount=%d would take its replicas away: run `etcdctl member remove` for it, and wait until it has stopped" $member $count) -}}
 {{- end -}}
 
 {{- /* Before version 1.37, Kubernetes restarts the pods of a parallel StatefulSet from the highest
