@@ -64,6 +64,7 @@ pub(super) const CREATE: Command = Command {
         identities::IDENTITY,
         BUMP_FLAG,
         conclave_import::NEW_TIMELINE,
+        inherited::UNPROTECTED,
     ],
     run: Run::Plain(create),
 };
@@ -223,6 +224,9 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             // First send a short request, to check that a member answers. Without this check, an
             // upload to an unreachable cluster would fail only after its long timeout.
             let cluster = calls::list(&client, DEFAULT_NAME).await?;
+            if upload.protection.is_restricted {
+                inherited::protect(&mut request, arguments)?;
+            }
             let is_standby = !upload.source.is_empty();
             if is_standby {
                 inherited::complete(&mut request, &cluster, arguments).await?;

@@ -1,8 +1,8 @@
-//! Gives a store that moves here the settings that it has at its source. A snapshot lacks them.
+//! Gives a store that moves here the settings and the protection that it has at its source.
 
 use conclave_admin::{
     Failure,
-    arguments::Arguments,
+    arguments::{Arguments, Flag},
     connection::Connection,
     output::notice,
     store::{calls, credentials, settings},
@@ -12,24 +12,19 @@ use conclave_catalog::DEFAULT_NAME;
 use conclave_client::Error;
 use tonic::Code;
 
+pub(super) const UNPROTECTED: Flag = Flag::switch(
+    "unprotected",
+    "With --snapshot or --from: admit all clients, although the original admits only its own.",
+);
+
 const UNKNOWN: &str = "warning: the source shows its settings only to its administrators, and with \
-    --from-store: the new store has only those of this command; check --archive-recipient and \
-    --compaction";
+    --from-store: check the quota and the --compaction of the new store";
 const MEMBERS_COMPACT: &str = "the store has no --compaction of its own, so the \
     --auto-compaction-retention of this cluster applies, and not that of its source";
-const PROTECTED: &str = "the source serves only its own clients, so the new store admits only \
+const PROTECTED: &str = "the original serves only its own clients, so the new store admits only \
     administrators until `conclave store rotate` gives it credentials";
-const CANNOT_PROTECT: &str = "the source serves only its own clients, but without certificates the \
-    new store would be open to all: connect with --cert to a cluster that has --trusted-ca-file";
-
-/// What the source says about its store.
-enum Source {
-    Shown(pb::ListTenantsResponse),
-    /// The source has refused the certificate, which thus belongs to a protected store.
-    ForTenant,
-    /// The source is etcd, or refuses to answer for another reason.
-    Unknown,
-}
+const CANNOT_PROTECT: &str = "the original serves only its own clients, but the new store would be \
+    open to all: connect with --cert to a cluster that has --trusted-ca-file, or add --unprotected";
 
 /// Adds the source's settings to the request for a new store in `cluster`.
 pub(super) async fn complete(
@@ -38,11 +33,7 @@ pub(super) async fn complete(
     arguments: &Arguments,
 ) -> Result<(), Failure> {
     let name = arguments.text("from-store").unwrap_or(DEFAULT_NAME);
-    let source = match ask_source(name, arguments).await? {
-        Source::Shown(source) => source,
-        Source::ForTenant => return protect(request, arguments),
-        Source::Unknown => return Ok(()),
-    };
+    let Some(source) = ask_source(name, arguments).await? else { return Ok(()) };
     // The settings of `default` are the flags of the source's members.
     let found = if name == DEFAULT_NAME { None } else { credentials::find(&source, name) };
     let mut tenant = found.cloned().unwrap_or_default();
@@ -65,42 +56,40 @@ pub(super) async fn complete(
     Ok(())
 }
 
-async fn ask_source(name: &str, arguments: &Arguments) -> Result<Source, Failure> {
+/// `None` if the source is etcd, or refuses to answer.
+async fn ask_source(
+    name: &str,
+    arguments: &Arguments,
+) -> Result<Option<pb::ListTenantsResponse>, Failure> {
     let of_cluster = |flag: &str| if flag == "from-store" { None } else { arguments.text(flag) };
     let endpoints = arguments.text("from").unwrap_or_default();
     let client = Connection::read(endpoints, of_cluster, "from-")?.client().await?;
     let error = match calls::list(&client, name).await {
-        Ok(listed) => return Ok(Source::Shown(listed)),
+        Ok(listed) => return Ok(Some(listed)),
         Err(error) => error,
     };
     match error.downcast_ref() {
         Some(Error::Answered { code: Code::Unimplemented, .. }) if name == DEFAULT_NAME => {}
-        Some(Error::Answered { code: Code::PermissionDenied, .. })
-            if has_file(arguments, "from-cert") =>
-        {
-            notice(UNKNOWN);
-            return Ok(Source::ForTenant);
-        }
         Some(Error::Answered { .. } | Error::Refused(_)) => notice(UNKNOWN),
         // A proxy in front of etcd can fail in any way for a service that it does not know.
         _ if name == DEFAULT_NAME => notice(UNKNOWN),
         _ => return Err(format!("cannot read the settings of the source: {error}").into()),
     }
-    Ok(Source::Unknown)
-}
-
-fn has_file(arguments: &Arguments, flag: &str) -> bool {
-    arguments.text(flag).is_some_and(|path| !path.is_empty())
+    Ok(None)
 }
 
 /// Closes the new store to strangers, unless the operator has chosen its clients.
-fn protect(request: &mut pb::CreateTenantRequest, arguments: &Arguments) -> Result<(), Failure> {
+pub(super) fn protect(
+    request: &mut pb::CreateTenantRequest,
+    arguments: &Arguments,
+) -> Result<(), Failure> {
     let has_names = request.store.iter().any(|store| !store.client_cert_names.is_empty());
     let own = request.settings.get_or_insert_default();
-    if has_names || own.protect || !own.add_authorities.is_empty() {
+    let has_clients = has_names || own.protect || !own.add_authorities.is_empty();
+    if has_clients || arguments.is_on(UNPROTECTED.name) {
         return Ok(());
     }
-    if !has_file(arguments, "cert") {
+    if arguments.text("cert").is_none_or(str::is_empty) {
         return Err(CANNOT_PROTECT.into());
     }
     own.protect = true;

@@ -256,3 +256,19 @@ async fn a_store_that_moves_in_stays_protected_and_encrypted() {
         cluster.shutdown().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_snapshot_of_a_protected_store_gives_a_protected_store() {
+    let site = Site::start().await;
+    site.json("create a --credentials=a").await;
+    site.json("create open").await;
+    for (name, original, flags, is_open) in
+        [("b", "a", "", false), ("c", "open", "", true), ("d", "a", "--unprotected", true)]
+    {
+        let saved = site.conclave(&format!("snapshot save {name}.db --store={original}")).await;
+        assert_eq!(saved.code, 0, "{saved:?}");
+        site.json(&format!("create {name} --snapshot={name}.db {flags}")).await;
+        assert_eq!(site.admits_stranger(name).await, is_open, "{name}");
+    }
+    site.cluster.shutdown().await;
+}
