@@ -70,6 +70,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     check_losses(&transfer, &mut jobs, &uploaded.unconfirmed);
     if !has_failure(&jobs) {
+        transfer.find_protections(&mut jobs);
         for_each(&mut jobs, |job| transfer.prepare(job));
     }
 

@@ -26,7 +26,7 @@ use conclave_archive::{At, Cut, HistoryId, Restored, Time};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_client::Client;
 use conclave_consensus::{GroupId, node_mutant};
-use conclave_datadir::large_file::Temporary;
+use conclave_datadir::{large_file::Temporary, snapshot_file::Protection};
 use conclave_kv::snapshot_file::revision_after;
 use conclave_platform::thread;
 use conclave_runtime::utc;
@@ -166,6 +166,7 @@ pub(super) struct Job {
     pub(super) held: Option<u64>,
     /// `None` if nothing is left to do.
     pub(super) cut: Option<Cut>,
+    protection: Protection,
     upload: Option<Upload>,
     pub(super) outcome: Outcome,
 }
@@ -190,6 +191,7 @@ impl Job {
             source,
             held,
             cut,
+            protection: Protection::default(),
             upload,
             outcome,
         }
@@ -382,9 +384,21 @@ impl Transfer<'_> {
         if has_other_keys { Drift::Keys(cut.reached) } else { Drift::Position(cut.reached) }
     }
 
+    /// Finds the protection of each open job. Call this before [`prepare`](Self::prepare), whose
+    /// workers must not wait for each other's replay of the catalog.
+    pub(super) fn find_protections(&self, jobs: &mut [Job]) {
+        for job in jobs.iter_mut().filter(|job| job.cut.is_some()) {
+            match self.history.protection(job.from, self.moment) {
+                Ok(protection) => job.protection = protection.unwrap_or_default(),
+                Err(error) => job.fail(error),
+            }
+        }
+    }
+
     /// Replays and sends new stores. Only those in progress take temporary space. A dry run replays
     /// them too, because nothing else finds each missing key and each damaged object.
     pub(super) fn create_all(&self, jobs: &mut [Job], result: &'static str) {
+        self.find_protections(jobs);
         for_each(jobs, |job| {
             self.prepare(job)?;
             if self.options.dry_run {
@@ -416,7 +430,7 @@ impl Transfer<'_> {
             has_newest_users: users.is_some(),
         };
         let mut out = BufWriter::with_capacity(1 << 20, source.scratch()?);
-        let protection = self.history.protection(job.from, self.moment)?.unwrap_or_default();
+        let protection = job.protection.clone();
         source.write(&job.name, &store, users, &protection, &mut out)?;
         let file = Arc::new(out.into_inner().map_err(|error| error.into_error())?.file);
         let last = last.unwrap_or(0).max(store.revision());
