@@ -14,6 +14,7 @@ use conclave_tests::{
     processes::OPERATOR,
 };
 use conclave_tls::{Certificate, Client, ClientSettings, KeyPair, Protocol};
+use testbed::until;
 use tokio::{
     io::AsyncReadExt as _,
     time::{sleep, timeout},
@@ -196,7 +197,11 @@ impl Operator {
     async fn rotate(&mut self, at: usize, step: &str) -> Result<()> {
         let mut words = format!("init rotate {step}");
         self.copy_folder(at)?;
-        let said = self.dare(at, &words).await?;
+        let said = until("check commands: the members read their new files", async || {
+            let said = self.dare(at, &words).await?;
+            anyhow::Ok((!said.text.contains("lack the files")).then_some(said))
+        })
+        .await?;
         if said.is_ok() {
             return Ok(());
         }
