@@ -45,7 +45,8 @@ impl Move {
 ///
 /// The plan gives each store its [wanted number of replicas](Store::wanted_replicas), or fewer if
 /// there are not enough nodes. Replicas leave the nodes that are draining, gone or lost, and get
-/// different zones. A replica without another place stays. This function knows no pools, and counts all stores alike.
+/// different zones. A replica without another place stays. This function knows no pools, and counts
+/// all stores alike.
 ///
 /// # Errors
 /// See [`PlanError`].

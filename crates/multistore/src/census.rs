@@ -1,4 +1,4 @@
-//! Asks all members for the state of their replicas. [`conclave_catalog::safety`] judges the result.
+//! Asks all members for the state of their replicas. [`conclave_catalog::safety`] judges them.
 
 use std::{collections::BTreeMap, sync::Arc};
 

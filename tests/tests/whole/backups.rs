@@ -92,7 +92,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Loses all machines and the archive. Only the writes of the last two intervals may be missing.
+    /// Loses all machines and the archive. Only writes of the last two intervals may be missing.
     pub(crate) async fn restore_from_backups(&mut self, at: usize) -> Result<()> {
         self.begin_backups(at).await?;
         let stores = self.stores_in(at, State::Active);

@@ -67,7 +67,7 @@ pub(crate) struct Fitness {
     /// The newest report of each peer, until the next look. The transport must not wait for a look.
     inbox: Mutex<BTreeMap<u64, (Instant, Report)>>,
     pub(crate) verdicts: watch::Sender<Verdicts>,
-    /// Whether the file system reports no free space. The log notices this only at its next segment.
+    /// Whether the file system reports no free space. The log notices this at its next segment.
     pub(crate) is_disk_exhausted: AtomicBool,
 }
 
