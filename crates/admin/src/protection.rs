@@ -1,4 +1,4 @@
-//! Keeps data encrypted that was encrypted where it comes from.
+//! Keeps data encrypted and protected that was so where it comes from.
 
 use std::{fs::File, path::Path};
 
@@ -117,10 +117,35 @@ fn own_keys(listed: &pb::ListTenantsResponse, is_meant: impl Fn(&pb::Store) -> b
     settings.map_or("", |settings| &settings.archive_recipients)
 }
 
+/// Refuses to put the data of a protected store into a store that serves all clients.
+pub async fn check_replaced(
+    protection: &Protection,
+    client: &Client,
+    id: u64,
+) -> Result<(), Failure> {
+    if !protection.is_restricted {
+        return Ok(());
+    }
+    for tenant in calls::list(client, "").await?.tenants {
+        let store = tenant.store.unwrap_or_default();
+        let is_open = store.client_cert_names.is_empty()
+            && !tenant.settings.unwrap_or_default().had_authority;
+        if store.id == id && is_open {
+            return Err(format!(
+                "the original serves only its own clients, but {0} is open to all: first run \
+                 `conclave store rotate {0} --credentials=DIR`, or create a new store from the file",
+                store.name
+            )
+            .into());
+        }
+    }
+    Ok(())
+}
+
 fn refusal(store: &str, keys: &str) -> String {
     let remedy = match store {
-        DEFAULT_NAME => format!("archive encrypt {keys}"),
-        _ => format!("store set {store} --archive-recipient={keys}"),
+        DEFAULT_NAME => format!("`conclave archive encrypt {keys}`"),
+        _ => format!("`conclave store set {store} --archive-recipient={keys}`"),
     };
-    format!("the data has recipients, and would lose them here: first run `conclave {remedy}`")
+    format!("the data has recipients, and would lose them here: first run {remedy}")
 }

@@ -6,7 +6,7 @@
 mod execute;
 mod partners;
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 use conclave_admin::{
     Failure,
@@ -28,6 +28,9 @@ use super::transfer::{Job, Target, Transfer, for_each, has_failure, origin};
 use super::users::Owner;
 use super::{FAR, options, required};
 
+/// A relative time such as `1d ago` keeps its first meaning for at most this long.
+const REPETITION_MAX: Duration = Duration::from_secs(3600);
+
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let options = options(arguments);
     let names = required(arguments)?;
@@ -37,7 +40,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let tenants = holders(&names, &target.listed, source.ids.contains(&target.history()), options)?;
     if let Some(time) = moment.time().filter(|_| !options.again) {
         // `10m ago` can be a repetition for ten minutes. Later, it is a time of the rewound store.
-        let age = Time(utc::now_ms()).since(time);
+        let age = Time(utc::now_ms()).since(time).min(REPETITION_MAX);
         let origins = names.iter().filter_map(|name| target.origin(name));
         moment.resume(origins.filter(|origin| origin.replaces != 0), age);
     }
@@ -165,8 +168,10 @@ fn observe_store(transfer: &Transfer<'_>, tenant: &pb::Tenant) -> Result<(Store,
 
 /// Whether a rewound store can read all its data, and still has the keys that it has got.
 fn holds(transfer: &Transfer<'_>, name: &str, origin: &pb::Origin, condition: &Condition) -> bool {
+    // With `--tolerance`, the earlier rewind can have ended before the moment.
+    let was_exact = transfer.moment.is_met_by(Time(origin.reached_ms));
     let has_keys = match condition {
-        Condition::Serves(now) if origin.first_revision > 0 => {
+        Condition::Serves(now) if origin.first_revision > 0 && was_exact => {
             now.revision == origin.first_revision
         }
         _ => transfer

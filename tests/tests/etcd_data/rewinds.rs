@@ -102,6 +102,8 @@ async fn a_time_that_a_crash_has_left_in_doubt_is_refused_with_one_that_is_exact
     ensure!(number(&bank).await? == 11);
     operator.run(&trial, &format!("archive rewind URL --store=bank --at={time} --tolerance=5m"))?;
     ensure!(number(&bank).await? == 1);
+    let again = operator.run(&trial, &format!("archive rewind URL --store=bank --at={time}"));
+    ensure!(again.is_err(), "older data passes for that of the moment: {again:?}");
     Ok(())
 }
 
@@ -262,6 +264,10 @@ async fn no_way_back_admits_a_deleted_user_or_switches_the_users_off() -> Result
     operator.run(&trial, "snapshot save open.db --store=bank")?;
     trial.require_users("bank").await?;
     let with_user = moment().await;
+    operator.run(&trial, "snapshot save closed.db --store=bank")?;
+    operator.run(&trial, "store create fresh")?;
+    operator.run(&trial, "store replace fresh closed.db")?;
+    ensure!(admitted(&trial, "fresh").await? == [false, true], "a fresh store drops the users");
     delete_user(&trial, "bank").await?;
     for (words, store) in [
         (format!("archive copy URL a --store=bank --at={open}"), "a"),

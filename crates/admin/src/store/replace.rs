@@ -122,6 +122,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let client = client(arguments).await?;
         let facts = observe(&client, name, snapshot, &upload).await?;
         let Plan { old, role } = plan(&facts, is_forced)?;
+        crate::protection::check_replaced(&upload.protection, &client, old).await?;
         if role == Role::Standby {
             upload.keep_standby(file)?;
         }

@@ -271,16 +271,22 @@ impl Uploads<'_> {
     /// may have lagged, but a quorum had each entry when it was acknowledged. A restore takes the
     /// earliest time.
     pub(super) async fn ask_for_times(&self, replica: &Replica, end: Slot) {
-        ask_all(self.node, self.node.members(), &self.missing(replica, end)).count().await;
+        let notice = Notice { is_last_resort: true, ..self.missing(replica, end) };
+        ask_all(self.node, self.node.members(), &notice).count().await;
     }
 
-    /// Asks the other members to upload the entries after `end`.
-    pub(super) async fn ask_for_help(&self, replica: &Replica, end: Slot) {
+    /// Asks the other members to upload the entries after `end`. Returns false if this replica must
+    /// still upload them with its own times.
+    pub(super) async fn ask_for_help(&self, replica: &Replica, end: Slot) -> bool {
         let (members, notice) = (self.node.members(), self.missing(replica, end));
         let has_times = replica.tail.lock().has_times_after(end);
-        if !ask_for_upload(self.node, members.clone(), &notice).await && !has_times {
+        if ask_for_upload(self.node, members.clone(), &notice).await {
+            return true;
+        }
+        if !has_times {
             ask_for_upload(self.node, members, &Notice { is_last_resort: true, ..notice }).await;
         }
+        !has_times
     }
 
     /// Begins the notice and the manifest, if they are due.

@@ -182,10 +182,9 @@ impl Uploads<'_> {
                 let needs_help = end < tail.start.0 || (!duty.is_witness() && tail.has_commands());
                 (needs_help, duty.uploader.is_some() && tail.has_commands())
             };
-            if needs_help {
-                self.ask_for_help(replica, end).await;
+            if needs_help && self.ask_for_help(replica, end).await {
                 timeline = self.list_end(stream, known).await?;
-            } else if has_followed {
+            } else if needs_help || has_followed {
                 self.ask_for_times(replica, end).await;
             }
         }

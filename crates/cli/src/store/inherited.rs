@@ -22,7 +22,7 @@ const UNKNOWN: &str = "warning: the source shows its settings only to its admini
 const MEMBERS_COMPACT: &str = "the store has no --compaction of its own, so the \
     --auto-compaction-retention of this cluster applies, and not that of its source";
 const PROTECTED: &str = "the original serves only its own clients, so the new store admits only \
-    administrators until `conclave store rotate` gives it credentials";
+    administrators until `conclave store rotate NAME --credentials=DIR` gives it credentials";
 const CANNOT_PROTECT: &str = "the original serves only its own clients, but the new store would be \
     open to all: connect with --cert to a cluster that has --trusted-ca-file, or add --unprotected";
 

@@ -41,7 +41,9 @@ pub(super) async fn choose(
     has_quorum: bool,
 ) -> Result<Users, StoreError> {
     let present = present(stores, old).await;
-    if request.old_users {
+    // A store that has never had users has no deletion to keep, and would open the data to all.
+    let is_blank = |users: &Users| !users.enabled && users.revision <= 1;
+    if request.old_users || saved.enabled && present.as_ref().is_some_and(is_blank) {
         // A standby needs the auth revision of its source.
         if request.source.is_empty() {
             let highest = saved.revision.max(present.map_or(0, |users| users.revision));

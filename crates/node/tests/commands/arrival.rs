@@ -270,5 +270,7 @@ async fn the_snapshot_of_a_protected_store_gives_a_protected_store() {
         site.json(&format!("create {name} --snapshot={name}.db {flags}")).await;
         assert_eq!(site.admits_stranger(name).await, is_open, "{name}");
     }
+    let refused = site.conclave("store replace open b.db").await;
+    assert!(refused.code == 1 && refused.errors.contains("open to all"), "{refused:?}");
     site.cluster.shutdown().await;
 }

@@ -170,9 +170,8 @@ impl Node {
             }
             Wish::Drain(id, draining) => {
                 let known = catalog.nodes().into_iter().find(|node| node.id == id);
-                known.map(|node| {
-                    Command::SetNode(conclave_catalog::Node { draining, drained: draining, ..node })
-                })
+                // This is the drain of a removal, which is the harder one: it lets stores shrink.
+                known.map(|node| Command::SetNode(conclave_catalog::Node { draining, ..node }))
             }
         }
     }
