@@ -10,7 +10,8 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
-use tokio::time::{Duration, Instant, sleep};
+use conclave_platform::clock::uptime;
+use tokio::time::{Duration, sleep};
 
 use super::Members;
 
@@ -23,7 +24,8 @@ const SIGNS_OF_LIFE: u32 = 4;
 
 /// Whether this member can trust that it is still a member.
 pub(super) struct Trust {
-    began: Instant,
+    /// By a clock that continues while the machine is suspended.
+    began: Duration,
     pause_min: Duration,
     /// Without a new sign of life, the trust ends so many milliseconds after `began`. So a call
     /// notices the pause even if it runs before any task of the node.
@@ -35,7 +37,7 @@ pub(super) struct Trust {
 impl Trust {
     pub(super) fn new(election_timeout: Duration) -> Self {
         let trust = Self {
-            began: Instant::now(),
+            began: uptime(),
             pause_min: PAUSE_MIN.max(PAUSE_ELECTIONS * election_timeout),
             ends_ms: AtomicU64::new(0),
             is_accepted: AtomicBool::new(false),
@@ -44,12 +46,13 @@ impl Trust {
         trust
     }
 
-    fn extend(&self, now: Instant) {
-        self.ends_ms.store((now - self.began + self.pause_min).as_millis() as u64, Relaxed);
+    fn extend(&self, now: Duration) {
+        self.ends_ms
+            .store((now.saturating_sub(self.began) + self.pause_min).as_millis() as u64, Relaxed);
     }
 
-    fn has_ended(&self, now: Instant) -> bool {
-        (now - self.began).as_millis() as u64 > self.ends_ms.load(Relaxed)
+    fn has_ended(&self, now: Duration) -> bool {
+        now.saturating_sub(self.began).as_millis() as u64 > self.ends_ms.load(Relaxed)
     }
 }
 
@@ -57,18 +60,21 @@ impl Members {
     /// Whether the cluster may have removed this member without its knowledge. The call is cheap.
     #[doc(hidden)]
     pub fn may_be_removed(&self) -> bool {
-        self.trust.has_ended(Instant::now())
+        self.trust.has_ended(uptime())
             || !self.trust.is_accepted.load(Relaxed) && self.group.role().leader.is_none()
     }
 
     /// Runs until the task is aborted, or until the member has learned of its removal.
     pub(super) async fn watch_for_pauses(self: Arc<Self>) {
         loop {
-            let mut now = Instant::now();
+            let mut now = uptime();
             if self.trust.has_ended(now) {
-                tracing::warn!("this member has hung, and serves again when it reaches a quorum");
+                tracing::warn!(
+                    "this member has hung, and serves again when it reaches a quorum; if the \
+                     quorum is lost, restart this member"
+                );
                 tokio::select! {
-                    () = self.until_confirmed() => now = Instant::now(),
+                    () = self.until_confirmed() => now = uptime(),
                     () = self.until_refused() => return,
                 }
             }

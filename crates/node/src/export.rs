@@ -25,7 +25,15 @@ pub(crate) fn export(path: &Path, store: &str, file: &Path) -> Result<u64, Failu
             Ok::<_, Failure>(snapshot_file::write(&mut export, out)?)
         })
     })?;
-    saved.ok_or_else(|| {
+    let (size_bytes, is_suspect) = saved.ok_or_else(|| {
         format!("this member has no replica of the store {store:?}: check the name, or try another")
-    })?
+    })?;
+    let size_bytes = size_bytes?;
+    // The file stays, because it can be the last copy.
+    if is_suspect {
+        let why = "this member has found its data of the store wrong or damaged";
+        let remedy = "use the file only if no other member has the store";
+        return Err(format!("{} is saved, but {why}: {remedy}", file.display()).into());
+    }
+    Ok(size_bytes)
 }

@@ -40,8 +40,8 @@ impl OtherStores {
             };
             return Err(Status::failed_precondition(format!(
                 "etcdserver: the host name {host} begins with the name of the store {store:?}, but \
-                 chooses no store: {remedy}; if it means the store \"default\", add it to \
-                 --advertise-client-urls"
+                 chooses no store: if it means that store, {remedy}; if it means \"default\", add \
+                 it to --advertise-client-urls, or delete and purge that store"
             )));
         }
         *access.host_of_default.lock() = checked;

@@ -51,6 +51,15 @@ pub(crate) async fn check(
     Ok(census.endangered(plan).into_iter().map(shown).collect())
 }
 
+/// Whether a running member has a replica that can never move, so that its removal would not end.
+pub(crate) async fn is_stuck(stores: &dyn Stores, member: u64) -> bool {
+    let runs = |(node, health)| {
+        node == member && matches!(health, Health::Well | Health::Behind | Health::Sick)
+    };
+    let census = stores.census(None).await;
+    census.stores.iter().any(|store| store.matters() && store.is_dead() && store.voters().any(runs))
+}
+
 /// Refuses etcd's `MemberRemove` if it would endanger a store. That call has no override.
 pub(crate) async fn check_member_remove(
     context: &ServiceContext,

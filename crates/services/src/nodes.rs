@@ -261,6 +261,12 @@ impl room_server::Room for NodesService {
         let mut answer = pb::Dangers::default();
         answer.stores = dangers::check(&self.context, &*self.stores, Plan::Remove(id)).await?;
         if answer.stores.iter().all(|danger| give_up.contains(&danger.word)) {
+            if !answer.stores.is_empty() && dangers::is_stuck(&*self.stores, id).await {
+                return Err(Status::failed_precondition(
+                    "etcdserver: a store without a quorum cannot leave a running node: stop the \
+                     node, and repeat the command",
+                ));
+            }
             let given_up = answer.stores.drain(..).map(|danger| danger.word);
             let given_up = Vec::from_iter(given_up).join(",");
             let details = Details::default()

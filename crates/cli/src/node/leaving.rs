@@ -58,7 +58,7 @@ fn ok_to_stop(arguments: &Arguments) -> Result<ExitCode, Failure> {
                     if blocking.is_empty() || !waits {
                         return Ok((blocking, named));
                     }
-                    progress.set(&format!("waiting, because {}", sentence(&blocking)));
+                    progress.set(&format!("waiting, because {}", explain(&blocking)));
                 }
                 // During a rolling restart, a cluster of one or two members does not answer.
                 Err(error) if waits && error.downcast_ref().is_some_and(Error::is_transient) => {
@@ -85,9 +85,12 @@ fn ok_to_stop(arguments: &Arguments) -> Result<ExitCode, Failure> {
     if blocking.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    let why = sentence(&blocking);
-    Err(format!("{names} must not stop, because {why}: see `conclave status`, or add --wait")
-        .into())
+    Err(format!("{names} must not stop, because {}", explain(&blocking)).into())
+}
+
+fn explain(blocking: &[pb::Danger]) -> String {
+    let (why, flag) = (sentence(blocking), dangers::override_for(blocking));
+    format!("{why}: see `conclave status`; only if that cannot be repaired, add {flag}")
 }
 
 fn remove(arguments: &Arguments) -> Result<ExitCode, Failure> {

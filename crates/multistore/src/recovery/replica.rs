@@ -40,7 +40,7 @@ pub(super) struct StoppedReplica {
     /// The operations that write this membership to the replica's own log.
     ops: Vec<LogOp>,
     /// Whether the member has found earlier that the state is damaged or wrong.
-    is_suspect: bool,
+    pub(super) is_suspect: bool,
     /// Whether the replica votes, according to its own log.
     pub(super) votes: bool,
     /// Whether the replica is the only member already.

@@ -97,12 +97,13 @@ impl Survivor {
     }
 
     /// Passes the data of a store to `use_data`, with all entries of the member's log. A deleted
-    /// store needs its id. Returns `None` if the member does not have the store.
+    /// store needs its id. Returns `None` if the member does not have the store. The second value
+    /// says whether the member has found this data wrong or damaged.
     pub fn read_store<T>(
         &self,
         name_or_id: &str,
         use_data: impl FnOnce(&conclave_kv::Reader, LogPosition, Protection) -> T,
-    ) -> Result<Option<T>, OpenError> {
+    ) -> Result<Option<(T, bool)>, OpenError> {
         let (replica, protection) = if name_or_id == DEFAULT_NAME {
             // A damaged catalog must not prevent the rescue of `default`.
             let catalog = self.replica(Wanted::Catalog).ok().flatten();
@@ -122,6 +123,7 @@ impl Survivor {
         };
         let Some(replica) = replica else { return Ok(None) };
         let (_machine, reader) = replica.store()?;
-        Ok(Some(use_data(&reader, LogPosition { index: replica.end().0, term: 0 }, protection)))
+        let log = LogPosition { index: replica.end().0, term: 0 };
+        Ok(Some((use_data(&reader, log, protection), replica.is_suspect)))
     }
 }
