@@ -65,7 +65,7 @@ pub enum RejoinError {
 ///
 /// # Errors
 /// Fails if the other members do not agree within `REJOIN_TIMEOUT_ELECTIONS` election timeouts.
-/// Fails at once if the flags select the wrong engine or name, or if a store needs the old data.
+/// Fails earlier if the flags select the wrong engine or name, or if a store needs the old data.
 pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootstrap, RejoinError> {
     let mut others = others(config);
     if others.is_empty() {
@@ -112,7 +112,13 @@ pub async fn rejoin(config: &Config, connector: &dyn Connector) -> Result<Bootst
             Ok(endangered) if endangered.iter().all(|it| config.give_up_stores.contains(it)) => {
                 accepts_loss = true;
             }
-            Ok(endangered) => return Err(RejoinError::Endangers(endangered)),
+            // The catalog learns of a store's new voter only after the store's leader. If this
+            // member was that leader, the next one must report it first.
+            Ok(endangered) => {
+                sleep(PAUSE).await;
+                let left = refusals_left.checked_sub(began.elapsed());
+                refusals_left = left.ok_or(RejoinError::Endangers(endangered))?;
+            }
             Err(why @ (JoinError::OtherEngine { .. } | JoinError::OtherName { .. })) => {
                 return Err(why.into());
             }
