@@ -112,7 +112,7 @@ impl Folder {
         if differences.is_empty() {
             let holders = [vec![ADMIN.to_owned()], self.below("nodes"), self.below("viewers")];
             let lost = holders.concat().into_iter().filter(|holder| is_lost(holder));
-            differences.extend(lost.map(|holder| revoked_holder(&holder)));
+            differences.extend(lost.map(|holder| self.revoked_holder(&holder)));
             let members = answers.members.iter().flatten();
             differences.extend(members.filter_map(|member| self.other_member(member, &answers)));
         }
@@ -213,6 +213,26 @@ impl Folder {
         is_done.then(|| Difference::new(cause, [format!("rotate {step}")]))
     }
 
+    /// `holder` is a directory such as `nodes/n1`.
+    fn revoked_holder(&self, holder: &str) -> Difference {
+        let cause = format!("the cluster has revoked the keys of {holder}");
+        // The newest copy would not know the new key from this one, and could never revoke it.
+        if holder == ADMIN && self.file(ADMIN).exists() {
+            let remedy = self.command("revoke admin");
+            let last_resort =
+                format!("only if no newer copy is left, delete admin and run {remedy}");
+            return Difference::new(format!("{cause} ({last_resort})"), None);
+        }
+        let mut mended_by = vec![format!("revoke {holder}")];
+        if let Some((parent, name)) = holder.split_once('/') {
+            mended_by.push(format!("revoke {name}"));
+            if parent == "nodes" {
+                mended_by.push(format!("remove {name}"));
+            }
+        }
+        Difference::new(cause, mended_by)
+    }
+
     fn other_member(&self, member: &Member, answers: &Answers) -> Option<Difference> {
         let keys = &self.plan.keys;
         let setup = answers.setups.iter().find(|setup| setup.id == member.id);
@@ -246,16 +266,4 @@ impl Folder {
 fn hosts(certificate: &Certificate) -> BTreeSet<String> {
     let (names, addresses) = certificate.hosts().unwrap_or_default();
     names.into_iter().chain(addresses.iter().map(ToString::to_string)).collect()
-}
-
-/// `holder` is a directory such as `nodes/n1`.
-fn revoked_holder(holder: &str) -> Difference {
-    let mut mended_by = vec![format!("revoke {holder}")];
-    if let Some((parent, name)) = holder.split_once('/') {
-        mended_by.push(format!("revoke {name}"));
-        if parent == "nodes" {
-            mended_by.push(format!("remove {name}"));
-        }
-    }
-    Difference::new(format!("the cluster has revoked the keys of {holder}"), mended_by)
 }
