@@ -61,11 +61,11 @@ async fn id_of(cluster: &Cluster, node: usize) -> Result<u64> {
     Ok(u64::from_str_radix(found["id"].as_str().context("no id")?, 16)?)
 }
 
-async fn replace_disk(cluster: &mut Cluster, node: usize) -> Result<()> {
+async fn replace_disk(cluster: &mut Cluster, node: usize, flags: &str) -> Result<()> {
     cluster.nodes[node].kill();
     cluster.nodes[node].wait().await;
     fs::remove_dir_all(cluster.data_dir(node))?;
-    cluster.nodes[node] = cluster.start_node(node, "--rejoin");
+    cluster.nodes[node] = cluster.start_node(node, &format!("--rejoin {flags}"));
     Ok(())
 }
 
@@ -94,7 +94,7 @@ async fn drains_leave_each_store_three_replicas() -> Result<()> {
     .await;
     for node in [2, 0, 1] {
         cluster.repeat("status").await;
-        replace_disk(&mut cluster, node).await?;
+        replace_disk(&mut cluster, node, "").await?;
     }
     cluster.repeat("status").await;
     has_fruit(&cluster).await?;
@@ -110,7 +110,7 @@ async fn status_counts_the_replicas_of_a_deleted_store() -> Result<()> {
     let (_directory, mut cluster) = shop(3).await?;
     cluster.must("store delete shop").await?;
     cluster.must("node stop-moves").await?;
-    replace_disk(&mut cluster, 0).await?;
+    replace_disk(&mut cluster, 0, "").await?;
     sleep(40 * SECOND).await;
     let status = cluster.run("status").await;
     ensure!(!status.is_ok() && status.text.contains("shop (deleted"), "{}", status.text);
@@ -118,7 +118,7 @@ async fn status_counts_the_replicas_of_a_deleted_store() -> Result<()> {
     cluster.must("node resume-moves").await?;
     for node in [1, 2] {
         cluster.repeat("status").await;
-        replace_disk(&mut cluster, node).await?;
+        replace_disk(&mut cluster, node, "").await?;
     }
     cluster.repeat("status").await;
     cluster.must("store undelete shop").await?;
@@ -130,8 +130,9 @@ async fn a_deleted_store_without_a_quorum_does_not_return() -> Result<()> {
     let (_directory, mut cluster) = shop(3).await?;
     cluster.must("store delete shop").await?;
     cluster.must("node stop-moves").await?;
+    let give_up = format!("--give-up-stores={}", shown(&cluster, "shop").await?["id"]);
     for node in [0, 1] {
-        replace_disk(&mut cluster, node).await?;
+        replace_disk(&mut cluster, node, &give_up).await?;
         sleep(40 * SECOND).await;
     }
     refused(&cluster, "store undelete shop", &["lost its quorum", "store replace"]).await?;
