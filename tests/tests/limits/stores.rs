@@ -66,6 +66,9 @@ async fn a_store_at_its_limits_is_told_so_and_its_neighbour_is_served() -> Resul
         }
     }
 
+    // Beside named stores, an empty `default` gives no snapshot.
+    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+    KvClient::new(neighbour.clone()).put(put).await?;
     let snapshot =
         async |channel| MaintenanceClient::new(channel).snapshot(SnapshotRequest {}).await;
     let mut slow = Vec::new();
