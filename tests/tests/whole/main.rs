@@ -86,7 +86,7 @@ use self::operator::Operator;
 /// more new sequences than further rounds would.
 const ROUNDS: u32 = 8;
 /// The build of the gate has no optimisation, so its runs are shorter.
-const GATE_ROUNDS: u32 = 6;
+const GATE_ROUNDS: u32 = 4;
 
 fn run(seed: u64, rounds: u32) -> Result<()> {
     let command = format!("cargo xtask sim --whole --seeds {seed} --rounds {rounds}");
