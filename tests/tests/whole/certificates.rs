@@ -332,6 +332,8 @@ async fn an_older_copy_of_the_folder_does_no_silent_harm() -> Result<()> {
         Ok(())
     };
     fails("init rebuild", "folder runs").await?;
+    fails("init revoke admin", "use the newest copy").await?;
+    fs::remove_dir_all(folder.join("admin"))?;
     fails("init revoke admin", "still works").await?;
 
     cluster.kill_all().await;
