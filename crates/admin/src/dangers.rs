@@ -51,13 +51,16 @@ async fn ask_upgraded<T>(
 ) -> Result<Result<T, Error>, Failure> {
     let all = connection.endpoints();
     let mut answer = call(connection.client_of(all.to_vec(), REQUEST_TIMEOUT).await?).await;
-    for endpoint in all {
-        if !answer.as_ref().is_err_and(is_older) {
-            break;
-        }
-        if connection.answers(endpoint).await {
-            answer =
-                call(connection.client_of(vec![endpoint.clone()], REQUEST_TIMEOUT).await?).await;
+    // The only upgraded member may still be starting, so the silent ones get their turn too.
+    for must_answer in [true, false] {
+        for endpoint in all {
+            if !answer.as_ref().is_err_and(is_older) {
+                return Ok(answer);
+            }
+            if connection.answers(endpoint).await == must_answer {
+                let client = connection.client_of(vec![endpoint.clone()], REQUEST_TIMEOUT).await?;
+                answer = call(client).await;
+            }
         }
     }
     Ok(answer)
