@@ -51,16 +51,19 @@ async fn ask_upgraded<T>(
 ) -> Result<Result<T, Error>, Failure> {
     let all = connection.endpoints();
     let mut answer = call(connection.client_of(all.to_vec(), REQUEST_TIMEOUT).await?).await;
+    if !answer.as_ref().is_err_and(is_older) {
+        return Ok(answer);
+    }
     // The only upgraded member may still be starting, so the silent ones get their turn too.
-    for must_answer in [true, false] {
-        for endpoint in all {
-            if !answer.as_ref().is_err_and(is_older) {
-                return Ok(answer);
-            }
-            if connection.answers(endpoint).await == must_answer {
-                let client = connection.client_of(vec![endpoint.clone()], REQUEST_TIMEOUT).await?;
-                answer = call(client).await;
-            }
+    let mut endpoints = Vec::new();
+    for endpoint in all {
+        let position = if connection.answers(endpoint).await { 0 } else { endpoints.len() };
+        endpoints.insert(position, endpoint.clone());
+    }
+    for endpoint in endpoints {
+        answer = call(connection.client_of(vec![endpoint], REQUEST_TIMEOUT).await?).await;
+        if !answer.as_ref().is_err_and(is_older) {
+            break;
         }
     }
     Ok(answer)
