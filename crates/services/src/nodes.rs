@@ -1,7 +1,7 @@
 //! `conclave.v1.Nodes` and `conclave.v1.Room`: list the nodes of the cluster, and change the
 //! settings that decide which nodes get replicas of stores.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::{nodes_server, room_server};
@@ -9,10 +9,13 @@ use conclave_api::etcdserverpb::Member;
 use conclave_backend::{Change, NodeChange, NodeList, NodeState, StoreError, Stores};
 use conclave_catalog::{WEIGHT_MAX, ZONE_BYTES_MAX, pool_text, read_pool, safety::Plan};
 use conclave_config::flags::clean;
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status, async_trait};
 
 use super::stores::{Actor, Details};
 use super::{ServiceContext, dangers};
+
+const NAME_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves `conclave.v1.Nodes` and `conclave.v1.Room`.
 pub struct NodesService {
@@ -48,6 +51,18 @@ impl NodesService {
         };
         let unknown = || Status::not_found(format!("there is no member {name_or_id:?}"));
         found.cloned().ok_or_else(unknown)
+    }
+
+    /// After its start, a member needs a moment to learn the names of the others. In a rolling
+    /// restart, the next check arrives in this moment.
+    async fn await_names(&self, nodes: &[String]) {
+        let deadline = Instant::now() + self.context.request_timeout;
+        while nodes.iter().any(|node| self.member(node).is_err())
+            && self.context.backend.members().iter().any(|member| member.name.is_empty())
+            && Instant::now() < deadline
+        {
+            sleep(NAME_PAUSE).await;
+        }
     }
 
     /// Returns the member that a request names, and the new settings for this member.
@@ -235,6 +250,7 @@ impl room_server::Room for NodesService {
         request: Request<pb::CheckRequest>,
     ) -> Result<Response<pb::Dangers>, Status> {
         let pb::CheckRequest { plan, nodes, .. } = request.into_inner();
+        self.await_names(&nodes).await;
         let ids = nodes.iter().map(|node| Ok(self.member(node)?.id));
         let ids = ids.collect::<Result<Vec<u64>, Status>>()?;
         let plan = match (&*plan, &ids[..]) {
