@@ -118,6 +118,11 @@ impl Operator {
     pub(crate) async fn lose_any_key(&mut self, at: usize) -> Result<()> {
         let all = [Loss::AdministratorLost, Loss::AdministratorCopied, Loss::Viewer];
         let loss = *self.random.pick(&all);
+        // An old copy without the viewer's directory may have become the cluster's folder.
+        let viewer = self.clusters[at].folder().join("viewers").join(VIEWER);
+        if loss == Loss::Viewer && !viewer.exists() {
+            return Ok(());
+        }
         self.lose_key(at, loss).await
     }
 

@@ -15,6 +15,7 @@ use conclave_api::etcdserverpb::{MemberListRequest, cluster_client::ClusterClien
 use conclave_client::Client;
 use conclave_consensus::node_mutant;
 use conclave_tls::{Certificate, Subject, read_authorities};
+use tokio::time::{Instant, sleep};
 
 pub use self::commands::{LIST, RELEASE, REVOKE, ROTATE};
 use self::folder::Folder;
@@ -28,6 +29,7 @@ pub use self::servers::{INIT_AUTHORITY, has_mark};
 use super::{calls, client, settings};
 use crate::Failure;
 use crate::arguments::{Arguments, Flag, UsageError};
+use crate::connection::REQUEST_TIMEOUT;
 use crate::connection::{Connection, block_on};
 use crate::output::{Format, notice};
 
@@ -301,9 +303,18 @@ fn former_owner<'a>(all: &'a pb::ListTenantsResponse, of: &pb::Authority) -> Opt
 async fn advertised_urls(client: &Client) -> Result<Vec<String>, Failure> {
     let list =
         |channel, request| async move { ClusterClient::new(channel).member_list(request).await };
-    let members = client.ask(MemberListRequest { linearizable: true }, list).await?.members;
-    let voters = members.into_iter().filter(|member| !member.is_learner);
-    let mut urls: Vec<_> = voters.flat_map(|member| member.client_ur_ls).collect();
+    // After its start, a member needs a moment to learn the addresses of the others.
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let voters = loop {
+        let mut voters = client.ask(MemberListRequest { linearizable: true }, list).await?.members;
+        voters.retain(|member| !member.is_learner);
+        let knows_all = voters.iter().all(|member| !member.client_ur_ls.is_empty());
+        if knows_all || Instant::now() >= deadline {
+            break voters;
+        }
+        sleep(REQUEST_TIMEOUT / 20).await;
+    };
+    let mut urls: Vec<_> = voters.into_iter().flat_map(|member| member.client_ur_ls).collect();
     urls.sort();
     urls.dedup();
     Ok(urls)
