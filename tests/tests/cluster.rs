@@ -561,7 +561,7 @@ async fn a_lone_founder_that_lost_its_disk_does_not_begin_anew() -> Result<()> {
 fn founders() -> Result<Vec<Ports>> {
     let ports = Ports::free(3);
     let members = conclave_node::config::url::parse_members(&founding(&ports))?;
-    let ids = conclave_node::identity::bootstrap(&conclave_node::Config {
+    let ids = conclave_datadir::identity::bootstrap(&conclave_node::Config {
         name: "n1".to_owned(),
         initial_cluster: members,
         ..conclave_node::Config::default()

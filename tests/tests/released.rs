@@ -10,8 +10,6 @@
 //! `CONCLAVE_TEST_ENGINE` to the engine. Then run
 //! `cargo test -p conclave-tests --test released -- --ignored write_the_directory`.
 
-#[path = "released/api.rs"]
-mod api;
 #[path = "released/flags.rs"]
 mod flags;
 #[path = "released/quota.rs"]

@@ -34,7 +34,7 @@ pub use conclave_replica::Room;
 use thiserror::Error;
 
 pub use self::change::{Add, Change, Replace, Update};
-pub use self::feature::{Downgrade, FeatureError};
+pub use self::feature::FeatureError;
 pub use self::replicas::{Replica, Replicas};
 #[doc(hidden)]
 pub use self::stores::NodeSurvey;
@@ -206,21 +206,6 @@ pub trait Backend: Send + Sync {
         let is_in_use = self.reader().feature_level() >= feature.level();
         let outcome = if is_in_use { Ok(()) } else { Err(EtcdError::NotCapable.into()) };
         Box::pin(std::future::ready(outcome))
-    }
-
-    /// Whether a downgrade is enabled. During a downgrade, the cluster does not begin to use newer
-    /// features.
-    fn is_downgrading(&self) -> bool {
-        false
-    }
-
-    /// Checks, enables or cancels a downgrade of all members to the first released version. By
-    /// default, a backend does not support downgrades.
-    ///
-    /// # Errors
-    /// See [`FeatureError`].
-    fn downgrade(&self, _step: Downgrade) -> BoxFuture<'_, Result<(), FeatureError>> {
-        Box::pin(std::future::ready(Err(EtcdError::NotCapable.into())))
     }
 
     /// Asks the leader to renew a lease. Returns the lease's time to live in seconds, or `None` if

@@ -173,12 +173,6 @@ pub trait Stores: Send + Sync + fmt::Debug {
         false
     }
 
-    /// The highest feature level that the cluster can have. The node knows it from its start on.
-    #[doc(hidden)]
-    fn promised_level(&self) -> u32 {
-        0
-    }
-
     /// Whether this node is not ready because a replica is far behind its leader.
     #[doc(hidden)]
     fn is_behind(&self) -> bool {
@@ -414,8 +408,6 @@ pub struct NodeSurvey {
     pub list: NodeList,
     /// The pools and the figures of the members.
     pub rooms: Vec<NodeRoom>,
-    /// Whether the feature level is too low for the balance of the cluster's large stores.
-    pub ignores_costs: bool,
 }
 
 /// A node with its replicas.

@@ -113,7 +113,10 @@ impl StateMachine for Machine {
     }
 
     fn needs_checkpoint(&self) -> bool {
-        self.shared.read().catalog.has_traces
+        // The first checkpoint creates a directory. If the log is later damaged, only this directory
+        // shows that the node has had a catalog.
+        let shared = self.shared.read();
+        shared.catalog.has_traces || (shared.durable == 0 && shared.catalog.version > 0)
     }
 
     fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>> {

@@ -18,10 +18,6 @@ pub const API_VERSION: &str = "3.7.1";
 /// The cluster version that belongs to [`API_VERSION`].
 pub const CLUSTER_VERSION: &str = "3.7.0";
 
-/// The etcd version that represents Conclave's first release in etcd's downgrade API. While a
-/// downgrade is enabled, members report this value as the cluster version.
-pub const DOWNGRADE_VERSION: &str = "3.6.0";
-
 /// The version of Conclave.
 pub const CONCLAVE_VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -52,7 +52,7 @@ pub use archive::{Archive, PERIOD_EXPECTED, format_period, parse_period};
 pub use conflict::Conflict;
 pub use error::{ConfigError, Source};
 pub use file::decode as decode_text;
-pub use help::{API_VERSION, CLUSTER_VERSION, CONCLAVE_VERSION, DOWNGRADE_VERSION, help, version};
+pub use help::{API_VERSION, CLUSTER_VERSION, CONCLAVE_VERSION, help, version};
 pub use maintenance::{AutoCompaction, Backup, Quota};
 pub use rotation::LogRotation;
 use settings::Settings;

@@ -10,7 +10,7 @@ use conclave_config::layout::{
 
 use super::{
     REMOVED,
-    error::{DataDirError, Unusable, failed},
+    error::{DataDirError, failed},
     log_dir,
 };
 
@@ -64,7 +64,7 @@ pub(super) fn refuse_foreign(path: &Path, wal_dir: Option<&Path>) -> Result<(), 
     }
     refuse_etcd(path)?;
     if path.join("snap").join("db").exists() {
-        return Err(Unusable::LooseMember(path.to_owned()).for_data_dir(path));
+        return Err(DataDirError::LooseMember(path.to_owned()));
     }
     let (absolute, wal_dir) = (log_dir::absolute(path), wal_dir.map(log_dir::absolute));
     for name in RESERVED {
@@ -85,7 +85,7 @@ pub(super) fn refuse_near_data(path: &Path) -> Result<(), DataDirError> {
         && ["data", BESIDE_ETCD].iter().any(|name| path.ends_with(name))
         && (layout::is_in_use(parent) || has_etcd_data(parent))
     {
-        return Err(Unusable::DataNearby(parent.to_owned()).for_data_dir(path));
+        return Err(DataDirError::DataNearby { path: path.to_owned(), other: parent.to_owned() });
     }
     if !path.is_dir() {
         return Ok(());
@@ -95,7 +95,7 @@ pub(super) fn refuse_near_data(path: &Path) -> Result<(), DataDirError> {
         let (name, inner) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
         let has_data = layout::is_in_use(&inner) || has_etcd_data(&inner);
         if has_data && !is_unrelated(&name) && !is_of_adoption(&name) {
-            return Err(Unusable::DataNearby(inner).for_data_dir(path));
+            return Err(DataDirError::DataNearby { path: path.to_owned(), other: inner });
         }
     }
     Ok(())

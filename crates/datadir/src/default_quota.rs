@@ -65,7 +65,6 @@ mod tests {
         assert!(!quota.applies());
         quota.apply().unwrap();
         assert!(quota.applies());
-        assert!(open.required_level().unwrap().is_readable_by_first_version());
         drop(open);
         let again = DataDir::open(root.path(), &bootstrap, &config).unwrap();
         assert!(again.default_quota().unwrap().applies());

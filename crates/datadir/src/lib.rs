@@ -50,7 +50,7 @@ pub use self::contents::has_etcd_data;
 use self::contents::{refuse_etcd, refuse_foreign, refuse_near_data};
 pub use self::default_quota::DefaultQuota;
 pub use self::error::DataDirError;
-pub use self::error::{Unusable, failed};
+pub use self::error::failed;
 use self::record::{Forced, Record, SharedRecord};
 pub use self::required_level::RequiredLevel;
 use conclave_config::{
@@ -63,12 +63,9 @@ use conclave_config::{
 
 use crate::identity::Bootstrap;
 
-/// The oldest format that this version reads. A directory has this format until it needs a newer
-/// one.
+/// The oldest format that this version reads. A new directory has this format until its member
+/// promises a feature level.
 pub const FORMAT: u32 = 2;
-/// The format of a data directory in two cases: `--wal-dir` places the log elsewhere, or the member
-/// has left its cluster with `--force-new-cluster`. Older versions must not open such a directory.
-const FORMAT_MOVED: u32 = 3;
 /// The newest format that this version reads.
 pub const FORMAT_MAX: u32 = format_at(feature::LEVEL);
 
@@ -111,15 +108,6 @@ pub struct DataDir {
 /// Fails if the directory does not belong to a node, or contradicts `config`.
 pub fn stored_bootstrap(path: &Path, config: &Config) -> Result<Option<Bootstrap>, DataDirError> {
     Ok(StoredMember::find(path, config)?.map(|stored| stored.bootstrap))
-}
-
-/// The old name of [`stored_bootstrap`].
-///
-/// # Errors
-/// See [`stored_bootstrap`].
-#[deprecated(note = "use `stored_bootstrap`")]
-pub fn standing(path: &Path, config: &Config) -> Result<Option<Bootstrap>, DataDirError> {
-    stored_bootstrap(path, config)
 }
 
 /// A member that has started before, as its data directory describes it.

@@ -14,7 +14,7 @@ use conclave_config::layout::{LOCK, LOG, has_run};
 
 use super::{
     contents::{is_of_adoption, is_unrelated},
-    error::{DataDirError, Unusable, failed},
+    error::{DataDirError, failed},
 };
 
 /// The default directory of the log in a data directory.
@@ -34,7 +34,7 @@ pub(super) fn choose(
     let Some(given) = separate_dir(data_dir, given)? else { return Ok(None) };
     match first_file(&given)? {
         Some(found) => {
-            Err(Unusable::LogInUse { path: data_dir.to_owned(), found }.for_log_dir(given))
+            Err(DataDirError::LogInUse { path: data_dir.to_owned(), log_dir: given, found })
         }
         None => Ok(Some(given)),
     }
@@ -64,14 +64,12 @@ pub(super) fn find(
     let other = others.into_iter().find(|place| holds_log(place));
     match (other, holds_log(&log_dir)) {
         (None, true) => Ok(wanted),
-        (Some(other), true) => Err(Unusable::TwoLogs(other).for_log_dir(log_dir)),
-        (Some(found), false) => {
-            Err(Unusable::LogElsewhere { log_dir: log_dir.clone(), found }.for_log_dir(log_dir))
-        }
+        (Some(other), true) => Err(DataDirError::TwoLogs { log_dir, other }),
+        (Some(found), false) => Err(DataDirError::LogElsewhere { log_dir, found }),
         // There is no log. If the member has run before, its log is lost or the disk is not
         // mounted, so fail. If the member has never run, its first start was interrupted, so create
         // a new log.
-        (None, false) if has_run(data_dir) => Err(Unusable::LogGone.for_log_dir(log_dir)),
+        (None, false) if has_run(data_dir) => Err(DataDirError::LogGone(log_dir)),
         (None, false) => Ok(wanted),
     }
 }
@@ -85,7 +83,7 @@ pub fn separate_dir(
     let Some(given) = given else { return Ok(None) };
     let (log_dir, data) = (absolute(given), absolute(data_dir));
     if log_dir == data {
-        return Err(Unusable::LogIsDataDir.for_log_dir(log_dir));
+        return Err(DataDirError::LogIsDataDir(log_dir));
     }
     Ok(Some(log_dir).filter(|log_dir| *log_dir != default_dir(&data)))
 }

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    FORMAT, FORMAT_MAX, FORMAT_MOVED,
+    FORMAT, FORMAT_MAX,
     error::{DataDirError, failed},
     format_at, sync_directory,
 };
@@ -256,12 +256,6 @@ impl Record {
             .unwrap_or(LEVEL_FIRST)
     }
 
-    /// Whether the first released version can open the directory. That version does not know TLS.
-    pub(super) fn is_readable_by_first_version(&self) -> bool {
-        let mut urls = self.members.iter().flat_map(|member| &member.peer_urls);
-        self.format == FORMAT && urls.all(|url| url.starts_with("http:"))
-    }
-
     /// Sets the feature level that a version must support to open the directory, and
     /// [writes](Self::write) the record.
     pub(super) fn raise_required_level(
@@ -275,14 +269,6 @@ impl Record {
 
     /// Writes the record. After a crash, the file has either its old or its new contents.
     pub(super) fn write(&mut self, path: &Path) -> Result<(), DataDirError> {
-        // In two cases, use a newer format, so that older versions refuse the directory:
-        //
-        // - The log is in another directory, where older versions would not find it.
-        // - The member has left its cluster, and older versions would return to that cluster.
-        if self.required_level() == LEVEL_FIRST {
-            let is_plain = self.wal_dir.is_none() && self.former_clusters.is_empty();
-            self.format = if is_plain { FORMAT } else { FORMAT_MOVED };
-        }
         let temporary = path.join(IDENTITY_NEW);
         replace(&temporary, &path.join(IDENTITY), self)
             .map_err(failed("write the identity file", &temporary))?;

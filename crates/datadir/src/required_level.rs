@@ -28,13 +28,6 @@ impl RequiredLevel {
         self.level.load(Ordering::Acquire)
     }
 
-    /// Whether the first released version of Conclave can open the directory. If another thread is
-    /// changing the identity file, this method returns false immediately, because callers must not
-    /// wait for the disk.
-    pub fn is_readable_by_first_version(&self) -> bool {
-        self.shared.record.try_lock().is_some_and(|record| record.is_readable_by_first_version())
-    }
-
     /// Raises the level to at least `level`. The new level is durable when this method returns.
     ///
     /// # Errors
@@ -57,11 +50,11 @@ impl RequiredLevel {
 mod tests {
     use std::path::Path;
 
-    use conclave_config::{Config, url::parse_members};
+    use conclave_config::Config;
     use conclave_kv::feature::LEVEL;
 
     use crate::{
-        DataDir, FORMAT, FORMAT_MAX, FORMAT_MOVED,
+        DataDir, FORMAT, FORMAT_MAX,
         identity::{self, Bootstrap},
         record,
     };
@@ -84,10 +77,8 @@ mod tests {
         let required = open.required_level().unwrap();
         required.raise(1).unwrap();
         assert_eq!((required.get(), format(path)), (1, FORMAT));
-        assert!(required.is_readable_by_first_version());
         required.raise(2).unwrap();
         assert_eq!((required.get(), format(path)), (2, 4));
-        assert!(!required.is_readable_by_first_version());
         // Other changes of the identity file must not change the directory's format.
         open.leave_cluster(7).unwrap();
         open.record_recovery().unwrap();
@@ -98,27 +89,6 @@ mod tests {
         assert_eq!(required.get(), 2);
         required.raise(LEVEL).unwrap();
         assert_eq!(format(path), FORMAT_MAX);
-    }
-
-    #[test]
-    fn the_first_version_reads_no_directory_that_names_another_log_or_tls() {
-        let root = tempfile::tempdir().unwrap();
-        let open = |name: &str, config: Config| {
-            let bootstrap = identity::bootstrap(&config).unwrap();
-            DataDir::open(&root.path().join(name), &bootstrap, &config).unwrap()
-        };
-        let moved = Config { wal_dir: Some(root.path().join("log")), ..Config::default() };
-        let required = open("moved", moved).required_level().unwrap();
-        assert_eq!((required.get(), format(&root.path().join("moved"))), (1, FORMAT_MOVED));
-        assert!(!required.is_readable_by_first_version());
-        let members = parse_members("default=https://127.0.0.1:1").unwrap();
-        let secure = Config {
-            initial_advertise_peer_urls: members["default"].clone(),
-            initial_cluster: members,
-            ..Config::default()
-        };
-        let required = open("secure", secure).required_level().unwrap();
-        assert!(!required.is_readable_by_first_version());
     }
 
     #[test]

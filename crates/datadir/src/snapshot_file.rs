@@ -73,13 +73,6 @@ impl Bounded {
         Ok(Self { file, left_bytes, pace, last, freed_here: None })
     }
 
-    /// Version 0.1.2 of `conclave-services` calls this function, and then takes the file out.
-    #[doc(hidden)]
-    #[deprecated(since = "0.1.3", note = "use `scratch_freed_later`")]
-    pub fn scratch_of_task(directory: &Path) -> io::Result<Self> {
-        Self::scratch(directory)
-    }
-
     /// Like [`scratch`](Self::scratch), but dropping the file does not wait until its space is
     /// free. A task that shares its thread with clients needs this. Only
     /// [`into_file`](Self::into_file) keeps the contents.

@@ -75,24 +75,6 @@ fn later_starts_ignore_and_report_the_flags_of_the_first_start() {
 }
 
 #[test]
-fn a_directory_without_newer_features_keeps_the_released_format() {
-    let root = tempfile::tempdir().unwrap();
-    let (plain, own_log, forced) =
-        (root.path().join("plain"), root.path().join("own-log"), root.path().join("forced"));
-    let me = config("m1", "t");
-    let format = |path: &Path| record::read(path).unwrap().unwrap();
-    let format = |path: &Path| serde_json::to_value(format(path)).unwrap()["format"].clone();
-    drop(open(&plain, &me).unwrap());
-    drop(open(&own_log, &Config { wal_dir: Some(root.path().join("log")), ..me.clone() }).unwrap());
-    let mut alone = open(&forced, &me).unwrap();
-    alone.leave_cluster(7).unwrap();
-    assert_eq!(
-        [&plain, &own_log, &forced].map(|path| format(path)),
-        [FORMAT, FORMAT_MOVED, FORMAT_MOVED]
-    );
-}
-
-#[test]
 fn force_new_cluster_works_once_until_a_start_without_the_flag() {
     let root = tempfile::tempdir().unwrap();
     let me = config("m1", "t");

@@ -27,8 +27,12 @@ use conclave_api::{conclave::kv::v1::command::FeatureOperation, errors::EtcdErro
 
 use crate::command::{AnyOperation, KvError};
 
-/// The feature level of the first released version of Conclave. Every group starts at this level.
+/// The level at which the log of the store `default` begins. This never changes, because it decides
+/// how a stored log replays.
 pub const LEVEL_FIRST: u32 = 1;
+/// The level that every admitted member supports. The lower levels exist only in stored data: a
+/// group that needs one of their features rises to this level in one step.
+pub const LEVEL_BASE: u32 = 8;
 /// The highest feature level that this version of Conclave supports.
 pub const LEVEL: u32 = 8;
 

@@ -50,7 +50,7 @@ pub(crate) const FORMAT_OF_SNAPSHOTS: u32 = 4;
 ///
 /// This layout existed before Conclave had feature levels, so it needs no level. Any newer layout
 /// must belong to a [`Feature`](crate::feature::Feature), and must not be written below that
-/// feature's level. This rule lets an operator downgrade to an older version.
+/// feature's level. This rule keeps the way back to the previous release.
 pub(crate) const FORMAT_WITH_ALONE: u32 = 5;
 
 /// Whether this version of Conclave can read the layout with this number.

@@ -454,7 +454,7 @@ impl StateMachine for Machine {
             self.shared.state.peek().auth.changed_pairs()
         });
         let (record, live_keys) = (state.record(), state.live_keys);
-        let stores_once = live_keys >= self.stored_once_from_keys && !state.keeps_first_layout;
+        let stores_once = live_keys >= self.stored_once_from_keys;
         if stores_once {
             state.layout = FORMAT_WITH_ALONE;
         }
@@ -555,7 +555,6 @@ impl StateMachine for Machine {
             }
             store.switch(meta.generation)?;
             loaded.registry.succeed(&state.registry);
-            loaded.keeps_first_layout = state.keeps_first_layout;
             let nodes_changed = loaded.registry.version != state.registry.version;
             let old = std::mem::replace(state, loaded);
             self.shared.auth.show(&state.auth);

@@ -132,22 +132,6 @@ impl Reader {
         self.shared.state.peek().feature_level
     }
 
-    /// Whether Conclave's first release can read this replica's state. False if the group uses a
-    /// newer feature, or if the state has a newer layout.
-    #[must_use]
-    pub fn is_readable_by_first_version(&self) -> bool {
-        self.shared.state.peek().is_readable_by_first_version()
-    }
-
-    /// Sets whether checkpoints must keep the layout of Conclave's first release. Has no effect if
-    /// the state already has a newer layout. Returns whether the first release can read the state.
-    pub fn keep_first_layout(&self, keep: bool) -> bool {
-        let mut state = self.shared.state.write();
-        let is_readable = state.is_readable_by_first_version();
-        state.keeps_first_layout = keep && is_readable;
-        is_readable
-    }
-
     /// The lease with this id, or `None` if there is no such lease.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<LeaseInfo> {

@@ -164,8 +164,6 @@ pub(crate) struct State {
     /// The layout of the data in the state engine. While a checkpoint is being written, this is
     /// already the layout of that checkpoint.
     pub(crate) layout: u32,
-    /// Whether checkpoints must keep a layout that the first released version can read.
-    pub(crate) keeps_first_layout: bool,
     /// The granted leases and their attached keys.
     pub(crate) leases: Leases,
     /// The number of leases that are currently unloaded from memory.
@@ -217,7 +215,6 @@ impl State {
             mark: None,
             feature_level,
             layout: record.format,
-            keeps_first_layout: false,
             leases,
             unloaded_leases: 0,
             auth: Auth::load(view)?,
@@ -473,11 +470,6 @@ impl State {
     /// Whether the state engine still has compacted data.
     pub(crate) fn is_removing(&self) -> bool {
         self.removed_to < self.compacted
-    }
-
-    /// Whether the first released version can read the state.
-    pub(crate) fn is_readable_by_first_version(&self) -> bool {
-        self.layout == FORMAT_OF_SNAPSHOTS && self.feature_level == feature::LEVEL_FIRST
     }
 
     pub(crate) fn cached_bytes(&self) -> usize {

@@ -33,7 +33,7 @@ const fn protocol_version(level: u32) -> u32 {
 }
 
 /// Returns the highest feature level that this version of the peer protocol supports.
-pub const fn supported_level(version: u32) -> u32 {
+const fn supported_level(version: u32) -> u32 {
     LEVEL_FIRST + version.saturating_sub(VERSION_MIN)
 }
 

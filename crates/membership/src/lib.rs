@@ -66,11 +66,11 @@ use tokio::{sync::watch, task::JoinHandle, time::timeout};
 pub(crate) use self::changes::replica_of;
 pub use self::joining::JoinError;
 pub use self::{
-    admission::{PeerAdmission, supported_level},
+    admission::PeerAdmission,
     changes::is_active,
     joining::find_cluster,
     known_peers::KnownPeers,
-    recognition::{Promises, find_duplicate, has_no_data, wait_until_recognised},
+    recognition::{Promises, Recognised, find_duplicate, has_no_data, wait_until_recognised},
     rejoining::rejoin,
 };
 #[doc(hidden)]

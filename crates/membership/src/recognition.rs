@@ -127,6 +127,15 @@ impl Promises {
     }
 }
 
+/// The cluster in which a member without data may take part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recognised {
+    /// The member founds the cluster, together with other members that have no data.
+    AsFounder,
+    /// The cluster has run before.
+    AsNewcomer,
+}
+
 /// Waits until this member, which has no data, can safely participate. `listening` is the time at
 /// which this member began to listen, or `None` if other members cannot find this member.
 ///
@@ -137,7 +146,7 @@ pub async fn wait_until_recognised(
     rejoin: bool,
     listening: Option<Instant>,
     connector: &dyn Connector,
-) -> Result<(), Refusal> {
+) -> Result<Recognised, Refusal> {
     let bootstrap = &admission.bootstrap;
     match listening {
         // A founding member without data was started with `--rejoin`. The cluster may already be
@@ -146,8 +155,10 @@ pub async fn wait_until_recognised(
         _ if bootstrap.members.len() > 1 => {
             wait_for_recognition(bootstrap, admission, connector).await
         }
-        Some(listening) => admission.wait_for_former_members(listening).await,
-        None => Ok(()),
+        Some(listening) => {
+            admission.wait_for_former_members(listening).await.map(|()| Recognised::AsFounder)
+        }
+        None => Ok(Recognised::AsFounder),
     }
 }
 
@@ -176,7 +187,7 @@ async fn wait_for_recognition(
     bootstrap: &Bootstrap,
     doorkeeper: &dyn Doorkeeper,
     connector: &dyn Connector,
-) -> Result<(), Refusal> {
+) -> Result<Recognised, Refusal> {
     let count = bootstrap.members.len();
     let quorum = bootstrap.quorum_min();
     // Any set of `in_every_quorum` members overlaps with every election quorum and with every write
@@ -232,8 +243,11 @@ async fn wait_for_recognition(
         if let Some(refusal) = removed.filter(|_| !still_member) {
             return Err(refusal);
         }
-        if witnesses > count - quorum || (bootstrap.founding && blank >= in_every_quorum) {
-            return Ok(());
+        if bootstrap.founding && blank >= in_every_quorum {
+            return Ok(Recognised::AsFounder);
+        }
+        if witnesses > count - quorum {
+            return Ok(Recognised::AsNewcomer);
         }
         if Instant::now() >= log_at {
             log_at = Instant::now() + LOG_INTERVAL;

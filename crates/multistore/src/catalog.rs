@@ -18,10 +18,10 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
-use conclave_backend::StoreError;
+use conclave_backend::{Backend as _, StoreError};
 use conclave_catalog::{CATALOG, Changed, Command, Machine, catalog_replica, read_amendment_reply};
 use conclave_consensus::{Kind, Membership, NodeId, ReplicaId};
-use conclave_kv::{feature::Feature, stores::CatalogFounder};
+use conclave_kv::stores::CatalogFounder;
 use conclave_membership::{group::Group, has_no_data};
 use conclave_platform::task::spawn_blocking;
 use conclave_replica::{AddError, BarrierError, ProposeError};
@@ -65,6 +65,14 @@ pub(super) async fn catch_up<R>(group: &Group<R>) -> bool {
 }
 
 impl NodeStores {
+    /// Whether this node has never had a catalog, and has found no quorum since its start. It then
+    /// serves `default` as a member of etcd would, and as it did before it stopped.
+    pub(super) fn is_alone_without_catalog(&self) -> bool {
+        self.default.standing().is_alone
+            && self.default.store.group.reader.catalog_founders().is_empty()
+            && has_no_data(&self.node.storage.wal.state(CATALOG))
+    }
+
     /// Waits until the cluster creates the catalog, and returns the catalog's founders.
     ///
     /// During the wait, sets `knows_domain` once this node is certain that no catalog exists.
@@ -73,14 +81,7 @@ impl NodeStores {
     async fn founders(&self) -> Vec<CatalogFounder> {
         let default = &self.default.store.group;
         let mut changes = self.node.members.changes();
-        // Try to avoid a read barrier. The cluster creates the catalog only after every member has
-        // promised to support `Feature::Stores`. So if this member has not made this promise, there
-        // is no catalog.
-        //
-        // The exception is a new member that does not know the membership yet: the cluster may have
-        // created the catalog before this member joined.
-        let has_promised = self.node.features.promised_level() >= Feature::Stores.level();
-        let mut is_current = !has_promised && !default.membership.borrow().nodes.is_empty();
+        let mut is_current = false;
         let mut caught_up = pin!(async {
             if !catch_up(default).await {
                 pending::<()>().await;

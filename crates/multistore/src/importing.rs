@@ -161,27 +161,21 @@ impl Imports {
         let snapshot = spawn_blocking(check).await.map_err(unusable)?.map_err(unusable)?;
         let source = Some(request.source.clone()).filter(|source| !source.is_empty());
         let source = source.map(Source::decode).transpose().map_err(unusable)?;
-        stores.node.features.require(first_feature(source.as_ref())).await?;
+        // The entry of the store records its first revision, which needs this level.
+        stores.node.features.require_catalog(Feature::Revocations).await?;
         // The store gets all replicas but the first one by a move.
         let replicas = stores.possible_replicas(replica_count).await?;
         if replicas > 1 && stores.catalog().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
         }
-        // Only a new standby under a new name is known to continue no other past.
+        stores.begin_timelines().await?;
         let catalog = &stores.catalog().await.reader;
-        let is_restored = source.is_none() || request.settings.origin.is_some();
-        if is_restored || catalog.stores().iter().any(|store| store.name == name) {
-            // If a member is down or old, the store gets the `cluster_id` of the cluster.
-            let _ = stores.begin_timelines().await;
-        }
-        stores.confirm_timelines().await?;
         let replacement = Replacement::new(stores);
         let old = match request.settings.origin.as_ref().map_or(0, |origin| origin.replaces) {
             0 => None,
             id => Some(replacement.to_replace(id, &name).await?),
         };
         if old.is_some() {
-            stores.node.features.require(Feature::Tenants).await?;
             // A successor gets the pool of the old store.
             request.settings.pool = None;
         } else {
@@ -198,11 +192,8 @@ impl Imports {
             Some(old) => Start::after(stores, old, &request, snapshot, revision_bump).await?,
             None => Start::alone(stores, &request, snapshot, revision_bump).await?,
         };
-        // Older members would drop the field, and their catalogs would then differ.
-        let level = stores.default.store.group.reader.feature_level();
-        let is_recorded = level >= Feature::Revocations.level();
         if let Some(origin) = &mut request.settings.origin {
-            origin.first_revision = if is_recorded { start.first_revision } else { 0 };
+            origin.first_revision = start.first_revision;
         }
         let create = Command::Create {
             name,
@@ -213,7 +204,7 @@ impl Imports {
             replica_count,
             snapshot_until: conclave_tasks::purge_time(stores),
         };
-        let store = self.begin(stores, create, request.settings, old.as_deref()).await?;
+        let store = self.begin(stores, create, request.settings).await?;
         let group = GroupId(store.group);
         let created = async {
             let imported = import(stores, &store, snapshot, space, start, source).await;
@@ -251,13 +242,9 @@ impl Imports {
         stores: &NodeStores,
         create: Command,
         settings: SettingsChange,
-        old: Option<&Store>,
     ) -> Result<Store, StoreError> {
         let _adding = self.adding.lock().await;
-        let store = match old {
-            Some(old) => Replacement::new(stores).add_successor(old, create, settings).await?,
-            None => stores.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?,
-        };
+        let store = stores.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?;
         self.groups.lock().insert(GroupId(store.group));
         Ok(store)
     }

@@ -349,7 +349,7 @@ impl NodeStores {
     }
 
     pub async fn begin_import(&self, create: Command) -> Result<Store, StoreError> {
-        self.imports.begin(self, create, SettingsChange::default(), None).await
+        self.imports.begin(self, create, SettingsChange::default()).await
     }
 
     pub fn end_import(&self, group: GroupId) {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use conclave_api::{conclave::v1::NodeRoom, errors::EtcdError};
 use conclave_backend::{NodeChange, NodeList, NodeState, NodeSurvey, StoreError};
 use conclave_catalog::{
-    Amendment, Command, Cost, Disk, Node, Refusal, RoomChange, Share, Situation, Store,
+    Amendment, Command, Disk, Node, Refusal, RoomChange, Share, Situation,
     safety::{Census, Health, Plan},
     shares,
 };
@@ -151,25 +151,18 @@ impl NodeStores {
             room
         };
         let rooms = members.into_iter().chain([NodeChange::NEW_NODE]).map(room).collect();
-        // The load is left out, because a single look cannot tell whether it lasts.
-        let could_move = |store: &Arc<Store>| {
-            let bytes = situation.figures.stores.get(&store.group).map_or(0, |cost| cost.bytes);
-            Cost { bytes, load_us: 0 }.is_large() && store.replicas.len() < situation.nodes.len()
-        };
-        let ignores_costs = situation.stores.iter().any(could_move)
-            && self.default.store.group.reader.feature_level() < Feature::Pools.level();
-        Ok(NodeSurvey { list, rooms, ignores_costs })
+        Ok(NodeSurvey { list, rooms })
     }
 
     /// Gives a member another pool. The member need not have started.
     async fn change_pool(&self, id: u64, pool: String) -> Result<(), StoreError> {
         let catalog = self.current_catalog().await?.map(|catalog| &catalog.reader);
-        // A request without an effect must not raise the feature level.
+        // A request without an effect must not create the catalog.
         if catalog.map(|catalog| catalog.pool_of_node(id)).unwrap_or_default() == pool {
             return Ok(());
         }
         catalog.map_or(Ok(()), |catalog| catalog.check_pool_of_node(id, &pool))?;
-        self.node.features.require(Feature::Pools).await?;
+        self.node.features.require_catalog(Feature::Pools).await?;
         let change = RoomChange { pools: [(id, pool)].into(), ..RoomChange::default() };
         self.propose_change(Amendment::Room(change).encode()).await.map(drop)
     }
@@ -189,12 +182,7 @@ impl NodeStores {
                 return Ok(known.unwrap_or(Node { id, ..Node::default() }));
             }
         }
-        // Without stores, there is nothing to drain. Return before `require` raises the feature
-        // level, because the higher level would prevent all later downgrades.
-        if change.draining.is_some() && self.current_catalog().await?.is_none() {
-            return Err(StoreError::NoStores);
-        }
-        self.node.features.require(Feature::Stores).await?;
+        self.node.features.require_catalog(Feature::Stores).await?;
         let catalog = self.catalog_barrier().await?;
         self.enter_unstarted(catalog, id).await?;
         let find = || catalog.reader.nodes().into_iter().find(|node| node.id == id);

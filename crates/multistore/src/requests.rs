@@ -153,8 +153,7 @@ impl NodeStores {
         }
         check_name(&name).map_err(Refusal::Name)?;
         check_replicas(replica_count)?;
-        self.node.features.require(Feature::Stores).await?;
-        self.confirm_timelines().await?;
+        self.begin_timelines().await?;
         let pool = self.prepare_pool(None, replica_count, &mut settings).await?;
         let engine = engine.unwrap_or(self.node.config.engine.into());
         let deadline = Instant::now() + self.node.config.request_timeout();
@@ -383,7 +382,7 @@ impl Stores for NodeStores {
     }
 
     fn knows_domain(&self) -> bool {
-        self.knows_domain.load(Ordering::Acquire)
+        self.knows_domain.load(Ordering::Acquire) || self.is_alone_without_catalog()
     }
 
     fn admits(&self, store: &str, client: &[String]) -> bool {
@@ -429,10 +428,6 @@ impl Stores for NodeStores {
             catalog.applied().0 >= self.catalog_tail_end.load(Ordering::Acquire)
         };
         !self.knows_domain() && !self.catalog.get().is_some_and(has_replayed)
-    }
-
-    fn promised_level(&self) -> u32 {
-        self.node.features.promised_level()
     }
 
     fn is_behind(&self) -> bool {
@@ -534,7 +529,7 @@ impl Stores for NodeStores {
     fn set_domain(&self, domain: &str) -> BoxFuture<'_, Result<(), StoreError>> {
         let domain = domain.to_owned();
         Box::pin(async move {
-            self.node.features.require(Feature::Stores).await?;
+            self.node.features.require_catalog(Feature::Stores).await?;
             self.change(Command::SetDomain { domain }).await.map(drop)
         })
     }
@@ -559,9 +554,7 @@ impl Stores for NodeStores {
 
     fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
-            if self.current_catalog().await?.is_none() {
-                return Err(StoreError::NoStores);
-            }
+            self.node.features.require_catalog(Feature::Stores).await?;
             self.change(Command::StopMoves { is_stopped }).await.map(drop)
         })
     }

@@ -1,7 +1,4 @@
 //! Changes the settings of stores and of the cluster, and passes them to this node's accounts.
-//!
-//! A change without a newer setting uses the commands that older versions know. So it needs no new
-//! feature level, and the cluster can still return to such a version.
 
 use std::sync::Arc;
 
@@ -30,7 +27,7 @@ const REST: u32 = 20;
 
 impl NodeStores {
     async fn amend(&self, amendment: Amendment) -> Result<Changed, StoreError> {
-        self.node.features.require(Feature::Tenants).await?;
+        self.node.features.require_catalog(Feature::Tenants).await?;
         let recipients = match &amendment {
             Amendment::Create { settings, .. } | Amendment::Store { settings, .. } => {
                 settings.archive_recipients()
@@ -52,39 +49,24 @@ impl NodeStores {
         Ok(changed)
     }
 
-    /// Raises the feature level, so that each later store gets a `cluster_id` of its own.
+    /// Lets the catalog give each later store a `cluster_id` of its own.
     pub(super) async fn begin_timelines(&self) -> Result<(), StoreError> {
-        if !self.catalog().await.reader.has_timelines() {
-            self.node.features.require(Feature::Timelines).await?;
+        if self.catalog.get().is_some_and(|catalog| catalog.reader.has_timelines()) {
+            return Ok(());
+        }
+        self.node.features.require_catalog(Feature::Timelines).await?;
+        if !self.catalog_barrier().await?.reader.has_timelines() {
             let salt = conclave_datadir::identity::new_incarnation();
             self.propose_change(Amendment::Timelines { salt }.encode()).await?;
         }
         Ok(())
     }
 
-    /// Begins the timelines if the cluster has their feature level already. The restore of
-    /// `default` raises only the level.
-    pub(super) async fn confirm_timelines(&self) -> Result<(), StoreError> {
-        let level = Feature::Timelines.level();
-        if self.node.features.promised_level() < level
-            || self.catalog.get().is_some_and(|catalog| catalog.reader.has_timelines())
-        {
-            return Ok(());
-        }
-        self.default_barrier().await?;
-        if self.default.store.group.reader.feature_level() >= level {
-            self.catalog_barrier().await?;
-            self.begin_timelines().await?;
-        }
-        Ok(())
-    }
-
-    /// Raises the feature level for a change of homes, which older members would ignore.
+    /// Checks a change of homes. The catalog accepts it only after its timelines have begun.
     async fn prepare_homes(&self, change: &SettingsChange) -> Result<(), StoreError> {
         if !concerns_homes(change) {
             return Ok(());
         }
-        // A mistyped name must not raise the level.
         let name = change.clients_of();
         if !name.is_empty()
             && self.current_catalog().await?.is_none_or(|it| it.reader.named(name).is_none())
@@ -111,10 +93,10 @@ impl NodeStores {
             check_pool(&catalog.usable_pools(), &pool, replica_count)?;
         }
         if pool == old {
-            // Older members would drop the field.
+            // Below the level of pools, the log must not contain this field.
             change.pool = None;
         } else {
-            self.node.features.require(Feature::Pools).await?;
+            self.node.features.require_catalog(Feature::Pools).await?;
         }
         Ok(pool)
     }
@@ -197,9 +179,10 @@ impl NodeStores {
     pub(super) async fn set_cluster(&self, mut change: ClusterChange) -> Result<(), StoreError> {
         if std::mem::take(&mut change.finish_upgrade) {
             self.node.features.require(NEWEST).await?;
-            self.confirm_timelines().await?;
+            if change == ClusterChange::default() {
+                return Ok(());
+            }
         }
-        // An older member would keep the tombstone, but admit the key.
         if change.restore.iter().any(|tombstone| revoked_key(tombstone).is_some()) {
             self.node.features.require(Feature::Revocations).await?;
         }
@@ -208,7 +191,7 @@ impl NodeStores {
         if !change.replace_recipients && !change.archive_recipients.is_empty() && !own.is_empty() {
             change.archive_recipients.clone_from(own);
         }
-        // A request that cannot have an effect must not raise the feature level.
+        // A request that cannot have an effect must not create the catalog.
         if !self.current_catalog().await?.is_some_and(|catalog| catalog.reader.keeps_tombstones()) {
             if !change.release.is_empty() {
                 return Err(AmendError::NoTombstone.into());

@@ -1,43 +1,27 @@
 mod interruptions;
-mod released;
 mod schedules;
 
-use std::{
-    pin::pin,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_api::{
-    errors::EtcdError,
-    etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op},
-};
+use conclave_api::etcdserverpb::PutRequest;
 use conclave_backend::{
-    Add, Backend as _, Change, Downgrade, FeatureError, NewStore, StoreError, Stores as _,
+    Add, Backend as _, Change, FeatureError, NewStore, StoreError, Stores as _,
 };
 use conclave_config::{ClusterState, Config, url::parse_members};
-use conclave_consensus::NodeId;
 use conclave_datadir::{DataDir, identity};
 use conclave_kv::{
     command::{self, Revision},
-    feature::Feature,
+    feature::{Feature, LEVEL, LEVEL_BASE, LEVEL_FIRST},
 };
-use conclave_membership::features::PAUSE;
 use conclave_peers::{network::Network, peering::Peering};
 use conclave_store::replicated::ReplicatedBackend;
-use conclave_transport::{
-    ClusterId, Inbound, Packet, TcpOptions, TcpTransport, Transport as _, VERSION_MAX, VERSION_MIN,
-};
 use futures::future::join_all;
-use prost::Message as _;
 use tempfile::TempDir;
 use testbed::{free_port, retry, until};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::start::{Running, start};
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A member without client ports.
 struct Member {
@@ -49,13 +33,6 @@ struct Member {
 }
 
 impl Member {
-    /// Starts a new member that uses the peer protocol up to `version_max`. With the lowest
-    /// version, the member behaves like the first release of Conclave.
-    async fn start(name: &str, members: &str, version_max: u32) -> Self {
-        let root = tempfile::tempdir().unwrap();
-        Self::run(Self::config(name, members, &root), root, version_max).await
-    }
-
     fn config(name: &str, members: &str, root: &TempDir) -> Config {
         let initial_cluster = parse_members(members).unwrap();
         let urls = initial_cluster[name].clone();
@@ -72,7 +49,12 @@ impl Member {
         }
     }
 
-    async fn run(config: Config, root: TempDir, version_max: u32) -> Self {
+    async fn run(config: Config, root: TempDir) -> Self {
+        Self::run_with(config, root, LEVEL).await
+    }
+
+    /// If the member founds a cluster, this cluster takes the level `new_level`.
+    async fn run_with(config: Config, root: TempDir, new_level: u32) -> Self {
         let peering = Arc::new(Peering::new(&config).unwrap());
         let bootstrap = match conclave_datadir::stored_bootstrap(&config.data_dir, &config).unwrap()
         {
@@ -83,17 +65,16 @@ impl Member {
             }
             None => identity::bootstrap(&config).unwrap(),
         };
-        let listening = Network::listen_with(&config, &bootstrap, &peering, version_max);
-        let network = listening.await.unwrap();
+        let network = Network::listen(&config, &bootstrap, &peering).await.unwrap();
         let mut data_dir = DataDir::open(&config.data_dir, &bootstrap, &config).unwrap();
-        let running = start(&config, &bootstrap, &mut data_dir, &network).await.unwrap();
+        let running = start(&config, &bootstrap, &mut data_dir, &network, new_level).await.unwrap();
         Self { running, network, data_dir, config, root }
     }
 
     /// Stops the member and starts it again on the same data.
-    async fn restart(self, version_max: u32) -> Self {
+    async fn restart(self) -> Self {
         let (config, root) = self.stop().await;
-        Self::run(config, root, version_max).await
+        Self::run(config, root).await
     }
 
     /// Stops the member. Its data stays.
@@ -140,30 +121,6 @@ impl Member {
         self.apply(command::put(Revision::Next, &put)).await;
     }
 
-    /// Waits until this member has applied all writes that were acknowledged before this call. Then
-    /// returns the member's keys.
-    async fn keys(&self) -> String {
-        self.backend().read_barrier(Duration::ZERO).await.unwrap();
-        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-        let found = self.backend().reader().range(&all).unwrap().kvs;
-        let keys = found.iter().map(|kv| String::from_utf8_lossy(&kv.key));
-        keys.collect::<Vec<_>>().join(" ")
-    }
-
-    /// Writes keys until a checkpoint contains everything that was written before this call.
-    async fn checkpoint(&self) {
-        let writing = async {
-            // A single checkpoint is not enough, because it may have begun before this call.
-            for _ in 0..2 {
-                let last = self.backend().metrics().backend_commit;
-                while self.backend().metrics().backend_commit == last {
-                    self.put("checkpoint").await;
-                }
-            }
-        };
-        timeout(PATIENCE, writing).await.expect("the member takes checkpoints");
-    }
-
     /// Adds a learner with this peer port, and returns its id.
     async fn add_learner(&self, port: u16) -> u64 {
         let add = Add { peer_urls: vec![format!("http://127.0.0.1:{port}")], learner: true };
@@ -174,19 +131,30 @@ impl Member {
     }
 }
 
-async fn cluster(size: usize) -> Vec<Member> {
-    cluster_with(size, VERSION_MAX).await
-}
-
-/// Starts members that use the peer protocol up to `version_max`.
-async fn cluster_with(size: usize, version_max: u32) -> Vec<Member> {
+/// The settings of the founders of a cluster.
+fn founders(size: usize) -> Vec<(Config, TempDir)> {
     let member = |number: usize| format!("n{number}=http://127.0.0.1:{}", free_port());
     let members = (1..=size).map(member).collect::<Vec<_>>().join(",");
-    let names: Vec<String> = (1..=size).map(|number| format!("n{number}")).collect();
-    let starting = names.iter().map(|name| Member::start(name, &members, version_max));
-    let started = join_all(starting).await;
+    let founder = |number| {
+        let root = tempfile::tempdir().unwrap();
+        (Member::config(&format!("n{number}"), &members, &root), root)
+    };
+    (1..=size).map(founder).collect()
+}
+
+/// Starts a cluster at the first level, where an earlier release has left most clusters.
+async fn cluster(size: usize) -> Vec<Member> {
+    let start = |(config, root)| Member::run_with(config, root, LEVEL_FIRST);
+    let started = join_all(founders(size).into_iter().map(start)).await;
     until_connected(&started).await;
     started
+}
+
+async fn until_level(members: &[Member], level: u32) {
+    until("all members have the level", async || {
+        members.iter().all(|member| member.levels() == (level, level))
+    })
+    .await;
 }
 
 /// Waits until all members are connected and know the same leader.
@@ -209,76 +177,42 @@ fn take_leader(members: &mut Vec<Member>) -> Member {
     members.swap_remove(at.expect("there is a leader"))
 }
 
-/// Simulates a member with the first released version of Conclave. It answers every request with
-/// its name, supports only the first version of the protocol, and replicates nothing.
-#[derive(Debug, Default)]
-struct FirstVersion(OnceLock<Arc<TcpTransport>>);
-
-impl Inbound for FirstVersion {
-    fn receive(&self, from: NodeId, packets: Vec<Packet>) {
-        /// The first released version of Conclave answers every request with this message.
-        #[derive(Clone, PartialEq, prost::Message)]
-        struct Introduction {
-            #[prost(string, tag = "1")]
-            name: String,
-            #[prost(string, repeated, tag = "2")]
-            client_urls: Vec<String>,
-        }
-        let client_urls = vec!["http://127.0.0.1:1".to_owned()];
-        let body: Bytes =
-            Introduction { name: "old".to_owned(), client_urls }.encode_to_vec().into();
-        for packet in packets {
-            if let (Packet::Request { id, .. }, Some(transport)) = (packet, self.0.get()) {
-                transport.send(from, &mut vec![Packet::Response { id, body: body.clone() }]);
-            }
-        }
-    }
-}
-
-impl FirstVersion {
-    async fn start(id: u64, port: u16, of: &Member) -> Arc<TcpTransport> {
-        let cluster = ClusterId(of.backend().identity().cluster_id);
-        let listen = vec![format!("127.0.0.1:{port}")];
-        let options = TcpOptions {
-            versions: (VERSION_MIN, VERSION_MIN),
-            ..TcpOptions::new(NodeId(id), cluster, listen)
-        };
-        let transport = Arc::new(TcpTransport::bind(options).await.unwrap());
-        let this = Arc::new(Self::default());
-        let _ = this.0.set(Arc::clone(&transport));
-        transport.start(this);
-        let address = of.network.transport.addresses()[0].to_string();
-        transport.set_peer(NodeId(of.id()), &[address]);
-        transport
+#[testbed::test]
+async fn a_new_cluster_takes_the_newest_level() {
+    for size in [1, 3] {
+        let start = |(config, root)| Member::run(config, root);
+        until_level(&join_all(founders(size).into_iter().map(start)).await, LEVEL).await;
     }
 }
 
 #[testbed::test]
-async fn a_cluster_of_two_versions_works_and_uses_a_newer_feature_after_the_last_upgrade() {
-    let mut members = cluster_with(3, VERSION_MIN).await;
-    let mut written = Vec::new();
-    for step in 1..=3 {
-        let older = members.remove(0);
-        members.push(older.restart(VERSION_MAX).await);
-        until_connected(&members).await;
-        for (at, member) in members.iter().enumerate() {
-            let key = format!("{step}-{at}");
-            member.put(&key).await;
-            written.push(key);
-        }
-        for member in &members {
-            assert_eq!(member.keys().await, written.join(" "));
-        }
-        if step < 3 {
-            let refused = members[2].backend().require(Feature::Users).await;
-            assert!(matches!(refused, Err(FeatureError::OlderVersion(_))), "{refused:?}");
-            assert!(members.iter().all(|member| member.levels() == (1, 1)));
-        }
-    }
-    members[0].backend().require(Feature::Users).await.unwrap();
+async fn a_new_cluster_takes_the_newest_level_when_its_last_founder_starts() {
+    let mut founders = founders(3);
+    let (config, root) = founders.remove(2);
+    let start = |(config, root)| Member::run(config, root);
+    let members = join_all(founders.into_iter().map(start)).await;
+    members[0].put("key").await;
+    // The members must remember through a restart that their cluster is new.
+    let mut members = join_all(members.into_iter().map(Member::restart)).await;
+    members[0].put("key").await;
+    assert_eq!(members[0].levels(), (LEVEL_FIRST, LEVEL));
+    members.push(Member::run(config, root).await);
+    until_level(&members, LEVEL).await;
+}
+
+#[testbed::test]
+async fn an_upgraded_cluster_keeps_its_level_through_restarts_and_a_late_founder() {
+    let mut founders = founders(3);
+    let (config, root) = founders.remove(2);
+    let start = |(config, root)| Member::run_with(config, root, LEVEL_FIRST);
+    let members = join_all(founders.into_iter().map(start)).await;
+    members[0].put("key").await;
+    let mut members = join_all(members.into_iter().map(Member::restart)).await;
+    members.push(Member::run(config, root).await);
+    members[2].put("key").await;
+    sleep(Duration::from_secs(10)).await;
     for member in &members {
-        assert_eq!(member.keys().await, written.join(" "));
-        assert_eq!(member.levels(), (2, 2));
+        assert_eq!(member.levels(), (LEVEL_FIRST, LEVEL_FIRST));
     }
 }
 
@@ -290,25 +224,20 @@ async fn a_feature_is_used_only_after_every_member_has_answered() {
     let require = || first.backend().require(Feature::Users);
     let address = format!("http://127.0.0.1:{port}");
     assert_eq!(require().await, Err(FeatureError::NoAnswer(address)));
-    let old = FirstVersion::start(id, port, first).await;
-    until("the old version is connected", async || first.connections() == 1).await;
-    let refused = require().await;
-    assert!(matches!(refused, Err(FeatureError::OlderVersion(_))), "{refused:?}");
-    assert_eq!(first.levels(), (1, 1), "the member can still return to the old version");
+    assert_eq!(first.levels(), (1, 1));
     first.backend().change_members(Change::Remove(id)).await.unwrap();
     require().await.unwrap();
-    assert_eq!(first.levels(), (2, 2));
-    // The cluster now refuses a member with the old version, even if the member has a new id.
-    old.shutdown().await;
-    let id = first.add_learner(port).await;
-    let old = FirstVersion::start(id, port, first).await;
-    let versions = format!("versions {}..={VERSION_MAX} of the peer protocol", VERSION_MIN + 1);
-    until("the old version is refused", async || {
-        let mut failures = old.stats().peers.into_iter().filter_map(|p| p.consensus.last_failure);
-        failures.any(|failure| failure.why.contains(&versions))
-    })
-    .await;
-    old.shutdown().await;
+    assert_eq!(first.levels(), (LEVEL_BASE, LEVEL_BASE));
+}
+
+#[testbed::test]
+async fn a_level_that_the_members_do_not_support_is_refused_without_a_promise() {
+    let members = cluster(3).await;
+    for member in &members {
+        let refused = member.backend().node().features.raise_level(LEVEL + 1).await;
+        assert!(matches!(refused, Err(FeatureError::OlderVersion(_))), "{refused:?}");
+    }
+    assert!(members.iter().all(|member| member.levels() == (1, 1)));
 }
 
 #[testbed::test]
@@ -319,11 +248,8 @@ async fn a_first_use_at_any_member_raises_the_level_of_all() {
         outcome.unwrap();
     }
     for member in &members {
-        assert_eq!(member.levels(), (2, 2));
+        assert_eq!(member.levels(), (LEVEL_BASE, LEVEL_BASE));
     }
-    let refused = members[1].backend().downgrade(Downgrade::Enable).await;
-    assert!(matches!(refused, Err(FeatureError::NotReadable(_))), "{refused:?}");
-    assert!(members.iter().all(|member| !member.backend().is_downgrading()));
 }
 
 #[testbed::test]
@@ -355,89 +281,17 @@ async fn many_requests_for_a_feature_leave_room_for_lease_renewals() {
 }
 
 #[testbed::test]
-async fn a_downgrade_needs_the_answer_of_every_member() {
+async fn a_store_of_an_upgraded_cluster_waits_for_all_members_and_gets_its_own_id() {
     let mut members = cluster(3).await;
-    members[0].backend().downgrade(Downgrade::Enable).await.unwrap();
-    members.remove(2).crash();
-    let cancelled = members[0].backend().downgrade(Downgrade::Cancel).await;
-    assert!(matches!(cancelled, Err(FeatureError::NotCancelled(_))), "{cancelled:?}");
-    assert!(members.iter().all(|member| !member.backend().is_downgrading()));
-    // `Validate` and `Enable` both need an answer from the failed member, because it may have
-    // promised to refuse older versions.
-    for step in [Downgrade::Validate, Downgrade::Enable] {
-        let refused = members[0].backend().downgrade(step).await;
-        assert!(matches!(refused, Err(FeatureError::NoAnswer(_))), "{refused:?}");
-    }
-    assert!(members.iter().all(|member| !member.backend().is_downgrading()));
-}
-
-#[testbed::test]
-async fn no_feature_comes_into_use_while_a_downgrade_is_enabled() {
-    let mut members = cluster(3).await;
-    let step = async |member: &Member, step| member.backend().downgrade(step).await;
-    let in_process = Err(EtcdError::DowngradeInProcess.into());
-    let none = Err(EtcdError::NoInflightDowngrade.into());
-    assert_eq!(step(&members[0], Downgrade::Cancel).await, none);
-    assert_eq!(step(&members[0], Downgrade::Validate).await, Ok(()));
-    assert_eq!(step(&members[0], Downgrade::Enable).await, Ok(()));
-    assert!(members.iter().all(|member| member.backend().is_downgrading()));
-    assert_eq!(step(&members[1], Downgrade::Enable).await, in_process);
-    assert_eq!(members[1].backend().require(Feature::Users).await, in_process);
-    // A restart disables the downgrade on this member. It stays disabled until an operator enables
-    // it again.
-    let restarted = members.remove(0).restart(VERSION_MAX).await;
-    assert!(!restarted.backend().is_downgrading());
-    members.push(restarted);
+    members[0].backend().node().features.raise_level(Feature::Stores.level()).await.unwrap();
+    let mut store = NewStore::default();
+    store.name = "a".to_owned();
+    let (config, root) = members.remove(2).stop().await;
+    let refused = members[0].running.stores.create(store.clone()).await;
+    assert!(matches!(refused, Err(StoreError::Feature(FeatureError::NoAnswer(_)))), "{refused:?}");
+    members.push(Member::run(config, root).await);
     until_connected(&members).await;
-    assert_eq!(members[2].backend().require(Feature::Users).await, in_process);
-    assert_eq!(step(&members[1], Downgrade::Enable).await, Ok(()));
-    assert!(members.iter().all(|member| member.backend().is_downgrading()));
-    assert!(members.iter().all(|member| member.levels() == (1, 1)));
-    assert_eq!(step(&members[2], Downgrade::Cancel).await, Ok(()));
-    members[1].backend().require(Feature::Users).await.unwrap();
-}
-
-#[testbed::test]
-async fn a_growing_store_stays_readable_while_a_downgrade_is_enabled() {
-    let members = cluster(1).await;
-    let member = &members[0];
-    member.backend().downgrade(Downgrade::Enable).await.unwrap();
-    let put = |number: u32| RequestOp {
-        request: Some(Op::RequestPut(PutRequest {
-            key: number.to_string().into(),
-            ..PutRequest::default()
-        })),
-    };
-    // A store changes to state layout 5 when it has 131,072 keys.
-    for part in 0..4 {
-        let keys = part << 15..(part + 1) << 15;
-        let fill = TxnRequest { success: keys.map(put).collect(), ..TxnRequest::default() };
-        member.apply(command::txn(Revision::Next, &fill)).await;
-    }
-    member.checkpoint().await;
-    assert!(member.backend().reader().is_readable_by_first_version());
-    member.backend().downgrade(Downgrade::Cancel).await.unwrap();
-    member.checkpoint().await;
-    assert!(!member.backend().reader().is_readable_by_first_version());
-}
-
-/// An older member would skip the commands of stores, and would have no replicas.
-#[testbed::test]
-async fn no_store_is_created_while_a_member_runs_the_first_release() {
-    let mut members = cluster_with(3, VERSION_MIN).await;
-    for step in 1..=3 {
-        let older = members.remove(0);
-        members.push(older.restart(VERSION_MAX).await);
-        until_connected(&members).await;
-        let mut store = NewStore::default();
-        store.name = "a".to_owned();
-        let created = members[2].running.stores.create(store).await;
-        if step < 3 {
-            let older = matches!(created, Err(StoreError::Feature(FeatureError::OlderVersion(_))));
-            assert!(older, "{created:?}");
-            assert!(members.iter().all(|member| member.levels() == (1, 1)));
-        } else {
-            created.unwrap();
-        }
-    }
+    members[0].running.stores.create(store).await.unwrap();
+    until_level(&members, LEVEL_BASE).await;
+    assert!(members[0].running.stores.catalog_reader().unwrap().has_timelines());
 }

@@ -26,27 +26,8 @@ mod revocations;
 mod run;
 mod start;
 
-/// The earlier names of [`server`] and its types.
-pub mod front {
-    pub use conclave_server::{DRAIN_LIMIT, ListenError, Listeners, Secured, Server as Front};
-}
-
-/// The consensus engines.
-pub mod engine {
-    pub use conclave_config::engine::Engine;
-    pub use conclave_store::boot::EngineError;
-}
-
-pub use conclave_backend::{self as backend, Backend, awaited};
-pub use conclave_config::{self as config, Config};
-pub use conclave_datadir::{self as datadir, identity, snapshot_file};
-pub use conclave_gateway as gateway;
+pub use conclave_config::{self as config, Config, engine::Engine};
 pub use conclave_membership::JoinError;
-pub use conclave_metrics as metrics;
-pub use conclave_runtime::open_files;
-pub use conclave_server as server;
-pub use conclave_tokens as tokens;
-pub use engine::Engine;
 pub use error::NodeError;
 pub use node::Node;
 pub use program::program;

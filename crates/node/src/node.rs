@@ -10,9 +10,10 @@ use conclave_backend::Backend;
 use conclave_config::{ClusterState, Config, ConfigError, Conflict, addresses, url};
 use conclave_consensus::NodeId;
 use conclave_datadir::{
-    DataDir, StoredMember, Unusable, failed,
+    DataDir, DataDirError, StoredMember, failed,
     identity::{self, Bootstrap},
 };
+use conclave_kv::feature;
 use conclave_membership::RejoinError;
 use conclave_peers::{
     discovery,
@@ -80,8 +81,8 @@ async fn prepare_restart(
     // wrongly report that the other node runs on a copy of the directory.
     drop(DataDir::open(&config.data_dir, &bootstrap, config)?);
     if let Some(address) = conclave_membership::find_duplicate(&bootstrap, &**peering).await {
-        let runs = Unusable::RunsElsewhere { member: bootstrap.identity.member_id, address };
-        return Err(runs.for_data_dir(&config.data_dir).into());
+        let (path, member) = (config.data_dir.clone(), bootstrap.identity.member_id);
+        return Err(DataDirError::RunsElsewhere { path, member, address }.into());
     }
     if !must_leave_cluster {
         if config.force_new_cluster {
@@ -101,8 +102,7 @@ async fn prepare_restart(
 /// wrong. `has_rejoin` says whether this member already ran with `--rejoin` when the wrong data was
 /// detected.
 fn wrong_data(has_rejoin: bool, data_dir: &Path) -> NodeError {
-    let wrong = if has_rejoin { Unusable::WrongDataKept } else { Unusable::WrongData };
-    wrong.for_data_dir(data_dir).into()
+    DataDirError::WrongData { path: data_dir.to_owned(), had_rejoin: has_rejoin }.into()
 }
 
 /// Asks the cluster to replace this member by a new replica.
@@ -234,7 +234,7 @@ impl Node {
         let network = Network::listen(config, &bootstrap, &peering).await?;
         let mut data_dir = DataDir::open(&config.data_dir, &bootstrap, config)?;
         listeners.keep_certificate()?;
-        let running = start(config, &bootstrap, &mut data_dir, &network).await;
+        let running = start(config, &bootstrap, &mut data_dir, &network, feature::LEVEL).await;
         if running.is_err() {
             // This frees the ports for a repair, or for a start under a new id.
             network.transport.shutdown().await;

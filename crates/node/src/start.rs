@@ -15,8 +15,8 @@ use conclave_datadir::{
 use conclave_fair::Budget;
 use conclave_kv::{Machine, feature::LEVEL_FIRST};
 use conclave_membership::{
-    KnownPeers, Members, PeerAdmission, Promises, RegistryChanges, features::Features,
-    supported_level, wait_until_recognised,
+    KnownPeers, Members, PeerAdmission, Promises, Recognised, RegistryChanges, features::Features,
+    wait_until_recognised,
 };
 use conclave_multistore::{Archive, DefaultObserver, NodeStores};
 use conclave_peers::network::Network;
@@ -94,26 +94,24 @@ pub(crate) async fn until_released(in_use: impl Fn() -> bool) {
 }
 
 /// Opens the log and the state of the data directory and starts everything except the services.
+/// If the member founds a new cluster, this cluster takes the feature level `new_level`.
 pub(crate) async fn start(
     config: &Config,
     bootstrap: &Bootstrap,
     data_dir: &mut DataDir,
     network: &Network,
+    new_level: u32,
 ) -> Result<Running, NodeError> {
     let (mut opened, machine) = open(config, bootstrap, data_dir)?;
     let Opened { data, admission, .. } = &opened;
 
     let deferred_inbound = network.open(Arc::clone(admission) as _);
-    if data.has_no_data()
-        && let Err(refusal) = wait_until_recognised(
-            admission,
-            config.rejoin,
-            network.since,
-            network.transport.connector(),
-        )
-        .await
-    {
-        return Err(NodeError::Dismissed(refusal));
+    if data.has_no_data() {
+        let connector = network.transport.connector();
+        let recognised = wait_until_recognised(admission, config.rejoin, network.since, connector);
+        if recognised.await.map_err(NodeError::Dismissed)? == Recognised::AsFounder {
+            opened.required_level.raise(new_level)?;
+        }
     }
 
     let groups = vec![boot_group(config, bootstrap, &mut opened, machine)?];
@@ -252,14 +250,8 @@ fn begin_tasks(
         Arc::clone(&transport),
         budget.clone(),
     );
-    let features = Features::new(
-        own,
-        supported_level(network.version_max),
-        group.clone(),
-        Arc::clone(&members),
-        required_level,
-        default_quota,
-    );
+    let features =
+        Features::new(own, group.clone(), Arc::clone(&members), required_level, default_quota);
     let hash_checker =
         HashChecker::new(own, config, group.clone(), Arc::clone(&members), Arc::clone(&features));
     peer_router.set_parts(&members, &features, &hash_checker);
@@ -279,6 +271,7 @@ fn begin_tasks(
     let mut tasks = node.members.begin();
     tasks.extend(store_tasks);
     let handle = shell.handle();
+    tasks.push(handle.spawn_vital("level", Arc::clone(&node.features).reach_promised_level()));
     if let Some(catch_up) = store.catch_up {
         tasks.push(handle.spawn_vital("catch-up", catch_up.run(handle.clone(), DATA)));
     }

@@ -13,7 +13,7 @@ use conclave_datadir::identity::{Bootstrap, Identity};
 use conclave_runtime::{open_files, thread::Thread};
 use conclave_transport::{
     AnswerFuture, ClusterId, Doorkeeper, Inbound, Packet, Stream, TcpOptions, TcpTransport,
-    TunnelFuture, VERSION_MAX, VERSION_MIN,
+    TunnelFuture, VERSION_MIN,
 };
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::Instant};
@@ -37,8 +37,6 @@ pub struct Network {
     /// The time at which the transport began to listen. `None` if the operating system chose the
     /// ports, because the other members then cannot find this member.
     pub since: Option<Instant>,
-    /// The highest version of the peer protocol that this member uses.
-    pub version_max: u32,
     doorkeeper: OwnedDoorkeeper,
     /// The transport has its own thread, so that a long read for a client never delays heartbeats.
     thread: Thread,
@@ -87,18 +85,6 @@ impl Network {
         bootstrap: &Bootstrap,
         peering: &Arc<Peering>,
     ) -> Result<Self, PeeringError> {
-        Self::listen_with(config, bootstrap, peering, VERSION_MAX).await
-    }
-
-    /// Like [`listen`](Self::listen), but acts as an older version of Conclave, which knows the
-    /// peer protocol only up to version `version_max`.
-    #[doc(hidden)]
-    pub async fn listen_with(
-        config: &Config,
-        bootstrap: &Bootstrap,
-        peering: &Arc<Peering>,
-        version_max: u32,
-    ) -> Result<Self, PeeringError> {
         let Identity { cluster_id, member_id } = bootstrap.identity;
         // If an address serves both plain text and TLS, the configuration lists it twice. The
         // transport binds it only once.
@@ -118,7 +104,6 @@ impl Network {
             acceptor: Arc::clone(peering) as _,
             dial_timeout: OPEN_LIMIT,
             write_timeout: SILENCE_LIMIT.max(2 * config.election_timeout),
-            versions: (VERSION_MIN, version_max),
             ..TcpOptions::new(NodeId(member_id), ClusterId(cluster_id), listen)
         };
         let thread = Thread::start("conclave-net").map_err(PeeringError::Threads)?;
@@ -126,7 +111,7 @@ impl Network {
         let is_known = |url: &Url| url.port() != 0 || url.socket().is_some();
         let is_found = config.listen_peer_urls.iter().any(is_known);
         let since = is_found.then(Instant::now);
-        Ok(Self { transport, since, version_max, doorkeeper: OwnedDoorkeeper(doorkeeper), thread })
+        Ok(Self { transport, since, doorkeeper: OwnedDoorkeeper(doorkeeper), thread })
     }
 
     /// Sets the doorkeeper, and starts to answer peers. The doorkeeper decides which nodes can

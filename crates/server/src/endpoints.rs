@@ -107,7 +107,7 @@ impl Endpoints {
             Page::Checks(kind, checks) => self.checks(kind, checks, uri).await,
             Page::Health => self.health(uri).await,
             Page::Version => {
-                let cluster = self.context.cluster_version();
+                let cluster = conclave_config::CLUSTER_VERSION;
                 let body = json!({
                     "etcdserver": API_VERSION, "etcdcluster": cluster, "storage": cluster,
                 });

@@ -60,7 +60,7 @@ fn server(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetri
         "Which version is running. 1 for 'cluster_version' label with current cluster version.",
     );
     // In this metric, etcd reports the version without the patch number.
-    let cluster = context.cluster_version().trim_end_matches(".0");
+    let cluster = conclave_config::CLUSTER_VERSION.trim_end_matches(".0");
     out.sample("etcd_cluster_version", &[("cluster_version", &cluster)], 1);
     out.gauge(
         "conclave_feature_level",

@@ -24,7 +24,6 @@ use std::time::Duration;
 use conclave_backend::{Backend, Stores};
 use conclave_catalog::{DEFAULT_NAME, check_name};
 use conclave_config::Config;
-use conclave_kv::feature::Feature;
 use conclave_platform::task::spawn;
 use conclave_services::methods::{self, METHODS};
 use conclave_services::{ServiceContext, StoreHost, store_below};
@@ -155,13 +154,8 @@ impl OtherStores {
                 || self.named_by_host(request).is_some()
                 || TXN_PATHS.contains(&request.uri().path())
         };
-        let may_be_closed = || {
-            let method = methods::find(request.uri().path());
-            // The entry that has raised the level may be in the log, but not applied yet.
-            self.default.backend.reader().feature_level().max(self.stores.promised_level())
-                >= Feature::Tenants.level()
-                && method.is_none_or(|method| uses_data(&METHODS[method]))
-        };
+        let may_be_closed =
+            || methods::find(request.uri().path()).is_none_or(|method| uses_data(&METHODS[method]));
         (has_certificate || (knows_others && names_other()) || may_be_closed())
             && !request.uri().path().starts_with("/grpc.health.")
     }

@@ -2,10 +2,6 @@
 //!
 //! Most methods need the role `root`. The role is checked before the call, and again when the store
 //! applies the command. This service hashes the passwords, so that no log contains them.
-//!
-//! Members of the first released version do not know the commands for users and roles. So before
-//! the service adds the first user or role, it makes all members refuse that version
-//! ([`Backend::require`](crate::Backend::require)).
 
 use std::sync::Arc;
 
@@ -26,7 +22,7 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_auth::{Credentials, NewToken};
 use conclave_fair::Memory;
-use conclave_kv::auth::{AddUser, Caller, Change, ChangePassword, changes_new_store};
+use conclave_kv::auth::{AddUser, Caller, Change, ChangePassword};
 use conclave_kv::feature::Feature;
 use conclave_kv::{Reader, Reply, command};
 use conclave_runtime::limits::refuse;
@@ -64,9 +60,7 @@ impl AuthService {
 
     /// Replicates a change, and logs it.
     async fn apply(&self, origin: &Origin, change: Change) -> Result<ResponseHeader, Status> {
-        if !self.prepare(&change).await? {
-            return Ok(self.0.header());
-        }
+        self.0.backend.require(Feature::Users).await?;
         let (text, name) = log_line(&change);
         let is_login = matches!(change, Change::IssueToken(_));
         match self.0.apply(origin, command::change_auth(change)).await? {
@@ -75,28 +69,6 @@ impl AuthService {
             _ => return Err(mismatched(origin.id)),
         }
         Ok(self.0.header())
-    }
-
-    /// Raises the feature level, if necessary, so that the store accepts commands that change
-    /// users, roles or tokens. Returns `false` if the level is still too low and `change` would
-    /// have no effect.
-    ///
-    /// Once the level is raised, no member can return to the first released version. So the
-    /// function first checks `change`, and keeps the old level if `change` would fail or do
-    /// nothing.
-    async fn prepare(&self, change: &Change) -> Result<bool, Status> {
-        let backend = &self.0.backend;
-        let is_new = || backend.reader().feature_level() < Feature::Users.level();
-        if is_new() {
-            // Check the feature level again after a read barrier. Another member may already have
-            // raised the level and added users.
-            self.0.read_barrier().await?;
-            if is_new() && !changes_new_store(change)? {
-                return Ok(false);
-            }
-        }
-        backend.require(Feature::Users).await?;
-        Ok(true)
     }
 
     /// Waits for a read barrier, and identifies the sender.

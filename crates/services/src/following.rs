@@ -108,11 +108,7 @@ impl Following for FollowingService {
         let is_unused = self.0.backend.reader().revision() <= following::UNUSED_REVISION;
         let fills = self.is_default() && is_unused && !request.get_ref().data.is_empty();
         if fills {
-            self.0.backend.require(Feature::Tenants).await?;
-            if request.get_ref().index == 0 {
-                // If a member is down or old, the store keeps its `cluster_id`.
-                let _ = self.0.backend.require(Feature::Timelines).await;
-            }
+            self.0.backend.require(Feature::Timelines).await?;
         } else if !self.0.backend.reader().is_following() {
             return Err(following::REFUSED.into());
         }

@@ -7,13 +7,13 @@ use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::alarm_request::AlarmAction;
 use conclave_api::etcdserverpb::maintenance_server::Maintenance;
 use conclave_api::etcdserverpb::{
-    AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeRequest,
-    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
-    MoveLeaderResponse, SnapshotRequest, StatusRequest, StatusResponse,
+    AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo,
+    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest, StatusResponse,
 };
 use conclave_api::metadata::{FEATURE_LEVEL_HEADER, TIME_HEADER, VERSION_HEADER};
 use conclave_backend::Room;
-use conclave_config::{API_VERSION, CONCLAVE_VERSION};
+use conclave_config::{API_VERSION, CLUSTER_VERSION, CONCLAVE_VERSION};
 use conclave_kv::Reader;
 use conclave_runtime::utc;
 use tonic::metadata::MetadataValue;
@@ -56,9 +56,9 @@ impl Maintenance for MaintenanceService {
             errors,
             db_size_in_use: signed(storage.in_use_bytes),
             is_learner: raft.is_learner,
-            storage_version: self.0.cluster_version().to_owned(),
+            storage_version: CLUSTER_VERSION.to_owned(),
             db_size_quota: self.0.quota_shown_bytes(),
-            downgrade_info: Some(self.0.downgrade_info()),
+            downgrade_info: Some(DowngradeInfo::default()),
         });
         let metadata = response.metadata_mut();
         metadata.insert(VERSION_HEADER, MetadataValue::from_static(CONCLAVE_VERSION));
@@ -113,7 +113,7 @@ impl Maintenance for MaintenanceService {
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
-        Ok(Response::new(self.0.downgrade(request.get_ref()).await?))
+        Err(crate::downgrade::refusal(request.get_ref()).into())
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Parts>, Status> {

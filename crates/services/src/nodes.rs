@@ -134,7 +134,6 @@ impl NodesService {
         let mut answer = pb::SurveyResponse::default();
         answer.rooms = list.nodes.iter().map(room).collect();
         answer.list = Some(list);
-        answer.ignores_costs = survey.ignores_costs;
         Ok(answer)
     }
 

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_auth::SimpleTokens;
 use conclave_backend::{
-    Backend, BarrierError, BoxFuture, Change, Downgrade, FeatureError, ProposeError, RaftStatus,
-    Room, Standing, StorageStatus, awaited::AwaitedKeys,
+    Backend, BarrierError, BoxFuture, Change, FeatureError, ProposeError, RaftStatus, Room,
+    Standing, StorageStatus, awaited::AwaitedKeys,
 };
 use conclave_config::Config;
 use conclave_consensus::{GroupId, NodeId};
@@ -416,17 +416,6 @@ impl Backend for ReplicatedBackend {
 
     fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
         Box::pin(self.node.features.require_in(&self.store.group, feature))
-    }
-
-    fn is_downgrading(&self) -> bool {
-        self.node.features.is_downgrading()
-    }
-
-    fn downgrade(&self, step: Downgrade) -> BoxFuture<'_, Result<(), FeatureError>> {
-        if !self.is_default() {
-            return Box::pin(ready(Err(EtcdError::NotCapable.into())));
-        }
-        Box::pin(self.node.features.downgrade(step))
     }
 
     fn renew_lease(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {

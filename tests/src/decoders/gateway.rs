@@ -1,7 +1,7 @@
 //! Tests the decoders of the JSON gateway.
 
-use conclave_node::gateway::json::MessageType;
-use conclave_node::gateway::objects::Objects;
+use conclave_gateway::json::MessageType;
+use conclave_gateway::objects::Objects;
 
 /// Request types with all kinds of fields.
 const TYPES: [&str; 5] = [

@@ -3,11 +3,10 @@
 
 use std::{ffi::OsString, fs, os::unix::ffi::OsStringExt, path::Path};
 
+use conclave_datadir::{self as datadir, DataDir, identity};
 use conclave_node::{
     Config,
     config::{self, Invocation},
-    datadir::{self, DataDir},
-    identity,
 };
 use conclave_tls::{Authority, Certificate, Subject, check_authority};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};

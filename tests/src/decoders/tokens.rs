@@ -2,7 +2,7 @@
 
 use std::{fs, sync::LazyLock, time::Duration};
 
-use conclave_node::tokens::{Jwt, JwtSettings, SimpleToken};
+use conclave_tokens::{Jwt, JwtSettings, SimpleToken};
 
 /// The user and the auth revision of the only token that this module signs. The decoder must reject
 /// signed tokens with any other values.

@@ -13,8 +13,8 @@ use conclave_api::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
 };
 use conclave_consensus::GroupId;
+use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_kv::{Machine, Options, snapshot_file::summarize};
-use conclave_node::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_storage::{LsmEngine, LsmOptions, StateEngine as _};
 use conclave_tests::{
     load::Client,

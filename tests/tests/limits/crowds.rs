@@ -11,7 +11,7 @@ use conclave_api::etcdserverpb::{
     PutRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient, watch_client::WatchClient,
     watch_request::RequestUnion,
 };
-use conclave_node::open_files;
+use conclave_runtime::open_files;
 use conclave_tests::{
     load::connect,
     solo::{Solo, Written},

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use conclave_node::open_files;
+use conclave_runtime::open_files;
 use conclave_tests::solo::{Solo, Written};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

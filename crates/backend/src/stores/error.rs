@@ -76,10 +76,6 @@ pub enum StoreError {
     /// The node is being removed from the cluster, so its settings cannot change.
     #[error("etcdserver: this member is being removed from the cluster")]
     Leaving,
-    /// The cluster has never had a store other than `default`. The replicas of `default` cannot
-    /// move to other nodes, so there is nothing to move.
-    #[error("etcdserver: the cluster has only the store \"default\", so there is nothing to move")]
-    NoStores,
     /// A store cannot be created from a snapshot while an operator has stopped the moves of
     /// replicas. The new store would begin with one replica and could not get more.
     #[error(
@@ -190,7 +186,6 @@ impl From<StoreError> for Status {
             | StoreError::Dead(_)
             | StoreError::Settings(_)
             | StoreError::Leaving
-            | StoreError::NoStores
             | StoreError::MovesStopped
             | StoreError::Place(_)
             | StoreError::Pool(_)

@@ -17,16 +17,6 @@ use super::{
 };
 use crate::interval::Interval;
 
-/// Tries a change on an empty set of users and roles. Returns whether the change has an effect.
-///
-/// # Errors
-/// The error that a store without users and roles returns for the change.
-pub fn changes_new_store(change: &Change) -> Result<bool, EtcdError> {
-    let mut auth = Auth::default();
-    auth.change(change.clone())?;
-    Ok(!auth.changed.is_empty())
-}
-
 impl Auth {
     /// Estimates how many permissions a change must examine.
     pub(crate) fn steps_of(&self, change: &Change) -> usize {

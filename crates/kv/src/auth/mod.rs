@@ -57,7 +57,6 @@ pub use conclave_api::conclave::kv::v1::{
 use conclave_api::errors::EtcdError;
 
 pub(crate) use self::authorize::is_refusal;
-pub use self::changes::changes_new_store;
 pub(crate) use self::etcd_form::EtcdAuth;
 pub(crate) use self::ranges::{End, Union};
 pub(crate) use self::reader::AuthFront;

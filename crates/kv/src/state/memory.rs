@@ -80,7 +80,6 @@ impl State {
             live_keys: _,
             feature_level: _,
             layout: _,
-            keeps_first_layout: _,
             unloaded_leases: _,
             incarnation: _,
         } = self;

@@ -1,7 +1,13 @@
 //! Decides when the cluster can begin to use a feature that older versions do not know.
 //!
-//! The store has a replicated *feature level* ([`conclave_kv::feature`]). The leader raises this
-//! level when a request first needs a newer feature ([`require`](Features::require)):
+//! The store has a replicated *feature level* ([`conclave_kv::feature`]). It rises for two reasons:
+//!
+//! - A request needs a feature that the cluster lacks ([`require`](Features::require)).
+//! - A member starts with a promise that is above the level
+//!   ([`reach_promised_level`](Features::reach_promised_level)). The founders of a new cluster
+//!   promise the newest level, so a new cluster has all features.
+//!
+//! The steps are the same:
 //!
 //! 1. The leader asks every member which level it supports. If a member runs an older version or
 //!    does not answer, the request fails, and nothing changes.
@@ -12,7 +18,7 @@
 //!
 //! Until the first promise, every member can return to the older version. If a member stops during
 //! step 2, the level does not rise, but some members have already promised. The next request for a
-//! feature completes the remaining steps.
+//! feature, or the next start of such a member, completes the remaining steps.
 //!
 //! # Invariants
 //! 1. The level rises only after every member has promised, including learners. Without the
@@ -22,21 +28,19 @@
 //! 2. If two members connect and only one of them has promised, the other member promises during
 //!    the handshake. So a member that joins later promises before it gets any data. Existing
 //!    connections stay open.
-//! 3. While a downgrade is enabled on a member, the member refuses requests to promise.
 
-mod downgrade;
 mod raising;
 mod wire;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::Duration,
 };
 
 use conclave_consensus::NodeId;
-use conclave_kv::feature::Feature;
+use conclave_kv::feature::LEVEL;
 use conclave_platform::task::spawn_blocking;
 use conclave_replica::Responder;
 use futures::future::join_all;
@@ -44,11 +48,9 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 pub use self::wire::PeerRequest;
-use conclave_backend::FeatureError;
 use conclave_datadir::{DefaultQuota, RequiredLevel};
 
-#[doc(hidden)]
-pub use self::raising::{PAUSE, SILENCE_MAX};
+pub use self::raising::SILENCE_MAX;
 use self::{
     raising::Attempt,
     wire::{Answer, MemberStatus, Outcome, Request},
@@ -61,18 +63,10 @@ const ANSWER_MAX: Duration = Duration::from_millis(500);
 /// Decides, together with the other members, when a store can begin to use a newer feature.
 pub struct Features {
     own: NodeId,
-    /// The highest feature level that this member supports.
-    supported_level: u32,
     group: Group,
     members: Arc<Members>,
     required_level: Arc<RequiredLevel>,
     default_quota: Arc<DefaultQuota>,
-    /// Whether a downgrade is enabled on this member. This flag changes only while `changing` is
-    /// locked.
-    downgrade_enabled: AtomicBool,
-    /// Locked while this member makes a promise or changes `downgrade_enabled`, so that it never
-    /// does both at the same time.
-    changing: Arc<tokio::sync::Mutex<()>>,
     /// The current attempt to raise the level.
     attempt: Mutex<Option<Attempt>>,
 }
@@ -84,7 +78,6 @@ impl fmt::Debug for Features {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Features")
             .field("required_level", &self.required_level.get())
-            .field("downgrade_enabled", &self.downgrade_enabled)
             .finish_non_exhaustive()
     }
 }
@@ -93,7 +86,6 @@ impl Features {
     /// Creates the state of the member `own`. `group` is the group of the store `default`.
     pub fn new(
         own: NodeId,
-        supported_level: u32,
         group: Group,
         members: Arc<Members>,
         required_level: Arc<RequiredLevel>,
@@ -101,31 +93,12 @@ impl Features {
     ) -> Arc<Self> {
         Arc::new(Self {
             own,
-            supported_level,
             group,
             members,
             required_level,
             default_quota,
-            downgrade_enabled: AtomicBool::new(false),
-            changing: Arc::default(),
             attempt: Mutex::default(),
         })
-    }
-
-    /// The feature level that this member has promised. The member refuses versions of Conclave
-    /// that do not support this level.
-    pub fn promised_level(&self) -> u32 {
-        self.required_level.get()
-    }
-
-    /// The members that answer now, and whose version supports a feature.
-    #[doc(hidden)]
-    pub async fn supporters(&self, feature: Feature) -> BTreeSet<NodeId> {
-        let mut statuses = self.ask_members(None).await;
-        statuses.retain(|_, status| {
-            status.is_some_and(|status| status.supported_level >= feature.level())
-        });
-        statuses.into_keys().collect()
     }
 
     /// Whether the members have recorded that the [default quota](DefaultQuota) applies to the
@@ -141,6 +114,12 @@ impl Features {
         self.ask_members(Some(Request::ApplyDefaultQuota(true))).await;
     }
 
+    /// Sends a request to all members, and waits for their answers.
+    async fn ask_members(&self, request: Option<Request>) -> Statuses {
+        let members = self.members.list().into_iter().map(|member| NodeId(member.id)).collect();
+        self.ask_all(&members, request).await
+    }
+
     /// Sends a request to the members in `nodes`, and waits for their answers. `nodes` can contain
     /// this member. Without a request, the members only report their status.
     async fn ask_all(&self, nodes: &BTreeSet<NodeId>, request: Option<Request>) -> Statuses {
@@ -154,9 +133,7 @@ impl Features {
                 .await
                 .ok()
                 .flatten();
-            // An older version does not know this request, so its answer contains no status. Use
-            // the default status, in which `supported_level` is 0.
-            (node, answer.map(|answer| answer.status.unwrap_or_default()))
+            (node, answer.and_then(|answer| answer.status))
         };
         join_all(nodes.iter().copied().map(ask)).await.into_iter().collect()
     }
@@ -164,24 +141,15 @@ impl Features {
     /// Carries out a request if this member can do so now. Returns the member's status afterwards,
     /// or `None` if the disk failed.
     async fn carry_out(&self, request: Option<Request>) -> Option<MemberStatus> {
-        let one_at_a_time = Arc::clone(&self.changing).lock_owned().await;
         match request {
-            Some(Request::Promise(level))
-                if level <= self.supported_level && !self.is_downgrading() =>
-            {
+            Some(Request::Promise(level)) if level <= LEVEL => {
                 let required_level = Arc::clone(&self.required_level);
-                let raised = spawn_blocking(move || {
-                    // Move the lock into the closure. The write continues even if the caller stops
-                    // waiting, and the lock must be held until the write ends.
-                    let _one_at_a_time = one_at_a_time;
-                    required_level.raise(level)
-                });
+                let raised = spawn_blocking(move || required_level.raise(level));
                 if let Err(error) = raised.await.ok()? {
                     tracing::warn!(%error, "cannot allow newer features");
                     return None;
                 }
             }
-            Some(Request::SetDowngrade(enabled)) => self.set_downgrade(enabled),
             Some(Request::ApplyDefaultQuota(_)) => {
                 let default_quota = Arc::clone(&self.default_quota);
                 let applied = spawn_blocking(move || default_quota.apply());
@@ -192,31 +160,24 @@ impl Features {
             _ => {}
         }
         Some(MemberStatus {
-            supported_level: self.supported_level,
+            supported_level: LEVEL,
             required_level: self.required_level.get(),
-            downgrade_enabled: self.is_downgrading(),
-            readable_by_first_version: self.is_readable_by_first_version(),
             default_quota: self.default_quota.applies(),
         })
     }
 
     /// Answers the request of another member.
     pub async fn answer(self: Arc<Self>, peer_request: PeerRequest, respond: Responder) {
-        let answer = if let Some(Request::RaiseLevel(level)) = peer_request.request {
-            let outcome = Outcome::of(self.raise_as_leader(level).await);
-            Answer { outcome: Some(outcome), status: None }
-        } else {
-            let Some(status) = self.carry_out(peer_request.request).await else { return };
-            Answer { outcome: None, status: Some(status) }
+        let answer = match peer_request.request {
+            Some(request @ (Request::RaiseLevel(_) | Request::FoundCatalog(_))) => {
+                Answer { outcome: Some(Outcome::of(self.lead(request).await)), status: None }
+            }
+            request => {
+                let Some(status) = self.carry_out(request).await else { return };
+                Answer { outcome: None, status: Some(status) }
+            }
         };
         calls::reply(respond, &answer);
-    }
-
-    fn check_answers(&self, statuses: &Statuses) -> Result<(), FeatureError> {
-        match self.names(statuses, Option::is_none) {
-            None => Ok(()),
-            Some(members) => Err(FeatureError::NoAnswer(members)),
-        }
     }
 
     /// Returns the names of the members whose answers meet a condition, or `None` if there is no

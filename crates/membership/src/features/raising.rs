@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use conclave_api::errors::EtcdError;
 use conclave_backend::FeatureError;
 use conclave_consensus::{NodeId, Status};
-use conclave_kv::{command, feature::Feature};
+use conclave_kv::{
+    command,
+    feature::{Feature, LEVEL_BASE},
+};
 use conclave_replica::ProposeError;
 use futures::{
     FutureExt as _,
@@ -14,8 +17,8 @@ use futures::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    Features, Statuses,
-    wire::{MemberStatus, PeerRequest, Request},
+    Features,
+    wire::{PeerRequest, Request},
 };
 use crate::calls;
 use crate::group::{CommandError, Group};
@@ -28,11 +31,9 @@ const REQUEST_MAX: Duration = Duration::from_secs(4);
 const ATTEMPT_MAX: Duration = Duration::from_millis(2_500);
 /// Maximum time for which the leader repeats its request if a member does not answer. The leader
 /// tries again because the member may be restarting.
-#[doc(hidden)]
 pub const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Pause before the next request to the members or the leader.
-#[doc(hidden)]
-pub const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE: Duration = Duration::from_millis(50);
 
 type Raised = Result<(), FeatureError>;
 
@@ -48,7 +49,7 @@ impl Features {
     /// # Errors
     /// See [`FeatureError`].
     pub async fn require(self: &Arc<Self>, feature: Feature) -> Result<(), FeatureError> {
-        within_limit(&self.group, self.raise_level(feature.level())).await
+        self.require_in(&self.group, feature).await
     }
 
     /// Like [`require`](Self::require), but for a store other than `default`. After all members of
@@ -62,7 +63,10 @@ impl Features {
         group: &Group,
         feature: Feature,
     ) -> Result<(), FeatureError> {
-        let level = feature.level();
+        if group.reader.feature_level() >= feature.level() {
+            return Ok(());
+        }
+        let level = feature.level().max(LEVEL_BASE);
         within_limit(group, async {
             self.raise_level(level).await?;
             while group.reader.feature_level() < level {
@@ -79,8 +83,40 @@ impl Features {
         .await
     }
 
+    /// Like [`require`](Self::require), for a feature of the catalog. Also waits until the cluster
+    /// has a catalog.
+    ///
+    /// # Errors
+    /// See [`FeatureError`].
+    pub async fn require_catalog(self: &Arc<Self>, feature: Feature) -> Result<(), FeatureError> {
+        self.require(feature).await?;
+        let is_founded = || !self.group.reader.catalog_founders().is_empty();
+        within_limit(&self.group, async {
+            while !is_founded() {
+                // The next round follows each error, because a later leader can do the work.
+                let _ = timeout(SILENCE_MAX, self.ask_leader(Request::FoundCatalog(true))).await;
+                if !is_founded() {
+                    sleep(PAUSE).await;
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Raises the level to the one that this member has promised. Tries until all members answer.
+    pub async fn reach_promised_level(self: Arc<Self>) {
+        while let Err(error) = self.raise_level(self.required_level.get()).await {
+            tracing::debug!(%error, "the feature level cannot rise yet");
+            sleep(SILENCE_MAX).await;
+        }
+    }
+
     /// Raises the level of the store `default`, and waits until this member has applied the change.
-    async fn raise_level(self: &Arc<Self>, level: u32) -> Raised {
+    ///
+    /// # Errors
+    /// See [`FeatureError`].
+    pub async fn raise_level(self: &Arc<Self>, level: u32) -> Raised {
         while self.group.reader.feature_level() < level {
             match self.share_attempt(level).await {
                 // The leader may have applied the new level before this member, so wait until this
@@ -117,7 +153,7 @@ impl Features {
         let attempt = async move {
             let raised = timeout(
                 ATTEMPT_MAX + features.group.handle.time_for_writes(4),
-                features.raise_at_leader(level),
+                features.ask_leader(Request::RaiseLevel(level)),
             )
             .await;
             raised.unwrap_or(Err(EtcdError::Timeout.into()))
@@ -127,15 +163,15 @@ impl Features {
         attempt
     }
 
-    /// Asks the leader to raise the level. This member can be the leader itself.
-    async fn raise_at_leader(&self, level: u32) -> Raised {
+    /// Sends a request to the leader. This member can be the leader itself.
+    async fn ask_leader(&self, request: Request) -> Raised {
         let mut role = self.group.role.clone();
         let asked = *role.borrow();
         let leader = asked.leader.ok_or(EtcdError::NoLeader)?;
         if leader == self.own {
-            return self.raise_as_leader(level).await;
+            return self.lead(request).await;
         }
-        let peer_request = PeerRequest { request: Some(Request::RaiseLevel(level)) };
+        let peer_request = PeerRequest { request: Some(request) };
         let answer = tokio::select! {
             biased;
             answer = calls::ask(&self.group.handle, leader, &peer_request) => answer,
@@ -145,19 +181,19 @@ impl Features {
                 return Err(EtcdError::LeaderChanged.into());
             }
         };
-        match answer.ok_or(EtcdError::TooManyRequests)?.outcome {
-            Some(outcome) => outcome.result(),
-            // The leader runs an older version. Call `check_support` to get an error that names all
-            // members with an older version.
-            None => {
-                self.check_support(level, &self.ask_members(None).await)?;
-                Err(EtcdError::LeaderChanged.into())
-            }
+        answer.and_then(|answer| answer.outcome).ok_or(EtcdError::TooManyRequests)?.result()
+    }
+
+    /// Carries out a request that only the leader can carry out.
+    pub(super) async fn lead(&self, request: Request) -> Raised {
+        match request {
+            Request::RaiseLevel(level) => self.raise_as_leader(level).await,
+            _ => Ok(self.members.found_catalog().await?),
         }
     }
 
     /// Raises the level if this member is the leader. Concurrent calls are safe.
-    pub(super) async fn raise_as_leader(&self, level: u32) -> Raised {
+    async fn raise_as_leader(&self, level: u32) -> Raised {
         let until = Instant::now() + SILENCE_MAX;
         let mut promised = BTreeSet::new();
         while self.group.reader.feature_level() < level {
@@ -171,14 +207,11 @@ impl Features {
                 // promised.
                 let command = command::raise_feature_level(level);
                 self.group.execute_in(ballot, command).await.map_err(error_of)?;
-                tracing::info!(
-                    feature_level = level,
-                    "newer features are in use; older versions are refused"
-                );
+                tracing::info!(feature_level = level, "the feature level has risen");
                 return Ok(());
             }
             match self.ask_for_promises(level, &others).await {
-                Ok(members) => promised.extend(members),
+                Ok(()) => promised.extend(others),
                 Err(FeatureError::NoAnswer(_)) if Instant::now() < until => sleep(PAUSE).await,
                 Err(refused) => return Err(refused),
             }
@@ -186,33 +219,21 @@ impl Features {
         Ok(())
     }
 
-    /// Checks that all given members support `level`. Then asks them to promise to refuse older
-    /// versions, which lack this level. Returns the members that have promised.
-    async fn ask_for_promises(
-        &self,
-        level: u32,
-        members: &BTreeSet<NodeId>,
-    ) -> Result<Vec<NodeId>, FeatureError> {
-        self.check_support(level, &self.ask_all(members, None).await)?;
-        let answers = self.ask_all(members, Some(Request::Promise(level))).await;
-        self.check_answers(&answers)?;
-        let has_promised = |status: MemberStatus| status.required_level >= level;
-        let promised = answers.into_iter().filter(|(_, status)| status.is_some_and(has_promised));
-        Ok(promised.map(|(node, _)| node).collect())
-    }
-
-    /// Checks that the members in `statuses` support `level` and can promise to refuse older
-    /// versions.
-    fn check_support(&self, level: u32, statuses: &Statuses) -> Result<(), FeatureError> {
+    /// Checks that all given members support `level`. Then makes them promise to refuse older
+    /// versions, which lack this level.
+    async fn ask_for_promises(&self, level: u32, members: &BTreeSet<NodeId>) -> Raised {
+        let statuses = self.ask_all(members, None).await;
         let older = self
-            .names(statuses, |status| status.is_some_and(|status| status.supported_level < level));
+            .names(&statuses, |status| status.is_some_and(|status| status.supported_level < level));
         if let Some(members) = older {
             return Err(FeatureError::OlderVersion(members));
         }
-        if statuses.values().flatten().any(|status| status.downgrade_enabled) {
-            return Err(EtcdError::DowngradeInProcess.into());
+        if let Some(members) = self.names(&statuses, Option::is_none) {
+            return Err(FeatureError::NoAnswer(members));
         }
-        self.check_answers(statuses)
+        let answers = self.ask_all(members, Some(Request::Promise(level))).await;
+        self.names(&answers, |status| status.is_none_or(|status| status.required_level < level))
+            .map_or(Ok(()), |members| Err(FeatureError::NoAnswer(members)))
     }
 }
 

@@ -1,8 +1,5 @@
 //! Defines the messages about features that members exchange. These messages use the same channel
 //! as other requests between members.
-//!
-//! An older version does not understand these requests, and sends a different kind of answer. That
-//! answer uses other protobuf field numbers, so it decodes as an empty `Answer`.
 
 use conclave_api::errors::EtcdError;
 use conclave_backend::FeatureError;
@@ -13,11 +10,11 @@ use crate::calls::{Call, Field};
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct PeerRequest {
     /// Without a request, the member only reports its status.
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "Request", tags = "1, 2, 4, 5")]
     pub(super) request: Option<Request>,
 }
 
-/// An action that one member asks another member to carry out.
+/// An action that one member asks another member to carry out. The number 3 is reserved.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Oneof)]
 pub(super) enum Request {
     /// Permanently refuse versions that do not support this feature level.
@@ -26,13 +23,14 @@ pub(super) enum Request {
     /// Raise the feature level of the cluster to this number. Only the leader gets this request.
     #[prost(uint32, tag = "2")]
     RaiseLevel(u32),
-    /// Enable or end a downgrade on the member that gets this request.
-    #[prost(bool, tag = "3")]
-    SetDowngrade(bool),
     /// Remember that the [default quota](conclave_datadir::DefaultQuota) applies. The value is
     /// always true.
     #[prost(bool, tag = "4")]
     ApplyDefaultQuota(bool),
+    /// Create the catalog. Only the leader gets this request. The value is always true. A leader of
+    /// `1b99059a` ignores the request, and creates the catalog by itself.
+    #[prost(bool, tag = "5")]
+    FoundCatalog(bool),
 }
 
 impl Call for PeerRequest {
@@ -46,34 +44,27 @@ pub struct Answer {
     /// The member's status after it has carried out the request.
     #[prost(message, optional, tag = "8")]
     pub(super) status: Option<MemberStatus>,
-    /// The outcome of [`Request::RaiseLevel`].
+    /// The outcome of a request to the leader.
     #[prost(message, optional, tag = "9")]
     pub(super) outcome: Option<Outcome>,
 }
 
-/// The status of a member.
+/// The status of a member. The numbers 3 and 4 are reserved.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(super) struct MemberStatus {
-    /// The highest feature level that the member supports. Zero for the first released version.
+    /// The highest feature level that the member supports.
     #[prost(uint32, tag = "1")]
     pub(super) supported_level: u32,
     /// The feature level that a version must support to open the member's data directory.
     #[prost(uint32, tag = "2")]
     pub(super) required_level: u32,
-    /// Whether a downgrade is enabled on the member.
-    #[prost(bool, tag = "3")]
-    pub(super) downgrade_enabled: bool,
-    /// Whether the first released version can run on the member's data.
-    #[prost(bool, tag = "4")]
-    pub(super) readable_by_first_version: bool,
     /// Whether the member remembers that the [default quota](conclave_datadir::DefaultQuota)
     /// applies.
     #[prost(bool, tag = "5")]
     pub(super) default_quota: bool,
 }
 
-/// The outcome of an attempt to raise the feature level of the cluster. All fields are empty if the
-/// attempt succeeded.
+/// The outcome of a request to the leader. All fields are empty after a success.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Outcome {
     /// The number of the [`EtcdError`], or zero if there is none.
@@ -97,7 +88,6 @@ impl Outcome {
             }
             Err(FeatureError::NoAnswer(members)) => Self { no_answer: members, ..Self::default() },
             Err(FeatureError::Etcd(error)) => number(error),
-            // Other errors cannot occur here, because only a downgrade causes them.
             Err(_) => number(EtcdError::NotCapable),
         }
     }

@@ -83,10 +83,7 @@ impl Local {
         let default = &self.default.store.group;
         // This comes first, because the file goes when the catalog has its contents.
         let restored = restored(&self.node).await;
-        let may_have_keys = || {
-            let level = default.reader.feature_level().max(self.node.features.promised_level());
-            level >= Feature::Timelines.level() && !default.reader.catalog_founders().is_empty()
-        };
+        let may_have_keys = || !default.reader.catalog_founders().is_empty();
         let mut is_confirmed = !may_have_keys() && apply_all(default).await.is_ok();
         if may_have_keys() {
             let catalog = timeout(CATCH_UP_MAX, self.catalog()).await;
@@ -145,7 +142,7 @@ impl NodeStores {
     /// Adds the first recipients and the restored revocations to the catalog, if it lacks them.
     pub(crate) async fn record_protection(&self) -> Result<(), StoreError> {
         let restored = restored(&self.node).await;
-        self.node.features.require(Feature::Tenants).await?;
+        self.node.features.require_catalog(Feature::Tenants).await?;
         let catalog = &self.catalog_barrier().await?.reader;
         if catalog.encryption(DEFAULT).recipients.is_empty() {
             let mut change = ClusterChange::default();

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use conclave_api::conclave::v1::Origin;
 use conclave_backend::StoreError;
-use conclave_catalog::{Command, Refusal, SettingsChange, State, Store};
+use conclave_catalog::{Command, Refusal, State, Store};
 use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_kv::{
     snapshot_file::{revision_after, revision_of_clock},
@@ -19,7 +19,7 @@ use conclave_runtime::utc;
 use conclave_tasks::{is_lost, purge_time};
 use futures::{
     StreamExt as _,
-    future::{join_all, join3, try_join_all},
+    future::{join_all, try_join_all},
     stream::FuturesUnordered,
 };
 use tokio::time::{sleep, timeout};
@@ -133,30 +133,6 @@ impl<'a> Replacement<'a> {
         }
         let later = present.revision.saturating_sub(own).max(0);
         Ok((later.saturating_add(DISTANCE).unsigned_abs(), true))
-    }
-
-    /// Adds the entry of a store that will replace `old`.
-    pub(super) async fn add_successor(
-        &self,
-        old: &Store,
-        create: Command,
-        settings: SettingsChange,
-    ) -> Result<Store, StoreError> {
-        let adding =
-            async { Ok(self.stores.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?) };
-        if old.state() == State::Deleted || self.stores.catalog().await.reader.has_timelines() {
-            return adding.await;
-        }
-        // A catalog without timelines accepts a successor only for a deleted store. The three
-        // commands go out together, so the members usually apply them in one step.
-        let delete = self
-            .stores
-            .change(Command::Delete { group: old.group, purge_at: purge_time(self.stores) });
-        let undelete =
-            self.stores.change(Command::Undelete { group: old.group, name: old.name.clone() });
-        let (_, added, _) = join3(delete, adding, undelete).await;
-        self.put_back(old).await;
-        added
     }
 
     /// Lets the incomplete stores with these ids take the place of the stores that they replace.

@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use conclave_catalog::{Command, Place, Reader, Replica, Store};
-use conclave_consensus::{GroupId, NodeId, node_mutant};
-use conclave_kv::feature::Feature;
+use conclave_consensus::{GroupId, node_mutant};
 use tokio::time::{Instant, sleep};
 
 use crate::{NodeStores, PAUSE, reports::ReportRequest, room::surveys::figures};
@@ -62,11 +61,10 @@ pub(super) async fn add_replicas(stores: &NodeStores, store: &Store, size_bytes:
     if store.wanted_replicas() == 1 || node_mutant!(RewoundWithOneReplica) {
         return;
     }
-    // An older member would take the store for an interrupted import of its own, and purge it.
-    let able = stores.node.features.supporters(Feature::Timelines).await;
     let catalog = &stores.catalog().await.reader;
     let roomy = nodes_with_room(stores, size_bytes).await;
-    let is_able = |node| able.contains(&NodeId(node)) && roomy.contains(&node);
+    let reachable = stores.reachable();
+    let is_able = |node| reachable.contains(&node) && roomy.contains(&node);
     let mut places = places(catalog, store, stores.place, is_able);
     let patience = WAIT_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
     let deadline = Instant::now() + patience;

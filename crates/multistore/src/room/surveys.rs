@@ -111,7 +111,6 @@ impl Surveys {
     }
 
     async fn record_costs(&mut self, stores: &NodeStores, catalog: &Reader, figures: &Figures) {
-        // Only an operator raises the level, because it ends the way back to an older version.
         if stores.default.store.group.reader.feature_level() >= Feature::Pools.level()
             && let Some(trends) = &mut self.trends
             && let Some(change) = trends.observe(self.began.elapsed(), figures, catalog)

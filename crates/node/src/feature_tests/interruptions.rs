@@ -17,7 +17,7 @@ async fn a_first_use_waits_for_a_member_that_restarts() {
             }
             let (config, root) = restarting.stop().await;
             let began = Instant::now();
-            let restart = async { (Member::run(config, root, VERSION_MAX).await, began.elapsed()) };
+            let restart = async { (Member::run(config, root).await, began.elapsed()) };
             let (used, (restarted, time)) =
                 tokio::join!(members[0].backend().require(Feature::Users), restart);
             members.push(restarted);
@@ -45,37 +45,30 @@ async fn members_that_join_later_have_promised_before_they_hold_data() {
     let root = tempfile::tempdir().unwrap();
     let mut config = Member::config("new", &listed.join(","), &root);
     config.initial_cluster_state = ClusterState::Existing;
-    let joined = Member::run(config, root, VERSION_MAX).await;
+    let joined = Member::run(config, root).await;
 
     // Another member loses its disk and returns as a new replica.
     let (mut config, root) = members.remove(2).stop().await;
     std::fs::remove_dir_all(&config.data_dir).unwrap();
     config.rejoin = true;
-    let returned = Member::run(config, root, VERSION_MAX).await;
+    let returned = Member::run(config, root).await;
 
     for member in [&joined, &returned] {
         until("the member has the data", async || {
             let (level, required_level) = member.levels();
             assert!(required_level >= level, "the member has data but has not promised");
-            level == 2
+            level == LEVEL_BASE
         })
         .await;
     }
 }
 
 #[testbed::test]
-async fn after_an_interrupted_change_all_members_promise_and_the_next_use_succeeds() {
+async fn the_restart_of_a_member_completes_an_interrupted_change() {
     let mut members = cluster(3).await;
     // Simulates a leader that failed after only one member had promised to refuse older versions.
-    members[0].data_dir.required_level().unwrap().raise(2).unwrap();
-    let promised = members.remove(0).restart(VERSION_MAX).await;
+    members[0].data_dir.required_level().unwrap().raise(LEVEL_BASE).unwrap();
+    let promised = members.remove(0).restart().await;
     members.push(promised);
-    until("all members have promised", async || members.iter().all(|it| it.levels() == (1, 2)))
-        .await;
-    until_connected(&members).await;
-    members[0].put("key").await;
-    let refused = members[0].backend().downgrade(Downgrade::Validate).await;
-    assert!(matches!(refused, Err(FeatureError::NotReadable(_))), "{refused:?}");
-    members[1].backend().require(Feature::Users).await.unwrap();
-    assert_eq!(members[1].levels(), (2, 2));
+    until_level(&members, LEVEL_BASE).await;
 }

@@ -26,7 +26,6 @@ use conclave_config::{
 };
 use conclave_consensus::{Membership, ReplicaId};
 use conclave_datadir::{DataDir, DataDirError, failed, has_etcd_data, log_dir, sync_directory};
-use conclave_kv::feature::Feature;
 use conclave_storage::StateMachine as _;
 use conclave_store::storage::NodeStorage;
 use serde::{Deserialize, Serialize};
@@ -138,12 +137,17 @@ fn used_by_etcd(chosen: &Config, source: &Source) -> String {
 /// replica on this node count too.
 fn named_store(data_dir: &mut DataDir) -> Result<Option<String>, NodeError> {
     first_in_catalog(data_dir).or_else(|error| {
-        // Damaged data is the usual reason for a restore, so refuse only if it can have a catalog.
-        // The catalog gets its directory with its first checkpoint.
-        let has_level =
-            data_dir.required_level().is_some_and(|level| level.get() >= Feature::Stores.level());
-        let directory = data_dir.path().join(STATE).join(format!("group-{}", CATALOG.0));
-        if has_level || directory.exists() { Err(error) } else { Ok(None) }
+        // Damaged data is the usual reason for a restore, so refuse only if it has a catalog. A node
+        // of `1b99059a` can have the directory of a store before that of its catalog.
+        let is_of_other_group = |entry: fs::DirEntry| {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            name.strip_prefix("group-")
+                .and_then(|id| id.parse().ok())
+                .is_some_and(|id| DATA.0 != id)
+        };
+        let state = fs::read_dir(data_dir.path().join(STATE));
+        let has_catalog = state.into_iter().flatten().flatten().any(is_of_other_group);
+        if has_catalog { Err(error) } else { Ok(None) }
     })
 }
 

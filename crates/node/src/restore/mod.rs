@@ -241,19 +241,15 @@ fn fill(
     let group = storage.group(DATA)?;
     let meta =
         SnapshotMeta { slot: Slot(1), ballot: Ballot::term(1), ..group.boot(bootstrap)?.state };
-    let imported =
-        snapshot_file::import(&mut source.database, &group.state, meta, revision_bump)
-            .map_err(|error| RestoreError::Import { path: source.path.clone(), source: error })?;
+    snapshot_file::import(&mut source.database, &group.state, meta, revision_bump)
+        .map_err(|error| RestoreError::Import { path: source.path.clone(), source: error })?;
     let from_log = source.commands.len();
     let (revision, meta) = snapshot_file::apply(&group.state, source.commands)
         .map_err(|error| RestoreError::Log { path: source.path, source: error })?;
     storage.wal.append(&[(DATA, vec![LogOp::Reset(Box::new(meta))])])?;
     storage.wal.sync()?;
-    if imported.feature_level > feature::LEVEL_FIRST
-        && let Some(required) = built.required_level()
-    {
-        required.raise(imported.feature_level)?;
-    }
+    // A restored cluster is a new one, so it takes the newest level at its start.
+    built.required_level().expect("the directory is open").raise(feature::LEVEL)?;
     Ok(Restored { revision, from_log })
 }
 

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use conclave_api::etcdserverpb::PutRequest;
 use conclave_consensus::{Ballot, Entry, GroupId, Kind, ProposalId, Slot};
+use conclave_datadir::snapshot_file::{self, HashCheck, SnapshotFile, SnapshotFileError};
 use conclave_kv::command::{self, Revision};
 use conclave_kv::snapshot_file::{LogPosition, Summary, summarize};
 use conclave_kv::{Machine, Options};
 use conclave_node::Config;
 use conclave_node::restore::{self, restore};
-use conclave_node::snapshot_file::{self, HashCheck, SnapshotFile, SnapshotFileError};
 use conclave_storage::{MemoryEngine, StateEngine as _, StateMachine as _};
 
 const PAGE_BYTES: usize = 4096;

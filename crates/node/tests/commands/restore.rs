@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conclave_client::Client;
+use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_kv::snapshot_file::summarize;
 use conclave_node::Config;
 use conclave_node::config::Backup;
 use conclave_node::config::url::Url;
-use conclave_node::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_platform::thread::block_on;
 use serde_json::json;
 use testbed::{LIMIT, free_port, until};

@@ -49,15 +49,14 @@ impl Cluster {
 }
 
 #[testbed::test]
-async fn a_drain_without_stores_keeps_the_way_back_to_older_versions() {
+async fn a_node_can_be_drained_before_the_first_store() {
     let cluster = Cluster::start(1).await;
     let stores = cluster.stores(0);
     for draining in [true, false] {
         let mut change = NodeChange::default();
         change.draining = Some(draining);
-        assert_eq!(stores.set_node(stores.place.node, change).await, Err(StoreError::NoStores));
+        assert_eq!(stores.set_node(stores.place.node, change).await.unwrap().draining, draining);
     }
-    assert!(stores.node.features.promised_level() < Feature::Stores.level());
 }
 
 #[testbed::test]
@@ -111,7 +110,7 @@ async fn a_drained_node_loses_its_replicas_and_no_write() {
 async fn a_member_takes_its_first_zone_once_the_cluster_has_stores() {
     let mut cluster = Cluster::start_with(2, |config| config.zone = Some("east".to_owned())).await;
     sleep(Duration::from_secs(5)).await;
-    assert!(cluster.stores(0).node.features.promised_level() < Feature::Stores.level());
+    assert!(cluster.stores(0).catalog_reader().is_none());
     cluster.create(0, "a").await;
     for flag in [None, Some("west")] {
         sleep(Duration::from_secs(5)).await;

@@ -70,7 +70,7 @@ async fn a_forwarded_watch_ends_when_the_forwarding_member_stops() {
     let mut answers = cluster.plain_client(0, "t1").watch("k", 0).await.unwrap();
     let began = Instant::now();
     cluster.stop(0).await;
-    assert!(began.elapsed() < conclave_node::server::DRAIN_LIMIT, "the stop waited for the watch");
+    assert!(began.elapsed() < conclave_server::DRAIN_LIMIT, "the stop waited for the watch");
     assert_eq!(answers.message().await.unwrap_err().message(), EtcdError::Stopped.text());
 }
 

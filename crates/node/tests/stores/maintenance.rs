@@ -206,13 +206,11 @@ async fn the_settings_of_a_store_override_the_flags_and_only_they_raise_the_leve
     cluster.create(0, "timed").await;
     set("timed", |_| {}).await.unwrap();
     set("timed", |settings| settings.weight = Some(10_001)).await.unwrap_err();
-    assert!(stores.node.features.promised_level() < 6);
     let mut new = NewStore::default();
     new.name = "off".to_owned();
     new.settings.retention.get_or_insert_default();
     (new.settings.weight, new.settings.watches_max) = (Some(7), Some(3));
     let account = stores.node.budget.account(stores.create(new).await.unwrap().group);
-    assert_eq!(stores.node.features.promised_level(), 6);
     until("the account", &|| (account.weight().get(), account.watches_max()) == (7, Some(3))).await;
 
     set("timed", |settings| settings.retention.get_or_insert_default().seconds = 1).await.unwrap();

@@ -14,8 +14,8 @@ use conclave_api::etcdserverpb::lease_client::LeaseClient;
 use conclave_api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest};
 use conclave_backend::awaited::AwaitedKeys;
 use conclave_backend::{
-    Backend, BarrierError, BoxFuture, Change, Downgrade, FeatureError, ProposeError, RaftStatus,
-    Room, StorageStatus, Stores,
+    Backend, BarrierError, BoxFuture, Change, FeatureError, ProposeError, RaftStatus, Room,
+    StorageStatus, Stores,
 };
 use conclave_client::plain_channel;
 use conclave_config::Config;
@@ -74,7 +74,6 @@ pub(crate) struct Fake {
     faults: Mutex<VecDeque<Fault>>,
     deadlines: Arc<Deadlines>,
     awaited: Arc<AwaitedKeys>,
-    is_downgrading: AtomicBool,
     /// The commands that were proposed.
     pub(crate) proposed: Mutex<Vec<Bytes>>,
     /// Commands that only the other members have applied.
@@ -120,7 +119,6 @@ impl Fake {
             faults: Mutex::default(),
             deadlines,
             awaited,
-            is_downgrading: AtomicBool::new(false),
             proposed: Mutex::default(),
             missed: Mutex::default(),
             barriers: Mutex::default(),
@@ -269,22 +267,6 @@ impl Backend for Fake {
             self.apply(command::raise_feature_level(feature.level()));
         }
         Box::pin(async { Ok(()) })
-    }
-
-    fn is_downgrading(&self) -> bool {
-        self.is_downgrading.load(Ordering::Relaxed)
-    }
-
-    fn downgrade(&self, step: Downgrade) -> BoxFuture<'_, Result<(), FeatureError>> {
-        let refused = match (step, self.is_downgrading()) {
-            (Downgrade::Cancel, false) => Some(EtcdError::NoInflightDowngrade),
-            (Downgrade::Validate | Downgrade::Enable, true) => Some(EtcdError::DowngradeInProcess),
-            _ => None,
-        };
-        if refused.is_none() && step != Downgrade::Validate {
-            self.is_downgrading.store(step == Downgrade::Enable, Ordering::Relaxed);
-        }
-        Box::pin(async move { refused.map_or(Ok(()), |error| Err(error.into())) })
     }
 
     fn renew_lease(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {

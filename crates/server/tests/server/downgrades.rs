@@ -33,9 +33,8 @@ async fn versions(running: &Running) -> String {
 }
 
 #[testbed::test]
-async fn the_cluster_version_is_3_6_while_a_downgrade_is_enabled() {
+async fn a_downgrade_is_refused_and_changes_no_version() {
     let running = start(|_| {});
-    let before = versions(&running).await;
     let steps = [
         (DowngradeAction::Cancel, ""),
         (DowngradeAction::Validate, "3"),
@@ -43,7 +42,6 @@ async fn the_cluster_version_is_3_6_while_a_downgrade_is_enabled() {
         (DowngradeAction::Validate, "3.5.0"),
         (DowngradeAction::Validate, "3.6"),
         (DowngradeAction::Enable, "3.6.0"),
-        (DowngradeAction::Enable, "3.6"),
     ];
     let mut told = Vec::new();
     for (action, version) in steps {
@@ -54,18 +52,15 @@ async fn the_cluster_version_is_3_6_while_a_downgrade_is_enabled() {
         Validate 3: InvalidArgument: etcdserver: wrong downgrade target version format
         Validate 3.7: InvalidArgument: etcdserver: invalid downgrade target version
         Validate 3.5.0: InvalidArgument: etcdserver: invalid downgrade target version
-        Validate 3.6: 3.7
-        Enable 3.6.0: 3.6
-        Enable 3.6: FailedPrecondition: etcdserver: cluster has a downgrade job in progress
+        Validate 3.6: InvalidArgument: etcdserver: invalid downgrade target version
+        Enable 3.6.0: InvalidArgument: etcdserver: invalid downgrade target version
     "#]]
     .assert_eq(&lines(told));
-    let during = versions(&running).await;
+    let after = versions(&running).await;
     for expected in
-        [r#""etcdcluster":"3.6.0""#, r#"{cluster_version="3.6"} 1"#, r#"3.6.0 true "3.6.0""#]
+        [r#""etcdcluster":"3.7.0""#, r#"{cluster_version="3.7"} 1"#, r#"3.7.0 false """#]
     {
-        assert!(during.contains(expected), "{during}");
+        assert!(after.contains(expected), "{after}");
     }
-    assert_eq!(downgrade(&running, DowngradeAction::Cancel, "").await, "3.7");
-    assert_eq!(versions(&running).await, before);
     running.server.shutdown().await;
 }

@@ -9,7 +9,7 @@ use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::Member;
 use conclave_backend::awaited::AwaitedKeys;
 use conclave_backend::{
-    Backend, BarrierError, BoxFuture, Change, Downgrade, ProposeError, RaftStatus, StorageStatus,
+    Backend, BarrierError, BoxFuture, Change, ProposeError, RaftStatus, StorageStatus,
 };
 use conclave_datadir::identity::Identity;
 use conclave_kv::Reader;
@@ -80,7 +80,6 @@ async fn a_released_backend_refuses_features_that_are_not_in_use() {
     let released = Released(Arc::clone(&running.fake));
     let refused = Err(EtcdError::NotCapable.into());
     assert_eq!(released.require(Feature::Users).await, refused);
-    assert_eq!(released.downgrade(Downgrade::Enable).await, refused);
     running.fake.require(Feature::Users).await.unwrap();
     assert_eq!(released.require(Feature::Users).await, Ok(()));
     running.server.shutdown().await;

@@ -76,24 +76,25 @@ impl StoresService {
             return Err(StoreError::from(AmendError::Authorities).into());
         }
         let config = Arc::clone(&self.config);
-        // Older members would drop the addresses, and their catalogs would then differ.
-        let level = self.context.backend.reader().feature_level();
-        let keeps_endpoints = level >= Feature::Revocations.level();
         let checking = spawn_blocking(move || {
             for authority in &mut change.add_authorities {
                 let given_expiry = authority.expires_at;
                 let endpoints = std::mem::take(&mut authority.endpoints);
                 *authority = crate::new_authority::read(&config, &authority.certificate)?;
-                if keeps_endpoints && endpoints.join(",").len() <= ENDPOINTS_BYTES_MAX {
+                if endpoints.join(",").len() <= ENDPOINTS_BYTES_MAX {
                     authority.endpoints = endpoints;
                 }
                 if given_expiry > 0 {
                     authority.expires_at = authority.expires_at.min(given_expiry);
                 }
             }
-            Ok(change)
+            Ok::<_, Status>(change)
         });
-        checking.await.map_err(|_| EtcdError::Stopped)?
+        let change = checking.await.map_err(|_| EtcdError::Stopped)??;
+        if change.add_authorities.iter().any(|authority| !authority.endpoints.is_empty()) {
+            self.context.backend.require(Feature::Revocations).await?;
+        }
+        Ok(change)
     }
 }
 

@@ -1,22 +1,20 @@
 //! Checks a replica whose feature level does not allow users and roles yet. The replica must treat
-//! every entry in the same way as Conclave's first release.
+//! every entry in the same way as Conclave's first release, so that a log of that release replays
+//! to the same state.
 
 use std::ops::Bound;
 
 use bytes::Bytes;
-use conclave_api::{
-    conclave::kv::v1::Command,
-    errors::EtcdError::{NotCapable, RootUserNotExist, UserEmpty},
-};
+use conclave_api::{conclave::kv::v1::Command, errors::EtcdError::NotCapable};
 use conclave_consensus::Entry;
 use conclave_kv::{
     ClientId, RequestId,
-    auth::{Caller, Change, changes_new_store},
+    auth::Caller,
     command::{self, Revision},
 };
 use prost::Message;
 
-use super::{DISABLE, ENABLE, add_role, add_user, outcome};
+use super::{add_user, outcome};
 use crate::harness::{Replica, put};
 
 /// Converts a log to what Conclave's first release would see. That release skips commands that
@@ -59,38 +57,4 @@ fn a_store_without_users_is_that_of_the_first_version() {
     let mut old = Replica::new();
     old.follow(&read_by_first_version(&new.log));
     assert_eq!(stored(&mut new), stored(&mut old));
-}
-
-#[test]
-fn only_the_first_user_or_role_changes_a_new_store() {
-    assert_eq!(changes_new_store(&add_user("root")), Ok(true));
-    assert_eq!(changes_new_store(&add_role("team")), Ok(true));
-    assert_eq!(changes_new_store(&DISABLE), Ok(false));
-    assert_eq!(changes_new_store(&ENABLE), Err(RootUserNotExist));
-    assert_eq!(changes_new_store(&add_user("")), Err(UserEmpty));
-}
-
-/// Each change below needs an existing user or role, so it fails in a new store. The list must
-/// contain every kind of change that needs a user or role.
-#[test]
-fn every_other_change_needs_a_user_or_role() {
-    use conclave_api::authpb::permission::Type;
-    use conclave_api::etcdserverpb::{
-        AuthRoleDeleteRequest, AuthRoleRevokePermissionRequest, AuthUserDeleteRequest,
-        AuthUserRevokeRoleRequest,
-    };
-    use conclave_kv::auth::IssueToken;
-
-    for change in [
-        Change::DeleteUser(AuthUserDeleteRequest::default()),
-        super::change_password("ann"),
-        super::grant_role("ann", "team"),
-        Change::RevokeRole(AuthUserRevokeRoleRequest::default()),
-        Change::DeleteRole(AuthRoleDeleteRequest::default()),
-        super::grant("team", Type::Read, "a", ""),
-        Change::RevokePermission(AuthRoleRevokePermissionRequest::default()),
-        Change::IssueToken(IssueToken::default()),
-    ] {
-        assert!(changes_new_store(&change).is_err(), "{change:?}");
-    }
 }

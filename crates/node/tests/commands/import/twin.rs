@@ -1,8 +1,8 @@
 //! Tests an import to a target that was restored from a snapshot of the source.
 
 use conclave_client::{Client, Get, LeaseId, Put};
+use conclave_datadir::snapshot_file::HashCheck;
 use conclave_node::restore::{Options, restore};
-use conclave_node::snapshot_file::HashCheck;
 
 use super::HOUR;
 use super::follow::end_many;

@@ -5,7 +5,6 @@ mod client;
 mod gateway;
 mod holes;
 mod lagging;
-mod level;
 mod matrix;
 mod tokens;
 mod waiting;
