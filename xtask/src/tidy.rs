@@ -5,8 +5,8 @@
 //! - [`links`]: each relative link in Markdown leads to a tracked file and to a heading;
 //! - [`manifests`]: the manifests have all fields that publishing needs;
 //! - [`packages`]: the package of every published crate contains the licence texts and a README;
-//! - [`readmes`]: the README of every published crate shows how to use the crate, and is also the
-//!   start of the crate's documentation;
+//! - [`readmes`]: the map lists every published crate. The crate's README shows how to depend on it
+//!   or says that it is a part of the node, and is also the start of the crate's documentation;
 //! - [`rules`]: the numbered rules of the protocols name existing tests;
 //! - [`sources`]: files have no unfinished code, no tests that are ignored without a stated reason,
 //!   no paths that exist only on one machine, and no comments that are too wide. The console never
