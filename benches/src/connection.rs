@@ -78,7 +78,6 @@ calls! {
     RoleAdd = "/etcdserverpb.Auth/RoleAdd",
     RoleGrantPermission = "/etcdserverpb.Auth/RoleGrantPermission",
     AuthEnable = "/etcdserverpb.Auth/AuthEnable",
-    TenantSet = "/conclave.v1.Tenants/Set",
 }
 
 /// The reason why a call has no answer.

@@ -33,7 +33,7 @@ fn rows<'a>(text: &'a str, start: &str) -> Vec<Vec<&'a str>> {
 #[test]
 fn tenants_with_tls_and_users_keep_their_objects_and_leases_when_all_nodes_restart() {
     let command = "--only fleet --kind real --tenants 2 --objects 200 --rate 20 --seconds 1 \
-                   --compact-seconds 0.4 --passwords --compress --restart --memory-mib 256 \
+                   --compact-seconds 0.4 --passwords --restart --memory-mib 256 \
                    --node-flag=--bcrypt-cost=4";
     let text = run(&command.split(' ').collect::<Vec<_>>());
     assert!(text.contains(" and 0 errors; 0 lost leases; "), "{text}");

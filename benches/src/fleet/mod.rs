@@ -56,10 +56,6 @@ pub struct Options {
     /// Each tenant has a user, and logs in with a password when it connects.
     #[arg(long)]
     passwords: bool,
-    /// Give a store a setting before the run. Like credentials, this raises the cluster to the
-    /// feature level at which Conclave compresses its data files.
-    #[arg(long)]
-    compress: bool,
     /// After each run, kill and restart all nodes. All tenants then connect and list at once. Fail
     /// if Conclave loses a lease, exceeds its memory limit, or has errors afterwards.
     #[arg(long)]

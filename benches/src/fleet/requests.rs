@@ -2,7 +2,6 @@
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use conclave_api::conclave::v1::SetTenantRequest;
 use conclave_api::etcdserverpb::{
     Compare, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest, TxnResponse,
     compare::CompareTarget, compare::TargetUnion, request_op,
@@ -13,7 +12,6 @@ use futures::{StreamExt, TryStreamExt, stream};
 use super::objects;
 use super::work::patiently;
 use crate::connection::{Call, Connection, Framed};
-use crate::stores;
 use crate::workload::random_of;
 
 /// The page size of Kubernetes.
@@ -22,15 +20,6 @@ const PAGE_KEYS: i64 = 500;
 pub(super) const FILL_OPS: u64 = 50;
 /// Number of such transactions in progress.
 const FILL_CLIENTS: usize = 4;
-
-/// Gives the first store a setting. The cluster then compresses its data files.
-pub(super) async fn compress(admin: &mut Connection) -> Result<()> {
-    let mut set = SetTenantRequest::default();
-    set.store.get_or_insert_default().name = stores::name(0);
-    set.settings.get_or_insert_default().watches_max = Some(10_000);
-    admin.call(Call::TenantSet, &Framed::new(&set)).await?;
-    Ok(())
-}
 
 /// Writes the objects `0..count`, and returns the revision of each. Repeats no request.
 pub(super) async fn fill(

@@ -134,7 +134,7 @@ pub(super) fn tables(outcomes: &[Outcome]) -> Result<String, fmt::Error> {
     writeln!(text, "{}|", "|---".repeat(16))?;
     for it in outcomes {
         let Outcome { tenants, rate, seconds, subject, errors, lost_leases, .. } = it;
-        let peer = subject.replace("-paxos", "").replace("-lz4", "").replace("conclave", "etcd");
+        let peer = subject.replace("-paxos", "").replace("conclave", "etcd");
         let is_peer = |other: &&Outcome| other.subject == peer && other.load() == it.load();
         let etcd = outcomes.iter().find(is_peer).filter(|_| peer != *subject);
         let cell = |digits: usize, of: fn(&Outcome) -> f64| match etcd {

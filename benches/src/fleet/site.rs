@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Options;
 use super::objects::Kind;
-use super::requests;
 use super::results::OTHER_SIZE;
 use super::results::Outcome;
 use super::tally::{Counts, Tally};
@@ -54,9 +53,6 @@ impl Site {
         if shared {
             stores::create(&clusters[0].connect(1).await?, 0..count).await?;
         }
-        if shared && options.compress {
-            requests::compress(&mut clusters[0].connect_to(0).await?).await?;
-        }
         let tally = Tally::default();
         let tenants = (0..count).zip(clusters.iter().cycle()).map(|(number, cluster)| Tenant {
             number,
@@ -73,9 +69,8 @@ impl Site {
         let sessions = stream::iter(tenants).map(|tenant| tenant.connect(true));
         let sessions = sessions.buffer_unordered(ARRIVING).map_ok(Arc::new).try_collect().await?;
         let users = if options.passwords { "-users" } else { "" };
-        let compressed = if shared && options.compress { "-lz4" } else { "" };
         let size = if nodes == NODES { String::new() } else { format!("-{nodes}{OTHER_SIZE}") };
-        let name = [subject.name, users, compressed, &size].concat();
+        let name = [subject.name, users, &size].concat();
         Ok(Self { name, options: options.clone(), sessions, clusters, tally })
     }
 

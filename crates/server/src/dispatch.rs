@@ -359,11 +359,12 @@ impl Dispatch {
             // A store's connections must not take the seats of operators and health checks.
             self.seat(self.client.as_deref().map(Client::store).filter(|id| *id != NO_STORE));
         }
-        let known = if is_call && others.must_wait(&request, self.client.as_deref()) {
-            others.know_domain(self.from_member).await
-        } else {
-            Ok(())
-        };
+        let known =
+            if is_call && let Some(needed) = others.must_wait(&request, self.client.as_deref()) {
+                others.await_catalog(needed, self.from_member).await
+            } else {
+                Ok(())
+            };
         let by_host = others.named_by_host(&request);
         // Refuse unknown host names, to prevent DNS rebinding. In this attack, a foreign website
         // makes its host name resolve to this node, and then sends requests from a user's browser.
@@ -468,14 +469,15 @@ impl Dispatch {
         }
         match (is_grpc, self.offer) {
             (true, Offer::Everything | Offer::Grpc)
-                if self.shared.others.must_wait(&request, self.client.as_deref()) =>
+                if let Some(needed) =
+                    self.shared.others.must_wait(&request, self.client.as_deref()) =>
             {
                 let dispatch = self.clone();
                 let method = methods::find(request.uri().path()).map(|it| &METHODS[it]);
                 let tries_others =
                     self.from_member || retries::client_tries_others(method, request.headers());
                 Answer::other(async move {
-                    match dispatch.shared.others.know_domain(tries_others).await {
+                    match dispatch.shared.others.await_catalog(needed, tries_others).await {
                         Ok(()) => dispatch.answer(request).await,
                         Err(status) => Ok(status.into_http()),
                     }

@@ -135,7 +135,7 @@ impl OtherStores {
         if demand > Demand::Rescue && store != DEFAULT_NAME && self.stores.is_catalog_undecided() {
             let tries_others =
                 retries::client_tries_others(Some(&METHODS[method]), request.headers());
-            Box::pin(self.know_domain(tries_others)).await?;
+            Box::pin(self.await_catalog(crate::stores::Needed::Current, tries_others)).await?;
         }
         let mut holder = self.holder();
         let mut target = self.target(store, access, choice).await?;

@@ -86,6 +86,15 @@ pub(super) struct NamedByHost {
     host: String,
 }
 
+/// How recent this member's catalog must be for a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Needed {
+    /// A quorum has confirmed the catalog since the start of this member.
+    Current,
+    /// If the member finds no quorum, the catalog that it had before its start is enough.
+    Newest,
+}
+
 impl OtherStores {
     pub(super) fn new(
         stores: Arc<dyn Stores>,
@@ -129,35 +138,44 @@ impl OtherStores {
         StoreAccess::new(Arc::clone(&self.stores), Arc::clone(&self.authorities), presented)
     }
 
-    /// Whether a request must wait until this member's catalog is current. `client` is `None` for
-    /// calls that another member forwards.
-    pub(super) fn must_wait<B>(&self, request: &Request<B>, client: Option<&Client>) -> bool {
-        !self.stores.knows_domain()
-            && (self.may_name_store(request)
-                || client.is_some_and(|client| self.may_be_limited(request, client)))
-    }
-
-    /// Whether the access lists in the catalog could forbid this request. Returns `true` in each of
-    /// these cases:
-    ///
-    /// - The client has a certificate. Such a client can be refused by any store, even `default`.
-    /// - The client has no certificate, but this member checks client certificates, and the request
-    ///   might use a store other than `default`.
-    /// - The request might use the data of `default`, and the cluster might have closed that store.
-    ///
-    /// Always returns `false` for a health check, because a health check uses no store.
-    fn may_be_limited<B>(&self, request: &Request<B>, client: &Client) -> bool {
+    /// The catalog for which a request must wait. `client` is `None` for calls that another member
+    /// forwards.
+    pub(super) fn must_wait<B>(
+        &self,
+        request: &Request<B>,
+        client: Option<&Client>,
+    ) -> Option<Needed> {
+        if self.stores.knows_domain() {
+            return None;
+        }
+        if self.may_name_store(request) {
+            return Some(Needed::Current);
+        }
+        let (client, path) = (client?, request.uri().path());
+        // A health check uses no store.
+        if path.starts_with("/grpc.health.") {
+            return None;
+        }
+        // Any store, even `default`, can refuse a client with a certificate. A client without one
+        // can be refused by the other stores, if this member checks certificates.
         let has_certificate = client.access().is_some_and(StoreAccess::has_certificate);
         let knows_others = self.config.client_tls.trusted_ca_file.is_some();
-        let names_other = || {
-            request.headers().get(STORE).is_some_and(|store| store != DEFAULT_NAME)
-                || self.named_by_host(request).is_some()
-                || TXN_PATHS.contains(&request.uri().path())
-        };
-        let may_be_closed =
-            || methods::find(request.uri().path()).is_none_or(|method| uses_data(&METHODS[method]));
-        (has_certificate || (knows_others && names_other()) || may_be_closed())
-            && !request.uri().path().starts_with("/grpc.health.")
+        let names_other = request.headers().get(STORE).is_some_and(|store| store != DEFAULT_NAME)
+            || self.named_by_host(request).is_some()
+            || TXN_PATHS.contains(&path);
+        if has_certificate || (knows_others && names_other) {
+            return Some(Needed::Current);
+        }
+        // The cluster might have closed `default`.
+        let may_be_closed = methods::find(path).is_none_or(|method| uses_data(&METHODS[method]));
+        (may_be_closed && !self.has_catalog(Needed::Newest)).then_some(Needed::Newest)
+    }
+
+    fn has_catalog(&self, needed: Needed) -> bool {
+        self.stores.knows_domain()
+            || (needed == Needed::Newest
+                && self.default.backend.standing().is_alone
+                && !self.stores.is_catalog_undecided())
     }
 
     /// Whether the request's host name might select a store once this member has learnt the DNS
@@ -175,12 +193,16 @@ impl OtherStores {
             && !own.any(|url| url.host().eq_ignore_ascii_case(host))
     }
 
-    /// Waits until this member's catalog is current. `tries_others` says whether the sender of the
-    /// call tries another member after an error.
-    pub(super) async fn know_domain(&self, tries_others: bool) -> Result<(), Status> {
+    /// Waits until this member has the needed catalog. `tries_others` says whether the sender of
+    /// the call tries another member after an error.
+    pub(super) async fn await_catalog(
+        &self,
+        needed: Needed,
+        tries_others: bool,
+    ) -> Result<(), Status> {
         let patience = if tries_others { WAIT_MAX } else { self.config.request_timeout() };
         let known = async {
-            while !self.stores.knows_domain()
+            while !self.has_catalog(needed)
                 && !self.is_stopping()
                 && !self.stores.is_catalog_damaged()
             {
@@ -188,7 +210,7 @@ impl OtherStores {
             }
         };
         let _ = timeout(patience, known).await;
-        if self.stores.knows_domain() {
+        if self.has_catalog(needed) {
             return Ok(());
         }
         self.refuse_damaged_catalog().and(Err(Status::unavailable(NO_CATALOG)))

@@ -98,27 +98,21 @@ async fn each_chore_does_what_it_says() -> Result<()> {
 }
 
 #[testbed::test]
-async fn a_store_with_a_used_name_gets_another_cluster_id_or_a_warning() -> Result<()> {
+async fn a_store_with_a_used_name_gets_another_cluster_id() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     let cluster = &mut operator.clusters[1];
-    // The id of a new store, and whether its creation has recommended the upgrade.
-    let create = async |cluster: &crate::cluster::Cluster| -> Result<(u64, bool)> {
-        let said = cluster.must("store create again").await?;
+    let create = async |cluster: &crate::cluster::Cluster| -> Result<u64> {
+        cluster.must("store create again").await?;
         let request = RangeRequest { key: "key".into(), ..RangeRequest::default() };
         let range = |to, request| async { KvClient::new(to).range(request).await };
         let answer = cluster.client(None)?.in_store("again")?.ask(request, range).await?;
         cluster.must("store delete again").await?;
-        let id = answer.header.context("no header")?.cluster_id;
-        Ok((id, said.text.contains("conclave upgrade finish")))
+        Ok(answer.header.context("no header")?.cluster_id)
     };
-    ensure!(create(cluster).await?.0 != create(cluster).await?.0, "check order: the id stays");
+    ensure!(create(cluster).await? != create(cluster).await?, "check order: the id stays");
 
     // This cluster has had no `init finish`.
     cluster.replace().await?;
-    let (id, is_warned) = create(cluster).await?;
-    ensure!(!is_warned && create(cluster).await? == (id, true));
-    cluster.must("upgrade finish").await?;
-    let (next, is_warned) = create(cluster).await?;
-    ensure!(next != id && !is_warned);
+    ensure!(create(cluster).await? != create(cluster).await?, "check order: the id stays");
     Ok(())
 }

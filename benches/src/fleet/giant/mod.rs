@@ -13,7 +13,7 @@ use xtask::server::Server;
 use self::intervals::Servers;
 use self::load::{API_SERVERS, Load, WRITES_PER_SECOND};
 use super::results::Outcome;
-use super::{Options, SECONDS, positive, requests};
+use super::{Options, SECONDS, positive};
 use crate::memory::Memory;
 use crate::process::{self, Sample};
 use crate::stores;
@@ -112,7 +112,6 @@ impl Giant {
         let mut running = subject.start()?;
         if store.is_some() {
             stores::create(&running.connect(1).await?, 0..1).await?;
-            requests::compress(&mut running.connect_to(0).await?).await?;
         }
         eprintln!("{name}: filling");
         let (pids, began) = (running.pids(), Instant::now());

@@ -16,7 +16,7 @@ use std::{
     sync::Arc,
 };
 
-use conclave_catalog::{CATALOG, Machine, catalog_replica};
+use conclave_catalog::{CATALOG, DEFAULT, Machine, catalog_replica};
 use conclave_config::{
     Config,
     layout::{
@@ -143,7 +143,7 @@ fn named_store(data_dir: &mut DataDir) -> Result<Option<String>, NodeError> {
             let name = entry.file_name().to_string_lossy().into_owned();
             name.strip_prefix("group-")
                 .and_then(|id| id.parse().ok())
-                .is_some_and(|id| DATA.0 != id)
+                .is_some_and(|id| DEFAULT.0 != id)
         };
         let state = fs::read_dir(data_dir.path().join(STATE));
         let has_catalog = state.into_iter().flatten().flatten().any(is_of_other_group);

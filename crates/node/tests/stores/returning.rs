@@ -85,6 +85,38 @@ async fn after_a_clean_stop_a_lone_member_shows_all_that_it_had() {
 }
 
 #[testbed::test]
+async fn a_lone_member_of_a_cluster_without_stores_has_no_catalog_and_serves_weak_reads() {
+    let mut cluster = Cluster::start(3).await;
+    assert_eq!(cluster.plain_client(0, "default").put("k").await.unwrap(), 2);
+    sleep(10 * SECOND).await;
+    assert_eq!(
+        cluster.open(0, "default").await.reader().feature_level(),
+        conclave_kv::feature::LEVEL
+    );
+    assert!(cluster.stores(0).catalog_reader().is_none());
+    for at in [2, 1, 0] {
+        cluster.stop(at).await;
+    }
+    cluster.start_member(0).await;
+    assert_eq!(cluster.weak_client(0, "default").read().await, Ok(2));
+}
+
+#[testbed::test]
+async fn a_member_that_has_missed_the_first_store_does_not_serve_the_closed_default() {
+    let mut cluster = Cluster::start(3).await;
+    sleep(SECOND).await;
+    cluster.stop(2).await;
+    cluster.plain_client(0, "default").put("k").await.unwrap();
+    let mut change = conclave_catalog::ClusterChange::default();
+    change.default_closed = Some(true);
+    cluster.stores(0).change_cluster(change).await.unwrap();
+    cluster.start_member(2).await;
+    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+    let refused = KvClient::new(cluster.channel(2)).put(put).await.unwrap_err();
+    assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+}
+
+#[testbed::test]
 async fn after_a_crash_a_lone_member_serves_only_calls_that_accept_an_old_state() {
     for engine in Engine::ALL {
         let mut cluster = Cluster::with_tails(engine).await;
