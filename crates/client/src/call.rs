@@ -20,6 +20,7 @@ use conclave_api::{
         MemberListRequest, TxnRequest, cluster_client::ClusterClient, kv_client::KvClient,
     },
 };
+use conclave_platform::random_bits;
 use futures::future::select_ok;
 use parking_lot::Mutex;
 use tokio::{
@@ -29,7 +30,6 @@ use tokio::{
 use tonic::{Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
-    backoff::random_bits,
     config::{Config, RequestIds, SECURE},
     endpoint::Endpoints,
     error::{ConfigError, Error, reason_of, suggest_tls},

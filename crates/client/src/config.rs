@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use conclave_platform::Backoff;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
-    backoff::{Backoff, random_bits},
     error::ConfigError,
     tls::{Dialer, Tls},
 };
@@ -92,9 +92,8 @@ impl Config {
         Self { endpoints: endpoints.into_iter().map(Into::into).collect(), ..Self::default() }
     }
 
-    /// A new backoff with its own random jitter.
     pub(crate) fn backoff(&self) -> Backoff {
-        Backoff::new(self.backoff_min, self.backoff_max, random_bits())
+        Backoff::new(self.backoff_min, self.backoff_max)
     }
 
     /// Creates a channel for each endpoint. Each channel connects on demand.

@@ -9,7 +9,9 @@
 
 use std::time::Duration;
 
-use crate::{backoff::Backoff, moment::Moment};
+use conclave_platform::Backoff;
+
+use crate::moment::Moment;
 
 #[derive(Debug)]
 struct Health {
@@ -44,10 +46,8 @@ impl Endpoints {
         seed: u64,
     ) -> Self {
         let count = count.max(1);
-        let seeds = (0..count as u64)
-            .map(|number| seed.wrapping_add(number.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
-        let all = seeds.map(|seed| Health {
-            backoff: Backoff::new(backoff_min, backoff_max, seed),
+        let all = (0..count).map(|_| Health {
+            backoff: Backoff::new(backoff_min, backoff_max),
             usable_from: Moment::default(),
             failed_at: None,
         });

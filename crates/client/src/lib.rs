@@ -8,7 +8,6 @@
 // chooses the endpoint, interprets errors, tracks watch positions, computes lease deadlines, and
 // determines lock holders. A thin layer connects the logic to tokio and tonic.
 mod administrator;
-mod backoff;
 mod call;
 mod client;
 mod config;

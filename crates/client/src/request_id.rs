@@ -12,10 +12,9 @@
 
 use std::{collections::BTreeSet, fmt};
 
+use conclave_platform::random_bits;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::backoff::random_bits;
 
 /// Number of outcomes that a server keeps per client id.
 const OUTCOMES_KEPT: u64 = 64;

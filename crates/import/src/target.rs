@@ -17,7 +17,6 @@
 //! writing the record would create revisions that the source does not have.
 
 use std::cell::Cell;
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use bytes::Bytes;
 use conclave_api::etcdserverpb::RangeRequest;
@@ -88,7 +87,7 @@ impl Target {
             revision: None,
             creates: 0,
             announces: false,
-            process: RandomState::new().build_hasher().finish(),
+            process: conclave_platform::random_bits(),
         };
         Self {
             client,

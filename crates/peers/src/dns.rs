@@ -3,7 +3,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "name servers are outside the simulation")]
 
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -131,7 +130,7 @@ impl NameServers {
         kind: TYPE,
         read: impl Fn(&RData<'_>) -> Option<T>,
     ) -> io::Result<Vec<T>> {
-        let id = RandomState::new().build_hasher().finish() as u16;
+        let id = conclave_platform::random_bits() as u16;
         let mut query = Packet::new_query(id);
         query.set_flags(PacketFlag::RECURSION_DESIRED);
         let name = Name::new(name).map_err(io::Error::other)?;

@@ -4,6 +4,7 @@
 use std::{error::Error, time::Duration};
 
 use async_trait::async_trait;
+use conclave_platform::Backoff;
 use object_store::{
     ClientConfigKey as Key, ClientOptions,
     client::{
@@ -18,8 +19,8 @@ use tokio::time::{Instant, sleep};
 use super::{RETRIES_MAX, listing, reason};
 use crate::Patience;
 
-/// The pause after a failure begins with the first time, and doubles up to the second one.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Makes the clients for the bucket, and for the servers that issue credentials.
 #[derive(Clone, Debug)]
@@ -126,7 +127,9 @@ impl HttpService for Service {
         let Some(Patience { limit, report }) = self.patience else {
             return self.attempt(request).await;
         };
-        let (began, mut pause, mut failures) = (Instant::now(), PAUSES[0], 0);
+        let began = Instant::now();
+        let mut backoff = Backoff::centered(PAUSE_MIN, PAUSE_MAX);
+        let mut failures = 0;
         loop {
             let result = self.attempt(request.clone()).await;
             let why = match &result {
@@ -151,8 +154,7 @@ impl HttpService for Service {
                     report(&format!("the bucket fails ({why}): trying again for up to {limit:?}"));
                 }
             }
-            sleep(pause).await;
-            pause = PAUSES[1].min(2 * pause);
+            sleep(backoff.pause()).await;
         }
     }
 }

@@ -20,12 +20,13 @@ use conclave_api::{
         lease_client::LeaseClient,
     },
 };
-use conclave_platform::task::{spawn, spawn_on};
+use conclave_platform::{
+    random_bits,
+    task::{spawn, spawn_on},
+};
 use tokio::{runtime::Handle, task::AbortHandle};
 
-use crate::{
-    backoff::random_bits, call::Repeat, client::Client, error::Error, kv::LeaseId, moment::Moment,
-};
+use crate::{call::Repeat, client::Client, error::Error, kv::LeaseId, moment::Moment};
 
 use revocation::Revocation;
 use tenure::Tenure;

@@ -10,11 +10,11 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
+use conclave_platform::Backoff;
 use futures::future::BoxFuture;
 use tokio::time::sleep;
 
 use crate::{
-    backoff::{Backoff, random_bits},
     client::Client,
     consistency::Consistency,
     error::Error,
@@ -213,7 +213,7 @@ impl Stm {
     /// The pauses between attempts.
     fn backoff(&self) -> Backoff {
         let config = self.client.config();
-        Backoff::new(config.backoff_min / 4, config.backoff_max / 4, random_bits())
+        Backoff::new(config.backoff_min / 4, config.backoff_max / 4)
     }
 
     /// Ends one run of the body. Returns the body's result if the transaction committed, or `None`
