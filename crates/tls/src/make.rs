@@ -1,16 +1,16 @@
 //! Makes certificates: either self-signed, or signed by an [`Authority`].
 
 use std::ops::Range;
+use std::time::{Duration, UNIX_EPOCH};
 
 use conclave_platform::clock;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
-    RevokedCertParams, SerialNumber,
+    RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use time::{Duration, OffsetDateTime};
 
 use crate::TlsError;
 use crate::certificate::Certificate;
@@ -18,6 +18,12 @@ use crate::settings::Made;
 
 /// The default lifetime of an authority.
 const AUTHORITY_DAYS: i64 = 3650;
+
+/// The time from the beginning of 1970 until this many days from now.
+fn in_days(days: i64) -> Duration {
+    let now = clock::since(UNIX_EPOCH).unwrap_or_default();
+    Duration::from_secs(now.as_secs().saturating_add_signed(days.saturating_mul(86_400)))
+}
 
 /// The owner of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,9 +55,8 @@ impl Subject {
         if !self.common_name.is_empty() {
             params.distinguished_name.push(DnType::CommonName, &*self.common_name);
         }
-        let now = OffsetDateTime::from(clock::wall());
-        params.not_before = now + Duration::days(self.days.start);
-        params.not_after = now + Duration::days(self.days.end);
+        params.not_before = date_time_ymd(1970, 1, 1) + in_days(self.days.start);
+        params.not_after = date_time_ymd(1970, 1, 1) + in_days(self.days.end);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -213,7 +218,7 @@ impl Authority {
     /// # Errors
     /// Fails if an element of `revoked` is not a certificate.
     pub fn revoke(&self, revoked: &[&Made]) -> Result<String, TlsError> {
-        let now = OffsetDateTime::from(clock::wall());
+        let now = date_time_ymd(1970, 1, 1) + in_days(0);
         let entry = |made: &&Made| {
             Ok::<_, TlsError>(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(made.parse()?.serial()),
@@ -224,7 +229,7 @@ impl Authority {
         };
         let list = CertificateRevocationListParams {
             this_update: now,
-            next_update: now + Duration::days(365),
+            next_update: date_time_ymd(1970, 1, 1) + in_days(365),
             crl_number: SerialNumber::from(1),
             issuing_distribution_point: None,
             revoked_certs: revoked.iter().map(entry).collect::<Result<_, _>>()?,
