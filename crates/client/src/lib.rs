@@ -53,7 +53,3 @@ pub use stm::{ATTEMPTS_MAX, Attempt, Isolation, KEYS_MAX, Stm, StmError};
 pub use tls::Tls;
 pub use txn::{Compare, Is, Op, OpAnswer, Txn, TxnAnswer};
 pub use watch::{Batch, Event, EventKind, Watch, WatchError, Watcher};
-
-/// The old name of [`Leadership`].
-#[deprecated(since = "0.1.1", note = "renamed to `Leadership`")]
-pub type Office = Leadership;

@@ -8,7 +8,7 @@ use conclave_encryption::Recipients;
 use super::error::ConfigError;
 use super::settings::Settings;
 use super::values::parse_duration;
-use super::{Config, Conflict, assemble};
+use super::{Config, assemble};
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
@@ -57,7 +57,7 @@ pub(super) fn read(settings: &Settings) -> Result<Option<Archive>, ConfigError> 
     let (url, periods) = (settings.value("archive-url").0, ["archive-interval", "archive-keep"]);
     if url.is_empty() {
         return match periods.into_iter().find(|name| settings.is_set(name)) {
-            Some(given) => Err(Conflict::HalfKeyPair { given, missing: "archive-url" }.into()),
+            Some(given) => Err(ConfigError::Unpaired { given, missing: "archive-url" }),
             None => Ok(None),
         };
     }
@@ -73,7 +73,8 @@ pub(super) fn recipients(text: &str) -> Result<String, ConfigError> {
     if text.is_empty() {
         return Ok(String::new());
     }
-    let invalid = |why| Conflict::Archive(format!("invalid value for --archive-recipient: {why}"));
+    let invalid =
+        |why| ConfigError::Archive(format!("invalid value for --archive-recipient: {why}"));
     Ok(Recipients::normalize(text).map_err(invalid)?)
 }
 
@@ -84,7 +85,7 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
         && config.backup.is_none()
     {
         let why = "--archive-recipient needs --archive-url or --backup-dir";
-        return Err(Conflict::Archive(why.to_owned()).into());
+        return Err(ConfigError::Archive(why.to_owned()));
     }
     let Some(archive) = &config.archive else { return Ok(()) };
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path));
@@ -109,5 +110,5 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
              or file:///DIRECTORY"
         }
     };
-    Err(Conflict::Archive(reason.to_owned()).into())
+    Err(ConfigError::Archive(reason.to_owned()))
 }

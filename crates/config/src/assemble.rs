@@ -14,7 +14,7 @@ use super::settings::Settings;
 use super::tls::{self, Tls};
 use super::url::{self, Members, Url};
 use super::values::parse_number;
-use super::{AuthTokenError, ClusterState, Config, Conflict, LogConfig, LogFormat, LogLevel};
+use super::{AuthTokenError, ClusterState, Config, LogConfig, LogFormat, LogLevel};
 use super::{LogOutput, flags, gates, maintenance, rotation};
 use crate::{engine::Engine, layout};
 
@@ -84,7 +84,7 @@ impl Config {
         let some_text = |name| Some(text(name)).filter(|text| !text.is_empty()).map(str::to_owned);
         let discovery_srv = some_text("discovery-srv");
         if discovery_srv.is_some() && !text("initial-cluster").is_empty() {
-            return Err(Conflict::TwoSourcesOfMembers.into());
+            return Err(ConfigError::TwoSourcesOfMembers);
         }
         let initial_cluster = match text("initial-cluster") {
             "" => only_this(),
@@ -247,8 +247,8 @@ fn quorums(settings: &Settings) -> Result<Option<Quorums>, ConfigError> {
     let (elect_flag, commit_flag) = ("elect-quorum", "commit-quorum");
     match (size(elect_flag)?, size(commit_flag)?) {
         (0, 0) => Ok(None),
-        (_, 0) => Err(ConfigError::QuorumAlone { given: elect_flag, missing: commit_flag }),
-        (0, _) => Err(ConfigError::QuorumAlone { given: commit_flag, missing: elect_flag }),
+        (_, 0) => Err(ConfigError::Unpaired { given: elect_flag, missing: commit_flag }),
+        (0, _) => Err(ConfigError::Unpaired { given: commit_flag, missing: elect_flag }),
         (elect, commit) => Ok(Some(Quorums { elect, commit })),
     }
 }

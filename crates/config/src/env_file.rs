@@ -1,7 +1,7 @@
 //! Notices an empty `conclave.env`, for example after a failed copy. systemd and `start.sh` read
 //! this file for the node, which would then found a cluster of its own, without TLS.
 
-use std::{fs, path::PathBuf};
+use std::fs;
 
 use super::error::{ConfigError, Source};
 use super::settings::Settings;
@@ -22,11 +22,7 @@ pub(super) fn check(settings: &Settings) -> Result<(), ConfigError> {
     };
     let is_setting = |line: &str| line.contains('=') && !clean(line).starts_with(['#', ';']);
     if fs::read_to_string(file).is_ok_and(|text| !text.lines().any(is_setting)) {
-        let reason = format!(
-            "{file} has no settings: copy it again; for a single node without TLS, write \
-             CONCLAVE_NAME=default into it"
-        );
-        return Err(ConfigError::FileForm { path: PathBuf::new(), reason });
+        return Err(ConfigError::NoSettings(file));
     }
     Ok(())
 }

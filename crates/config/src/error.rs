@@ -1,9 +1,11 @@
 //! Defines the configuration errors. Each error has a one-line message and an exit code.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::time::Duration;
 
 use conclave_consensus::QuorumsError;
+use conclave_tls::TlsError;
 use thiserror::Error;
 
 use super::url::{MembersError, UrlError};
@@ -41,8 +43,6 @@ impl fmt::Display for Source {
 
 /// Why a node cannot start from its configuration. If etcd has the same error, the text begins with
 /// etcd's words.
-///
-/// Errors without a variant of their own are returned as [`FileForm`](Self::FileForm).
 #[derive(Debug, Error)]
 pub enum ConfigError {
     /// A flag that neither etcd nor conclave knows.
@@ -94,11 +94,10 @@ pub enum ConfigError {
         /// The error of the operating system.
         r#source: std::io::Error,
     },
-    /// The configuration file is not a YAML mapping of settings. This variant also reports an
-    /// invalid combination of settings, even if the settings do not come from a file.
-    #[error("{}{reason}", malformed_file(.path))]
+    /// The configuration file is not a YAML mapping of settings.
+    #[error("the configuration file {} is malformed: {reason}", .path.display())]
     FileForm {
-        /// The path of the file. Empty if the error is not about a file's content.
+        /// The path of the file.
         path: PathBuf,
         /// The problem, with its position if the parser knows it.
         reason: String,
@@ -189,14 +188,6 @@ pub enum ConfigError {
         /// The name of the second flag.
         second: &'static str,
     },
-    /// Only one of the two quorum sizes is set.
-    #[error("--{given} needs --{missing}: give both or neither")]
-    QuorumAlone {
-        /// The flag that was set.
-        given: &'static str,
-        /// The flag that is missing.
-        missing: &'static str,
-    },
     /// Quorum sizes are set for Raft, which supports only majorities.
     #[error("--elect-quorum and --commit-quorum need --engine=paxos: raft always uses majorities")]
     QuorumsOfRaft,
@@ -222,18 +213,96 @@ pub enum ConfigError {
         /// The configured number.
         value: u64,
     },
+    /// The configuration contains both a list of members and a discovery domain.
+    #[error(
+        "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
+         \"discovery\", \"discovery-endpoints\" or \"discovery-srv\""
+    )]
+    TwoSourcesOfMembers,
+    /// The node cannot find the first members of the cluster in the discovery domain.
+    #[error("{0}")]
+    Discovery(String),
+    /// An address needs TLS, but there is no certificate.
+    #[error("{0}")]
+    NoCertificate(String),
+    /// A setting is given without another setting that it needs, for example a certificate without
+    /// its private key.
+    #[error("--{given} needs --{missing}: give both or neither")]
+    Unpaired {
+        /// The flag that is set.
+        given: &'static str,
+        /// The flag that is missing.
+        missing: &'static str,
+    },
+    /// `--peer-auto-tls` is combined with a flag that checks the certificates of members. The check
+    /// is impossible, because with `--peer-auto-tls` each member signs its own certificate.
+    #[error(
+        "--{0} cannot check the certificates of --peer-auto-tls, because no authority signed \
+         them: remove --{0}, or replace --peer-auto-tls with --peer-cert-file and --peer-key-file"
+    )]
+    UncheckedMembers(&'static str),
+    /// One flag restricts the common names in certificates, and another flag restricts the host
+    /// names. Only one of these flags may be set.
+    #[error("--{0} and --{1} are mutually exclusive: remove one of them")]
+    TwoKindsOfNames(&'static str, &'static str),
+    /// The versions or cipher suites of TLS are invalid, or a file for TLS cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The interval between back-ups is too short.
+    #[error("--backup-interval must be at least 1s (set to {0:?})")]
+    BackupInterval(Duration),
+    /// The directory for back-ups is inside the data directory. So the back-ups could be lost
+    /// together with the data.
+    #[error(
+        "--backup-dir {} is inside the data directory: choose a directory outside it, if possible \
+         on another disk",
+        .0.display()
+    )]
+    BackupInDataDir(PathBuf),
+    /// The settings of the archive break this rule.
+    #[error("{0}")]
+    Archive(String),
+    /// A host name does not resolve, so the node cannot compare this member's addresses in
+    /// `--initial-cluster` with those in `--initial-advertise-peer-urls`.
+    #[error(
+        "cannot resolve {host:?}, so the addresses in --initial-cluster and \
+         --initial-advertise-peer-urls cannot be compared: {source}; correct the name, or give \
+         the address in the same form in both flags"
+    )]
+    Unresolved {
+        /// The name of the host.
+        host: String,
+        /// The error of the operating system.
+        r#source: std::io::Error,
+    },
+    /// A variable or a key of the configuration file looks like a mistyped setting.
+    #[error(
+        "unknown {setting}{}: correct or remove it; see conclave --help",
+        .meant.as_ref().map(|meant| format!(" (did you mean {meant}?)")).unwrap_or_default()
+    )]
+    UnknownSetting {
+        /// The kind and the name of the setting.
+        setting: String,
+        /// A known setting with a similar name.
+        meant: Option<String>,
+    },
+    /// The configuration file would cancel this flag of the archive or the back-ups.
+    #[error(
+        "--config-file replaces all flags and variables: write {0} into the file, or remove its \
+         flag or variable"
+    )]
+    CancelledByFile(&'static str),
+    /// systemd or the shell finds no settings in this file of variables.
+    #[error(
+        "{0} has no settings: copy it again, in UTF-8; for a single node without TLS, write \
+         CONCLAVE_NAME=default into it"
+    )]
+    NoSettings(&'static str),
 }
 
 impl From<MembersError> for ConfigError {
     fn from(error: MembersError) -> Self {
         Self::Members(error)
-    }
-}
-
-fn malformed_file(path: &Path) -> String {
-    match path.as_os_str().is_empty() {
-        true => String::new(),
-        false => format!("the configuration file {} is malformed: ", path.display()),
     }
 }
 

@@ -9,7 +9,6 @@
 pub mod addresses;
 mod archive;
 mod assemble;
-mod conflict;
 mod consensus;
 pub mod engine;
 mod env_file;
@@ -49,7 +48,6 @@ use conclave_tls::Protocol;
 
 use crate::engine::Engine;
 pub use archive::{Archive, PERIOD_EXPECTED, format_period, parse_period};
-pub use conflict::Conflict;
 pub use error::{ConfigError, Source};
 pub use file::decode as decode_text;
 pub use help::{API_VERSION, CLUSTER_VERSION, CONCLAVE_VERSION, DOWNGRADE_VERSION, help, version};

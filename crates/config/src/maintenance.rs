@@ -7,7 +7,7 @@ use super::error::ConfigError;
 use super::flags::parse_duration;
 use super::settings::Settings;
 use super::values::parse_number;
-use super::{Config, Conflict, assemble};
+use super::{Config, assemble};
 
 /// Minimum time between back-ups.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -142,7 +142,7 @@ pub(super) fn backup(settings: &Settings) -> Result<Option<Backup>, ConfigError>
         let alone =
             ["backup-interval", "backup-keep"].into_iter().find(|name| settings.is_set(name));
         return match alone {
-            Some(given) => Err(Conflict::HalfKeyPair { given, missing: "backup-dir" }.into()),
+            Some(given) => Err(ConfigError::Unpaired { given, missing: "backup-dir" }),
             None => Ok(None),
         };
     }
@@ -156,7 +156,7 @@ pub(super) fn backup(settings: &Settings) -> Result<Option<Backup>, ConfigError>
 pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     let Some(backup) = &config.backup else { return Ok(()) };
     if backup.interval < INTERVAL_MIN {
-        return Err(Conflict::BackupInterval(backup.interval).into());
+        return Err(ConfigError::BackupInterval(backup.interval));
     }
     if backup.keep == 0 {
         let (least, most) = (1, u32::MAX.into());
@@ -164,7 +164,7 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     }
     let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
     if absolute(&backup.dir).starts_with(absolute(&config.data_dir)) {
-        return Err(Conflict::BackupInDataDir(backup.dir.clone()).into());
+        return Err(ConfigError::BackupInDataDir(backup.dir.clone()));
     }
     Ok(())
 }

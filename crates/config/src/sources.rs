@@ -79,11 +79,7 @@ fn check_ignored(
     for name in names.filter(|name| is_of_copies(name) && !of_file.is_set(name)) {
         let has_variable = |prefix: &&str| variables.contains_key(&flags::variable(name, prefix));
         if PREFIXES.iter().any(has_variable) || given.iter().any(|(flag, ..)| flag.name == name) {
-            let reason = format!(
-                "--config-file replaces all flags and variables: write {name} into the file, or \
-                 remove its flag or variable"
-            );
-            return Err(ConfigError::FileForm { path: PathBuf::new(), reason });
+            return Err(ConfigError::CancelledByFile(name));
         }
     }
     Ok(())

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use conclave_tls::{Names, Protocol};
 
+use super::Config;
 use super::error::ConfigError;
 use super::settings::Settings;
 use super::url::Url;
 use super::values::parse_bool;
-use super::{Config, Conflict};
 
 /// The TLS settings of one port: either the client port or the peer port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl Reader<'_> {
             (none, also_none) if none.is_empty() && also_none.is_empty() => Ok(Names::Any),
             (names, none) if none.is_empty() => Ok(Names::Common(names)),
             (none, names) if none.is_empty() => Ok(Names::Hosts(names)),
-            _ => Err(Conflict::TwoKindsOfNames(common, hosts).into()),
+            _ => Err(ConfigError::TwoKindsOfNames(common, hosts)),
         }
     }
 }
@@ -126,7 +126,7 @@ impl Reader<'_> {
 pub(super) fn protocol(settings: &Settings) -> Result<Protocol, ConfigError> {
     let suites = settings.items("cipher-suites");
     let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| settings.value(name).0);
-    Ok(Protocol::parse(&suites, min, max).map_err(Conflict::Tls)?)
+    Ok(Protocol::parse(&suites, min, max)?)
 }
 
 /// Some flags need certificates from a certificate authority. Returns the first such flag that is
@@ -153,7 +153,7 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
     // refuse the flags that ask for verification. etcd accepts these flags but verifies nothing, so
     // any machine can join an etcd cluster with these settings.
     if let Some(flag) = certificate_setting(peers).filter(|_| peers.is_made()) {
-        return Err(Conflict::UncheckedMembers(flag).into());
+        return Err(ConfigError::UncheckedMembers(flag));
     }
     for (certificate, key, names) in [
         (&clients.cert_file, &clients.key_file, ["cert-file", "key-file"]),
@@ -168,11 +168,11 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
         match (certificate, key) {
             (Some(_), None) => {
                 let (given, missing) = (certificate_flag, key_flag);
-                return Err(Conflict::HalfKeyPair { given, missing }.into());
+                return Err(ConfigError::Unpaired { given, missing });
             }
             (None, Some(_)) => {
                 let (given, missing) = (key_flag, certificate_flag);
-                return Err(Conflict::HalfKeyPair { given, missing }.into());
+                return Err(ConfigError::Unpaired { given, missing });
             }
             _ => {}
         }
@@ -205,5 +205,5 @@ pub(super) fn validate(config: &Config) -> Result<(), ConfigError> {
             url.listen_address()
         ))
     });
-    missing.map_or(Ok(()), |text| Err(Conflict::NoCertificate(text).into()))
+    missing.map_or(Ok(()), |text| Err(ConfigError::NoCertificate(text)))
 }

@@ -5,8 +5,6 @@
 //! unknown variables and keys, and its images and scripts rely on that. So these are refused only
 //! if they resemble a setting that protects the data.
 
-use std::path::PathBuf;
-
 use super::error::ConfigError;
 use super::flags::{self, FLAGS, Group};
 use super::values::clean;
@@ -92,9 +90,7 @@ pub(super) fn is_of_copies(flag: &str) -> bool {
 }
 
 pub(super) fn refusal(setting: &str, meant: Option<&str>) -> ConfigError {
-    let meant = meant.map(|meant| format!(" (did you mean {meant}?)")).unwrap_or_default();
-    let reason = format!("unknown {setting}{meant}: correct or remove it; see conclave --help");
-    ConfigError::FileForm { path: PathBuf::new(), reason }
+    ConfigError::UnknownSetting { setting: setting.to_owned(), meant: meant.map(str::to_owned) }
 }
 
 fn protections() -> impl Iterator<Item = &'static str> {
