@@ -44,7 +44,7 @@ pub fn override_for<'a>(dangers: impl IntoIterator<Item = &'a pb::Danger>) -> St
     format!("--{}={}", GIVE_UP.name, words.join(","))
 }
 
-/// Makes a call. During an upgrade, only some members know it, so the others are skipped.
+/// Makes a call. Members of `1b99059a` lack it, so they are skipped during an upgrade.
 async fn ask_upgraded<T>(
     connection: &Connection,
     call: impl AsyncFn(Client) -> Result<T, Error>,

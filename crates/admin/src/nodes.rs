@@ -1,40 +1,23 @@
-//! Calls the service `Room`. If a member is too old for it, a request without a pool goes to the
-//! service `Nodes`.
+//! Calls the service `Room`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_api::conclave::v1 as pb;
-use conclave_api::conclave::v1::{nodes_client::NodesClient, room_client::RoomClient};
+use conclave_api::conclave::v1::room_client::RoomClient;
 use conclave_catalog::{REPLICAS_DEFAULT, pool_text};
-use conclave_client::{Client, Error};
+use conclave_client::Client;
 
-use crate::{
-    Failure,
-    store::calls::{explained, is_older},
-};
+use crate::{Failure, store::calls::explained};
 
 /// The nodes as they are, or as they would be after `preview`. Each node has an entry in `rooms`.
 pub async fn survey(
     client: &Client,
     preview: Option<pb::NodeSettings>,
-) -> Result<pb::SurveyResponse, Error> {
+) -> Result<pb::SurveyResponse, Failure> {
     let mut request = pb::SurveyRequest::default();
-    request.preview.clone_from(&preview);
-    let new = |way, request| async move { RoomClient::new(way).survey(request).await };
-    match client.ask(request, new).await {
-        Err(error) if is_older(&error) && preview.iter().all(|new| new.pool.is_none()) => {}
-        answer => return answer,
-    }
-    let all = |way, request| async move { NodesClient::new(way).list(request).await };
-    let changed = |way, request| async move { NodesClient::new(way).preview(request).await };
-    let list: pb::ListNodesResponse = match preview.and_then(|preview| preview.node) {
-        Some(change) => client.ask(change, changed).await?,
-        None => client.ask(pb::ListNodesRequest {}, all).await?,
-    };
-    let mut survey = pb::SurveyResponse::default();
-    survey.rooms = vec![pb::NodeRoom::default(); list.nodes.len()];
-    survey.list = Some(list);
-    Ok(survey)
+    request.preview = preview;
+    let call = |way, request| async move { RoomClient::new(way).survey(request).await };
+    client.ask(request, call).await.map_err(explained)
 }
 
 /// The nodes of a survey, each with its room.
@@ -43,13 +26,8 @@ pub fn rooms(survey: &pb::SurveyResponse) -> impl Iterator<Item = (&pb::Node, &p
 }
 
 pub async fn set(client: &Client, settings: pb::NodeSettings) -> Result<pb::Node, Failure> {
-    let new = |way, request| async move { RoomClient::new(way).set_node(request).await };
-    let old = |way, request| async move { NodesClient::new(way).set(request).await };
-    let answer = match settings.pool {
-        Some(_) => client.ask_once(settings, new).await,
-        None => client.ask_once(settings.node.unwrap_or_default(), old).await,
-    };
-    answer.map_err(explained)
+    let call = |way, request| async move { RoomClient::new(way).set_node(request).await };
+    client.ask_once(settings, call).await.map_err(explained)
 }
 
 /// Warns of each pool whose stores would not survive the loss of a zone, although the cluster has

@@ -7,7 +7,6 @@ use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_client::{Client, Error};
 use conclave_runtime::utc;
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 
 use crate::Failure;
 use crate::output::notice;
@@ -84,10 +83,7 @@ async fn demand(client: &Client, ids: &[u64], awaits_keys: bool) -> Result<Uploa
             });
         }
         Ok(_) => NO_ARCHIVE,
-        Err(Error::Answered { code: Code::Unimplemented, .. }) => {
-            "the member runs a version that cannot upload on demand"
-        }
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(crate::store::calls::explained(error)),
     };
     let mut all = [ids, &[DEFAULT.0, CATALOG.0]].concat();
     all.sort_unstable();

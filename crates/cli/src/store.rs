@@ -231,8 +231,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             if is_standby {
                 inherited::complete(&mut request, &cluster, arguments).await?;
             }
-            let tenant = upload.send(&client, request.clone(), &progress).await?;
-            let tenant = calls::with_home(tenant, request.settings.as_ref())?;
+            let tenant = upload.send(&client, request, &progress).await?;
             let warnings = upload::warnings(&tenant);
             warnings
                 .iter()

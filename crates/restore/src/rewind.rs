@@ -59,7 +59,6 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         stores,
         ahead_ms: uploaded.ahead_ms,
         moves_stopped: source.wait(observe::nodes(target.client()))?.moves_stopped,
-        switches_together: jobs.len() == 1 || target.can_hold(&source)?,
     };
 
     let plan = plan(&facts, &moment, options)?;

@@ -30,7 +30,6 @@ use conclave_datadir::{large_file::Temporary, snapshot_file::Protection};
 use conclave_kv::snapshot_file::revision_after;
 use conclave_platform::thread;
 use conclave_runtime::utc;
-use futures::future::try_join_all;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -96,12 +95,6 @@ impl Target {
 
     pub(super) fn client(&self) -> &Client {
         &self.clients[self.turn.fetch_add(1, Relaxed) % self.clients.len()]
-    }
-
-    /// Whether all members that the command uses can [hold](Upload::hold) a store.
-    pub(super) fn can_hold(&self, source: &Source) -> Result<bool, Failure> {
-        let answers = source.wait(try_join_all(self.clients.iter().map(replace::can_hold)))?;
-        Ok(!answers.contains(&false))
     }
 
     /// Lets the cluster upload what these stores and their ancestors have not uploaded yet.

@@ -161,10 +161,7 @@ pub fn checked_pool(settings: Option<&pb::SettingsChange>) -> Option<&str> {
 }
 
 pub async fn nodes(client: &Client) -> Result<Nodes, Failure> {
-    let survey = match crate::nodes::survey(client, None).await {
-        Err(Error::Answered { code: Code::Unimplemented, .. }) => pb::SurveyResponse::default(),
-        answer => answer?,
-    };
+    let survey = crate::nodes::survey(client, None).await?;
     // The catalog lists a new member a moment later, and a new cluster has no catalog.
     let mut usable = Vec::new();
     for member in members(client).await?.iter().filter(|member| !member.is_learner) {
@@ -176,7 +173,7 @@ pub async fn nodes(client: &Client) -> Result<Nodes, Failure> {
     Ok(Nodes { usable, moves_stopped: survey.list.is_some_and(|list| list.moves_stopped) })
 }
 
-/// What the members run with. Those that are down or have an older version are missing.
+/// What the members run with. Those that are down are missing.
 pub async fn setups(client: &Client) -> Result<Vec<pb::MemberSetup>, Error> {
     if node_mutant!(SetupsNotReported) {
         return Ok(Vec::new());

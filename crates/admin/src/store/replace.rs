@@ -52,18 +52,10 @@ pub fn id(tenant: &pb::Tenant) -> u64 {
     tenant.store.as_ref().map_or(0, |store| store.id)
 }
 
-/// Whether this member can hold a new store until [`finish`]. An older one replaces it at once.
-pub async fn can_hold(client: &Client) -> Result<bool, Failure> {
-    Ok(abilities(client).await?.is_some())
-}
-
-/// The member's answer to an empty request. `None` if it lacks the method.
-async fn abilities(client: &Client) -> Result<Option<pb::ReplaceResponse>, Failure> {
+/// Whether the member gives a new store the users of the old one. `1b99059a` does not.
+async fn keeps_users(client: &Client) -> Result<bool, Failure> {
     let call = |way, request| async move { TenantsClient::new(way).replace(request).await };
-    match client.ask(pb::ReplaceRequest::default(), call).await {
-        Err(Error::Answered { code: Code::Unimplemented, .. }) => Ok(None),
-        answer => Ok(Some(answer?)),
-    }
+    Ok(client.ask(pb::ReplaceRequest::default(), call).await?.keeps_users)
 }
 
 /// Lets held stores take over their names.
@@ -75,7 +67,7 @@ pub async fn finish(
     let mut request = pb::ReplaceRequest::default();
     (request.ids, request.force) = (ids, force);
     let call = |way, request| async move { TenantsClient::new(way).replace(request).await };
-    Ok(client.ask_once(request, call).await.map_err(calls::explained)?.tenants)
+    Ok(client.ask_once(request, call).await?.tenants)
 }
 
 /// Removes the incomplete stores that were built to replace the stores with these names.
@@ -171,9 +163,8 @@ async fn observe<'a>(
         Some(tenant) => Some((id(tenant), observe::condition(client, tenant).await?)),
         None => None,
     };
-    let is_able = |member: pb::ReplaceResponse| member.keeps_users || upload.past.old_users;
-    let can_hold = abilities(client).await?.is_some_and(is_able);
-    Ok(Facts { name, holder, can_hold, snapshot, room })
+    let gives_users = upload.past.old_users || keeps_users(client).await?;
+    Ok(Facts { name, holder, gives_users, snapshot, room })
 }
 
 async fn execute(

@@ -116,9 +116,7 @@ pub fn read(
     let names = value(CLIENTS.name).map(|names| names.split(',').map(str::to_owned).collect());
     let mut settings = pb::SettingsChange::default();
     settings.clients_of = value(HOME.name);
-    // An older member ignores the home. It must not create a store that is open to all clients.
-    settings.protect = !settings.clients_of().is_empty();
-    if settings.protect {
+    if !settings.clients_of().is_empty() {
         check_name(settings.clients_of()).map_err(|error| (HOME.name, error.to_string()))?;
     }
     let pool = |text: String| read_pool(&text).map_err(|error| (POOL.name, error.to_string()));

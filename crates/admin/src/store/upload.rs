@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::conclave::v1 as pb;
-use conclave_api::conclave::v1::{stores_client::StoresClient, tenants_client::TenantsClient};
+use conclave_api::conclave::v1::tenants_client::TenantsClient;
 use conclave_client::Client;
 use conclave_datadir::backup_names::STANDBY;
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
@@ -17,7 +17,7 @@ use conclave_encryption::Identities;
 use futures::stream::{self, Stream, StreamExt as _};
 use tonic::Request;
 
-use super::{CHANGE_TIMEOUT, calls};
+use super::calls;
 use crate::protection::{self, Protection};
 use crate::{Failure, progress::Progress};
 
@@ -28,7 +28,8 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// Maximum number of the snapshot's bytes in one message.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// The warning for a restored store that has the `cluster_id` of an earlier one.
+/// The warning for a restored store that has the `cluster_id` of an earlier one. Only a member of
+/// `1b99059a` restores a store in this way.
 pub const SAME_ID: &str = "the cluster_id is unchanged, because a member is down or old: \
     restart the earlier clients of this store that compare terms or revisions, such as Patroni \
     and Cilium";
@@ -126,7 +127,7 @@ impl Upload {
     }
 
     /// Like [`send`](Self::send), for a store that replaces another one. The store stays incomplete
-    /// until [`finish`](super::replace::finish), unless the member is too old for this.
+    /// until [`finish`](super::replace::finish).
     ///
     /// # Errors
     /// Fails if the cluster refuses to create the store.
@@ -147,7 +148,7 @@ impl Upload {
         progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
         protection::keep(&self.protection, client, &mut store).await?;
-        calls::require_settings(client, store.settings.as_ref()).await?;
+        calls::require_version(client).await?;
         let size_bytes = self.file.metadata()?.len();
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
         let client = client.with_timeout(limit);
@@ -159,40 +160,11 @@ impl Upload {
             true => step.count(&sent, done_bytes, size_bytes),
             false => step.set(&importing),
         };
-        let is_plain = self.source.is_empty() && self.past == Past::default();
-        if is_plain && calls::is_empty(store.settings.as_ref()) {
-            // Older members have only this service.
-            let create = |channel, request: Request<()>| {
-                let pieces = self
-                    .pieces(&store, hold, report.clone())
-                    .map(|next| next.piece.unwrap_or_default());
-                let request = request.map(|()| pieces);
-                async move { StoresClient::new(channel).create_from_snapshot(request).await }
-            };
-            let store = client.ask_once((), create).await?;
-            let listed = calls::list(&client.with_timeout(CHANGE_TIMEOUT), &store.name).await;
-            return Ok(listed
-                .ok()
-                .and_then(|mut of| of.tenants.pop())
-                .unwrap_or_else(|| calls::plain(store)));
-        }
         let create = |channel, request: Request<()>| {
             let request = request.map(|()| self.pieces(&store, hold, report.clone()));
             async move { TenantsClient::new(channel).create_from_snapshot(request).await }
         };
-        let tenant: pb::Tenant = client.ask_once((), create).await.map_err(calls::explained)?;
-        // An older member ignores the home.
-        if !hold
-            && store.settings.as_ref().is_some_and(|asked| asked.home_mark != 0)
-            && tenant.settings.as_ref().is_none_or(|got| got.home_mark == 0)
-        {
-            return Err(format!(
-                "the store has its data, but not the clients of its home: upgrade all members, and \
-                 run `conclave store set {name} --clients-of=STORE`"
-            )
-            .into());
-        }
-        Ok(tenant)
+        Ok(client.ask_once((), create).await?)
     }
 
     /// `report` gets the number of bytes so far.

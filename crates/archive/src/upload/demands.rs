@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// A member answers this long before the demand ends, so that its reasons arrive in time.
 const WAY_BACK: Duration = Duration::from_secs(1);
 
-const NO_LEADER: &str = "its leader does not answer, or runs an older version";
+const NO_LEADER: &str = "its leader does not answer";
 const NO_QUORUM: &str = "it has no quorum";
 const UNFINISHED: &str = "the upload has not ended yet";
 

@@ -95,7 +95,7 @@ fn of_clock(member: &Member, clock: &Clock) -> Finding {
 }
 
 /// The median round trip, and the difference between the clocks. The difference is `None` if the
-/// member runs an older version, which does not send its time.
+/// member runs etcd, which does not send its time.
 async fn measure(
     connection: &Connection,
     member: &Member,

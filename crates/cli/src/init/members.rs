@@ -126,7 +126,7 @@ async fn observe(folder: &Folder, wish: &Wish<'_>) -> Result<Facts, Failure> {
     let (client, members) = folder.reach().await?;
     let mut facts = Facts { nodes: folder.plan.nodes.clone(), members, ..Facts::default() };
     facts.has_new_dir = wish.new.is_some_and(|node| folder.file(&node.folder()).exists());
-    // An older member reports no set-up, and this machine may not reach each member.
+    // A member can be too slow to report its set-up, and this machine may not reach each member.
     let running = setups(&client).await?;
     for member in &facts.members {
         let url = member.client_ur_ls.first().map_or("", String::as_str);
@@ -143,7 +143,6 @@ async fn observe(folder: &Folder, wish: &Wish<'_>) -> Result<Facts, Failure> {
     if let Some(url) = old.client_ur_ls.first() {
         facts.is_old_ready = folder.connection()?.is_ready(url).await;
     }
-    facts.cannot_revoke = calls::list(&client, "").await?.feature_level.is_none();
     let ids = [format!("{:x}", old.id)];
     facts.endangered = dangers::check(&folder.connection()?, "remove", &ids).await?;
     Ok(facts)

@@ -161,7 +161,7 @@ fn require(
         format!("{} at {}", name_of(member, &folder.plan.nodes), member.peer_ur_ls.join(","))
     });
     Err(format!(
-        "these members lack the files of the last step, are down, or run an older version: {}",
+        "these members lack the files of the last step, or are down: {}",
         Vec::from_iter(late).join("; ")
     )
     .into())

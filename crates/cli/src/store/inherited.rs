@@ -64,13 +64,13 @@ async fn ask_source(
     let of_cluster = |flag: &str| if flag == "from-store" { None } else { arguments.text(flag) };
     let endpoints = arguments.text("from").unwrap_or_default();
     let client = Connection::read(endpoints, of_cluster, "from-")?.client().await?;
-    let error = match calls::list(&client, name).await {
+    let error = match calls::list_of_any_version(&client, name).await {
         Ok(listed) => return Ok(Some(listed)),
         Err(error) => error,
     };
-    match error.downcast_ref() {
-        Some(Error::Answered { code: Code::Unimplemented, .. }) if name == DEFAULT_NAME => {}
-        Some(Error::Answered { .. } | Error::Refused(_)) => notice(UNKNOWN),
+    match &error {
+        Error::Answered { code: Code::Unimplemented, .. } if name == DEFAULT_NAME => {}
+        Error::Answered { .. } | Error::Refused(_) => notice(UNKNOWN),
         // A proxy in front of etcd can fail in any way for a service that it does not know.
         _ if name == DEFAULT_NAME => notice(UNKNOWN),
         _ => return Err(format!("cannot read the settings of the source: {error}").into()),
@@ -85,7 +85,8 @@ pub(super) fn protect(
 ) -> Result<(), Failure> {
     let has_names = request.store.iter().any(|store| !store.client_cert_names.is_empty());
     let own = request.settings.get_or_insert_default();
-    let has_clients = has_names || own.protect || !own.add_authorities.is_empty();
+    let has_clients =
+        has_names || own.protect || !own.clients_of().is_empty() || !own.add_authorities.is_empty();
     if has_clients || arguments.is_on(UNPROTECTED.name) {
         return Ok(());
     }

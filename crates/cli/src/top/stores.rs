@@ -45,7 +45,7 @@ const PROBLEMS_MAX: usize = 3;
 /// Maximum number of stores that a problem names. The table shows all of them.
 const NAMES_MAX: usize = 5;
 
-/// Asks for the health of stores. Returns `None` from etcd, and from an older Conclave.
+/// Asks for the health of stores. Returns `None` from etcd.
 pub(crate) async fn fleet(
     client: &Client,
     only_problems: bool,
@@ -112,8 +112,8 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     block_on(async {
         let client = client(arguments).await?;
         let ask = async || -> Result<pb::FleetResponse, Failure> {
-            let older = "this member does not report the health of stores: upgrade it";
-            let mut fleet = fleet(&client, false).await?.ok_or(older)?;
+            let lacking = "this server does not report the health of stores: check --endpoints";
+            let mut fleet = fleet(&client, false).await?.ok_or(lacking)?;
             for problem in &mut fleet.problems {
                 problem.remedy = with_connection(&problem.remedy, arguments);
             }

@@ -35,8 +35,6 @@ pub(crate) struct Facts {
     /// How far the clocks of the members are ahead of this machine.
     pub(crate) ahead_ms: i64,
     pub(crate) moves_stopped: bool,
-    /// Whether the members can switch all these stores in one call.
-    pub(crate) switches_together: bool,
 }
 
 pub(crate) struct Store {
@@ -76,9 +74,6 @@ pub(crate) struct Plan {
 pub(crate) enum Step {
     /// Purges the incomplete stores of an interrupted attempt.
     Clean,
-    /// Deletes the old stores first, because an older member replaces each store by itself. A
-    /// transaction could otherwise change a rewound store and one that is about to be replaced.
-    Seal,
     /// Sends the snapshots, while the old stores serve.
     Build,
     /// Gives the names to the new stores.
@@ -97,10 +92,8 @@ pub(crate) fn plan(facts: &Facts, moment: &Moment, options: Options) -> Result<P
         &[Step::Clean]
     } else if facts.moves_stopped {
         return Err(Refusal::MovesStopped);
-    } else if facts.switches_together {
-        &[Step::Clean, Step::Build, Step::Switch]
     } else {
-        &[Step::Clean, Step::Seal, Step::Build, Step::Switch]
+        &[Step::Clean, Step::Build, Step::Switch]
     };
     Ok(Plan { is_unchanged, steps })
 }

@@ -1,6 +1,6 @@
 //! The table of cases. Each row names its flags and facts in words, and has the expected plan.
 
-use conclave_admin::store::{calls::plain, observe::Condition, replace::id};
+use conclave_admin::store::{observe::Condition, replace::id};
 use conclave_api::conclave::v1 as pb;
 use conclave_archive::{At, HistoryId, Time};
 use conclave_catalog::CATALOG;
@@ -51,7 +51,9 @@ fn a_rewind_takes_the_store_that_has_the_name() {
         [(16, "a", "active"), (17, "a", "deleted"), (18, "b", "deleted"), (19, "c", "incomplete")]
     {
         let store = pb::Store { id, name: name.into(), state: state.into(), ..Default::default() };
-        listed.tenants.push(plain(store));
+        let mut tenant = pb::Tenant::default();
+        tenant.store = Some(store);
+        listed.tenants.push(tenant);
     }
     for (name, case, expected) in [
         ("a", "", Ok(16)),
@@ -90,7 +92,6 @@ fn plan_rewind(case: &str) -> Result<rewind::Plan, Refusal> {
         stores: case.split(',').zip(["a", "b"]).map(store).collect(),
         ahead_ms: if has(case, "wrong-clock") { 5_000 } else { 0 },
         moves_stopped: has(case, "moves-stopped"),
-        switches_together: !has(case, "old-member"),
     };
     rewind::plan(&facts, &moment(case), options(case))
 }
@@ -129,11 +130,10 @@ fn a_rewind_is_left_out_only_for_a_store_that_still_has_its_data() {
 }
 
 #[test]
-fn old_stores_serve_during_a_rewind_unless_a_member_is_old() {
+fn old_stores_serve_during_a_rewind() {
     use rewind::Step::*;
     for (case, expected) in [
         ("written, written", Ok(vec![Clean, Build, Switch])),
-        ("written, written old-member", Ok(vec![Clean, Seal, Build, Switch])),
         ("written moves-stopped --force", Err(MovesStopped)),
         ("rewound moves-stopped", Ok(vec![Clean])),
     ] {

@@ -5,9 +5,7 @@ use conclave_admin::{
     store::{calls, replace, upload::warnings},
     uploads::Uploaded,
 };
-use conclave_api::conclave::v1::{self as pb, stores_client::StoresClient};
-use conclave_client::Error;
-use tonic::Code;
+use conclave_api::conclave::v1 as pb;
 
 use crate::plan::rewind::Step;
 use crate::source::History;
@@ -23,7 +21,6 @@ pub(super) fn run(
     for step in steps {
         match step {
             Step::Clean => clean()?,
-            Step::Seal => seal_all(transfer, jobs),
             Step::Build => for_each(jobs, |job| transfer.send(job, "rewound")),
             Step::Switch => switch(transfer, jobs),
         }
@@ -94,21 +91,6 @@ fn explain(transfer: &Transfer<'_>, jobs: &mut [Job]) {
                 "{why}; the store does not serve now: repeat this command{at}, or give up with \
                  `conclave store undelete {id}`"
             ));
-        }
-    }
-}
-
-fn seal_all(transfer: &Transfer<'_>, jobs: &mut [Job]) {
-    let Transfer { options, history, target, .. } = *transfer;
-    let delete = |way, request| async move { StoresClient::new(way).delete(request).await };
-    for job in jobs.iter_mut().filter(|job| job.cut.is_some() && target.active(&job.name).is_some())
-    {
-        let request = pb::DeleteRequest { name: job.name.clone() };
-        match history.source.wait(target.client().ask_once(request, delete)) {
-            Ok(_) => {}
-            // The catalog has recorded the deletion, but the store does not answer.
-            Err(Error::Answered { code: Code::AlreadyExists, .. }) if options.force => {}
-            Err(error) => return job.fail(error),
         }
     }
 }

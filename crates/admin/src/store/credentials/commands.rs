@@ -191,7 +191,7 @@ async fn ask_uses(client: &Client) -> pb::CredentialUses {
     let uses = client.ask(request, ask).await.ok().and_then(|it| it.credentials).unwrap_or(none);
     if !uses.silent_members.is_empty() {
         let silent = uses.silent_members.join(", ");
-        notice(&format!("no report of uses from {silent}: start or upgrade all members"));
+        notice(&format!("no report of uses from {silent}: start all members"));
     }
     uses
 }

@@ -11,8 +11,8 @@ pub(super) struct Facts<'a> {
     pub(super) name: &'a str,
     /// The id and the condition of the store that has the name.
     pub(super) holder: Option<(u64, Condition)>,
-    /// Whether the member [can hold](super::can_hold) a store, and give it the wanted users.
-    pub(super) can_hold: bool,
+    /// Whether the member can give the new store the wanted users.
+    pub(super) gives_users: bool,
     pub(super) snapshot: Snapshot,
     pub(super) room: Result<(), NoRoom>,
 }
@@ -74,7 +74,7 @@ pub(super) fn plan(facts: &Facts<'_>, is_forced: bool) -> Result<Plan, Refusal> 
         return Err(Refusal::Default);
     }
     let Some((old, condition)) = &facts.holder else { return Err(Refusal::NoStore(name)) };
-    if !facts.can_hold {
+    if !facts.gives_users {
         return Err(Refusal::OldMember);
     }
     facts.room.clone()?;
@@ -128,7 +128,7 @@ mod tests {
             let mut facts = Facts {
                 name: "shop",
                 holder: Some((16, condition)),
-                can_hold: true,
+                gives_users: true,
                 snapshot,
                 room: Ok(()),
             };
@@ -139,7 +139,7 @@ mod tests {
             );
             facts.room = Err(NoRoom::MovesStopped);
             assert_eq!(plan(&facts, is_forced), Err(NoRoom::MovesStopped.into()));
-            facts.can_hold = false;
+            facts.gives_users = false;
             assert_eq!(plan(&facts, is_forced), Err(Refusal::OldMember));
             facts.holder = None;
             assert_eq!(plan(&facts, is_forced), Err(Refusal::NoStore(name())));

@@ -165,7 +165,9 @@ fn only_a_cluster_without_other_stores_gets_the_saved_rules() {
         }
         let mut present = pb::ListTenantsResponse::default();
         let store = pb::Store { name: name.into(), state: state.into(), ..Default::default() };
-        present.tenants.push(calls::plain(store));
+        let mut tenant = pb::Tenant::default();
+        tenant.store = Some(store);
+        present.tenants.push(tenant);
         let steps = Steps::of(
             plan,
             &present,

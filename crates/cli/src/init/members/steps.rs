@@ -22,7 +22,6 @@ pub(super) struct Facts {
     pub(super) members: Vec<Member>,
     /// The ids of the members that do not answer.
     pub(super) down: Vec<u64>,
-    pub(super) cannot_revoke: bool,
     pub(super) is_old_ready: bool,
     /// The settings that the members report.
     pub(super) variables: Vec<String>,
@@ -65,8 +64,6 @@ pub(super) enum Refusal {
     NotStarted(String, u64),
     #[error("{0} has the keys of an earlier node or attempt: choose a new name, or move it away")]
     EarlierKeys(String),
-    #[error("the members are too old to revoke the node's keys: upgrade them, or add --force")]
-    TooOld,
     #[error("too few members would run: first start, replace or remove those that are down")]
     TooFew,
 }
@@ -112,9 +109,6 @@ fn missing_steps(wish: &Wish<'_>, facts: &Facts) -> Result<Vec<Step>, Refusal> {
         }
         if !wish.is_forced && !facts.knows_old_keys {
             return Err(Refusal::UnknownKeys);
-        }
-        if !wish.is_forced && facts.cannot_revoke {
-            return Err(Refusal::TooOld);
         }
         leave.push(Step::Retire);
     }
@@ -202,7 +196,6 @@ mod tests {
             ("n4=h4", |_| {}, "[Add]"),
             ("n4=h4", |facts| facts.down.push(2), "TooFew"),
             ("n1 n4=h1", |facts| facts.down.push(2), "TooFew"),
-            ("n1", |facts| facts.cannot_revoke = true, "TooOld"),
             ("n3=h3", |_| {}, "[]"),
             ("n4=h1", lose_first, "AddressTaken"),
             ("n4=h4", |facts| facts.has_new_dir = true, "EarlierKeys"),
