@@ -225,11 +225,6 @@ fn show(
     let listed = found.list.clone().unwrap_or_default();
     warn_of_drains(&listed, arguments);
     nodes::zone_warnings(found).iter().for_each(|warning| notice(warning));
-    if found.ignores_costs {
-        let note = "note: the cluster spreads its large stores only by their number; to spread them \
-                    by size and load, run `conclave upgrade finish`";
-        notice(&with_connection(note, arguments));
-    }
     let pb::ListNodesResponse { moves_stopped, reduced_stores, .. } = listed;
     let nodes = nodes::rooms(found).map(|(node, room)| Node::new(node.clone(), room)).collect();
     let list = List { nodes, moves_stopped, reduced_stores };

@@ -216,9 +216,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let tenant = block_on(async {
             let client = client(arguments).await?;
             let Some((upload, progress)) = upload else {
-                let tenant = calls::create(&client, request).await?;
-                crate::upgrade::warn_of_same_id(&client, &tenant, arguments).await;
-                return Ok(tenant);
+                return calls::create(&client, request).await;
             };
             progress.set("waiting for the cluster");
             // First send a short request, to check that a member answers. Without this check, an

@@ -43,9 +43,6 @@ closeDefault: true
 # With `stores`: whether the job deletes the stores, and revokes the authorities, that the list
 # lacks.
 pruneStores: false
-# Whether a job runs `conclave upgrade finish` after the installation. Older versions can then no
-# longer use the volumes.
-raiseFeatureLevel: true
 
 auth:
   # The port for clients.

@@ -228,6 +228,17 @@ fn the_objects_of_the_chart_fit_together() -> Result<()> {
 }
 
 #[test]
+fn raise_feature_level_is_accepted_and_changes_nothing() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let usual = helm.render(&folder(), &json!({}))?;
+    assert!(usual.iter().all(|object| object["kind"] != "Job"));
+    for is_on in [false, true] {
+        assert_eq!(helm.render(&folder(), &json!({ "raiseFeatureLevel": is_on }))?, usual);
+    }
+    Ok(())
+}
+
+#[test]
 fn numbers_keep_their_digits() -> Result<()> {
     let Some(helm) = Helm::find() else { return Ok(()) };
     let text = Json::Array(helm.render(&folder(), &numbers())?).to_string();

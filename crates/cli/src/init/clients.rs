@@ -55,9 +55,10 @@ impl Folder {
             return Ok(());
         }
         let remedy = match needed {
+            // Below this level, `1b99059a` does not record a refresh, and does not raise the level.
             Needed::Trust(_) if all.feature_level() < Feature::Revocations.level() => {
-                "run `conclave upgrade finish`, and then `conclave store refresh DIR` for each set \
-                 of credentials"
+                "upgrade all members, and run `conclave store refresh DIR` for each set of \
+                 credentials"
             }
             Needed::Trust(_) => "run `conclave store refresh DIR` for each set of credentials",
             Needed::Certificates => "sign the certificates of their clients with the new authority",

@@ -17,7 +17,6 @@ use conclave_admin::{
 };
 use conclave_api::conclave::v1::ClusterChange;
 use conclave_catalog::{revocation, revoked_key};
-use conclave_kv::feature::Feature;
 use conclave_tls::revoked_keys::{self, from_hex, to_hex};
 use conclave_tls::{Certificate, KeyId};
 use serde::{Deserialize, Serialize};
@@ -172,15 +171,11 @@ impl Folder {
         if self.plan.keys.revoked.len() == known.len() && !self.plan.keys.are_unsent {
             return Ok(());
         }
-        listed.feature_level.ok_or(calls::TOO_OLD)?;
         let mut change = ClusterChange::default();
         change.restore = self.plan.keys.revoked().map(revocation).collect();
         spare_members(&client, &change.restore).await?;
         calls::set_cluster(&client, change.clone()).await?;
         let listed = calls::list(&client, "").await?;
-        if listed.feature_level() < Feature::Revocations.level() {
-            return Err(calls::TOO_OLD.into());
-        }
         if let Some(skipped) = change.restore.iter().find(|new| !listed.tombstones.contains(new)) {
             let id = credentials::id(&skipped.key);
             return Err(format!("a store has the key {id}: revoke and release it there").into());

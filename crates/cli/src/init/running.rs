@@ -154,7 +154,7 @@ fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
         })?;
         text += &format!("\nThe store {store} has its own credentials.{}", made.instructions());
     }
-    // Members that are too old for a revocation can still get the store.
+    // A failed revocation does not keep the store from being created.
     shared?;
     report(format, &folder, &text)
 }
@@ -166,17 +166,6 @@ async fn secure(client: &Client) -> Result<(), Failure> {
     }
     if !auth!(client, auth_status, AuthStatusRequest {}).await?.enabled {
         add_user(client, "root", "root").await?;
-        // Only a new cluster gets here. An upgraded one keeps its way back to the older version.
-        if let Err(error) = crate::upgrade::finish(client).await {
-            let is_refused = matches!(
-                error.downcast_ref(),
-                None | Some(Error::Answered { code: tonic::Code::FailedPrecondition, .. })
-            );
-            if !is_refused {
-                return Err(error);
-            }
-            notice(&format!("warning: {error}; later, run `conclave upgrade finish`"));
-        }
         auth!(client, auth_enable, AuthEnableRequest {}).await?;
     }
     let mut change = ClusterChange::default();

@@ -117,7 +117,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         for (step, order) in steps.iter().zip(orders.collect::<Result<Vec<_>, _>>()?) {
             if !is_dry {
                 let new = issuer.as_ref().zip(order).map(|(issuer, order)| issuer.issue(&order));
-                carry_out(&client, arguments, step, new.transpose()?).await.map_err(|error| {
+                carry_out(&client, step, new.transpose()?).await.map_err(|error| {
                     format!(
                         "cannot {} the store {}: {}",
                         step.action,
@@ -153,7 +153,6 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 async fn carry_out(
     client: &Client,
-    arguments: &Arguments,
     step: &Step,
     new: Option<pb::Authority>,
 ) -> Result<(), Failure> {
@@ -165,8 +164,7 @@ async fn carry_out(
         Request::Create(request) => {
             let mut request = request.clone();
             add(&mut request.settings);
-            let tenant = calls::create(client, request).await?;
-            crate::upgrade::warn_of_same_id(client, &tenant, arguments).await;
+            calls::create(client, request).await?;
         }
         Request::Set(request) => {
             let mut request = request.clone();

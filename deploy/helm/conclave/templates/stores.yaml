@@ -15,7 +15,7 @@ data:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" "helm.sh/hook-weight" "2" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+  {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" "helm.sh/hook-weight" "1" "helm.sh/hook-delete-policy" "before-hook-creation" }}
   {{- include "conclave.metadata" (list . "-stores" $hook) | nindent 2 }}
 spec:
   backoffLimit: 10
