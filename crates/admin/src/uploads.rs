@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conclave_api::conclave::v1::{self as pb, archive_client::ArchiveClient};
 use conclave_catalog::{CATALOG, DEFAULT};
-use conclave_client::{Client, Error};
+use conclave_client::Client;
 use conclave_runtime::utc;
 use tokio::time::{Instant, sleep};
 

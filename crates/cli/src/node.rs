@@ -13,7 +13,7 @@ use conclave_admin::{
     nodes,
     output::{Format, bytes, notice, table},
     progress::Progress,
-    store::{calls::explained, client},
+    store::client,
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::nodes_client::NodesClient;
@@ -213,7 +213,7 @@ fn text(nodes: &[Node]) -> String {
 
 fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    let found = block_on(async { Ok(nodes::survey(&client(arguments).await?, None).await?) })?;
+    let found = block_on(async { nodes::survey(&client(arguments).await?, None).await })?;
     show(&found, arguments, format)
 }
 
@@ -286,9 +286,8 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
     // The command needs this preview to warn about replicas that stay. Request the preview
     // before the change. If the preview failed after the change, the operator would think that the
     // change had failed.
-    let preview = block_on(async {
-        nodes::survey(&client(arguments).await?, Some(settings.clone())).await.map_err(explained)
-    })?;
+    let preview =
+        block_on(async { nodes::survey(&client(arguments).await?, Some(settings.clone())).await })?;
     if arguments.is_on(PREVIEW.name) {
         return show(&preview, arguments, format);
     }
