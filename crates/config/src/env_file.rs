@@ -3,9 +3,10 @@
 
 use std::fs;
 
+use conclave_platform::text::{self, Alphabet};
+
 use super::error::{ConfigError, Source};
 use super::settings::Settings;
-use super::values::clean;
 
 /// The data directory in the systemd unit.
 const DATA_OF_SERVICE: &str = "/var/lib/conclave/data";
@@ -20,8 +21,11 @@ pub(super) fn check(settings: &Settings) -> Result<(), ConfigError> {
         (_, Source::Variable(_)) => "./conclave.env",
         _ => return Ok(()),
     };
-    let is_setting = |line: &str| line.contains('=') && !clean(line).starts_with(['#', ';']);
-    if fs::read_to_string(file).is_ok_and(|text| !text.lines().any(is_setting)) {
+    let is_setting = |line: &str| line.contains('=') && !line.trim().starts_with(['#', ';']);
+    let Ok(bytes) = fs::read(file) else { return Ok(()) };
+    let text = text::decode(&bytes, Alphabet::Ascii).unwrap_or_default();
+    // systemd and the shell cannot read UTF-16, whose ASCII has zeros.
+    if bytes.contains(&0) || !text.lines().any(is_setting) {
         return Err(ConfigError::NoSettings(file));
     }
     Ok(())

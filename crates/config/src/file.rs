@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 use std::path::Path;
 
+use conclave_platform::text::{self, Alphabet};
 use saphyr::{Mapping, Scalar, ScalarStyle, ScanError, Yaml, YamlLoader};
 use saphyr_parser::Parser;
 
@@ -79,34 +80,18 @@ pub(super) fn read(path: &Path, settings: &mut Settings) -> Result<(), ConfigErr
     }
 }
 
-/// Decodes the file's text from UTF-8 or UTF-16 (either byte order). A byte order mark is optional.
-/// A YAML file begins with an ASCII character, which has a zero byte in UTF-16. So without a mark,
-/// the position of this zero byte shows the encoding.
+/// Decodes a YAML file. YAML permits UTF-16 without a byte order mark, and `1b99059a` reads it:
+/// the first character is ASCII, so its zero byte stands for the mark.
 ///
 /// # Errors
 /// Says why the bytes are not text, and what to do.
-pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
-    let wide = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-        match text {
-            Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
-            _ => Err("it is not valid UTF-16: save it as UTF-8".to_owned()),
-        }
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
+    let mark: &[u8] = match bytes {
+        [1..=0x7f, 0, ..] => b"\xff\xfe",
+        [0, 1..=0x7f, ..] => b"\xfe\xff",
+        _ => b"",
     };
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => wide(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => wide(u16::from_be_bytes)?,
-        _ => Cow::Borrowed(std::str::from_utf8(bytes).map_err(|error| {
-            let line =
-                bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-            format!("line {line} is not valid UTF-8: save it as UTF-8")
-        })?),
-    };
-    Ok(match text.strip_prefix('\u{feff}') {
-        Some(unmarked) => Cow::Owned(unmarked.to_owned()),
-        None => text,
-    })
+    text::decode(&[mark, bytes].concat(), Alphabet::Unicode).map_err(|error| error.to_string())
 }
 
 /// Returns a hint about the first line that contains a no-break space. This character looks like a
@@ -316,7 +301,10 @@ mod tests {
             assert_eq!(decode(&bytes).unwrap(), text, "{bytes:x?}");
         }
         assert_eq!(decode(b"").unwrap(), "");
-        assert_eq!(decode(b"a\nb\xe9").unwrap_err(), "line 2 is not valid UTF-8: save it as UTF-8");
+        assert_eq!(
+            decode(b"a\nb\xe9").unwrap_err(),
+            "line 2 is not text in UTF-8: save the file as UTF-8"
+        );
         for bad in [&b"\xff\xfea"[..], b"\xff\xfe\x00\xd8"] {
             assert!(decode(bad).unwrap_err().contains("UTF-16"), "{bad:x?}");
         }

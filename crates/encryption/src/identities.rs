@@ -8,6 +8,7 @@ use std::{
 };
 
 use age::{DecryptError, Decryptor, Identity, secrecy::ExposeSecret as _};
+use conclave_platform::text::{self, Alphabet};
 
 const MAGIC: [u8; 19] = *b"age-encryption.org/";
 /// Maximum size of a file of private keys.
@@ -38,9 +39,8 @@ impl Identities {
     pub fn add(&mut self, file: impl Read) -> io::Result<()> {
         let mut bytes = Vec::new();
         file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-        // Keys are ASCII. This drops byte order marks, and the zeros of UTF-16.
-        bytes.retain(|byte| byte.is_ascii_graphic() || *byte == b'\n');
-        let text = String::from_utf8_lossy(&bytes);
+        let mut text = text::decode(&bytes, Alphabet::Ascii).map_err(io::Error::other)?;
+        text.retain(|letter| letter.is_ascii_graphic() || letter == '\n');
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         let keys: Option<Vec<_>> = lines.map(parse_key).collect();
         let expected =

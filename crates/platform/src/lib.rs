@@ -12,6 +12,9 @@ pub mod net;
 pub mod process;
 #[doc(hidden)]
 pub mod task;
+#[cfg(feature = "text")]
+#[doc(hidden)]
+pub mod text;
 #[doc(hidden)]
 pub mod thread;
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use conclave_platform::clock;
+use conclave_platform::text::{self, Alphabet, NotText};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -39,8 +40,11 @@ impl File {
         self.bytes.starts_with(b"\x30")
     }
 
-    fn into_text(self) -> Self {
-        Self { bytes: plain_text(&self.bytes), path: self.path }
+    fn into_text(self, what: &'static str) -> Result<Self, TlsError> {
+        match plain_text(&self.bytes) {
+            Ok(text) => Ok(Self { bytes: text.into(), path: self.path }),
+            Err(error) => Err(unusable(what, &self, format!("is not text: {error}"))),
+        }
     }
 
     fn revoked_keys(&self, what: &'static str) -> Result<Vec<KeyId>, TlsError> {
@@ -50,11 +54,10 @@ impl File {
 
 /// Removes indentation, and the encodings and line ends of other systems. A parser of PEM would
 /// skip a block with any of these.
-pub(crate) fn plain_text(bytes: &[u8]) -> Vec<u8> {
-    // PEM is ASCII, so this removes a byte order mark, and converts UTF-16.
-    let ascii = Vec::from_iter(bytes.iter().copied().filter(|byte| (1..0x80).contains(byte)));
-    let lines = ascii.split(|byte| b"\r\n".contains(byte)).map(<[u8]>::trim_ascii);
-    Vec::from_iter(lines.filter(|line| !line.is_empty())).join(&b'\n')
+pub(crate) fn plain_text(bytes: &[u8]) -> Result<String, NotText> {
+    let text = text::decode(bytes, Alphabet::Ascii)?;
+    let lines = text.split(['\r', '\n']).map(str::trim);
+    Ok(Vec::from_iter(lines.filter(|line| !line.is_empty())).join("\n"))
 }
 
 /// The contents of all files of a server or client. If two reads give equal contents, no file has
@@ -78,7 +81,8 @@ impl Contents {
     ) -> Result<Self, TlsError> {
         let (certificate, key) = match key_pair {
             Some(KeyPair::Files { certificate, key }) => {
-                (Some(read(CERTIFICATE, certificate)?), Some(read(KEY, key)?))
+                let certificate = read(CERTIFICATE, certificate)?.into_text(CERTIFICATE)?;
+                (Some(certificate), Some(read(KEY, key)?.into_text(KEY)?))
             }
             Some(KeyPair::Made(made)) => {
                 let file = |text: &str| File { path: MADE.into(), bytes: text.into() };
@@ -93,8 +97,10 @@ impl Contents {
         Ok(Self {
             certificate,
             key,
-            authorities: authorities.map(File::into_text),
-            revoked: revoked.map(|file| if file.is_der() { file } else { file.into_text() }),
+            authorities: authorities.map(|file| file.into_text(AUTHORITIES)).transpose()?,
+            revoked: revoked
+                .map(|file| if file.is_der() { Ok(file) } else { file.into_text(REVOKED) })
+                .transpose()?,
         })
     }
 
@@ -258,7 +264,7 @@ pub fn open_key_warning(_: &Path) -> Option<String> {
 
 /// Reads the certificates of a PEM file or of a directory, which must hold at least one.
 pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    certificates(CERTIFICATE, &read_joined(CERTIFICATE, path)?.into_text())
+    certificates(CERTIFICATE, &read_joined(CERTIFICATE, path)?.into_text(CERTIFICATE)?)
 }
 
 /// Reads the certificates of a file in PEM or DER form, and returns them in DER form. The text can
@@ -271,7 +277,10 @@ pub fn read_authorities(path: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
     if Certificate::parse(&file.bytes).is_ok() {
         return Ok(vec![file.bytes]);
     }
-    Ok(certificates(CERTIFICATE, &file.into_text())?.iter().map(|der| der.to_vec()).collect())
+    Ok(certificates(CERTIFICATE, &file.into_text(CERTIFICATE)?)?
+        .iter()
+        .map(|der| der.to_vec())
+        .collect())
 }
 
 pub(crate) fn malformed(path: &Path, error: &x509_cert::der::Error) -> TlsError {
@@ -302,7 +311,7 @@ fn read_joined(what: &'static str, path: &Path) -> Result<File, TlsError> {
     }
     let mut bytes = Vec::new();
     for part in parts {
-        bytes.extend(read(what, &part)?.bytes);
+        bytes.extend(read(what, &part)?.into_text(what)?.bytes);
         bytes.push(b'\n');
     }
     Ok(File { path: path.to_owned(), bytes })

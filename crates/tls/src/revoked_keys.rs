@@ -4,6 +4,8 @@
 //! programs ignore them. A revocation list of X.509 would not do: it names serial numbers, and each
 //! renewal gives a key another one.
 
+use conclave_platform::text::NotText;
+
 use crate::{KeyId, files::plain_text};
 
 const START: &str = "Revoked key: ";
@@ -24,23 +26,28 @@ pub fn write(keys: impl IntoIterator<Item = KeyId>) -> String {
     keys.into_iter().map(|key| format!("{START}{}\n", to_hex(&key))).collect()
 }
 
-/// A line that seems to revoke a key, but does not say clearly which one.
+/// Why a file does not say clearly which keys it revokes. The text follows the name of the file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "has the unclear line {0:?}: write \"{START}\" and the 64 hexadecimal digits of one SHA-256, \
-     or delete the line"
-)]
-pub struct UnclearLine(String);
+pub enum Unclear {
+    /// This line seems to revoke a key, but does not say clearly which one.
+    #[error(
+        "has the unclear line {0:?}: write \"{START}\" and the 64 hexadecimal digits of one \
+         SHA-256, or delete the line"
+    )]
+    Line(String),
+    #[error("is not text: {0}")]
+    NotText(NotText),
+}
 
 /// Finds the lines from [`write()`] in any text, also as people type them: in any case, with colons
 /// between the digits, with a comment after them, or with `#` before them.
 ///
 /// # Errors
 /// Fails instead of ignoring a revocation.
-pub fn read(text: &[u8]) -> Result<Vec<KeyId>, UnclearLine> {
+pub fn read(text: &[u8]) -> Result<Vec<KeyId>, Unclear> {
     let mut keys = Vec::new();
     let mut was_mentioned = false;
-    for line in String::from_utf8_lossy(&plain_text(text)).lines() {
+    for line in plain_text(text).map_err(Unclear::NotText)?.lines() {
         let lower = line.to_ascii_lowercase();
         let letters: String = lower.chars().filter(char::is_ascii_alphanumeric).collect();
         let hashes = hashes(&lower);
@@ -54,7 +61,7 @@ pub fn read(text: &[u8]) -> Result<Vec<KeyId>, UnclearLine> {
                 && (key.is_some() || (letters.contains("key") && !hashes.is_empty()));
             let is_wrapped = was_mentioned && from_hex(&letters).is_some();
             if is_entry || is_mistyped || is_wrapped {
-                return Err(UnclearLine(line.chars().take(SHOWN_CHARS_MAX).collect()));
+                return Err(Unclear::Line(line.chars().take(SHOWN_CHARS_MAX).collect()));
             }
         }
         was_mentioned |= lower.contains("revoked");

@@ -339,3 +339,35 @@ async fn an_unfinished_handshake_times_out() {
     assert_eq!(why, "the other side did not finish the handshake in time");
     assert_eq!(began.elapsed().as_secs(), conclave_tls::HANDSHAKE_LIMIT.as_secs());
 }
+
+#[tokio::test]
+async fn files_are_read_however_they_were_saved() {
+    let wide = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
+    let forms: [(&str, &dyn Fn(&str) -> Vec<u8>); 6] = [
+        ("CRLF", &|text| text.replace('\n', "\r\n").into()),
+        ("UTF-8 with a mark", &|text| format!("\u{feff}{text}").into()),
+        ("UTF-16LE", &|text| wide(&format!("\u{feff}{text}"), u16::to_le_bytes)),
+        ("UTF-16BE", &|text| wide(&format!("\u{feff}{text}"), u16::to_be_bytes)),
+        ("UTF-16 without a mark", &|text| wide(text, u16::to_le_bytes)),
+        ("a comment in Latin-1", &|text| [b"# M\xfcller\n", text.as_bytes()].concat()),
+    ];
+    let mut broken = Vec::new();
+    for (form, save) in forms {
+        for name in ["server.pem", "server.pem.key", "ca.pem", "crl.pem"] {
+            let office = Office::open();
+            let (mut server, client) = (office.server(), office.client(&office.issue("ann")));
+            let list = office.authority.revoke(&[&office.issue("bob")]).unwrap();
+            fs::write(office.path("crl.pem"), list).unwrap();
+            server.clients.as_mut().unwrap().revoked = Some(office.path("crl.pem"));
+            let file = office.path(name);
+            fs::write(&file, save(&fs::read_to_string(&file).unwrap())).unwrap();
+            match Server::new(server, &[]) {
+                Ok(server) => {
+                    drop(shake(&server, &Client::new(client, &[]).unwrap()).await.unwrap())
+                }
+                Err(_) => broken.push(format!("{name}: {form}")),
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}

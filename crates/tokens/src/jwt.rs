@@ -13,6 +13,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use conclave_catalog::DEFAULT;
+use conclave_platform::text::{self, Alphabet};
 use conclave_runtime::utc;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -172,14 +173,15 @@ impl Jwt {
         }
         let (signing, own) = match private {
             Some((path, file)) => {
-                let found = keys::private(family, &file).ok_or_else(|| has_no(path, "private"))?;
+                let found = keys::private(family, &pem(path, &file)?)
+                    .ok_or_else(|| has_no(path, "private"))?;
                 (Some(found.0), Some(found.1))
             }
             None => (None, None),
         };
         let given = match settings.public_key.as_deref() {
             Some(path) => {
-                let found = keys::public(family, &read(path)?);
+                let found = keys::public(family, &pem(path, &read(path)?)?);
                 Some(found.ok_or_else(|| has_no(path, "public"))?)
             }
             None => None,
@@ -247,6 +249,12 @@ impl Jwt {
             claims.are_valid_now() && self.verifying.verify(signed.as_bytes(), &signature);
         is_valid.then_some(claims)
     }
+}
+
+/// The text of a key in PEM form. The secret of HMAC is no text: each of its bytes counts.
+fn pem(path: &Path, file: &[u8]) -> Result<Vec<u8>, JwtError> {
+    let failed = |why| JwtError::File { path: path.to_owned(), source: std::io::Error::other(why) };
+    Ok(text::decode(file, Alphabet::Ascii).map_err(failed)?.into())
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, JwtError> {

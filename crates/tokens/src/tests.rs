@@ -146,3 +146,22 @@ fn each_unusable_key_has_a_specific_error() {
     "#]]
     .assert_eq(&told);
 }
+
+#[test]
+fn a_key_in_pem_form_can_have_a_mark_and_a_secret_keeps_its_bytes() {
+    let dir = tempfile::tempdir().unwrap();
+    let saved = |name: &str, is_wide: bool| {
+        let original = format!("{}/testdata/jwt/{name}", env!("CARGO_MANIFEST_DIR"));
+        let text = format!("\u{feff}{}", std::fs::read_to_string(original).unwrap());
+        let wide = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let file = dir.path().join(name);
+        std::fs::write(&file, if is_wide { wide } else { text.into_bytes() }).unwrap();
+        file.to_str().unwrap().to_owned()
+    };
+    for is_wide in [false, true] {
+        let token = jwt("EdDSA", &saved("ed.key", is_wide), "").issue("ann", 7).unwrap();
+        assert_eq!(verified(&jwt("EdDSA", "", &saved("ed.pub", is_wide)), &token), ann());
+        let token = jwt("HS256", &saved("hmac.key", is_wide), "").issue("ann", 7).unwrap();
+        assert_eq!(verified(&jwt("HS256", "hmac.key", ""), &token), None);
+    }
+}

@@ -11,6 +11,7 @@ use conclave_admin::{
     store::credentials::{self, Written},
 };
 use conclave_config::layout::{quoted, replace_text};
+use conclave_platform::text;
 use conclave_tls::read_authorities;
 
 use super::plan::{Node, Plan};
@@ -93,7 +94,7 @@ impl Folder {
         if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
             return Err(format!("another command uses {dir:?}: wait until it has ended").into());
         }
-        let plan = fs::read(&file).and_then(|text| Ok(serde_json::from_slice(&text)?));
+        let plan = text::read(&file).and_then(|text| Ok(serde_json::from_str(&text)?));
         let mut folder =
             Self { plan: plan.map_err(failed)?, place: path.clone(), path, _lock: Some(lock) };
         folder.plan.keys.began_late |= !folder.plan.keys.knows(super::revoke::ADMIN);
@@ -201,8 +202,10 @@ impl Folder {
 
     pub(super) fn read(&self, name: &str) -> Result<String, Failure> {
         let file = self.place.join(name);
-        fs::read_to_string(&file).map_err(|error| {
-            format!("cannot read {file:?}: {error}; bring it back from your offline copy").into()
+        text::read(&file).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => format!("cannot read {file:?}: {error}").into(),
+            _ => format!("cannot read {file:?}: {error}; bring it back from your offline copy")
+                .into(),
         })
     }
 
@@ -228,10 +231,42 @@ impl Folder {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn the_files_of_a_folder_are_read_however_they_were_saved() {
+        let plan = serde_json::to_string_pretty(&Plan::default()).unwrap();
+        let forms: [(&str, fn(String) -> Vec<u8>); 4] = [
+            ("CRLF", |text| text.replace('\n', "\r\n").into()),
+            ("UTF-8 with a mark", |text| format!("\u{feff}{text}").into()),
+            ("UTF-16LE", |text| {
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+            }),
+            ("UTF-16BE", |text| {
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_be_bytes).collect()
+            }),
+        ];
+        let mut broken = Vec::new();
+        for (form, save) in forms {
+            for (name, text) in [(PLAN, &*plan), ("settings.env", "CONCLAVE_BACKUP_DIR=/zürich\n")]
+            {
+                let dir = tempfile::tempdir().unwrap();
+                fs::write(dir.path().join(PLAN), &plan).unwrap();
+                fs::write(dir.path().join(name), save(text.to_owned())).unwrap();
+                let folder = Folder::load(dir.path().to_str().unwrap());
+                let shared = folder.and_then(|folder| folder.inherited(&[]));
+                if !shared.is_ok_and(|shared| name == PLAN || shared == text) {
+                    broken.push(format!("{name}: {form}"));
+                }
+            }
+        }
+        assert!(broken.is_empty(), "{broken:#?}");
+    }
+
     /// A published crate cannot include a file from outside its folder, so it has a copy.
     #[test]
     fn the_unit_is_the_same_as_in_deploy() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/systemd/conclave.service");
-        assert_eq!(std::fs::read_to_string(path).unwrap(), include_str!("conclave.service"));
+        assert_eq!(fs::read_to_string(path).unwrap(), include_str!("conclave.service"));
     }
 }

@@ -121,10 +121,12 @@ impl Folder {
             ["ca.crt", "peer-ca.crt"].map(|file| format!("{}/{file}", node.folder()))
         });
         for file in of_nodes.chain([TRUSTED.to_owned()]) {
-            let Ok(text) = self.read(&file) else { continue };
             let listed = self.listed_keys(&file)?;
-            let missing = self.plan.keys.revoked().filter(|key| !listed.contains(key));
-            self.write(&file, revoked_keys::write(missing) + &text)?;
+            let missing =
+                revoked_keys::write(self.plan.keys.revoked().filter(|key| !listed.contains(key)));
+            if !missing.is_empty() && self.file(&file).exists() {
+                self.write(&file, missing + &self.read(&file)?)?;
+            }
         }
         Ok(())
     }

@@ -115,7 +115,7 @@ impl Folder {
             }
             Ok(line)
         };
-        text.trim_start_matches('\u{feff}').lines().zip(1..).map(check).collect()
+        text.lines().zip(1..).map(check).collect()
     }
 
     /// The names and the contents of the files that `settings.env` names.
@@ -167,8 +167,10 @@ impl Folder {
     /// first list until a node has left.
     pub(super) fn update_members(&self, members: &str, has_left: bool) -> Result<(), Failure> {
         for node in &self.plan.nodes {
-            let Ok(old) = self.read(&file_of(node)) else { continue };
-            if has_left || old.contains(&format!("{STATE}=existing")) {
+            let file = file_of(node);
+            if self.file(&file).exists()
+                && (has_left || self.read(&file)?.contains(&format!("{STATE}=existing")))
+            {
                 self.write_settings(node, Some((members, "existing")))?;
             }
         }

@@ -9,7 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use conclave_config::layout::quoted;
 use conclave_tls::{Authority, Certificate, Subject, read_authorities};
 
-use super::platform::Form;
+use super::{Written, platform::Form};
 use crate::Failure;
 
 /// The certificate of the store's authority. This file is written last, so it marks a complete
@@ -42,7 +42,7 @@ impl Folder {
         if FILES.iter().all(exists) {
             let authority = read_authorities(&self.path.join(AUTHORITY))?.swap_remove(0);
             if Certificate::parse(&authority)?.common_name().as_ref() == Some(&self.store)
-                && self.form.fits(&fs::read_to_string(self.path.join("secret.yaml"))?)
+                && self.form.fits(&Written(&self.path).read("secret.yaml")?)
             {
                 return Ok(Some(authority));
             }

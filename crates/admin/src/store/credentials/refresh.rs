@@ -108,9 +108,10 @@ impl Written<'_> {
         Ok(())
     }
 
-    fn read(&self, name: &str) -> Result<String, Failure> {
+    pub(super) fn read(&self, name: &str) -> Result<String, Failure> {
         let file = self.0.join(name);
-        fs::read_to_string(&file).map_err(|error| format!("cannot read {file:?}: {error}").into())
+        conclave_platform::text::read(&file)
+            .map_err(|error| format!("cannot read {file:?}: {error}").into())
     }
 
     fn write(&self, name: &str, text: &str) -> Result<(), Failure> {
@@ -195,6 +196,14 @@ mod tests {
             let endpoints = "https://old.example:1".to_owned();
             let folder = Folder { path: dir.path().into(), store: "shop".into(), endpoints, form };
             folder.write(&[old.der()], &Subject::new("root", [""; 0])).unwrap();
+            // An editor on Windows has saved the files.
+            for name in ["ca.crt", "secret.yaml", VARIABLES] {
+                let file = dir.path().join(name);
+                let text = fs::read_to_string(&file).unwrap().replace('\n', "\r\n");
+                if platform != "cluster-api" {
+                    fs::write(file, format!("\u{feff}{text}")).unwrap();
+                }
+            }
             let written = Written(dir.path());
             written.update("https://[::1]:2", &[new.der()]).unwrap();
             assert_eq!(written.endpoints().unwrap(), ["https://[::1]:2"]);
