@@ -14,7 +14,7 @@ use conclave_client::Client;
 use conclave_datadir::backup_names::STANDBY;
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_encryption::Identities;
-use futures::stream::{self, Stream, StreamExt as _};
+use futures::stream::{self, Stream};
 use tonic::Request;
 
 use super::calls;
