@@ -1,11 +1,12 @@
 //! Notices an empty `conclave.env`, for example after a failed copy. systemd and `start.sh` read
 //! this file for the node, which would then found a cluster of its own, without TLS.
 
-use std::{fs, path::PathBuf};
+use std::fs;
+
+use conclave_platform::text::{self, Alphabet};
 
 use super::error::{ConfigError, Source};
 use super::settings::Settings;
-use super::values::clean;
 
 /// The data directory in the systemd unit.
 const DATA_OF_SERVICE: &str = "/var/lib/conclave/data";
@@ -20,13 +21,12 @@ pub(super) fn check(settings: &Settings) -> Result<(), ConfigError> {
         (_, Source::Variable(_)) => "./conclave.env",
         _ => return Ok(()),
     };
-    let is_setting = |line: &str| line.contains('=') && !clean(line).starts_with(['#', ';']);
-    if fs::read_to_string(file).is_ok_and(|text| !text.lines().any(is_setting)) {
-        let reason = format!(
-            "{file} has no settings: copy it again; for a single node without TLS, write \
-             CONCLAVE_NAME=default into it"
-        );
-        return Err(ConfigError::FileForm { path: PathBuf::new(), reason });
+    let is_setting = |line: &str| line.contains('=') && !line.trim().starts_with(['#', ';']);
+    let Ok(bytes) = fs::read(file) else { return Ok(()) };
+    let text = text::decode(&bytes, Alphabet::Ascii).unwrap_or_default();
+    // systemd and the shell cannot read UTF-16, whose ASCII has zeros.
+    if bytes.contains(&0) || !text.lines().any(is_setting) {
+        return Err(ConfigError::NoSettings(file));
     }
     Ok(())
 }

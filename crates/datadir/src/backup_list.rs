@@ -1,8 +1,8 @@
 //! The list of stores that members save beside the data, and that `conclave store restore` reads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use conclave_api::conclave::v1::{ClusterChange, StoreSettings};
 use serde::{Deserialize, Serialize};
@@ -80,7 +80,7 @@ impl Origin {
 impl List {
     /// Reads a list from its file.
     pub fn read(file: &Path) -> io::Result<Self> {
-        Ok(serde_json::from_slice(&fs::read(file)?)?)
+        Ok(serde_json::from_str(&conclave_platform::text::read(file)?)?)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use conclave_config::{ConfigError, Conflict};
+use conclave_config::ConfigError;
 use conclave_datadir::{DataDirError, identity::IdentityError};
 use conclave_membership::JoinError;
 use conclave_peers::{discovery::DiscoveryError, peering::PeeringError};
@@ -112,7 +112,7 @@ impl From<OpenError> for NodeError {
 impl From<PeeringError> for NodeError {
     fn from(error: PeeringError) -> Self {
         match error {
-            PeeringError::Tls(error) => Self::Config(Conflict::Tls(error).into()),
+            PeeringError::Tls(error) => Self::Config(ConfigError::Tls(error)),
             PeeringError::Bind(error) => Self::Bind(error),
             PeeringError::Threads(error) => Self::Threads(error),
         }
@@ -123,7 +123,7 @@ impl From<DiscoveryError> for NodeError {
     fn from(error: DiscoveryError) -> Self {
         Self::Config(match error {
             DiscoveryError::Config(error) => error,
-            other => Conflict::Discovery(other.to_string()).into(),
+            other => ConfigError::Discovery(other.to_string()),
         })
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_backend::Backend;
-use conclave_config::{ClusterState, Config, ConfigError, Conflict, addresses, url};
+use conclave_config::{ClusterState, Config, ConfigError, addresses, url};
 use conclave_consensus::NodeId;
 use conclave_datadir::{
     DataDir, DataDirError, StoredMember, failed,
@@ -54,7 +54,7 @@ async fn check_own_addresses(config: &Config) -> Result<(), NodeError> {
             advertised: url::join(advertised),
         }
         .into()),
-        Err((host, source)) => Err(ConfigError::from(Conflict::Unresolved { host, source }).into()),
+        Err((host, source)) => Err(ConfigError::Unresolved { host, source }.into()),
     }
 }
 

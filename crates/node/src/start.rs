@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use conclave_across::InTransactions;
 use conclave_config::{
-    CHECKPOINT_BYTES, Config, Conflict,
+    CHECKPOINT_BYTES, Config, ConfigError,
     layout::{self, FIXTURES, IDENTITY, LOCK, LOG, PEERS, REVOKED, STATE},
 };
 use conclave_consensus::{Epoch, NodeId};
@@ -157,12 +157,12 @@ fn open(
     make_private(data_dir);
     // Without this file, the member could save clear text and admit revoked keys.
     Protection::pending(data_dir.path())
-        .map_err(|error| NodeError::Config(Conflict::Archive(error.to_string()).into()))?;
+        .map_err(|error| NodeError::Config(ConfigError::Archive(error.to_string())))?;
     let budget = conclave_runtime::memory::budget(config.memory_limit);
     let archive = config.archive.as_ref().map(|archive| Archive::open(&archive.url, &budget));
     let archive = archive
         .transpose()
-        .map_err(|error| NodeError::Config(Conflict::Archive(error.to_string()).into()))?;
+        .map_err(|error| NodeError::Config(ConfigError::Archive(error.to_string())))?;
     let observer = Arc::new(Observer::default());
     let of_log = Some(Arc::clone(&observer) as _);
     let storage = NodeStorage::open_within(bootstrap, data_dir, of_log, budget.limit_bytes())?;

@@ -228,6 +228,17 @@ fn the_objects_of_the_chart_fit_together() -> Result<()> {
 }
 
 #[test]
+fn raise_feature_level_is_accepted_and_changes_nothing() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let usual = helm.render(&folder(), &json!({}))?;
+    assert!(usual.iter().all(|object| object["kind"] != "Job"));
+    for is_on in [false, true] {
+        assert_eq!(helm.render(&folder(), &json!({ "raiseFeatureLevel": is_on }))?, usual);
+    }
+    Ok(())
+}
+
+#[test]
 fn numbers_keep_their_digits() -> Result<()> {
     let Some(helm) = Helm::find() else { return Ok(()) };
     let text = Json::Array(helm.render(&folder(), &numbers())?).to_string();
@@ -327,6 +338,8 @@ fn the_schema_describes_all_settings_and_no_others() -> Result<()> {
     assert!(described.remove(".global"));
     // Only a parent chart sets `enabled`. A default would override the parent's tags.
     assert!(described.remove(".enabled"));
+    // A values file of `1b99059a` can have this setting, which has no effect.
+    assert!(described.remove(".raiseFeatureLevel"));
     // The schema does not list the fields of some objects, because Kubernetes defines these fields.
     existing.retain(|path| !described.iter().any(|open| path.starts_with(&format!("{open}."))));
     let missing: Vec<_> = existing.difference(&described).collect();

@@ -3250,9 +3250,6 @@ pub struct SurveyResponse {
     /// One entry for each node in the list, in the same order.
     #[prost(message, repeated, tag = "2")]
     pub rooms: ::prost::alloc::vec::Vec<NodeRoom>,
-    /// Whether large stores are spread only by their number, because the feature level is below 8.
-    #[prost(bool, tag = "3")]
-    pub ignores_costs: bool,
 }
 /// The pool of a node, and what the node uses. A figure is missing if the node does not report it.
 #[non_exhaustive]

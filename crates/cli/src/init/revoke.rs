@@ -17,7 +17,6 @@ use conclave_admin::{
 };
 use conclave_api::conclave::v1::ClusterChange;
 use conclave_catalog::{revocation, revoked_key};
-use conclave_kv::feature::Feature;
 use conclave_tls::revoked_keys::{self, from_hex, to_hex};
 use conclave_tls::{Certificate, KeyId};
 use serde::{Deserialize, Serialize};
@@ -122,10 +121,12 @@ impl Folder {
             ["ca.crt", "peer-ca.crt"].map(|file| format!("{}/{file}", node.folder()))
         });
         for file in of_nodes.chain([TRUSTED.to_owned()]) {
-            let Ok(text) = self.read(&file) else { continue };
             let listed = self.listed_keys(&file)?;
-            let missing = self.plan.keys.revoked().filter(|key| !listed.contains(key));
-            self.write(&file, revoked_keys::write(missing) + &text)?;
+            let missing =
+                revoked_keys::write(self.plan.keys.revoked().filter(|key| !listed.contains(key)));
+            if !missing.is_empty() && self.file(&file).exists() {
+                self.write(&file, missing + &self.read(&file)?)?;
+            }
         }
         Ok(())
     }
@@ -172,15 +173,11 @@ impl Folder {
         if self.plan.keys.revoked.len() == known.len() && !self.plan.keys.are_unsent {
             return Ok(());
         }
-        listed.feature_level.ok_or(calls::TOO_OLD)?;
         let mut change = ClusterChange::default();
         change.restore = self.plan.keys.revoked().map(revocation).collect();
         spare_members(&client, &change.restore).await?;
         calls::set_cluster(&client, change.clone()).await?;
         let listed = calls::list(&client, "").await?;
-        if listed.feature_level() < Feature::Revocations.level() {
-            return Err(calls::TOO_OLD.into());
-        }
         if let Some(skipped) = change.restore.iter().find(|new| !listed.tombstones.contains(new)) {
             let id = credentials::id(&skipped.key);
             return Err(format!("a store has the key {id}: revoke and release it there").into());

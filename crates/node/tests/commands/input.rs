@@ -62,7 +62,9 @@ async fn no_error_quotes_a_secret() {
 #[tokio::test]
 async fn an_empty_file_of_settings_starts_no_node() {
     let dir = tempfile::tempdir().unwrap();
-    for (text, is_empty) in [("", true), ("# A=b\r\n\n", true), ("CONCLAVE_NAME=default", false)] {
+    for (text, is_empty) in
+        [("", true), ("# A=b\r\n\n", true), ("A\0=\0b\0", true), ("CONCLAVE_NAME=default", false)]
+    {
         fs::write(dir.path().join("conclave.env"), text).unwrap();
         let said = run_in(dir.path(), &[STOP], &[("CONCLAVE_DATA_DIR", "data")]).await;
         assert_eq!(said.errors.contains("conclave.env has no settings"), is_empty, "{said:?}");

@@ -18,6 +18,7 @@ use conclave_admin::{
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{DEFAULT_NAME, check_name};
 use conclave_config::{flags::yaml_bool, home};
+use conclave_platform::text::{self, Alphabet};
 
 use super::yaml::{self, Node, at, entries, items, text};
 
@@ -72,7 +73,7 @@ impl Wanted {
 /// # Errors
 /// The first mistake, with its line.
 pub(super) fn read(bytes: &[u8], dir: &Path) -> Result<File, String> {
-    let decoded = conclave_config::decode_text(bytes)?;
+    let decoded = text::decode(bytes, Alphabet::Unicode).map_err(|error| error.to_string())?;
     // Text from a web page often has no-break spaces, which YAML reads as letters.
     let decoded = decoded.replace('\u{a0}', " ");
     let missing = "line 1: the list `stores:` is missing";
@@ -195,7 +196,8 @@ mod tests {
         let expected = parse(SAMPLE).unwrap();
         let store = expected.stores[0].change.store.as_ref().unwrap();
         assert_eq!((&*store.name, store.quota_bytes), ("010", Some(2 << 30)));
-        let wide: Vec<u8> = SAMPLE.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let wide: Vec<u8> =
+            format!("\u{feff}{SAMPLE}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(parse(wide).unwrap(), expected);
         for text in [
             format!("\u{feff}---\n{SAMPLE}---\n").replace('\n', " \r\n"),
