@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod backoff;
 #[doc(hidden)]
 pub mod clock;
 #[doc(hidden)]
@@ -18,6 +19,7 @@ use std::{
     cell::RefCell,
     fmt,
     fs::File,
+    hash::{BuildHasher, RandomState},
     io,
     net::{IpAddr, SocketAddr},
     path::Path,
@@ -29,6 +31,9 @@ use std::{
 
 use futures::future::BoxFuture;
 use tokio::{sync::watch, task::AbortHandle};
+
+#[doc(hidden)]
+pub use crate::backoff::Backoff;
 
 /// Replaces the operating system for one process.
 ///
@@ -105,6 +110,13 @@ pub fn current() -> Option<Arc<dyn Platform>> {
 #[doc(hidden)]
 pub fn is_system() -> bool {
     current().is_none()
+}
+
+/// 64 random bits that no other process is likely to get. They are no secret. In the testbed, they
+/// follow from the seed, because the testbed answers `getrandom`.
+#[doc(hidden)]
+pub fn random_bits() -> u64 {
+    RandomState::new().hash_one(())
 }
 
 /// Makes `platform` the platform of the caller, until the result is dropped.
