@@ -125,6 +125,7 @@ pub(crate) fn every_kind() -> Vec<Packet> {
             entries,
         },
     };
+    let notice = |id| Packet::Response { id, body: Bytes::from_static(b"notice") };
     let unnamed = SnapshotPrefix { pieces: 3, ..SnapshotPrefix::default() };
     let three = SnapshotPrefix { slot: 43, pieces: 3, digest: 0xd1 << 64 | 0xd0 };
     vec![
@@ -166,6 +167,11 @@ pub(crate) fn every_kind() -> Vec<Packet> {
             body: Bytes::from_static(b"state"),
             last: true,
         },
+        notice(0),
+        notice(u64::MAX),
+        notice(u64::MAX - 1),
+        notice(u64::MAX - 2),
+        notice(u64::MAX - 3),
     ]
 }
 
