@@ -51,11 +51,3 @@ pub use peers::Peers;
 pub use random::Random;
 pub use settings::{Settings, SettingsError};
 pub use wire::MessageError;
-
-/// The old name of [`Membership`].
-#[deprecated(since = "0.1.1", note = "renamed to `Membership`")]
-pub type Config = Membership;
-
-/// The old name of [`MembershipError`].
-#[deprecated(since = "0.1.1", note = "renamed to `MembershipError`")]
-pub type ConfigError = MembershipError;

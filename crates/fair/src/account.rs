@@ -18,10 +18,6 @@ const HELD: [Memory; 3] = [Memory::Requests, Memory::Answers, Memory::Watches];
 #[derive(Clone, Debug)]
 pub struct Account(Arc<Usage>);
 
-// Released types that now contain an account must keep these traits.
-impl std::panic::UnwindSafe for Account {}
-impl std::panic::RefUnwindSafe for Account {}
-
 #[derive(Debug)]
 struct Usage {
     id: u64,

@@ -36,10 +36,6 @@ pub enum BootError {
     /// A setting is out of bounds.
     #[error(transparent)]
     Config(#[from] SettingsError),
-    /// No longer used. Earlier versions returned this error if [`Settings::quiesce`] was set.
-    #[deprecated(since = "0.1.1", note = "Multi-Paxos supports sleeping groups")]
-    #[error("Multi-Paxos does not support sleeping groups: set quiesce to false")]
-    Quiesce,
     /// Replica id 0 is reserved for "no replica".
     #[error("replica id 0 is reserved: ids start at 1")]
     Nobody,

@@ -288,12 +288,6 @@ pub struct Options {
 }
 
 impl Options {
-    /// The old name of [`remove_faults`](Self::remove_faults).
-    #[deprecated(since = "0.1.1", note = "renamed to `remove_faults`")]
-    pub fn calm_down(&mut self) {
-        self.remove_faults();
-    }
-
     /// Removes all faults.
     pub fn remove_faults(&mut self) {
         self.watch = WatchOptions::steady();

@@ -33,17 +33,3 @@ pub use state_store::{
     Checkpoint, Pair, STATE_KEY_BYTES_MAX, Scan, StateBuilder, StateEngine, StateError, StateStore,
     StateView, open_state,
 };
-
-/// Deprecated names of functions of [`scheduling`].
-#[deprecated(since = "0.1.1", note = "moved to `scheduling`")]
-pub mod background {
-    pub use crate::scheduling::{
-        release_memory, run_at_low_priority as stand_back, yield_periodically as give_way,
-    };
-}
-
-/// Deprecated names of functions of [`scheduling`].
-#[deprecated(since = "0.1.1", note = "moved to `scheduling`")]
-pub mod foreground {
-    pub use crate::scheduling::{on_wakeup as woken, reset_policy as begun_by_another};
-}

@@ -520,12 +520,6 @@ impl Cluster {
         taken
     }
 
-    /// The old name of [`run_until_idle`](Self::run_until_idle).
-    #[deprecated(since = "0.1.1", note = "renamed to `run_until_idle`")]
-    pub fn settle(&mut self) {
-        self.run_until_idle();
-    }
-
     /// Delivers messages and syncs writes until no message and no write is left.
     pub fn run_until_idle(&mut self) {
         for _ in 0..5_000 {

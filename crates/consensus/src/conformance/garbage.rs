@@ -211,13 +211,3 @@ pub fn extreme_times_are_harmless(engine: Engine) {
         .unwrap();
     core.drain(&mut Vec::new());
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_random_record_at_boot_causes_no_panic as a_record_of_garbage,
-    extreme_times_are_harmless as time_that_stands_still_or_ends_is_no_harm,
-    messages_with_flipped_bits_cause_no_panic as messages_with_flipped_bits,
-    random_messages_cause_no_panic as messages_of_garbage,
-    unexpected_completions_are_ignored as completions_that_nobody_awaits,
-};

@@ -208,14 +208,3 @@ pub fn a_new_sole_voter_keeps_its_promise_to_the_old_leader(engine: Engine) {
     }
     assert_eq!(cluster.serving(), Some(replica(2)));
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_leader_with_a_lease_serves_reads_without_messages as a_leader_with_a_lease_asks_nobody,
-    a_lease_ends_before_the_promises_of_the_followers as a_lease_runs_from_the_sending_of_the_beat_and_ends_before_the_promise,
-    a_lease_promise_lasts_for_the_leaders_timeout as a_promise_is_as_long_as_the_leader_relies_on_it_whatever_the_own_timeout_is,
-    a_new_sole_voter_keeps_its_promise_to_the_old_leader as a_sole_voter_keeps_its_promise_to_the_leader_that_made_it_one,
-    a_transfer_ends_the_lease_for_good as a_lease_is_dropped_before_leadership_is_handed_over_and_for_good,
-    reads_are_never_stale_within_the_stated_clock_drift as within_the_stated_drift_no_read_is_stale_and_beyond_it_some_are,
-};

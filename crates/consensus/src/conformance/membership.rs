@@ -328,15 +328,3 @@ pub fn the_caller_can_assign_the_ids_of_new_replicas(engine: Engine) {
     assert_eq!(voters(&cluster, assigned(4)), nodes([1, 2, 4]));
     assert!(!knows_its_end(&cluster, assigned(6)) && knows_its_end(&cluster, replica(3)));
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_checkpoint_with_a_wrong_membership_is_refused as a_checkpoint_with_another_membership_than_its_slots_is_a_broken_driver,
-    a_removed_leader_completes_the_change_and_transfers_leadership as a_leader_that_is_removed_leads_to_the_end_and_hands_over,
-    a_removed_replica_that_missed_its_removal_disturbs_no_election as a_removed_replica_that_does_not_know_it_disturbs_nobody,
-    all_voters_can_be_replaced_at_once_under_load as a_crowd_is_replaced_at_once_under_load,
-    impossible_and_concurrent_changes_are_refused as one_change_at_a_time_and_only_where_it_can_be_made,
-    learners_count_for_no_quorum as learners_count_in_no_quorum_of_reads_leadership_or_joint_configurations,
-    the_leader_promotes_learners_if_enabled as where_it_is_wanted_the_leader_promotes_by_itself,
-};

@@ -171,13 +171,3 @@ pub fn a_possible_leader_is_elected_whichever_links_fail(engine: Engine) {
         },
     );
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_leader_that_receives_nothing_steps_down as a_leader_that_is_heard_and_hears_nothing_gives_way,
-    a_possible_leader_is_elected_whichever_links_fail as any_lasting_loss_of_links_leaves_a_leader_if_one_can_be,
-    a_replica_that_receives_nothing_does_not_depose_the_leader as one_that_hears_nothing_and_is_heard_deposes_nobody,
-    a_returning_replica_does_not_depose_the_leader as one_that_comes_back_deposes_nobody,
-    the_only_replica_with_a_quorum_leads as whoever_is_left_with_a_quorum_leads,
-};

@@ -94,13 +94,3 @@ pub fn a_leader_that_yields_hands_over_to_one_that_does_not(engine: Engine) {
     cluster.run(ELECTION * 5);
     assert_eq!(cluster.serving(), Some(replica(2)));
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_learners_priority_is_ignored as a_learner_is_preferred_by_nobody,
-    a_preferred_replica_leads_once_it_has_returned_and_caught_up as one_that_lags_or_is_silent_waits_until_it_is_back,
-    equal_priorities_do_not_move_leadership as equals_leave_leadership_where_it_is,
-    failed_transfers_by_priority_are_rare as one_that_cannot_take_over_costs_the_group_little,
-    leadership_moves_to_the_highest_priority as leadership_goes_to_the_highest_priority_that_is_in_step,
-};

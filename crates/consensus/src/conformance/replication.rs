@@ -294,18 +294,3 @@ pub fn waiting_reads_are_bounded(engine: Engine) {
     assert_eq!(cluster.answered.len(), 4);
     cluster.check_outcomes();
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_lagging_follower_gets_old_entries_from_the_log as a_laggard_is_served_from_the_log_where_memory_does_not_reach,
-    a_leader_of_three_confirms_a_followers_read_without_a_round as of_three_the_leader_answers_a_question_at_once_and_of_five_it_asks_another,
-    a_read_question_from_an_older_ballot_confirms_nothing as a_question_of_an_older_ballot_is_no_promise_to_its_leader,
-    bytes_in_flight_are_bounded as bytes_under_way_are_bounded_too,
-    commit_stays_within_a_window_above_the_applied_slot as commit_stays_within_a_window_of_what_is_applied,
-    entries_lost_in_a_crash_are_resent as a_follower_that_lost_what_was_not_synced_is_sent_it_again,
-    messages_in_flight_to_a_silent_follower_are_bounded as what_is_under_way_to_a_silent_follower_is_bounded,
-    proposals_before_a_drain_share_one_write_and_one_message_per_follower as what_is_proposed_before_a_drain_leaves_in_one_write_and_one_message_a_follower,
-    proposals_beyond_the_limits_are_refused as a_leader_refuses_what_it_cannot_bound,
-    reads_on_any_replica_see_acknowledged_writes as reads_are_served_on_any_replica_and_see_what_was_acknowledged,
-};

@@ -254,12 +254,3 @@ pub fn a_group_that_changes_members_agrees_under_random_schedules(engine: Engine
         play(Cluster::with(engine, voters, 0, seed, settings(tight)), seed, &acts);
     });
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_group_that_changes_members_agrees_under_random_schedules as a_changing_group,
-    five_replicas_agree_under_random_schedules as five_replicas,
-    replicas_with_leases_and_priorities_agree_under_random_schedules as with_leases_and_priorities,
-    three_replicas_agree_under_random_schedules as three_replicas,
-};

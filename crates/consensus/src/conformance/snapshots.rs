@@ -286,18 +286,3 @@ pub fn a_checkpoint_beyond_the_delivered_slots_is_refused(engine: Engine) {
     assert!(matches!(core.step(now, Input::Compacted(meta)), Err(StepError::Broken(_))));
     assert!(matches!(core.step(now, Input::Applied(Slot(9))), Err(StepError::Broken(_))));
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_checkpoint_beyond_the_delivered_slots_is_refused as a_checkpoint_of_what_was_never_handed_out_is_a_broken_driver,
-    a_crash_during_an_installation_leaves_the_old_state as a_crash_before_the_snapshot_is_the_state_leaves_the_old_one,
-    a_delayed_snapshot_is_ignored as a_delayed_snapshot_unlearns_nothing,
-    a_failed_fetch_is_retried as a_fetch_that_failed_is_asked_for_again,
-    a_replica_that_installs_a_snapshot_runs_for_no_election as nobody_stands_for_election_while_it_installs,
-    a_replica_too_far_behind_continues_from_a_snapshot as a_replica_too_far_behind_fetches_a_snapshot_and_goes_on_from_it,
-    a_second_offer_during_a_fetch_adds_a_source as who_else_offers_a_snapshot_is_named_while_one_is_fetched,
-    constant_reads_do_not_delay_snapshot_offers as reads_without_pause_do_not_keep_a_replica_from_its_snapshot,
-    the_log_is_kept_for_live_followers_within_a_bound as the_log_waits_for_a_live_follower_but_not_for_ever_and_not_for_a_dead_one,
-    the_log_keeps_a_margin_below_a_checkpoint as a_margin_stays_below_a_checkpoint,
-};

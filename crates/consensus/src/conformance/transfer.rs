@@ -37,7 +37,3 @@ pub fn a_transfer_is_given_up_after_an_election_timeout(engine: Engine) {
     assert_eq!(cluster.lost.get(&id), Some(&Outcome::Dropped));
     assert!(cluster.propose(replica(1), 1).is_ok(), "the old leader continues");
 }
-
-// An alias with the old name of the test, for backward compatibility.
-#[doc(hidden)]
-pub use self::a_transfer_needs_no_election_timeout as leadership_is_handed_over_at_once_although_the_leader_is_heard;

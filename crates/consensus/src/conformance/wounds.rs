@@ -334,17 +334,3 @@ pub fn a_snapshot_brings_its_own_membership(engine: Engine) {
     assert_eq!(cluster.status(replica(3)).config, config);
     assert_eq!(cluster.status(replica(3)).applied, Slot(50));
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_candidate_asks_only_after_its_own_promise_is_durable as no_promise_is_asked_for_before_the_own_one_is_durable,
-    a_completion_with_an_unknown_mark_is_ignored as a_late_completion_of_another_time_is_not_todays,
-    a_leader_with_a_hanging_disk_steps_down as a_leader_whose_disk_hangs_goes,
-    a_learner_receives_entries_but_has_no_vote as a_learner_counts_for_nothing_and_receives_everything,
-    a_new_leader_serves_no_read_before_it_knows_all_chosen_entries as no_read_is_served_before_all_is_chosen_that_was_found,
-    a_rebooted_replica_waits_before_it_votes as a_booted_replica_elects_nobody_as_long_as_it_may_have_heard_a_leader,
-    an_answer_from_before_a_restart_confirms_no_read as a_late_answer_to_a_former_life_answers_no_newer_read,
-    answers_of_non_members_and_misdirected_messages_are_refused as strangers_and_misdirected_messages_are_refused,
-    only_another_voter_can_be_a_transfer_target as leadership_is_never_handed_to_a_learner_or_to_nobody,
-};

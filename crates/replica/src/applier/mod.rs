@@ -205,13 +205,6 @@ impl Applier {
         &self.at.config
     }
 
-    /// The old name of [`membership`](Self::membership).
-    #[deprecated(since = "0.1.1", note = "renamed to `membership`")]
-    #[must_use]
-    pub fn config(&self) -> &Membership {
-        self.membership()
-    }
-
     /// Applies entries and adds the replies for waiting clients to `replies`. Returns whether the
     /// membership has changed. Each client that waits for one of the entries gets a reply. The
     /// reply is empty if the state machine returns none, or if the entry changes the membership.
@@ -307,13 +300,6 @@ impl Applier {
         let job = if is_due { self.checkpoint() } else { None };
         self.began = job.is_some().then_some(now);
         job
-    }
-
-    /// Like [`due_checkpoint`](Self::due_checkpoint), but a checkpoint is due only when a limit of
-    /// the [`CheckpointPolicy`] is reached.
-    #[deprecated(since = "0.1.1", note = "use `due_checkpoint`, which also limits the time")]
-    pub fn checkpoint_if_due(&mut self) -> Option<Box<dyn Job>> {
-        if self.is_at_limit() { self.checkpoint() } else { None }
     }
 
     /// Whether the entries after the last checkpoint justify another checkpoint. `saved` is the

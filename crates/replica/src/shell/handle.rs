@@ -47,32 +47,6 @@ impl Handle {
         .await
     }
 
-    /// The same as [`propose`](Self::propose).
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    #[deprecated(since = "0.1.1", note = "use `propose`")]
-    pub async fn propose_unhurried(
-        &self,
-        group: GroupId,
-        payload: Bytes,
-    ) -> Result<Bytes, ProposeError> {
-        self.propose(group, payload).await
-    }
-
-    /// The same as [`propose`](Self::propose).
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    #[deprecated(since = "0.1.1", note = "use `propose`")]
-    pub async fn propose_piggybacked(
-        &self,
-        group: GroupId,
-        payload: Bytes,
-    ) -> Result<Bytes, ProposeError> {
-        self.propose(group, payload).await
-    }
-
     /// Like [`propose`](Self::propose), but never forwards the command to another node. This node
     /// proposes the command only if it is the leader of `ballot`. If the call fails with
     /// [`LeaderChanged`](ProposeError::LeaderChanged), the command will never be chosen. The
@@ -354,13 +328,6 @@ impl Handle {
     #[must_use]
     pub fn newest_membership(&self, group: GroupId) -> Option<Membership> {
         self.shared.groups.read(group, |known| known.newest_membership.lock().clone())
-    }
-
-    /// The old name of [`newest_membership`](Self::newest_membership).
-    #[deprecated(since = "0.1.1", note = "renamed to `newest_membership`")]
-    #[must_use]
-    pub fn config(&self, group: GroupId) -> Option<Membership> {
-        self.newest_membership(group)
     }
 
     /// The last slot that is applied on this node.

@@ -30,10 +30,6 @@ pub const OWN: usize = 63;
 /// A set of participants, with one bit for each participant.
 pub type ParticipantSet = u64;
 
-/// The old name of [`ParticipantSet`].
-#[deprecated(since = "0.1.1", note = "renamed to `ParticipantSet`")]
-pub type Who = ParticipantSet;
-
 /// The recorded facts about a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Fate {
@@ -170,15 +166,6 @@ impl Audit {
         Ok(())
     }
 
-    /// The old name of [`check_end`](Self::check_end).
-    ///
-    /// # Errors
-    /// See [`check_end`](Self::check_end).
-    #[deprecated(since = "0.1.1", note = "renamed to `check_end`")]
-    pub fn settled(&self) -> Result<(), Violation> {
-        self.check_end()
-    }
-
     /// The number of transactions that started, and the number that committed on at least one
     /// participant.
     #[must_use]
@@ -213,17 +200,6 @@ mod tests {
         assert!(audit.answered(TXN, Answered::Committed).is_ok());
         assert!((0..2).all(|participant| audit.committed(TXN, participant, &Bytes::new()).is_ok()));
         assert!(audit.check_end().is_ok());
-    }
-
-    #[test]
-    #[expect(deprecated, reason = "programs written for the first release use these names")]
-    fn the_names_of_the_first_release_still_work() {
-        use crate::commit::cluster::{Endpoint, Place};
-        assert_eq!(Place::Log, Endpoint::Log);
-        let members: Who = 0b11;
-        let mut audit = Audit::default();
-        audit.begun(TXN, members, members);
-        assert!(audit.settled().is_ok());
     }
 
     #[test]

@@ -32,10 +32,6 @@ pub enum Endpoint {
     Log,
 }
 
-/// The old name of [`Endpoint`].
-#[deprecated(since = "0.1.1", note = "renamed to `Endpoint`")]
-pub type Place = Endpoint;
-
 /// A packet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Packet {
@@ -385,12 +381,6 @@ impl Cluster {
             to: Endpoint::Log,
             body: Body::Question(Question::Unfinished(epoch, after)),
         });
-    }
-
-    /// The old name of [`start_second_process`](Self::start_second_process).
-    #[deprecated(since = "0.1.1", note = "renamed to `start_second_process`")]
-    pub fn usurp(number: u8, happened: &mut Happened) {
-        Self::start_second_process(number, happened);
     }
 
     /// Starts a second process of a coordinator while the first process still runs. The second

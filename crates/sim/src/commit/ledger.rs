@@ -148,13 +148,6 @@ impl<A: Clone> Ledger<A> {
         );
     }
 
-    /// The old name of [`answer_early`](Self::answer_early).
-    #[cfg(feature = "mutants")]
-    #[deprecated(since = "0.1.1", note = "renamed to `answer_early`")]
-    pub fn blurt(&mut self, answered: &mut Vec<Answered<A>>) {
-        self.answer_early(answered);
-    }
-
     /// Syncs the oldest pending writes. `writes` is the maximum number of writes to sync. Appends
     /// the answers that waited for these writes to `answered`.
     pub fn sync(&mut self, writes: usize, answered: &mut Vec<Answered<A>>) {

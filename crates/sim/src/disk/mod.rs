@@ -182,12 +182,6 @@ impl SimDisk {
         self.lock().syncs_to_failure = Some(syncs.max(1));
     }
 
-    /// The old name of [`cancel_faults`](Self::cancel_faults).
-    #[deprecated(since = "0.1.1", note = "renamed to `cancel_faults`")]
-    pub fn behave(&self) {
-        self.cancel_faults();
-    }
-
     /// Cancels all scheduled faults. Existing damage stays.
     pub fn cancel_faults(&self) {
         let mut state = self.lock();
@@ -210,12 +204,6 @@ impl SimDisk {
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.lock().used_bytes()
-    }
-
-    /// The old name of [`lie_after`](Self::lie_after).
-    #[deprecated(since = "0.1.1", note = "renamed to `lie_after`")]
-    pub fn lie_in(&self, writes: u64, lie: Lie) {
-        self.lie_after(writes, lie);
     }
 
     /// Makes the disk falsely confirm a later write. `writes` selects the write, counted from now

@@ -4,19 +4,13 @@
 //!   little CPU time from the threads that answer clients.
 //! - *Serving threads* work on the requests of clients. They choose their scheduling policy
 //!   themselves, so that they seldom interrupt each other. See [`on_wakeup`].
-//!
-//! [`IdleTime`] shows whether the cores are overloaded.
 
 mod adaptive;
-mod idle_time;
 mod progress;
 
+pub use self::adaptive::{on_wakeup, reset_policy};
 #[doc(hidden)]
 pub use self::progress::Progress;
-pub use self::{
-    adaptive::{on_wakeup, reset_policy},
-    idle_time::IdleTime,
-};
 
 use std::{
     cell::Cell,

@@ -155,10 +155,6 @@ pub enum Deferred {
     },
 }
 
-/// The old name of [`Deferred`].
-#[deprecated(since = "0.1.1", note = "renamed to `Deferred`")]
-pub type Settled = Deferred;
-
 /// A record of the participant's log. After a restart, these records restore the participant. The
 /// application can also rebuild its store from them: for each commit, it applies the `part` from
 /// the transaction's `Prepared` or `Alone` record.
