@@ -58,8 +58,8 @@ impl Group {
         let parked = self.parked.front().map(|parked| parked.until);
         let fetch = self.fetch.as_deref().map(Fetch::deadline);
         let kept = self.kept_fetch.as_ref().map(|(_, until)| *until);
-        let (gathered, in_flight) = (self.gathering.until, self.in_flight.check_at());
-        [self.core.next_deadline(), parked, self.unpark_at, gathered, in_flight, fetch, kept]
+        let in_flight = self.in_flight.check_at();
+        [self.core.next_deadline(), parked, self.unpark_at, in_flight, fetch, kept]
             .into_iter()
             .flatten()
             .min()

@@ -8,7 +8,6 @@ use super::{
     Group, Host, PANICKED,
     addresses::Addresses,
     core::Core,
-    gathering::Gathering,
     in_flight::{InFlight, Taken},
 };
 use crate::{HostEffect, Room, share::Share};
@@ -58,7 +57,6 @@ impl Host {
             in_flight: InFlight::default(),
             taken: Taken::default(),
             announce_after: Time(0),
-            gathering: Gathering::default(),
             parked: VecDeque::new(),
             parked_count: 0,
             parked_bytes: 0,

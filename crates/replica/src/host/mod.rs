@@ -26,7 +26,6 @@ mod disks;
 mod early;
 mod fetch;
 mod forwards;
-mod gathering;
 mod in_flight;
 mod lifecycle;
 mod liveness;
@@ -52,7 +51,6 @@ use self::{
     disks::Disks,
     early::EarlyMessages,
     fetch::{Fetch, Piece},
-    gathering::{Arrived, Busy, Gathering},
     in_flight::{InFlight, Taken},
     liveness::Nodes,
     snapshots::UnknownNode,
@@ -98,14 +96,6 @@ pub struct HostConfig {
     /// Time for which a node counts as alive after a heartbeat. Use the length of an election
     /// timeout. This time should be several times `alive_every`. Default 1 s.
     pub alive_for: Duration,
-    /// Maximum time for which the leader of a group gathers commands before it proposes them
-    /// together. The host gathers commands only while many groups are busy. The actual wait is
-    /// usually much shorter than this maximum. With zero, the default, the host proposes each
-    /// command immediately.
-    pub gather_for: Duration,
-    /// The host gathers commands while at least this number of groups are busy at the same time.
-    /// Default 8.
-    pub gather_groups_min: usize,
 }
 
 impl HostConfig {
@@ -121,8 +111,6 @@ impl HostConfig {
             piece_timeout: Duration::from_millis(500),
             alive_every: None,
             alive_for: Duration::from_secs(1),
-            gather_for: Duration::ZERO,
-            gather_groups_min: 8,
         }
     }
 }
@@ -169,7 +157,6 @@ struct Group {
     /// The earliest time at which this leader may announce again that it supports bindings. A
     /// binding limits the ballot and the slots of a forwarded command (see [`in_flight`]).
     announce_after: Time,
-    gathering: Gathering,
     parked: VecDeque<Parked>,
     parked_count: usize,
     parked_bytes: usize,
@@ -225,7 +212,6 @@ pub struct Host {
     nodes: Nodes,
     disks: Disks,
     touched: Touched,
-    busy: Busy,
     early: EarlyMessages,
     effects: Vec<HostEffect>,
     scratch: Vec<Effect>,
@@ -256,7 +242,6 @@ impl Host {
             nodes,
             disks: Disks::default(),
             touched: Touched::default(),
-            busy: Busy::default(),
             early: EarlyMessages::default(),
             effects: Vec::new(),
             scratch: Vec::new(),
@@ -315,7 +300,7 @@ impl Host {
             }
             HostInput::Propose { group, batch } => {
                 let until = self.now.after(self.config.parked_for);
-                self.arrive(group, Arrived::Here { batch, until });
+                self.propose(group, batch, until);
             }
             HostInput::ProposeIn { group, ballot, proposal } => {
                 self.propose_in(group, ballot, proposal)
@@ -415,7 +400,6 @@ impl Host {
             collected += 1;
         }
         self.touched.0.clear();
-        self.busy.add(collected);
         out.append(&mut self.effects);
     }
 
@@ -434,10 +418,6 @@ impl Host {
             self.touched.add(group, g);
             if g.core.next_deadline().is_some_and(|at| at <= now) {
                 self.feed(group, Input::Tick);
-            }
-            if self.groups.get(group).is_some_and(|g| g.gathering.until.is_some_and(|at| at <= now))
-            {
-                self.propose_gathered(group);
             }
             self.unpark_if_due(group);
             self.check_in_flight(group);
@@ -488,9 +468,7 @@ impl Host {
         match packet {
             Packet::Consensus { group, message } => self.message(from, group, message),
             Packet::Alive { epoch } => self.alive(from, epoch),
-            Packet::Forward { group, batch } => {
-                self.arrive(group, Arrived::From { node: from, batch })
-            }
+            Packet::Forward { group, batch } => self.forwarded(from, group, batch),
             Packet::Refused { group, ids, outcome, busy } => {
                 self.refused(group, &ids, outcome, busy)
             }
@@ -583,7 +561,6 @@ impl Host {
                 }
                 Effect::Commit(entries) => {
                     decided.extend(g.in_flight.chosen(self.config.node, &entries));
-                    g.gathering.chosen(self.now, entries.len());
                     self.effects.push(HostEffect::Apply { group, entries });
                 }
                 Effect::Lost { id, outcome } => self.lost(group, id, outcome),
@@ -620,7 +597,6 @@ impl Host {
                 }
                 Effect::Role { ballot, leader, serving } => {
                     if (g.leader, g.ballot) != (leader, ballot) {
-                        g.gathering.restart();
                         has_changed = true;
                         // The same replica can win again, in a new ballot.
                         led_anew |= leader.is_some();
@@ -647,9 +623,6 @@ impl Host {
         if led_anew {
             self.have_filled(group);
             self.unpark(group);
-        }
-        if has_changed {
-            self.propose_gathered(group);
         }
     }
 }

@@ -72,12 +72,7 @@ impl Host {
         only_in: Option<Ballot>,
     ) -> Result<(), StepError> {
         self.step_core(group, Input::Propose { batch: batch.to_vec(), only_in })
-            .unwrap_or(Err(StepError::NotLeader { leader: None }))?;
-        let now = self.now;
-        if let Some(g) = self.groups.get_mut(group) {
-            g.gathering.proposed(now, batch.len());
-        }
-        Ok(())
+            .unwrap_or(Err(StepError::NotLeader { leader: None }))
     }
 
     pub(super) fn park(&mut self, group: GroupId, batch: Vec<Proposal>, until: Time) {

@@ -8,7 +8,6 @@ mod cluster;
 mod failover;
 mod fixture;
 mod forwards;
-mod gathering;
 mod liveness;
 mod many;
 mod messages;

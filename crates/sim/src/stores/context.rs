@@ -167,8 +167,6 @@ pub(super) struct ManyStores {
     /// Operators choose a store's number of replicas from this list. The value 0 means the default
     /// number.
     pub(super) replica_counts: &'static [u32],
-    /// Whether some hosts gather commands into batches.
-    pub(super) gathers: bool,
     pub(super) archive: Option<Archiving>,
 }
 

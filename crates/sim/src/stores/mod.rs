@@ -6,9 +6,8 @@
 //! node starts and destroys. Operators create, delete and restore stores, and *drain* nodes. A
 //! drain moves all replicas away from a node. Nodes crash, lose their disks and return with empty
 //! ones. A node can be down for so long that its catalog is very old. If bit 4 of the seed is set,
-//! nodes also unload stores from memory. If the bits 5 to 7 are set, some hosts gather commands
-//! into batches. The library offers this setting, but a real node does not use it. If bit 8 is
-//! clear, single replicas get damaged, and must be rebuilt.
+//! nodes also unload stores from memory. If bit 8 is clear, single replicas get damaged, and must
+//! be rebuilt.
 //!
 //! # Invariants
 //!

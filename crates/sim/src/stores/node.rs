@@ -33,8 +33,6 @@ pub(super) type Running = cluster::Running<Hosted>;
 
 /// Mean time until a waiting task continues.
 const WAKE_UP: SimTime = 50_000;
-/// Maximum time for which a host that gathers commands waits for more of them.
-const GATHER_FOR: Duration = Duration::from_millis(5);
 
 /// What a node keeps after a crash, in addition to its disks.
 #[derive(Default)]
@@ -172,12 +170,8 @@ impl Node {
         &mut self,
         context: &mut Context,
         log: Wal,
-        mut config: HostConfig,
+        config: HostConfig,
     ) -> Life {
-        if context.run.gathers && (self.id + self.lives).is_multiple_of(2) {
-            // By default, a host gathers commands only while many groups are busy.
-            (config.gather_for, config.gather_groups_min) = (GATHER_FOR, 0);
-        }
         for (mean, event) in [
             (20 * MS, NodeEvent::OpenCatalog),
             (250 * MS, NodeEvent::Lead),

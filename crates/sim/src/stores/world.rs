@@ -107,7 +107,6 @@ impl World {
             has_transactions: run.teams > 0,
             unloads_stores: run.seed & 16 != 0,
             replica_counts,
-            gathers: run.seed & 0xe0 == 0xe0,
         };
         let net = Network::new(rng.fork(), options.network.clone());
         let context =
