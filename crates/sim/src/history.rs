@@ -1,6 +1,6 @@
 //! Records the requests of clients, and the answers to them.
 
-use std::{fmt, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use conclave_consensus::ProposalId;
 
@@ -121,14 +121,6 @@ pub enum Action {
     /// Records in the log how much time is left until leases expire. This request comes from the
     /// leader, not from a client.
     Remaining,
-}
-
-/// A request of a client: an [`Action`], or another kind of request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Request {
-    /// A kind of request that already existed in the first release.
-    Action(Action),
     /// Reads the keys `from..to` as they were at a revision.
     ReadAt {
         /// The first key.
@@ -184,39 +176,22 @@ pub enum Level {
     Stale,
 }
 
-impl From<Action> for Request {
-    fn from(action: Action) -> Self {
-        Self::Action(action)
-    }
-}
-
-impl Request {
-    /// Whether the request goes through the log.
+impl Action {
+    /// Whether the action goes through the log.
     #[must_use]
     pub fn is_proposal(&self) -> bool {
-        match self {
-            Self::Action(action) => action.is_proposal(),
-            Self::ReadAt { .. } | Self::ReadWith { .. } => false,
-            Self::AllowAlarms | Self::ChangeAlarm { .. } => true,
-        }
+        !matches!(self, Self::Read { .. } | Self::ReadAt { .. } | Self::ReadWith { .. })
     }
 
     /// The range of keys that the request reads from the current state. The consistency level does
     /// not matter. `None` for a read at a given revision, and for all other requests.
     pub(crate) fn newest_keys(&self) -> Option<Range<Key>> {
         match self {
-            Self::Action(Action::Read { from, to }) | Self::ReadWith { from, to, .. } => {
-                Some(*from..*to)
-            }
+            Self::Read { from, to } | Self::ReadWith { from, to, .. } => Some(*from..*to),
             _ => None,
         }
     }
 }
-
-/// The type of the requests in a history: [`Action`] or [`Request`].
-pub trait AnyRequest: Clone + fmt::Debug + Into<Request> {}
-
-impl<A: Clone + fmt::Debug + Into<Request>> AnyRequest for A {}
 
 /// The kind of an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -246,14 +221,6 @@ pub enum Then {
         /// The value.
         value: Value,
     },
-}
-
-impl Action {
-    /// Whether the action goes through the log.
-    #[must_use]
-    pub fn is_proposal(&self) -> bool {
-        !matches!(self, Self::Read { .. })
-    }
 }
 
 /// A key and its value as a client sees them.
@@ -327,7 +294,7 @@ impl Ending {
 
 /// One operation of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operation<A = Action> {
+pub struct Operation {
     /// The client.
     pub client: u32,
     /// The node that received the request. The value is 0 for a *session*, a client that has a
@@ -336,7 +303,7 @@ pub struct Operation<A = Action> {
     /// When the client sent the request.
     pub called: SimTime,
     /// The request.
-    pub action: A,
+    pub action: Action,
     /// The operation's proposal id in the log, or [`ProposalId::NONE`] for a read.
     pub id: ProposalId,
     /// The proposal ids of the client's retries, one for each retry. The operation must still
@@ -346,14 +313,7 @@ pub struct Operation<A = Action> {
     pub ending: Ending,
 }
 
-impl<A: AnyRequest> Operation<A> {
-    /// The request, converted to the type `Request`.
-    pub(crate) fn request(&self) -> Request {
-        self.action.clone().into()
-    }
-}
-
-impl<A> Operation<A> {
+impl Operation {
     /// The answer, if there was one.
     #[must_use]
     pub fn answer(&self) -> Option<&Answer> {
@@ -379,25 +339,19 @@ impl<A> Operation<A> {
 }
 
 /// All operations of a run, in the order of their requests.
-#[derive(Clone, Debug)]
-pub struct History<A = Action> {
-    operations: Vec<Operation<A>>,
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    operations: Vec<Operation>,
 }
 
-impl<A> Default for History<A> {
-    fn default() -> Self {
-        Self { operations: Vec::new() }
-    }
-}
-
-impl<A> History<A> {
+impl History {
     /// Records a request and returns the index of its operation.
     pub fn call(
         &mut self,
         client: u32,
         node: u64,
         called: SimTime,
-        action: A,
+        action: Action,
         id: ProposalId,
     ) -> usize {
         let again = Vec::new();
@@ -435,13 +389,13 @@ impl<A> History<A> {
 
     /// The operation with this index.
     #[must_use]
-    pub fn get(&self, operation: usize) -> Option<&Operation<A>> {
+    pub fn get(&self, operation: usize) -> Option<&Operation> {
         self.operations.get(operation)
     }
 
     /// All operations.
     #[must_use]
-    pub fn operations(&self) -> &[Operation<A>] {
+    pub fn operations(&self) -> &[Operation] {
         &self.operations
     }
 }

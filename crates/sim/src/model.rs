@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{Action, Alarm, Answer, Key, Request, Seen, Then, Value};
+use crate::history::{Action, Alarm, Answer, Key, Seen, Then, Value};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cell {
@@ -123,7 +123,13 @@ impl Model {
                     self.compacted = *revision;
                 }
             }
-            Action::Read { from, to } => answer.seen = self.read(*from, *to),
+            Action::Read { from, to } | Action::ReadWith { from, to, .. } => {
+                answer.seen = self.read(*from, *to);
+            }
+            Action::ReadAt { revision, .. } if *revision < self.compacted => answer.done = false,
+            Action::ReadAt { from, to, revision } => {
+                answer.seen = self.read_at(*from, *to, *revision);
+            }
             Action::Guarded { key, created, then } => {
                 if self.cells.get(key).map_or(0, |cell| cell.created) != *created {
                     answer.done = false;
@@ -154,41 +160,30 @@ impl Model {
                 self.end(leases);
             }
             Action::Remaining => {}
+            // The answer to a change of alarms has no revision.
+            Action::AllowAlarms => {
+                self.allows_alarms = true;
+                return Answer { revision: 0, ..answer };
+            }
+            Action::ChangeAlarm { .. } if !self.allows_alarms => is_refused = true,
+            Action::ChangeAlarm { alarm, member, by_quota, ends } => {
+                self.change_alarm((*alarm, *member), *by_quota, *ends);
+                return Answer { revision: 0, ..answer };
+            }
         }
         answer.done &= !is_refused;
         answer.revision = if is_refused { 0 } else { self.revision };
         answer
     }
 
-    /// Executes a request of any kind, like [`apply`](Self::apply).
-    pub fn ask(&mut self, request: &Request) -> Answer {
-        // The answer to a change of alarms has no revision.
-        let mut answer = Answer { revision: 0, done: true, seen: Vec::new() };
-        match request {
-            Request::Action(action) => return self.apply(action),
-            Request::ReadWith { from, to, .. } => {
-                return self.apply(&Action::Read { from: *from, to: *to });
-            }
-            Request::ReadAt { from, to, revision } => {
-                answer.revision = self.revision;
-                answer.done = *revision >= self.compacted;
-                if answer.done {
-                    answer.seen = self.read_at(*from, *to, *revision);
-                }
-            }
-            Request::AllowAlarms => self.allows_alarms = true,
-            Request::ChangeAlarm { .. } if !self.allows_alarms => answer.done = false,
-            Request::ChangeAlarm { alarm, member, by_quota, ends } => {
-                let of_quota = self.alarms.get(&(*alarm, *member)).copied();
-                if !ends {
-                    let of_quota = *by_quota && of_quota != Some(false);
-                    self.alarms.insert((*alarm, *member), of_quota);
-                } else if !by_quota || of_quota == Some(true) {
-                    self.alarms.remove(&(*alarm, *member));
-                }
-            }
+    /// Raises or ends an alarm. The quota does not end an alarm that a client has raised.
+    fn change_alarm(&mut self, alarm: (Alarm, u64), by_quota: bool, ends: bool) {
+        let of_quota = self.alarms.get(&alarm).copied();
+        if !ends {
+            self.alarms.insert(alarm, by_quota && of_quota != Some(false));
+        } else if !by_quota || of_quota == Some(true) {
+            self.alarms.remove(&alarm);
         }
-        answer
     }
 
     /// Whether the store refuses an action because of an active alarm.
@@ -205,7 +200,12 @@ impl Model {
             | Action::Guarded { then: Then::Leave, .. }
             | Action::Revoke { .. }
             | Action::Expire { .. } => has(Alarm::Corrupt),
-            Action::Read { .. } | Action::Remaining => false,
+            Action::Read { .. }
+            | Action::ReadAt { .. }
+            | Action::ReadWith { .. }
+            | Action::Remaining
+            | Action::AllowAlarms
+            | Action::ChangeAlarm { .. } => false,
         }
     }
 
@@ -319,13 +319,13 @@ mod tests {
     fn alarms_refuse_writes_until_they_end() {
         use Alarm::{Corrupt, NoSpace};
         let mut model = Model::default();
-        let mut is_done = |request| model.ask(&request).done;
-        let put = || Request::Action(Action::Put { key: 1, value: 5 });
-        let delete = || Request::Action(Action::Delete { from: 0, to: 9 });
+        let mut is_done = |request| model.apply(&request).done;
+        let put = || Action::Put { key: 1, value: 5 };
+        let delete = || Action::Delete { from: 0, to: 9 };
         let change =
-            |alarm, by_quota, ends| Request::ChangeAlarm { alarm, member: 1, by_quota, ends };
+            |alarm, by_quota, ends| Action::ChangeAlarm { alarm, member: 1, by_quota, ends };
         assert!(!is_done(change(NoSpace, false, false)), "the group does not know alarms yet");
-        assert!(is_done(put()) && is_done(Request::AllowAlarms));
+        assert!(is_done(put()) && is_done(Action::AllowAlarms));
         assert!(is_done(change(NoSpace, true, false)) && !is_done(put()) && is_done(delete()));
         assert!(is_done(change(NoSpace, true, true)) && is_done(put()));
         for by_quota in [false, true] {

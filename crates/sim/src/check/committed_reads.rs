@@ -4,7 +4,7 @@
 
 use super::Violation;
 use crate::{
-    history::{AnyRequest, Operation, Request},
+    history::{Action, Operation},
     model::Model,
 };
 
@@ -13,15 +13,15 @@ use crate::{
 /// compaction has removed the requested revision.
 pub(super) fn check_committed_read(
     index: usize,
-    operation: &Operation<impl AnyRequest>,
+    operation: &Operation,
     model: &Model,
 ) -> Result<(), Violation> {
     let Some(answer) = operation.answer() else { return Ok(()) };
-    let (expected, is_compacted) = match operation.request() {
-        Request::ReadAt { from, to, revision } => {
+    let (expected, is_compacted) = match operation.action {
+        Action::ReadAt { from, to, revision } => {
             (model.read_at(from, to, revision), revision < model.compacted())
         }
-        request => match request.newest_keys() {
+        ref action => match action.newest_keys() {
             Some(keys) => (model.read(keys.start, keys.end), false),
             None => return Ok(()),
         },
@@ -63,7 +63,7 @@ mod tests {
             };
             let seen = values.iter().map(seen).collect();
             let mut history = History::default();
-            let request = Request::ReadWith { from: 0, to: 9, level: Level::Stale };
+            let request = Action::ReadWith { from: 0, to: 9, level: Level::Stale };
             let read = history.call(1, 1, 1, request, ProposalId::NONE);
             let answer = Answer { revision, done: true, seen };
             history.end(read, Ending::Answered { at: 2, answer });

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::Violation;
-use crate::history::{Action, AnyRequest, Ending, History, Operation, Request};
+use crate::history::{Action, Ending, History, Operation};
 
 const NAME: &str = "dense revisions";
 
@@ -21,10 +21,7 @@ const NAME: &str = "dense revisions";
 /// * A revision is higher than the final one.
 /// * Some revision has no possible source: neither an acknowledged modification, nor an operation
 ///   of unknown outcome, nor the end of a lease.
-pub fn check_dense_revisions(
-    history: &History<impl AnyRequest>,
-    last: i64,
-) -> Result<(), Violation> {
+pub fn check_dense_revisions(history: &History, last: i64) -> Result<(), Violation> {
     let mut owners: BTreeMap<i64, usize> = BTreeMap::new();
     let mut unknown = 0;
     for (index, operation) in history.operations().iter().enumerate() {
@@ -63,11 +60,17 @@ enum Modified {
     No,
 }
 
-fn modified(operation: &Operation<impl AnyRequest>) -> Modified {
-    let Request::Action(action) = operation.request() else { return Modified::No };
-    let writes = match (&action, &operation.ending) {
+fn modified(operation: &Operation) -> Modified {
+    let writes = match (&operation.action, &operation.ending) {
         (
-            Action::Read { .. } | Action::Compact { .. } | Action::Grant { .. } | Action::Remaining,
+            Action::Read { .. }
+            | Action::ReadAt { .. }
+            | Action::ReadWith { .. }
+            | Action::Compact { .. }
+            | Action::Grant { .. }
+            | Action::Remaining
+            | Action::AllowAlarms
+            | Action::ChangeAlarm { .. },
             _,
         )
         | (_, Ending::Refused { .. }) => false,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use conclave_consensus::{ProposalId, Slot};
 
 use super::{Chosen, Violation};
-use crate::history::{AnyRequest, Ending, History};
+use crate::history::{Ending, History};
 
 const NAME: &str = "durability";
 
@@ -17,7 +17,7 @@ const NAME: &str = "durability";
 /// If an acknowledged proposal is missing, if a refused proposal is present, or if any proposal was
 /// applied twice.
 pub fn check_durability(
-    history: &History<impl AnyRequest>,
+    history: &History,
     applied: impl IntoIterator<Item = (Slot, Chosen)>,
 ) -> Result<(), Violation> {
     let mut slots: BTreeMap<ProposalId, Slot> = BTreeMap::new();
@@ -31,7 +31,7 @@ pub fn check_durability(
         }
     }
     for (index, operation) in history.operations().iter().enumerate() {
-        if !operation.request().is_proposal() {
+        if !operation.action.is_proposal() {
             continue;
         }
         let found = operation.names().find_map(|name| slots.get(&name));

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     clock::SimTime,
-    history::{Action, AnyRequest, Ending, History, Key, Level, Operation, Request, Value},
+    history::{Action, Ending, History, Key, Level, Operation, Value},
 };
 
 const NAME: &str = "linearizability";
@@ -65,10 +65,7 @@ struct Part {
 ///
 /// # Errors
 /// If no order explains the operations on some key, or if the search for an order took too long.
-pub fn check_linearizability(
-    history: &History<impl AnyRequest>,
-    patience: Duration,
-) -> Result<(), Violation> {
+pub fn check_linearizability(history: &History, patience: Duration) -> Result<(), Violation> {
     let mut keys: BTreeMap<Key, Vec<Part>> = BTreeMap::new();
     // Skip refused operations, but only if the answers in the history contain revisions. A refusal
     // is recognized by its revision 0. Without revisions, a swap that failed because of a missing
@@ -122,14 +119,7 @@ fn search(parts: &[Part], patience: Duration) -> Verdict {
 
 /// Splits an operation into one part for each key. A refused operation has no parts, because it had
 /// no effect.
-fn split(operation: &Operation<impl AnyRequest>, part: &mut impl FnMut(Key, Register)) {
-    // This check handles only `Request::Action` and linearizable reads. `check_replay` checks all
-    // other requests in the order of the log.
-    let action = match operation.request() {
-        Request::Action(action) => action,
-        Request::ReadWith { from, to, level: Level::Linearizable } => Action::Read { from, to },
-        _ => return,
-    };
+fn split(operation: &Operation, part: &mut impl FnMut(Key, Register)) {
     let answer = match &operation.ending {
         Ending::Answered { answer, .. } => Some(answer),
         Ending::Refused { .. } => return,
@@ -140,7 +130,7 @@ fn split(operation: &Operation<impl AnyRequest>, part: &mut impl FnMut(Key, Regi
             .and_then(|answer| answer.seen.iter().find(|seen| seen.key == key))
             .map(|seen| seen.value)
     };
-    match &action {
+    match &operation.action {
         Action::Put { key, value } => part(*key, Register::Write(*value)),
         Action::PutAll { keys, value } => {
             for key in keys {
@@ -162,13 +152,19 @@ fn split(operation: &Operation<impl AnyRequest>, part: &mut impl FnMut(Key, Regi
                 part(key, register);
             }
         }
-        Action::Read { from, to } if answer.is_some() => {
+        Action::Read { from, to } | Action::ReadWith { from, to, level: Level::Linearizable }
+            if answer.is_some() =>
+        {
             for key in *from..*to {
                 part(key, Register::Found(seen(key)));
             }
         }
         // Skip these actions, because `check_replay` checks them in the order of the log.
         Action::Read { .. }
+        | Action::ReadAt { .. }
+        | Action::ReadWith { .. }
+        | Action::AllowAlarms
+        | Action::ChangeAlarm { .. }
         | Action::Compact { .. }
         | Action::Guarded { .. }
         | Action::Grant { .. }

@@ -14,7 +14,7 @@ use conclave_consensus::{ProposalId, Slot};
 
 use super::{Chosen, Violation, committed_reads::check_committed_read};
 use crate::{
-    history::{Answer, AnyRequest, History},
+    history::{Answer, History},
     model::Model,
 };
 
@@ -25,20 +25,20 @@ const NAME: &str = "replay";
 /// # Errors
 /// If an answer differs from the model's answer.
 pub fn check_replay(
-    history: &History<impl AnyRequest>,
+    history: &History,
     applied: impl IntoIterator<Item = (Slot, Chosen)>,
 ) -> Result<Model, Violation> {
     let asked: BTreeMap<ProposalId, usize> = history
         .operations()
         .iter()
         .enumerate()
-        .filter(|(_, operation)| operation.request().is_proposal())
+        .filter(|(_, operation)| operation.action.is_proposal())
         .flat_map(|(index, operation)| operation.names().map(move |name| (name, index)))
         .collect();
     let mut reads: Vec<usize> = (0..history.operations().len())
         .filter(|index| {
             let operation = &history.operations()[*index];
-            !operation.request().is_proposal() && operation.answer().is_some()
+            !operation.action.is_proposal() && operation.answer().is_some()
         })
         .collect();
     let revision_of =
@@ -87,7 +87,7 @@ pub fn check_replay(
                     return Err(Violation::new(NAME, what));
                 }
                 latest = latest.max(operation.called);
-                model.ask(&operation.request())
+                model.apply(&operation.action)
             }
         };
         if !operation.again.is_empty() {
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
     use crate::{
         check::MirrorEntry,
-        history::{Action, Alarm, Ending, Request, Seen},
+        history::{Action, Alarm, Ending, Seen},
     };
 
     fn id(sequence: u64) -> ProposalId {
@@ -141,21 +141,21 @@ mod tests {
     }
 
     /// Two puts, a compaction to revision 3, and a read.
-    fn history_of(request: impl Into<Request>, read: Answer) -> History<Request> {
+    fn history_of(request: Action, read: Answer) -> History {
         let mut history = History::default();
         for sequence in [1, 2] {
-            let put = Action::Put { key: 1, value: sequence }.into();
+            let put = Action::Put { key: 1, value: sequence };
             let put = history.call(1, 1, sequence, put, id(sequence));
             let answer = Answer { revision: 1 + sequence as i64, done: true, seen: Vec::new() };
             history.end(put, Ending::Answered { at: sequence, answer });
         }
-        history.call(1, 1, 3, Action::Compact { revision: 3 }.into(), id(3));
-        let call = history.call(1, 1, 3, request.into(), ProposalId::NONE);
+        history.call(1, 1, 3, Action::Compact { revision: 3 }, id(3));
+        let call = history.call(1, 1, 3, request, ProposalId::NONE);
         history.end(call, Ending::Answered { at: 4, answer: read });
         history
     }
 
-    fn history(read: Answer) -> History<Request> {
+    fn history(read: Answer) -> History {
         history_of(Action::Read { from: 0, to: 5 }, read)
     }
 
@@ -174,7 +174,7 @@ mod tests {
     fn fires_on_a_read_of_the_past_that_a_compaction_does_not_explain() {
         let read = |done, seen| Answer { revision: 3, done, seen };
         let history =
-            |read, revision| history_of(Request::ReadAt { from: 0, to: 5, revision }, read);
+            |read, revision| history_of(Action::ReadAt { from: 0, to: 5, revision }, read);
         let (found, refused) = (read(true, vec![seen(1, 2)]), read(false, Vec::new()));
         let lost = read(true, Vec::new());
         let puts = [chosen(1, 1), chosen(2, 2)];
@@ -190,12 +190,12 @@ mod tests {
     #[test]
     fn fires_on_a_refusal_without_an_alarm_and_on_a_write_during_one() {
         let raise =
-            Request::ChangeAlarm { alarm: Alarm::NoSpace, member: 1, by_quota: false, ends: false };
+            Action::ChangeAlarm { alarm: Alarm::NoSpace, member: 1, by_quota: false, ends: false };
         let history = |answer| {
             let mut history = History::default();
-            let put = Action::Put { key: 1, value: 1 }.into();
+            let put = Action::Put { key: 1, value: 1 };
             let calls = (1..)
-                .zip([Request::AllowAlarms, raise.clone(), put])
+                .zip([Action::AllowAlarms, raise.clone(), put])
                 .map(|(sequence, request)| history.call(1, 1, 1, request, id(sequence)));
             let put = calls.last().expect("there are actions");
             history.end(put, Ending::Answered { at: 2, answer });

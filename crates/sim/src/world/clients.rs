@@ -12,7 +12,7 @@ use super::{
 use crate::{
     check::{BoundedRead, Violation},
     clock::{MS, SimTime},
-    history::{Action, Alarm, Ending, Key, Level, Request, Value},
+    history::{Action, Alarm, Ending, Key, Level, Value},
     rng::Rng,
 };
 
@@ -99,7 +99,7 @@ impl Clients {
     pub(crate) fn probe(&mut self, context: &mut Context, node: u64, patience: SimTime) -> Op {
         self.values += 1;
         let action = Action::Put { key: PROBE_KEYS + node as Key, value: self.values };
-        self.ask(context, PROBE, node, action.into(), patience)
+        self.ask(context, PROBE, node, action, patience)
     }
 
     /// Sends a read to a node, with the client id `PROBE`. It reads the keys written by
@@ -116,10 +116,10 @@ impl Clients {
         &mut self,
         context: &mut Context,
         node: u64,
-        request: impl Into<Request>,
+        request: Action,
         patience: SimTime,
     ) -> Op {
-        self.ask(context, PROBE, node, request.into(), patience)
+        self.ask(context, PROBE, node, request, patience)
     }
 
     /// A request to compact the store's history up to the highest revision that any client has
@@ -138,12 +138,12 @@ impl Clients {
         context: &mut Context,
         client: u32,
         node: u64,
-        request: Request,
+        request: Action,
         patience: SimTime,
     ) -> Op {
         let now = context.now;
         let age = match request {
-            Request::ReadWith { level: Level::Bounded { age }, .. } => age,
+            Action::ReadWith { level: Level::Bounded { age }, .. } => age,
             _ => STALE_AGE,
         };
         let op = context.run.history.call(client, node, now, request, ProposalId::NONE);
@@ -160,7 +160,7 @@ impl Clients {
         op
     }
 
-    fn draw(&mut self, context: &Context, client: u32) -> Request {
+    fn draw(&mut self, context: &Context, client: u32) -> Action {
         let load = &context.options.load;
         let first = first_key(context);
         if self.is_blocked && self.rng.chance(UNBLOCK_PPM) {
@@ -178,7 +178,7 @@ impl Clients {
             ticket = ticket.saturating_sub(weight);
             hit
         });
-        let action = match kind {
+        match kind {
             Some(0) => Action::Put { key, value },
             Some(1) => Action::Delete { from: key, to },
             Some(2) => {
@@ -192,7 +192,7 @@ impl Clients {
             Some(4) => Action::Compact { revision: self.revision - self.rng.below(40) as i64 },
             Some(PAST_READS) => {
                 let revision = (self.revision - self.rng.below(80) as i64).max(1);
-                return Request::ReadAt { from: key, to, revision };
+                Action::ReadAt { from: key, to, revision }
             }
             Some(LEVEL_READS) => {
                 let level = match self.rng.below(4) {
@@ -201,34 +201,33 @@ impl Clients {
                     2 => Level::Bounded { age: Duration::from_millis(self.rng.between(1, 900)) },
                     _ => Level::Stale,
                 };
-                return Request::ReadWith { from: key, to, level };
+                Action::ReadWith { from: key, to, level }
             }
-            Some(ALARMS) if self.rng.chance(200_000) => return Request::AllowAlarms,
-            Some(ALARMS) => return self.change_alarm(false),
+            Some(ALARMS) if self.rng.chance(200_000) => Action::AllowAlarms,
+            Some(ALARMS) => self.change_alarm(false),
             _ => Action::Read { from: key, to },
-        };
-        action.into()
+        }
     }
 
     /// Returns a request that may help to end an alarm. The request deletes old keys, compacts the
     /// history, or ends an alarm that a client has raised. It deletes only keys below `first`,
     /// because clients still use the keys from `first` upwards.
-    fn unblock(&mut self, first: Key, has_alarms: bool) -> Request {
+    fn unblock(&mut self, first: Key, has_alarms: bool) -> Action {
         match self.rng.below(4) {
             0 | 1 if has_alarms => self.change_alarm(true),
             0 | 2 if first > 0 => {
                 let from = self.rng.below(u64::from(first)) as Key;
-                Action::Delete { from, to: (from + OLD_KEYS).min(first) }.into()
+                Action::Delete { from, to: (from + OLD_KEYS).min(first) }
             }
-            _ => self.compaction().into(),
+            _ => self.compaction(),
         }
     }
 
     /// Raises or ends a random alarm. There are only four different alarms. So a later request soon
     /// picks the same alarm by chance, and ends it.
-    fn change_alarm(&mut self, ends: bool) -> Request {
+    fn change_alarm(&mut self, ends: bool) -> Action {
         let alarm = *self.rng.pick(&[Alarm::NoSpace, Alarm::Corrupt]);
-        Request::ChangeAlarm { alarm, member: self.rng.between(1, 2), by_quota: false, ends }
+        Action::ChangeAlarm { alarm, member: self.rng.between(1, 2), by_quota: false, ends }
     }
 
     /// Handles the outcome of an operation, but only if the client is still waiting for the answer.
@@ -251,7 +250,7 @@ impl Clients {
                     context.checks.sessions.told(client, answer.revision);
                     self.revision = self.revision.max(answer.revision);
                 }
-                if let Request::Action(Action::Put { .. }) = operation.action {
+                if let Action::Put { .. } = operation.action {
                     self.is_blocked = answer.is_refusal();
                     context.counters.alarmed += u64::from(self.is_blocked);
                 }
@@ -294,8 +293,7 @@ impl Clients {
         }
     }
 
-    fn learn(&mut self, request: &Request, done: bool, seen: &[crate::history::Seen]) {
-        let Request::Action(action) = request else { return };
+    fn learn(&mut self, action: &Action, done: bool, seen: &[crate::history::Seen]) {
         match action {
             Action::Put { key, value } => {
                 self.seen.insert(*key, *value);
@@ -311,6 +309,8 @@ impl Clients {
                 self.forget(*from, *to);
                 self.seen.extend(seen.iter().map(|seen| (seen.key, seen.value)));
             }
+            // These reads can show old values.
+            Action::ReadAt { .. } | Action::ReadWith { .. } => {}
             _ => self.seen.extend(seen.iter().map(|seen| (seen.key, seen.value))),
         }
     }
@@ -324,7 +324,7 @@ impl Floors {
         self,
         checks: &Checks,
         counters: &mut Counters,
-        request: &Request,
+        request: &Action,
         node: u64,
         revision: i64,
     ) -> Result<(), Violation> {
@@ -333,7 +333,7 @@ impl Floors {
         let session = sessions.answered(node, self.session, revision);
         let bounded = self.bounded.answered(node, revision);
         let level = match request {
-            Request::ReadWith { level, .. } => *level,
+            Action::ReadWith { level, .. } => *level,
             _ => Level::Linearizable,
         };
         let (promised, stronger, behind) = match level {

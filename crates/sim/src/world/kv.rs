@@ -19,30 +19,12 @@ use conclave_kv::{
 };
 
 use crate::history::{
-    Action, Alarm, Answer, Key, Request, Seen, Then, key_bytes, key_of, value_bytes, value_of,
+    Action, Alarm, Answer, Key, Seen, Then, key_bytes, key_of, value_bytes, value_of,
 };
 
 /// Converts a client's request to a command for the consensus log. `None` if the client sends no
 /// command for this request.
-pub(crate) fn encode(request: &Request) -> Option<Bytes> {
-    match request {
-        Request::Action(action) => encode_action(action),
-        Request::ReadAt { .. } | Request::ReadWith { .. } => None,
-        Request::AllowAlarms => Some(command::raise_feature_level(Feature::Alarms.level())),
-        Request::ChangeAlarm { alarm, member, by_quota, ends } => {
-            let kind = match alarm {
-                Alarm::NoSpace => AlarmType::Nospace,
-                Alarm::Corrupt => AlarmType::Corrupt,
-            };
-            let (member, by_quota) = (*member, *by_quota);
-            let kind = kind.into();
-            let alarm = alarms::Alarm { member, kind, by_quota, ..alarms::Alarm::default() };
-            Some(if *ends { command::end_alarm(&alarm) } else { command::raise_alarm(&alarm) })
-        }
-    }
-}
-
-fn encode_action(action: &Action) -> Option<Bytes> {
+pub(crate) fn encode(action: &Action) -> Option<Bytes> {
     Some(match action {
         Action::Put { key, value } => command::put(Revision::Next, &put(*key, *value)),
         Action::Delete { from, to } => {
@@ -111,20 +93,35 @@ fn encode_action(action: &Action) -> Option<Bytes> {
         Action::Revoke { lease } => {
             command::lease_revoke(Revision::Next, &LeaseRevokeRequest { id: *lease })
         }
+        Action::AllowAlarms => command::raise_feature_level(Feature::Alarms.level()),
+        Action::ChangeAlarm { alarm, member, by_quota, ends } => {
+            let kind = match alarm {
+                Alarm::NoSpace => AlarmType::Nospace,
+                Alarm::Corrupt => AlarmType::Corrupt,
+            };
+            let (member, by_quota) = (*member, *by_quota);
+            let kind = kind.into();
+            let alarm = alarms::Alarm { member, kind, by_quota, ..alarms::Alarm::default() };
+            if *ends { command::end_alarm(&alarm) } else { command::raise_alarm(&alarm) }
+        }
         // Reads need no command. The lease keeper itself encodes the commands for `Expire` and
         // `Remaining`.
-        Action::Read { .. } | Action::Expire { .. } | Action::Remaining => return None,
+        Action::Read { .. }
+        | Action::ReadAt { .. }
+        | Action::ReadWith { .. }
+        | Action::Expire { .. }
+        | Action::Remaining => return None,
     })
 }
 
 /// The request that ends an alarm.
-pub(crate) fn ended(alarm: &alarms::Alarm) -> Request {
+pub(crate) fn ended(alarm: &alarms::Alarm) -> Action {
     let alarms::Alarm { member, by_quota, .. } = *alarm;
     let alarm = match alarm.kind() {
         AlarmType::Corrupt => Alarm::Corrupt,
         AlarmType::Nospace | AlarmType::None => Alarm::NoSpace,
     };
-    Request::ChangeAlarm { alarm, member, by_quota, ends: true }
+    Action::ChangeAlarm { alarm, member, by_quota, ends: true }
 }
 
 /// A request to read the keys `from..to`.
@@ -152,17 +149,15 @@ fn operation(request: request_op::Request) -> RequestOp {
 ///
 /// # Errors
 /// If the reply is an unexpected error or contains a damaged value.
-pub(crate) fn decode(request: &Request, reply: Bytes) -> Result<Answer, String> {
+pub(crate) fn decode(request: &Action, reply: Bytes) -> Result<Answer, String> {
     let refused = Answer { revision: 0, done: false, seen: Vec::new() };
     let can_be_refused = matches!(
         request,
-        Request::ChangeAlarm { .. }
-            | Request::Action(
-                Action::Compact { .. }
-                    | Action::Guarded { .. }
-                    | Action::Grant { .. }
-                    | Action::Revoke { .. }
-            )
+        Action::ChangeAlarm { .. }
+            | Action::Compact { .. }
+            | Action::Guarded { .. }
+            | Action::Grant { .. }
+            | Action::Revoke { .. }
     );
     let reply = match Reply::decode(reply) {
         Err(KvError::Etcd(EtcdError::NoSpace | EtcdError::Corrupt)) => return Ok(refused),

@@ -96,11 +96,7 @@ impl World {
 mod tests {
     use super::*;
     use crate::{
-        engine::Engine,
-        history::{Action, Request},
-        options::Options,
-        rng::Rng,
-        world::clients::PROBE,
+        engine::Engine, history::Action, options::Options, rng::Rng, world::clients::PROBE,
     };
 
     #[test]
@@ -114,8 +110,7 @@ mod tests {
         world.drill_leases(100_000).unwrap();
         let operations = world.context.run.history.operations().iter();
         let mut looks = operations.filter(|operation| {
-            operation.client == PROBE
-                && matches!(operation.action, Request::Action(Action::Read { .. }))
+            operation.client == PROBE && matches!(operation.action, Action::Read { .. })
         });
         assert!(looks.any(|look| look.answer().is_some_and(|answer| !answer.seen.is_empty())));
     }

@@ -43,7 +43,7 @@ use crate::{
     clock::{SECOND, SimTime},
     cluster,
     engine::Engine,
-    history::{Ending, History, Request},
+    history::{Ending, History},
     net::Network,
     options::Options,
     rng::Rng,
@@ -75,7 +75,7 @@ pub(crate) struct OneStore {
     side_rng: Rng,
     /// The last time at which a leader started or stopped managing the leases.
     took_over: SimTime,
-    pub(crate) history: History<Request>,
+    pub(crate) history: History,
     pub(crate) membership: KnownMembers,
 }
 

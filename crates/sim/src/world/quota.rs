@@ -16,7 +16,7 @@ use super::{
 use crate::{
     check::{Limits, Violation},
     clock::{MS, SECOND, SimTime},
-    history::{Action, Alarm, Ending, Request},
+    history::{Action, Alarm, Ending},
 };
 
 /// Interval at which the leader looks at the size of the store.
@@ -86,11 +86,11 @@ impl Node {
                 None
             }
             QuotaDuty::Raise if reader.feature_level() < Feature::Alarms.level() => {
-                Some(Request::AllowAlarms)
+                Some(Action::AllowAlarms)
             }
             QuotaDuty::Raise => {
                 let (alarm, member) = (Alarm::NoSpace, self.id);
-                Some(Request::ChangeAlarm { alarm, member, by_quota: true, ends: false })
+                Some(Action::ChangeAlarm { alarm, member, by_quota: true, ends: false })
             }
             QuotaDuty::End => {
                 let alarms = reader.alarms();
@@ -106,7 +106,7 @@ impl Node {
         &mut self,
         context: &mut Context,
         ballot: Ballot,
-        request: Request,
+        request: Action,
     ) -> Result<(), Violation> {
         let (Some(payload), Some(life)) = (kv::encode(&request), &mut self.life) else {
             return Ok(());
@@ -205,7 +205,7 @@ impl World {
 
     /// Sends a request to a node, and waits for the answer. Returns whether the request was
     /// executed.
-    fn order(&mut self, node: u64, request: impl Into<Request>) -> Result<bool, Violation> {
+    fn order(&mut self, node: u64, request: Action) -> Result<bool, Violation> {
         let op = self.users.clients.order(&mut self.context, node, request, SECOND);
         let until = self.context.now + SECOND;
         while self.context.now < until && !self.is_answered(op) {

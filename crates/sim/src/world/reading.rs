@@ -20,7 +20,7 @@ use super::{
 use crate::{
     check::Violation,
     cluster::Mailbox,
-    history::{Ending, Level, Request},
+    history::{Action, Ending, Level},
 };
 
 /// The unfinished reads of a process.
@@ -58,9 +58,9 @@ impl Node {
         let Some(operation) = context.run.history.get(op) else { return Ok(()) };
         let Some(life) = &mut self.life else { return Ok(()) };
         let level = match operation.action {
-            Request::ReadWith { level: Level::Stale, .. } => Consistency::Stale,
-            Request::ReadWith { level: Level::Bounded { age }, .. } => Consistency::Bounded(age),
-            Request::ReadWith { level: Level::Session { revision }, .. } => {
+            Action::ReadWith { level: Level::Stale, .. } => Consistency::Stale,
+            Action::ReadWith { level: Level::Bounded { age }, .. } => Consistency::Bounded(age),
+            Action::ReadWith { level: Level::Session { revision }, .. } => {
                 Consistency::Session(revision)
             }
             _ => Consistency::Linearizable,
@@ -140,7 +140,7 @@ impl Node {
         }
         let Some(operation) = context.run.history.get(op) else { return Ok(()) };
         let (from, to, revision) = match operation.action {
-            Request::ReadAt { from, to, revision } => (from, to, revision),
+            Action::ReadAt { from, to, revision } => (from, to, revision),
             ref request => match request.newest_keys() {
                 Some(keys) => (keys.start, keys.end, 0),
                 None => return Ok(()),

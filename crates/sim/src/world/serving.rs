@@ -32,7 +32,7 @@ use super::{
 use crate::{
     check::Violation,
     clock::{MS, SimTime},
-    history::{Action, Answer, Ending, Request, Then, key_bytes},
+    history::{Action, Answer, Ending, Then, key_bytes},
     options::SessionOptions,
 };
 
@@ -275,7 +275,7 @@ impl Node {
             return self.serve_soon(context);
         }
         if let (
-            Request::Action(Action::Guarded { key, then: Then::Hold { .. }, .. }),
+            Action::Guarded { key, then: Then::Hold { .. }, .. },
             Ending::Answered { answer, .. },
         ) = (&operation.action, &ending)
             && let Some(token) = token_of(answer)
@@ -508,7 +508,7 @@ impl Node {
             return self.confirm(context, Question::Leads { duty });
         };
         let id = life.next_proposal(self.member);
-        let request = action_of(&payload).into();
+        let request = action_of(&payload);
         let op = context.run.history.call(KEEPER, self.id, context.now, request, id);
         life.service.waits.insert(id, op);
         if let Some(serving) = &mut life.service.serving {

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     check::{LeaseEnd, Owned, Violation, check_fencing, check_ownership, stale_effects},
     clock::{MS, SECOND, SimTime},
-    history::{Action, Ending, Key, Request, Then, Value, key_bytes},
+    history::{Action, Ending, Key, Then, Value, key_bytes},
     model::Model,
     options::SessionOptions,
     rng::Rng,
@@ -391,8 +391,8 @@ impl Sessions {
                 }
             }
         };
-        let (client, request) = (SESSIONS + session, action.into());
-        let op = context.run.history.call(client, 0, context.now, request, ProposalId::NONE);
+        let client = SESSIONS + session;
+        let op = context.run.history.call(client, 0, context.now, action, ProposalId::NONE);
         let of = &mut self.all[session as usize];
         (of.op, of.attempt) = (Some(op), 0);
         of.step += 1;
@@ -424,7 +424,7 @@ impl Sessions {
     fn learn(&mut self, context: &mut Context, session: u32, op: Op) {
         let Some(operation) = context.run.history.get(op) else { return };
         let called = operation.called;
-        let Request::Action(action) = operation.action.clone() else { return };
+        let action = operation.action.clone();
         let Some(answer) = operation.answer().cloned() else { return };
         let of = &mut self.all[session as usize];
         match action {
@@ -537,7 +537,7 @@ impl World {
     fn lease_ends(&self) -> Vec<LeaseEnd> {
         let history = &self.context.run.history;
         let expired = history.operations().iter().filter_map(|operation| match &operation.action {
-            Request::Action(Action::Expire { leases }) => Some((operation.id, (leases, operation))),
+            Action::Expire { leases } => Some((operation.id, (leases, operation))),
             _ => None,
         });
         let expired: BTreeMap<ProposalId, _> = expired.collect();
