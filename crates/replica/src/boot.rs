@@ -2,7 +2,7 @@
 
 use conclave_consensus::{
     Boot, Consensus, Effect, Epoch, GroupId, LogOp, LogSlice, Membership, NodeId, ReplicaId, Slot,
-    SlotRange, SnapshotMeta, Time,
+    SlotRange, SnapshotMeta, StepError, Time,
 };
 use conclave_storage::{HOST_GROUP, LogError, LogStore, is_destroyed};
 use prost::Message as _;
@@ -77,6 +77,12 @@ pub enum BootError {
         /// The first slot of the log.
         first: Slot,
     },
+    /// The group's log is [destroyed](conclave_storage::destruction).
+    #[error("the log of group {0} is destroyed, so this replica can never start again")]
+    Destroyed(GroupId),
+    /// The consensus engine refused to make this replica the only member of its group.
+    #[error("cannot recover from the lost quorum: {0}")]
+    SoleMember(StepError),
 }
 
 impl From<prost::DecodeError> for BootError {
@@ -127,8 +133,7 @@ pub fn boot_group(
 ) -> Result<Boot, BootError> {
     let found = log.state(group);
     if is_destroyed(&found) {
-        let why = "the group's log is destroyed, so this replica can never start again";
-        return Err(LogError::Misuse(why).into());
+        return Err(BootError::Destroyed(group));
     }
     let state = state
         .unwrap_or_else(|| SnapshotMeta { config: initial.clone(), ..SnapshotMeta::default() });
@@ -177,8 +182,7 @@ pub fn force_sole_member(
 /// The operations that [`force_sole_member`] writes.
 #[doc(hidden)]
 pub fn sole_member_ops(core: &mut dyn Consensus, node: NodeId) -> Result<Vec<LogOp>, BootError> {
-    let refused = |_| LogError::Misuse("the engine cannot recover from a lost quorum");
-    core.force_sole_member(node).map_err(refused)?;
+    core.force_sole_member(node).map_err(BootError::SoleMember)?;
     let mut effects = Vec::new();
     core.drain(&mut effects);
     let ops = effects.into_iter().flat_map(|effect| match effect {

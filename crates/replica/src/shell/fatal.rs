@@ -32,6 +32,13 @@ pub enum Fatal {
         /// The id of the group.
         group: GroupId,
     },
+    /// Another node knows this node's replicas with another log.
+    #[error(
+        "other nodes know this node's replicas with another log, so the replicas have forgotten \
+         their votes; start the node with its own directory, or remove its replicas from their \
+         groups and add it with a new node id"
+    )]
+    LogReplaced,
     /// A thread or a background task panicked.
     #[error("the thread {0} panicked")]
     Panicked(&'static str),

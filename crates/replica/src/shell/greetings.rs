@@ -33,7 +33,7 @@ use super::{
     shared::Shared,
 };
 use crate::{
-    HostRecord,
+    Fatal, HostRecord,
     known_logs::{KnownLogs, LogIdentity, Verdict},
 };
 
@@ -44,10 +44,6 @@ const REFUSAL: u64 = Notice::Refusal as u64;
 
 /// Pause before a node repeats the greetings that are not confirmed.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
-
-const REMEDY: &str = "other nodes know this node's replicas with another log, so the replicas have \
-                      forgotten their votes; start the node with its own directory, or remove its \
-                      replicas from their groups and add it with a new node id";
 
 #[derive(Debug)]
 pub(super) struct Greetings {
@@ -147,7 +143,7 @@ impl Greetings {
             shared.transport().send(from, &mut vec![refusal]);
         }
         if must_halt {
-            shared.halt(LogError::Misuse(REMEDY).into());
+            shared.halt(Fatal::LogReplaced);
         }
     }
 
@@ -177,7 +173,7 @@ impl State {
         match self.known.meet(log) {
             Verdict::Refused => {
                 if self.refused.insert(from) {
-                    tracing::error!(node = %from, "a node is refused: {REMEDY}");
+                    tracing::error!(node = %from, "a node is refused: {}", Fatal::LogReplaced);
                 }
                 return false;
             }

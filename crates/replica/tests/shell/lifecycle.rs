@@ -127,8 +127,7 @@ async fn a_group_is_added_stopped_and_destroyed_while_another_one_serves() {
         for _ in 0..2 {
             within(node.handle.destroy_log(ADDED)).await.unwrap();
         }
-        let refused = boot(&nodes, place, 10).expect_err("the log is destroyed");
-        assert!(refused.to_string().contains("can never start again"), "{refused}");
+        assert!(matches!(boot(&nodes, place, 10), Err(BootError::Destroyed(ADDED))));
         let added = within(node.handle.add_group(setup)).await;
         assert_eq!(added, Err(AddError::Destroyed(ADDED)), "booted before the destruction");
     }
