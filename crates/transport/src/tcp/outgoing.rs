@@ -2,8 +2,6 @@
 //! bulk data. Each lane has a queue, and a task that writes the queued packets to a connection.
 
 use std::{
-    collections::hash_map::RandomState,
-    hash::{BuildHasher, Hasher},
     io,
     sync::{
         Arc, Weak,
@@ -15,7 +13,7 @@ use std::{
 use bytes::Buf;
 use conclave_consensus::NodeId;
 use conclave_fair::Budget;
-use conclave_platform::clock;
+use conclave_platform::{Backoff, clock};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -250,7 +248,7 @@ impl Link {
 pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
     let (link, options) = (peer.link(lane), &shared.options);
     let mut addresses = peer.addresses.subscribe();
-    let mut backoff = Backoff::new(options.backoff_min, options.backoff_max);
+    let mut backoff = Backoff::centered(options.backoff_min, options.backoff_max);
     // The index of the address at which the peer was last found. The next dial starts with this
     // address.
     let mut first = 0;
@@ -290,6 +288,7 @@ pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lan
                 };
                 lost_at = Some(Instant::now());
                 if since.elapsed() >= options.backoff_max {
+                    // A dying process can accept one more connection before it refuses.
                     backoff.hurry();
                     link.failed(peer.node, lane, target, why);
                     continue;
@@ -303,7 +302,7 @@ pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lan
         };
         link.failed(peer.node, lane, &target, why);
         tokio::select! {
-            () = sleep(backoff.next()) => {}
+            () = sleep(backoff.pause()) => {}
             () = link.contact.notified() => backoff.reset(),
             _ = addresses.changed() => backoff.reset(),
         }
@@ -425,58 +424,5 @@ async fn write(
         if bytes >= BATCH_BYTES as u64 {
             tokio::task::yield_now().await;
         }
-    }
-}
-
-/// The pauses between dials. Each pause is twice as long as the previous pause, up to a maximum.
-/// Each pause is also changed at random by up to a quarter.
-#[derive(Debug)]
-struct Backoff {
-    min: Duration,
-    max: Duration,
-    next: Duration,
-    random: u64,
-}
-
-impl Backoff {
-    fn new(min: Duration, max: Duration) -> Self {
-        Self { min, max, next: min, random: RandomState::new().build_hasher().finish() | 1 }
-    }
-
-    fn reset(&mut self) {
-        self.next = self.min;
-    }
-
-    /// Starts with short pauses. A dying process can accept one more connection before it refuses.
-    fn hurry(&mut self) {
-        self.next = self.min / 8;
-    }
-
-    fn next(&mut self) -> Duration {
-        // The random change of the pause has one purpose: nodes should not all redial at the same
-        // moment after a failure. A simple xorshift generator is good enough for that.
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        let part = (self.random % 512) as f64 / 1024.0;
-        let pause = self.next.mul_f64(0.75 + part).clamp(self.min.min(self.next), self.max);
-        self.next = (self.next * 2).min(self.max);
-        pause
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pauses_grow_within_their_bounds_and_start_over() {
-        let (min, max) = (Duration::from_millis(50), Duration::from_secs(1));
-        let mut backoff = Backoff::new(min, max);
-        let pauses: Vec<_> = (0..20).map(|_| backoff.next()).collect();
-        assert!(pauses.iter().all(|pause| (min..=max).contains(pause)));
-        assert!(pauses[0] < Duration::from_millis(63) && pauses[19] >= Duration::from_millis(750));
-        backoff.reset();
-        assert!(backoff.next() < Duration::from_millis(63));
     }
 }
