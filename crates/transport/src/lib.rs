@@ -54,7 +54,7 @@ use conclave_fair::Budget;
 
 pub use handshake::{
     About, AnswerFuture, Doorkeeper, Enquiry, HandshakeError, OpenDoor, Refusal, TunnelFuture,
-    VERSION_MAX, VERSION_MIN,
+    VERSION_ADMITTED_MIN, VERSION_MAX, VERSION_MIN,
 };
 #[cfg(unix)]
 pub use listening::listen_on_path;

@@ -157,7 +157,8 @@ pub(crate) struct Answer {
     /// The id of the node's data directory, or zero if the node sends no id.
     #[prost(fixed64, tag = "7")]
     pub incarnation: u64,
-    /// Whether this node sends the receipts that the dialing node wants. Older nodes send none.
+    /// Whether this node sends the receipts that the dialing node wants. Only `1b99059a` reads
+    /// this field, and expects no receipts without it.
     #[prost(bool, tag = "8")]
     pub sends_receipts: bool,
 }

@@ -8,7 +8,7 @@ use prost::Message;
 use tokio::io::AsyncWriteExt;
 
 use super::{
-    HandshakeError, Refusal, VERSION_MAX, VERSION_MIN,
+    HandshakeError, Refusal, VERSION_MAX, VERSION_MIN, check_versions,
     word::{WORD_BYTES_MAX, read_word, write_word},
 };
 use crate::{
@@ -82,6 +82,7 @@ pub(crate) async fn enquire(
     if let Some(refusal) = Refusal::in_answer(&answer, &hello) {
         return Err(refusal.into());
     }
+    check_versions((VERSION_MIN, VERSION_MAX), (answer.version_min, answer.version_max))?;
     let AboutWord { about } = read_word(stream, ABOUT_BYTES_MAX).await?;
     let (node, cluster) = (NodeId(answer.node), ClusterId(answer.cluster));
     Ok(About { node, cluster, incarnation: answer.incarnation, about })

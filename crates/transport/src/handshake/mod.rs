@@ -54,8 +54,14 @@ pub use enquiry::{About, Enquiry};
 pub(crate) use enquiry::{enquire, tell};
 pub use refusal::{HandshakeError, Refusal};
 
-/// The oldest protocol version that this code supports.
+/// The first protocol version. A node announces it as its lowest version, until its [`Doorkeeper`]
+/// [promises a higher one](Doorkeeper::version_min).
 pub const VERSION_MIN: u32 = 3;
+/// A node that speaks this protocol version refuses the peers that do not.
+///
+/// A node never announces this limit to a peer that it accepts. The peer would take the limit for
+/// a promise, and [adopt it](Doorkeeper::raise_version_min).
+pub const VERSION_ADMITTED_MIN: u32 = 10;
 /// The newest protocol version that this code supports. All supported versions have the same
 /// messages, and differ only in the log entries that a node understands.
 pub const VERSION_MAX: u32 = 10;
@@ -83,8 +89,7 @@ pub(crate) struct Identity<'a> {
 pub(crate) struct Purpose(u32);
 
 impl Purpose {
-    /// Opens a [tunnel](crate::TcpTransport::tunnel). An older peer without tunnel support does not
-    /// know this number, and closes the connection.
+    /// Opens a [tunnel](crate::TcpTransport::tunnel).
     pub(crate) const TUNNEL: Self = Self(2);
 }
 
@@ -101,8 +106,6 @@ pub(crate) struct Agreed {
     pub version: u32,
     /// The maximum frame length in bytes that the peer accepts.
     pub frame_bytes_max: usize,
-    /// Whether the peer sends receipts.
-    pub has_receipts: bool,
 }
 
 /// The result of the handshake on an accepted connection.
@@ -165,7 +168,6 @@ pub(crate) async fn introduce(
     Ok(Agreed {
         version: own.versions.1.min(answer.version_max),
         frame_bytes_max: usize::try_from(answer.frame_bytes_max).unwrap_or(usize::MAX),
-        has_receipts: answer.sends_receipts,
     })
 }
 
@@ -184,9 +186,14 @@ pub(crate) async fn receive(
         Err(HandshakeError::Refused(refusal)) => Some(refusal),
         Err(error) => return Err(error),
     };
+    // A refused node adopts nothing, and only prints these versions. So tell it the real limit.
+    let version_min = match refusal {
+        Some(Refusal::Version { .. }) => lowest_admitted(own.versions),
+        _ => own.versions.0,
+    };
     let answer = Answer {
         code: refusal.map_or(0, Refusal::code),
-        version_min: own.versions.0,
+        version_min,
         version_max: own.versions.1,
         cluster: own.cluster.0,
         node: own.node.0,
@@ -228,7 +235,7 @@ async fn judge(
     // does not know the cluster's id yet. So check its protocol versions, but not its cluster.
     let has_no_cluster = hello.enquires && hello.cluster == 0 && hello.question.is_empty();
     if has_no_cluster {
-        check_versions(own, theirs)?;
+        check_versions(own.versions, theirs)?;
     } else {
         if hello.cluster != own.cluster.0 && door.has_left(ClusterId(hello.cluster)) {
             return Err(Refusal::Removed(from).into());
@@ -265,9 +272,13 @@ fn fitting(addresses: &[String]) -> Vec<String> {
     addresses.iter().take_while(fits).cloned().collect()
 }
 
-fn check_versions(own: &Identity<'_>, theirs: (u32, u32)) -> Result<(), Refusal> {
-    let ours = own.versions;
-    if ours.0 > theirs.1 || theirs.0 > ours.1 {
+/// The lowest version that a peer must speak to a node with the versions `ours`.
+fn lowest_admitted(ours: (u32, u32)) -> u32 {
+    if ours.1 < VERSION_ADMITTED_MIN { ours.0 } else { ours.0.max(VERSION_ADMITTED_MIN) }
+}
+
+fn check_versions(ours: (u32, u32), theirs: (u32, u32)) -> Result<(), Refusal> {
+    if lowest_admitted(ours) > theirs.1 || theirs.0 > ours.1 {
         return Err(Refusal::Version { ours, theirs });
     }
     Ok(())
@@ -275,7 +286,7 @@ fn check_versions(own: &Identity<'_>, theirs: (u32, u32)) -> Result<(), Refusal>
 
 /// Checks the other node's protocol versions and cluster.
 fn check(own: &Identity<'_>, cluster: u64, theirs: (u32, u32)) -> Result<(), Refusal> {
-    check_versions(own, theirs)?;
+    check_versions(own.versions, theirs)?;
     let theirs = ClusterId(cluster);
     if theirs != own.cluster {
         return Err(Refusal::Cluster { ours: own.cluster, theirs });

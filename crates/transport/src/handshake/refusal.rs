@@ -5,19 +5,16 @@ use std::io;
 use conclave_consensus::NodeId;
 
 use crate::{
-    ClusterId,
+    ClusterId, VERSION_ADMITTED_MIN,
     wire::{Answer, Hello},
 };
 
 /// The reason why a node refuses the connection to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The nodes have no protocol version in common.
-    #[error(
-        "it speaks versions {}..={} of the peer protocol, this node {}..={}: {} must run a newer \
-         version of conclave",
-        theirs.0, theirs.1, ours.0, ours.1, if theirs.1 < ours.0 { "it" } else { "this node" }
-    )]
+    /// The nodes have no protocol version in common, or the other node speaks only versions below
+    /// [`VERSION_ADMITTED_MIN`].
+    #[error("{}", version_advice(*.ours, *.theirs))]
     Version {
         /// The lowest and the highest protocol version that this node supports.
         ours: (u32, u32),
@@ -56,6 +53,23 @@ pub enum Refusal {
     /// The other node refused with a code that this version does not know.
     #[error("refused for a reason unknown to this version (code {0})")]
     Other(u32),
+}
+
+fn version_advice(ours: (u32, u32), theirs: (u32, u32)) -> String {
+    if theirs.1 < VERSION_ADMITTED_MIN && VERSION_ADMITTED_MIN <= ours.1 {
+        return format!(
+            "it runs a release that is too old for this node (peer protocol {}, at least \
+             {VERSION_ADMITTED_MIN} is needed): first upgrade all members to 0.1.2 at commit \
+             1b99059a, or stop all members and then start them all with this version",
+            theirs.1
+        );
+    }
+    let older = if theirs.1 < ours.0 { "it" } else { "this node" };
+    format!(
+        "it speaks versions {}..={} of the peer protocol, this node {}..={}: {older} must run a \
+         newer version of conclave",
+        theirs.0, theirs.1, ours.0, ours.1
+    )
 }
 
 impl Refusal {

@@ -12,8 +12,8 @@ const OWN: Identity<'_> = Identity {
     addresses: &[],
 };
 
-/// `OWN` with the protocol versions of this release.
-const RELEASED: Identity<'_> = Identity { versions: (VERSION_MIN, VERSION_MAX), ..OWN };
+/// `OWN` with the protocol versions of this code.
+const CURRENT: Identity<'_> = Identity { versions: (VERSION_MIN, VERSION_MAX), ..OWN };
 
 /// Refuses every node whose data directory has the id 13.
 #[derive(Debug)]
@@ -60,10 +60,8 @@ async fn meet(
 async fn an_enquiry_needs_no_cluster() {
     let (mut left, mut right) = tokio::io::duplex(8192);
     let (door, enquiry) = (strict(), Enquiry::default());
-    let (asked, answered) = tokio::join!(
-        enquire(&mut left, &enquiry),
-        receive(&mut right, &RELEASED, |_| false, &door)
-    );
+    let (asked, answered) =
+        tokio::join!(enquire(&mut left, &enquiry), receive(&mut right, &CURRENT, |_| false, &door));
     let about = asked.unwrap();
     assert_eq!((about.node, about.cluster, about.about.len()), (NodeId(2), ClusterId(7), 4096));
     assert!(matches!(answered, Ok(Arrival::Enquiry)));
@@ -80,7 +78,7 @@ async fn an_enquiring_node_learns_that_it_was_removed_or_replaced() {
         let enquiry = Enquiry { node, cluster: OWN.cluster, incarnation: 13, ..Enquiry::default() };
         let (asked, _) = tokio::join!(
             enquire(&mut left, &enquiry),
-            receive(&mut right, &RELEASED, removed, &door)
+            receive(&mut right, &CURRENT, removed, &door)
         );
         assert!(
             matches!(asked, Err(HandshakeError::Refused(told)) if told == refusal),
@@ -96,7 +94,7 @@ async fn an_enquiring_node_learns_the_versions_of_the_other_one() {
     let (door, enquiry) = (strict(), Enquiry { cluster: OWN.cluster, ..Enquiry::default() });
     let (asked, _) =
         tokio::join!(enquire(&mut left, &enquiry), receive(&mut right, &newer, |_| false, &door));
-    let expected = Refusal::Version { ours: RELEASED.versions, theirs: newer.versions };
+    let expected = Refusal::Version { ours: CURRENT.versions, theirs: newer.versions };
     assert!(matches!(asked, Err(HandshakeError::Refused(told)) if told == expected), "{asked:?}");
 }
 
@@ -108,7 +106,7 @@ async fn a_question_needs_the_cluster_id() {
             Enquiry { cluster, question: vec![b'?'; length].into(), ..Enquiry::default() };
         let door = strict();
         let answering = async {
-            let arrival = receive(&mut right, &RELEASED, |_| false, &door).await;
+            let arrival = receive(&mut right, &CURRENT, |_| false, &door).await;
             if let Ok(Arrival::Question(question)) = arrival {
                 tell(&mut right, door.answer(question).await).await.unwrap();
             }
@@ -140,7 +138,7 @@ fn refusals(
 #[tokio::test]
 async fn nodes_agree_on_the_highest_common_version() {
     let (dialer, acceptor) = meet(Identity { node: NodeId(1), ..OWN }, NodeId(2), OWN).await;
-    assert_eq!(dialer.unwrap(), Agreed { version: 1, frame_bytes_max: 1024, has_receipts: false });
+    assert_eq!(dialer.unwrap(), Agreed { version: 1, frame_bytes_max: 1024 });
     assert_eq!(acceptor.unwrap(), (NodeId(1), Lane::Bulk));
     let wide = Identity { node: NodeId(1), versions: (1, 9), ..OWN };
     let (dialer, acceptor) = meet(wide, NodeId(2), OWN).await;
@@ -190,6 +188,66 @@ async fn both_nodes_learn_the_reason_for_a_refusal() {
         refusals(meet(Identity { incarnation: 13, ..one }, NodeId(2), OWN).await),
         (replaced, replaced)
     );
+}
+
+#[tokio::test]
+async fn a_peer_below_protocol_10_is_refused_with_the_step_to_take() {
+    let old = Identity { node: NodeId(1), versions: (VERSION_MIN, 9), ..OWN };
+    let too_old = Refusal::Version { ours: CURRENT.versions, theirs: old.versions };
+    assert!(too_old.to_string().contains("first upgrade all members to 0.1.2 at commit 1b99059a"));
+
+    let (told, logged) = refusals(meet(old, CURRENT.node, CURRENT).await);
+    assert_eq!(logged, too_old);
+    assert_eq!(told, Refusal::Version { ours: old.versions, theirs: (10, VERSION_MAX) });
+    assert!(told.to_string().contains("this node must run a newer version"), "{told}");
+
+    let (dialer, _) = meet(CURRENT, old.node, old).await;
+    assert!(matches!(dialer, Err(HandshakeError::Refused(why)) if why == too_old), "{dialer:?}");
+
+    let (mut left, mut right) = tokio::io::duplex(8192);
+    let (door, enquiry) = (strict(), Enquiry::default());
+    let (asked, _) =
+        tokio::join!(enquire(&mut left, &enquiry), receive(&mut right, &old, |_| false, &door));
+    assert!(matches!(asked, Err(HandshakeError::Refused(why)) if why == too_old), "{asked:?}");
+}
+
+/// Records each promise that the handshake passes on.
+#[derive(Debug, Default)]
+struct Promises(parking_lot::Mutex<Vec<u32>>);
+
+impl Doorkeeper for Promises {
+    fn recognises(&self, _: NodeId, _: u64) -> io::Result<bool> {
+        Ok(true)
+    }
+
+    fn raise_version_min(&self, version_min: u32) -> io::Result<()> {
+        self.0.lock().push(version_min);
+        Ok(())
+    }
+
+    fn knows_otherwise(&self, _: NodeId, _: u64) -> bool {
+        false
+    }
+
+    fn about(&self) -> bytes::Bytes {
+        bytes::Bytes::new()
+    }
+}
+
+#[tokio::test]
+async fn the_limit_of_protocol_10_admits_1b99059a_and_is_no_promise() {
+    let kept = Identity { node: NodeId(1), versions: (3, 10), ..OWN };
+    for (dialer, acceptor) in [(kept, CURRENT), (CURRENT, kept)] {
+        let promises = Arc::new(Promises::default());
+        let door: Arc<dyn Doorkeeper> = Arc::clone(&promises) as _;
+        let (mut left, mut right) = tokio::io::duplex(4096);
+        let (dialed, accepted) = tokio::join!(
+            introduce(&mut left, &dialer, acceptor.node, Lane::Bulk, &door),
+            receive(&mut right, &acceptor, |_| false, &door)
+        );
+        assert!(dialed.is_ok() && accepted.is_ok(), "{dialed:?} {accepted:?}");
+        assert_eq!(*promises.0.lock(), [3, 3]);
+    }
 }
 
 #[tokio::test]

@@ -96,8 +96,7 @@ pub struct TcpOptions {
     /// [`dial_timeout`](Self::dial_timeout), whichever is longer.
     pub handshake_timeout: Duration,
     /// Maximum time that the peer may read nothing of the packets that were written. After that,
-    /// the connection is replaced. With a peer of version 0.1.2 or older, this time begins only
-    /// when the operating system's buffers are full. Default 5 s.
+    /// the connection is replaced. Default 5 s.
     pub write_timeout: Duration,
     /// The pause after the first failure to connect. The pause doubles with each further failure.
     /// Default 50 ms.
@@ -106,7 +105,8 @@ pub struct TcpOptions {
     /// it broke, the node dials again without a pause, and the next three pauses are shorter than
     /// `backoff_min`.
     pub backoff_max: Duration,
-    /// The lowest and the highest protocol version to use.
+    /// The lowest and the highest protocol version to use. See also
+    /// [`VERSION_ADMITTED_MIN`](crate::VERSION_ADMITTED_MIN).
     pub versions: (u32, u32),
     /// The id of this node's data directory. If the id changes, other nodes know that this node has
     /// lost its earlier data, including its votes. Zero means that no id is sent.
@@ -456,7 +456,7 @@ impl TcpTransport {
     /// caller.
     ///
     /// # Errors
-    /// If the node is unknown, or if no connection is possible. A peer that does not support
+    /// If the node is unknown, or if no connection is possible. A peer that serves no
     /// tunnels causes no error: the stream opens, but ends immediately.
     pub async fn tunnel(&self, node: NodeId) -> io::Result<Box<dyn Stream>> {
         let peer = self.shared.peer(node).ok_or_else(|| {

@@ -381,7 +381,7 @@ async fn write(
 ) -> String {
     let link = peer.link(lane);
     let counters = &link.counters;
-    let mut writer = Writer::new(stream, agreed.has_receipts, shared.options.write_timeout);
+    let mut writer = Writer::new(stream, shared.options.write_timeout);
     let (mut encoder, mut batch) = (Encoder::new(), Vec::new());
     loop {
         link.take(&mut batch);

@@ -28,9 +28,6 @@ const SLICES_MAX: usize = 64;
 
 /// The interval of receipts for a writer that waits at most `limit`.
 pub(super) fn interval_ms(limit: Duration) -> u32 {
-    if node_mutant!(SilentConnectionKept) {
-        return 0;
-    }
     u32::try_from(limit.as_millis() / 4).unwrap_or(u32::MAX).max(1)
 }
 
@@ -89,8 +86,6 @@ impl Receipts {
 /// The writing end of a lane. An error is the reason why the connection has ended.
 pub(super) struct Writer {
     stream: Box<dyn Stream>,
-    /// False for an older peer. Bytes that the operating system takes then count as read.
-    has_receipts: bool,
     silence: Countdown,
 }
 
@@ -99,8 +94,8 @@ fn lost(error: io::Error) -> String {
 }
 
 impl Writer {
-    pub(super) fn new(stream: Box<dyn Stream>, has_receipts: bool, limit: Duration) -> Self {
-        Self { stream, has_receipts, silence: Countdown::new(limit) }
+    pub(super) fn new(stream: Box<dyn Stream>, limit: Duration) -> Self {
+        Self { stream, silence: Countdown::new(limit) }
     }
 
     /// Writes and flushes all bytes.
@@ -114,10 +109,8 @@ impl Writer {
                 return Poll::Ready(Err(why));
             }
             let written = self.poll_write(cx, bytes).map_err(lost);
-            if self.has_receipts || written.is_pending() {
+            if !node_mutant!(SilentConnectionKept) {
                 self.silence.start();
-            } else {
-                self.silence.is_running = false;
             }
             if written.is_ready() { written } else { self.poll_silence(cx).map(Err) }
         })
@@ -137,7 +130,6 @@ impl Writer {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => bytes.advance(written),
             }
-            self.silence.is_running &= self.has_receipts;
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
@@ -154,7 +146,7 @@ impl Writer {
             if read.filled().is_empty() {
                 return Poll::Ready("the peer closed the connection".to_owned());
             }
-            if !self.has_receipts || read.filled().iter().any(|byte| *byte != RECEIPT) {
+            if read.filled().iter().any(|byte| *byte != RECEIPT) {
                 return Poll::Ready(
                     "the peer sent data on a connection that it may only read".to_owned(),
                 );

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use conclave_consensus::{Class, Entries, GroupId, Message, NodeId, ReplicaId};
 use conclave_transport::{
     Acceptor, BindError, ClusterId, Connector, Doorkeeper, Enquiry, LaneStats, Packet, Plain,
-    StreamFuture, TcpOptions, TcpTransport, Transport, TransportStats, VERSION_MAX, VERSION_MIN,
-    enquire,
+    StreamFuture, TcpOptions, TcpTransport, Transport, TransportStats, VERSION_ADMITTED_MIN,
+    VERSION_MAX, VERSION_MIN, enquire,
 };
 use tokio::runtime::Runtime;
 
@@ -389,7 +389,8 @@ fn both_nodes_report_the_reason_for_a_refusal() {
     type Change = fn(&mut TcpOptions);
     let (next, last) = (VERSION_MAX + 1, VERSION_MAX + 2);
     let versions = format!(
-        "versions {VERSION_MIN}..={VERSION_MAX} of the peer protocol, this node {next}..={last}"
+        "versions {VERSION_ADMITTED_MIN}..={VERSION_MAX} of the peer protocol, this node \
+         {next}..={last}"
     );
     let cases: [(&str, NodeId, Change); 3] = [
         ("it belongs to cluster c1, this node to cluster c2", TWO, |one| {
@@ -446,16 +447,19 @@ impl Doorkeeper for VersionMin {
 #[test]
 fn a_node_tells_its_peers_which_versions_to_refuse() {
     let runtime = runtime();
-    let doors = [VERSION_MAX, VERSION_MIN].map(|min| Arc::new(VersionMin(AtomicU32::new(min))));
+    let next = VERSION_MAX + 1;
+    let doors = [next, VERSION_MIN].map(|min| Arc::new(VersionMin(AtomicU32::new(min))));
     let start = |node, door: &Arc<VersionMin>| {
         let doorkeeper = Arc::clone(door) as _;
-        Node::start(&runtime, TcpOptions { doorkeeper, ..options(node) })
+        Node::start(
+            &runtime,
+            TcpOptions { doorkeeper, versions: (VERSION_MIN, next), ..options(node) },
+        )
     };
     let (one, two) = (start(ONE, &doors[0]), start(TWO, &doors[1]));
-    let older = TcpOptions { versions: (VERSION_MIN, VERSION_MIN), ..options(NodeId(3)) };
-    let older = Node::start(&runtime, older);
+    let older = Node::start(&runtime, options(NodeId(3)));
     let refused = || {
-        let why = format!("it speaks versions {VERSION_MAX}..={VERSION_MAX} of the peer protocol");
+        let why = format!("it speaks versions {next}..={next} of the peer protocol");
         older.consensus().last_failure.is_some_and(|failure| failure.why.contains(&why))
     };
     older.knows(TWO, &two);
@@ -464,10 +468,17 @@ fn a_node_tells_its_peers_which_versions_to_refuse() {
     two.knows(ONE, &one);
     two.send(ONE, request(2));
     assert_eq!(one.inbox.take(1), [(TWO, request(2))]);
-    assert_eq!(doors[1].version_min(), VERSION_MAX, "node 2 took this over from node 1");
+    assert_eq!(doors[1].version_min(), next, "node 2 took this over from node 1");
     older.transport.remove_peer(TWO);
     older.knows(TWO, &two);
     wait_for("node 2 refuses the older node too", refused);
+}
+
+#[test]
+fn a_node_that_has_promised_this_version_answers_its_enquiries() {
+    let runtime = runtime();
+    let doorkeeper = Arc::new(VersionMin(AtomicU32::new(VERSION_MAX)));
+    let two = Node::start(&runtime, TcpOptions { doorkeeper, ..options(TWO) });
     let (address, enquiry) = (two.address().to_string(), Enquiry::default());
     let answer = runtime.block_on(enquire(&Plain, &address, &enquiry, PATIENCE));
     assert!(answer.is_ok(), "a node of this version may join");
@@ -564,7 +575,7 @@ fn peers_reach_a_node_on_all_addresses_over_ipv4_and_ipv6() {
 
 /// The first message of a handshake with node 2, encoded by hand.
 fn hello(from: NodeId) -> Vec<u8> {
-    let mut body = vec![0x08, 3, 0x10, 3, 0x19];
+    let mut body = vec![0x08, 3, 0x10, 10, 0x19];
     body.extend_from_slice(&0xc1_u64.to_le_bytes());
     body.push(0x21);
     body.extend_from_slice(&from.0.to_le_bytes());
@@ -575,7 +586,7 @@ fn hello(from: NodeId) -> Vec<u8> {
 
 /// The answer of node 2 in a handshake. The node accepts frames of up to 1 MiB.
 fn welcome() -> Vec<u8> {
-    let mut body = vec![0x10, 3, 0x18, 3, 0x21];
+    let mut body = vec![0x10, 3, 0x18, 10, 0x21];
     body.extend_from_slice(&0xc1_u64.to_le_bytes());
     body.push(0x29);
     body.extend_from_slice(&TWO.0.to_le_bytes());
