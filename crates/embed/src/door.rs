@@ -36,9 +36,7 @@ pub(crate) struct About {
     pub(crate) peers: BTreeSet<String>,
     /// `None` if the node does not belong to a group yet.
     pub(crate) group: Option<GroupInfo>,
-    /// `None` if the node runs a version without `Builder::found`.
-    #[serde(default)]
-    pub(crate) first_state: Option<FirstState>,
+    pub(crate) first_state: FirstState,
 }
 
 /// What a node tells about its first state.
@@ -50,7 +48,7 @@ pub(crate) struct FirstState {
     pub(crate) founds: bool,
 }
 
-/// A request to a member. Earlier versions answer each of them with [`About`].
+/// A request to a member.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
     FirstState { offset: u64 },
@@ -69,7 +67,6 @@ pub(crate) struct GroupInfo {
     pub(crate) replicas: Vec<(u64, u64)>,
     /// The lowest replica id that the group has never used. All higher ids are unused too.
     pub(crate) next_replica: u64,
-    #[serde(default)]
     pub(crate) digests: Samples,
 }
 
@@ -187,7 +184,7 @@ impl Doorkeeper for Door {
                 digests: live.digests.samples().clone(),
             }
         });
-        let first_state = Some(self.first_state);
+        let first_state = self.first_state;
         let about = About { engine: self.engine, peers: self.peers.clone(), group, first_state };
         // The encoding cannot fail: it only writes numbers and texts to memory.
         encode(&about).unwrap_or_default().into()

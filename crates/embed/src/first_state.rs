@@ -4,8 +4,7 @@
 //! and so does a node that joins. The file `FIRST_STATE` keeps it, and other nodes fetch this file.
 //!
 //! In a group from [`Builder::found`](crate::Builder::found), the first state is also the founders'
-//! checkpoint at slot 1. Each later member then needs a snapshot, even if its version of this crate
-//! does not know the file.
+//! checkpoint at slot 1. Each later member then needs a snapshot.
 
 use std::{
     fs::File,

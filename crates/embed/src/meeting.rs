@@ -110,7 +110,7 @@ async fn meet(
     let own = &identity.address;
     let mut nodes = Roster::of([(own.clone(), identity.node)]);
     let (mut silent, mut group, mut disagreement) = (None, None, None);
-    let mut states = BTreeMap::from([(own, Some(first_state))]);
+    let mut states = BTreeMap::from([(own, first_state)]);
     for address in peers.iter().filter(|address| *address != own) {
         match ask(connector, address).await {
             Ok(Answer { node, about }) => {
@@ -132,8 +132,7 @@ async fn meet(
                 if let Some(assignment) =
                     about.group.as_ref().and_then(|g| g.assignment_of(identity.node))
                 {
-                    let theirs = about.first_state.unwrap_or_default();
-                    if !needs_first_state(identity, &assignment, first_state, theirs) {
+                    if !needs_first_state(identity, &assignment, first_state, about.first_state) {
                         return Ok(Place { assignment, fetched: None });
                     }
                     match first_state::fetch(connector, address, assignment.group).await {
@@ -208,21 +207,15 @@ fn needs_first_state(
 }
 
 /// The lowest address whose node brings a state for the group.
-fn bringer<'a>(
-    states: &BTreeMap<&'a String, Option<FirstState>>,
-) -> Result<Option<&'a String>, Obstacle> {
-    let known = states.iter().filter_map(|(address, state)| Some((*address, (*state)?)));
-    let mut bringers = known.filter(|(_, state)| state.founds);
+fn bringer<'a>(states: &BTreeMap<&'a String, FirstState>) -> Result<Option<&'a String>, Obstacle> {
+    let mut bringers = states.iter().filter(|(_, state)| state.founds);
     let Some((first, state)) = bringers.next() else { return Ok(None) };
     if let Some((other, _)) = bringers.find(|(_, other)| other.fingerprint != state.fingerprint) {
         return Err(refusal(format!(
             "{first} and {other} have different states; call `found` on only one node"
         )));
     }
-    if let Some((older, _)) = states.iter().find(|(_, state)| state.is_none()) {
-        return Err(refusal(format!("{older} has an older version of conclave-embed; upgrade it")));
-    }
-    Ok(Some(first))
+    Ok(Some(*first))
 }
 
 fn refusal(why: String) -> Obstacle {

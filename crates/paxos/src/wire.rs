@@ -139,9 +139,7 @@ pub(crate) struct Beat {
     /// The sender's priority to become the leader, at most 255.
     #[prost(uint32, tag = "7")]
     pub(crate) priority: u32,
-    /// Asks the receiver to sleep, because the group is idle ([`crate::quiescence`]). A follower of
-    /// an earlier release ignores this field and stays awake. Its leader then stays awake too,
-    /// because a leader sleeps only if all followers sleep.
+    /// Asks the receiver to sleep, because the group is idle ([`crate::quiescence`]).
     #[prost(bool, tag = "8")]
     pub(crate) sleep: bool,
 }

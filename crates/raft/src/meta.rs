@@ -24,7 +24,6 @@ struct Record {
     #[prost(uint64, tag = "4")]
     promise_us: u64,
     /// The last committed slot, if the replica wrote this record at a clean stop. Otherwise zero.
-    /// Older versions ignore it.
     #[prost(uint64, tag = "5")]
     committed: u64,
 }

@@ -21,8 +21,8 @@ pub(crate) struct LogIdentity {
     /// A random number.
     #[prost(fixed64, tag = "2")]
     pub(crate) id: u64,
-    /// The epoch in which a used log got this id, or zero for a new log. Earlier versions drop the
-    /// id when they start. After a downgrade and an upgrade, the same log therefore has another id.
+    /// The epoch in which a used log got this id, or zero for a new log. A log has no id if
+    /// `1d915abc` or an older release has run it last. Other nodes can still know its former id.
     #[prost(uint64, tag = "3")]
     pub(crate) adopted_in: u64,
     /// The ids of the log's replicas, in any group.

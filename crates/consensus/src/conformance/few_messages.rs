@@ -141,7 +141,7 @@ pub fn heartbeats_of_nodes_confirm_no_read(engine: Engine) {
     assert_eq!(cluster.answered[&read], None);
 }
 
-/// Replica 3 uses leases, so its sleep is never light. A replica of an earlier release is the same.
+/// Replica 3 uses leases, so its sleep is never light.
 pub fn a_follower_without_light_sleep_gets_heartbeats_after_work(engine: Engine) {
     let settings = |id| {
         let lease_drift_ppm = (id == replica(3)).then_some(0);

@@ -84,7 +84,7 @@ const NODES_MAX: usize = 4 * MEMBERS_MAX;
 ///
 /// 8. A follower reports that its sleep is light when it answers the request to sleep. The leader's
 ///    sleep is light only if all followers for which it waits (invariant 2) have reported this. So
-///    a replica of an earlier release gets its heartbeats after each request.
+///    a replica that uses leases gets its heartbeats after each request.
 /// 9. A stirred leader sleeps again only if the group is idle. A follower counts as informed of a
 ///    commit once the leader has sent the notice. If the group is not idle within one heartbeat
 ///    interval, the leader wakes, and its heartbeat wakes the followers. So a lost entry, a slow

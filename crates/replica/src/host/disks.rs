@@ -15,7 +15,7 @@
 //!    slow. So nothing moves.
 //! 3. A disk stops being slow after it has stayed below half of one of these limits for
 //!    [`CALM_WINDOWS`]. This time doubles if the disk soon becomes slow again.
-//! 4. A report expires. Peers that are idle, silent or of an earlier release do not count.
+//! 4. A report expires. Peers that are idle or silent do not count.
 //! 5. A node does not blame its disk for the time that a healthy disk needs for the same bytes.
 //!    Otherwise one busy group could drive all other leaders from its nodes.
 

@@ -112,9 +112,9 @@ impl Host {
     /// Handles another node's report that forwarded proposals have failed, or that their outcome is
     /// unknown.
     ///
-    /// Ignores the report if its first id is `ProposalId::NONE`. This id warns that the report may
-    /// be about an earlier copy of the command. In that case, this host learns the outcome from the
-    /// chosen entries.
+    /// Ignores the report if its first id is `ProposalId::NONE`. `1b99059a` sends such reports,
+    /// which may be about an earlier copy of the command. This host then learns the outcome from
+    /// the chosen entries.
     pub(super) fn refused(
         &mut self,
         group: GroupId,
@@ -169,8 +169,8 @@ impl Host {
 
     /// Reminds a node that this leader supports [bindings](super::in_flight), because the node has
     /// forwarded commands without a binding. Sends at most one reminder per [`ANNOUNCE_EVERY`].
-    /// Otherwise a node of an earlier release would get a reminder for every batch, because such a
-    /// node never uses bindings.
+    /// Otherwise a node with too many commands in flight would get a reminder for every batch,
+    /// because such a node uses no bindings.
     fn announce_bindings(&mut self, group: GroupId, to: NodeId) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };

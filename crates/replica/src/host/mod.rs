@@ -563,7 +563,7 @@ impl Host {
                     decided.extend(g.in_flight.chosen(self.config.node, &entries));
                     self.effects.push(HostEffect::Apply { group, entries });
                 }
-                Effect::Lost { id, outcome } => self.lost(group, id, outcome),
+                Effect::Lost { id, outcome } => self.lost(id, outcome),
                 Effect::ReadReady { id, at } => {
                     if g.reads.remove(&id) {
                         self.effects.push(HostEffect::ReadReady { group, id, at });

@@ -13,7 +13,6 @@ use conclave_consensus::{
     Ballot, GroupId, Input, MembershipChange, NodeId, Outcome, Proposal, ProposalId, ReadError,
     ReadId, ReadMode, ReplicaId, StepError, Time,
 };
-use conclave_transport::Packet;
 
 use super::{Host, Parked};
 use crate::{HostEffect, ProposeError, ReconfigureError};
@@ -223,20 +222,15 @@ impl Host {
         self.effects.push(HostEffect::ChangeRefused { id, why });
     }
 
-    pub(super) fn lost(&mut self, group: GroupId, id: ProposalId, outcome: Outcome) {
+    /// Fails a proposal of this node. Another node that has forwarded a proposal learns the outcome
+    /// from the chosen entries.
+    pub(super) fn lost(&mut self, id: ProposalId, outcome: Outcome) {
         if id.node == self.config.node {
             let why = match outcome {
                 Outcome::Dropped => ProposeError::LeaderChanged,
                 Outcome::Unknown => ProposeError::Unknown,
             };
             self.fail(id, why);
-        } else if !id.is_none() {
-            // The node that forwarded the command may already have sent it again, so this report
-            // may be about an earlier copy. To mark such a report, put `ProposalId::NONE` first in
-            // `ids`. A host that supports bindings (see `in_flight`) ignores marked reports.
-            let ids = vec![ProposalId::NONE, id];
-            let packet = Packet::Refused { group, ids, outcome, busy: false };
-            self.effects.push(HostEffect::Send { to: id.node, packet });
         }
     }
 

@@ -50,7 +50,7 @@ impl Responder {
 /// time. Further requests get no answer.
 const QUESTIONS_MAX: usize = 1_024;
 /// The bits of a request's id from this position on hold the low bits of its group's id. They are
-/// zero for a request without a group. Earlier releases only return the id.
+/// zero for a request without a group.
 const GROUP_SHIFT: u32 = 44;
 
 /// The number of places for this node's unanswered requests. A group must leave as many places free

@@ -93,7 +93,7 @@ fn a_command_waits_for_a_leader_that_has_only_announced_itself() {
     }
 }
 
-/// A leader of an earlier release does not repeat its announcement, so the outcome stays unknown.
+/// If the leader's announcement is not repeated, the outcome stays unknown.
 #[test]
 fn a_follower_that_missed_the_election_loses_no_command_in_a_transfer() {
     for (engine, repeats) in Engine::ALL.into_iter().flat_map(|of| [(of, true), (of, false)]) {
@@ -209,12 +209,12 @@ fn a_slow_leader_proposes_a_repeated_command_once() {
     }
 }
 
-/// A leader that runs the previous release cannot recognise a copy of a command, because it does
-/// not support *bindings* (see `src/host/in_flight.rs`). The follower must therefore send each
-/// command to such a leader only once. If no answer arrives, the client must get the error
+/// A follower that has missed the leader's announcement uses no *bindings* (see
+/// `src/host/in_flight.rs`), so the leader cannot recognise a copy of a command. The follower must
+/// therefore send each command only once. If no answer arrives, the client must get the error
 /// `Unknown` in time.
 #[test]
-fn commands_sent_to_a_leader_of_the_previous_release_are_never_sent_again() {
+fn commands_without_a_binding_are_never_sent_again() {
     for seed in 0..10 {
         let mut net = Net::new(Engine::Raft, seed);
         net.rule(|_, _, packet| if is_note(packet) { Fate::Lost } else { Fate::Arrives });

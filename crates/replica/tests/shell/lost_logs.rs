@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use crate::fixture::{GROUP, Sum, add, until, within};
 
-/// Switches the greetings off, so that the node behaves like an earlier version.
+/// Switches the greetings off, so that the node leaves its log as `1d915abc` does.
 #[derive(Debug)]
 struct Earlier(MemoryTransport);
 
