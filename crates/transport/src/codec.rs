@@ -9,6 +9,10 @@
 //! group's id in eight bytes, followed by the output of [`Message::encode_frame`]. `payloads` is
 //! either the packet's body, or the concatenated payloads of its entries or proposals.
 //!
+//! A [notice](Packet::Notice) has the frame of a response, with an id that stands for its topic.
+//! `1b99059a` sends and expects notices in this form. If a real response has one of these five ids,
+//! a flag in its head says that it is no notice.
+//!
 //! A frame of an unknown kind is skipped and counted, because a newer peer can know more kinds. Any
 //! other invalid frame ends the connection, because the bytes after it cannot be trusted.
 //!
@@ -30,7 +34,7 @@ use crc32fast::Hasher;
 use prost::Message as _;
 
 use crate::{
-    Packet, SnapshotPrefix, elements,
+    Packet, SnapshotPrefix, Topic, elements,
     wire::{AliveHead, CallHead, ForwardHead, PieceHead, ProposalHead, PullHead, RefusedHead},
 };
 
@@ -207,10 +211,16 @@ impl Encoder {
                 self.frame_of(REFUSED, write, head.ids.len(), [].into_iter(), frame_bytes_max)
             }
             Packet::Request { id, body } => {
-                self.frame(REQUEST, &CallHead { id: *id }, &[body], frame_bytes_max)
+                let head = CallHead { id: *id, is_no_notice: false };
+                self.frame(REQUEST, &head, &[body], frame_bytes_max)
             }
             Packet::Response { id, body } => {
-                self.frame(RESPONSE, &CallHead { id: *id }, &[body], frame_bytes_max)
+                let head = CallHead { id: *id, is_no_notice: topic_of(*id).is_some() };
+                self.frame(RESPONSE, &head, &[body], frame_bytes_max)
+            }
+            Packet::Notice { topic, body } => {
+                let head = CallHead { id: id_of(*topic), is_no_notice: false };
+                self.frame(RESPONSE, &head, &[body], frame_bytes_max)
             }
             Packet::SnapshotPull { group, fetch, at_least, piece, have } => {
                 let (have_digest_high, have_digest_low) = halves(have.digest);
@@ -507,10 +517,7 @@ impl Decoder {
                 id: CallHead::decode(head)?.id,
                 body: std::mem::take(&mut payloads),
             },
-            RESPONSE => Packet::Response {
-                id: CallHead::decode(head)?.id,
-                body: std::mem::take(&mut payloads),
-            },
+            RESPONSE => response(head, std::mem::take(&mut payloads))?,
             SNAPSHOT_PULL => {
                 let head = PullHead::decode(head)?;
                 let PullHead { group, fetch, at_least, piece, .. } = head;
@@ -564,6 +571,31 @@ fn consensus(head: &[u8], payloads: Bytes, max: usize) -> Result<Packet, FrameEr
         head.split_first_chunk().ok_or(FrameError::Malformed("the head is incomplete"))?;
     let message = Message::decode_frame(frame, payloads, max)?;
     Ok(Packet::Consensus { group: GroupId(u64::from_le_bytes(*group)), message })
+}
+
+fn response(head: &[u8], body: Bytes) -> Result<Packet, FrameError> {
+    let CallHead { id, is_no_notice } = CallHead::decode(head)?;
+    Ok(match topic_of(id) {
+        Some(topic) if !is_no_notice => Packet::Notice { topic, body },
+        _ => Packet::Response { id, body },
+    })
+}
+
+/// The id in the frame of a notice.
+fn id_of(topic: Topic) -> u64 {
+    match topic {
+        Topic::Note => 0,
+        Topic::Greeting => u64::MAX,
+        Topic::GreetingConfirmed => u64::MAX - 1,
+        Topic::GreetingRefused => u64::MAX - 2,
+        Topic::Reach => u64::MAX - 3,
+    }
+}
+
+fn topic_of(id: u64) -> Option<Topic> {
+    [Topic::Note, Topic::Greeting, Topic::GreetingConfirmed, Topic::GreetingRefused, Topic::Reach]
+        .into_iter()
+        .find(|topic| id_of(*topic) == id)
 }
 
 fn refused(head: &[u8]) -> Result<Packet, FrameError> {

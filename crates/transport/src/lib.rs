@@ -60,7 +60,7 @@ pub use handshake::{
 pub use listening::listen_on_path;
 pub use listening::{Listening, Port};
 pub use memory::{Link, MemoryNetwork, MemoryTransport};
-pub use packet::{Lane, Packet, SnapshotPrefix};
+pub use packet::{Lane, Packet, SnapshotPrefix, Topic};
 pub use queue::QueueBounds;
 pub use stats::{Failure, LaneStats, PeerStats, TransportStats};
 pub use stream::{Acceptor, Connector, Plain, Stream, StreamFuture};

@@ -57,6 +57,13 @@ pub enum Packet {
         /// The content of the response. The service chooses the encoding.
         body: Bytes,
     },
+    /// A message between the replication layers of two nodes, which is no answer to a request.
+    Notice {
+        /// What the message is about.
+        topic: Topic,
+        /// The content, in the encoding that `conclave-replica` defines for the topic.
+        body: Bytes,
+    },
     /// Requests a piece of the group's snapshot. Uses the [bulk lane](Lane::Bulk).
     SnapshotPull {
         /// The group.
@@ -88,6 +95,21 @@ pub enum Packet {
         /// Whether this is the last piece.
         last: bool,
     },
+}
+
+/// What a [`Packet::Notice`] is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topic {
+    /// A note between hosts about leaders, forwarded commands or disks.
+    Note,
+    /// The identity of the sender's log.
+    Greeting,
+    /// The sender has stored the identity from a greeting.
+    GreetingConfirmed,
+    /// The sender knows the receiver's replicas with another log.
+    GreetingRefused,
+    /// How far the sender's replica of a group will soon have applied the log.
+    Reach,
 }
 
 /// Identifies the first pieces of a snapshot by their count and a digest. If two snapshots have
@@ -149,13 +171,14 @@ impl Packet {
             Self::Refused { ids, .. } => ids.len() * 24,
             Self::Request { body, .. }
             | Self::Response { body, .. }
+            | Self::Notice { body, .. }
             | Self::SnapshotPiece { body, .. } => body.len(),
             Self::Alive { .. } | Self::SnapshotPull { .. } => 0,
         };
         32 + body
     }
 
-    /// The group of the packet. `None` if the packet concerns the whole node, or a service.
+    /// The group of the packet. `None` if the packet is a heartbeat, a call or a notice.
     pub(crate) fn group(&self) -> Option<GroupId> {
         match self {
             Self::Consensus { group, .. }
@@ -163,7 +186,10 @@ impl Packet {
             | Self::Refused { group, .. }
             | Self::SnapshotPull { group, .. }
             | Self::SnapshotPiece { group, .. } => Some(*group),
-            Self::Alive { .. } | Self::Request { .. } | Self::Response { .. } => None,
+            Self::Alive { .. }
+            | Self::Request { .. }
+            | Self::Response { .. }
+            | Self::Notice { .. } => None,
         }
     }
 

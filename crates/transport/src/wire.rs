@@ -52,11 +52,15 @@ pub(crate) struct RefusedHead {
     pub busy: bool,
 }
 
-/// The head of a frame of kind 5 (a request) or 6 (its response). The body follows the head.
+/// The head of a frame of kind 5 (a request) or 6 (its response, or a notice). The body follows the
+/// head.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct CallHead {
     #[prost(uint64, tag = "1")]
     pub id: u64,
+    /// Marks a response whose id would otherwise make it a notice. `1b99059a` ignores this field.
+    #[prost(bool, tag = "2")]
+    pub is_no_notice: bool,
 }
 
 /// The head of a frame of kind 7, which requests a piece of a snapshot.

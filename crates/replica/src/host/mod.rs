@@ -42,8 +42,9 @@ use conclave_consensus::{
     Ballot, Effect, Epoch, GroupId, Input, Message, NodeId, Proposal, ReadId, ReplicaId, Slot,
     Status, StepError, Time, parts::Inflight,
 };
-use conclave_transport::Packet;
+use conclave_transport::{Packet, Topic};
 
+pub(crate) use self::core::PANICKED;
 use self::{
     addresses::Addresses,
     core::Core,
@@ -55,7 +56,6 @@ use self::{
     liveness::Nodes,
     snapshots::UnknownNode,
 };
-pub(crate) use self::{core::PANICKED, notes::NOTE};
 use crate::{
     PieceRequest, Room,
     effects::{HostEffect, HostInput, ProposeError},
@@ -489,10 +489,9 @@ impl Host {
                     }
                 });
             }
-            Packet::Response { id: NOTE, body } => self.noted(from, body),
-            // Requests and responses between services never get here: the module `shell::calls`
-            // handles them first.
-            Packet::Request { .. } | Packet::Response { .. } => {}
+            Packet::Notice { topic: Topic::Note, body } => self.noted(from, body),
+            // The calls of services and the other notices are for the shell.
+            Packet::Request { .. } | Packet::Response { .. } | Packet::Notice { .. } => {}
         }
     }
 

@@ -1,20 +1,13 @@
 //! Messages between hosts about forwarded commands and disks.
 //!
-//! A [`Note`] travels as a `Packet::Response` that answers no request. Earlier releases do not
-//! support notes, and ignore such a packet.
-//!
 //! A [`Binding`] limits the ballot and the slots in which the leader can propose a forwarded batch.
 //! The binding travels as the first element of the batch. This element has the id
 //! `ProposalId::NONE`. A host sends bindings only to a leader that has announced support for them.
 
 use bytes::Bytes;
 use conclave_consensus::{Ballot, GroupId, LossRule, Proposal, ProposalId, ReplicaId, Slot};
-use conclave_transport::Packet;
+use conclave_transport::{Packet, Topic};
 use prost::{DecodeError, Message as _};
-
-/// The request id in every [`Note`]. Hosts send each other notes as `Packet::Response`, so a note
-/// needs an id that no real request has.
-pub(crate) const NOTE: u64 = 0;
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 struct BallotRecord {
@@ -192,6 +185,6 @@ impl Note {
     }
 
     pub(super) fn packet(&self) -> Packet {
-        Packet::Response { id: NOTE, body: Bytes::from(self.encode_to_vec()) }
+        Packet::Notice { topic: Topic::Note, body: Bytes::from(self.encode_to_vec()) }
     }
 }

@@ -16,8 +16,6 @@ use conclave_transport::{Packet, Transport};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::host::NOTE;
-
 /// Answers requests from other nodes. The transport's tasks call [`answer`](Self::answer), so this
 /// method must not block. If an answer needs more than data in memory, send the answer later from
 /// another thread or task.
@@ -95,7 +93,8 @@ pub(crate) struct Calls {
 impl Calls {
     pub(crate) fn new(answerer: Option<Arc<dyn Answerer>>) -> Self {
         Self {
-            counter: AtomicU64::new(NOTE + 1),
+            // `1b99059a` answers the id 0 with a frame that reads as a notice.
+            counter: AtomicU64::new(1),
             waiting: Mutex::default(),
             answerer,
             open: Mutex::default(),
@@ -139,24 +138,14 @@ impl Calls {
     }
 
     /// Handles the requests and responses of services, and removes them from `packets`. The
-    /// remaining packets are for the host. A response with the id [`NOTE`] also remains, because it
-    /// is a message between hosts.
+    /// remaining packets are for the host.
     pub(crate) fn receive(
         &self,
         from: NodeId,
         packets: &mut Vec<Packet>,
         transport: &Arc<dyn Transport>,
     ) {
-        let of_calls = |packet: &Packet| match packet {
-            Packet::Request { .. } => true,
-            Packet::Response { id, .. } => *id != NOTE,
-            _ => false,
-        };
-        if !packets.iter().any(of_calls) {
-            return;
-        }
         packets.retain(|packet| match packet {
-            Packet::Response { id: NOTE, .. } => true,
             Packet::Request { id, body } => {
                 if let Some(answerer) = &self.answerer
                     && let Some(open) = self.admit(id >> GROUP_SHIFT)

@@ -7,7 +7,7 @@
 //! 4. A node also greets the members to which it sends nothing else. Two followers must know each
 //!    other before their leader fails.
 //!
-//! These messages are responses without a request, which earlier versions ignore.
+//! A greeting, its confirmation and its refusal all carry the identity of the node that greets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use std::{
 
 use conclave_consensus::{Consensus, Membership, NodeId, Status};
 use conclave_storage::{HOST_GROUP, LogError, LogStore};
-use conclave_transport::Packet;
+use conclave_transport::{Packet, Topic};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::{
@@ -29,18 +29,12 @@ use tokio::{
 
 use super::{
     log::{Departure, LogJob},
-    notice::Notice,
     shared::Shared,
 };
 use crate::{
     Fatal, HostRecord,
     known_logs::{KnownLogs, LogIdentity, Verdict},
 };
-
-// The ids of the three messages. The body of each is the identity of the node that greets.
-const GREETING: u64 = Notice::Greeting as u64;
-const CONFIRMATION: u64 = Notice::Confirmation as u64;
-const REFUSAL: u64 = Notice::Refusal as u64;
 
 /// Pause before a node repeats the greetings that are not confirmed.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
@@ -115,7 +109,7 @@ impl Greetings {
     pub(super) fn precede(&self, to: NodeId, packets: &mut Vec<Packet>) {
         let state = self.state.lock();
         if !state.confirmed.contains(&to) {
-            packets.insert(0, message(GREETING, &state.own));
+            packets.insert(0, message(Topic::Greeting, &state.own));
         }
     }
 
@@ -125,15 +119,19 @@ impl Greetings {
         let mut must_halt = false;
         let mut state = self.state.lock();
         packets.retain(|packet| {
-            let Packet::Response { id: kind @ REFUSAL.., body } = packet else {
+            let Packet::Notice {
+                topic: topic @ (Topic::Greeting | Topic::GreetingConfirmed | Topic::GreetingRefused),
+                body,
+            } = packet
+            else {
                 return !state.refused.contains(&from);
             };
             let Ok(log) = LogIdentity::decode(body.clone()) else { return false };
-            match *kind {
-                GREETING if state.accepts(from, &log) => self.has_work.notify_one(),
-                GREETING => refusal = Some(message(REFUSAL, &log)),
-                CONFIRMATION if log == state.own => _ = state.confirmed.insert(from),
-                REFUSAL => must_halt |= log.id == state.own.id,
+            match topic {
+                Topic::Greeting if state.accepts(from, &log) => self.has_work.notify_one(),
+                Topic::Greeting => refusal = Some(message(Topic::GreetingRefused, &log)),
+                Topic::GreetingConfirmed if log == state.own => _ = state.confirmed.insert(from),
+                Topic::GreetingRefused => must_halt |= log.id == state.own.id,
                 _ => {}
             }
             false
@@ -163,7 +161,7 @@ impl Greetings {
             }
         }
         for (to, log) in accepted {
-            shared.transport().send(to, &mut vec![message(CONFIRMATION, &log)]);
+            shared.transport().send(to, &mut vec![message(Topic::GreetingConfirmed, &log)]);
         }
     }
 }
@@ -206,6 +204,6 @@ pub(super) async fn run(shared: &Shared) {
     }
 }
 
-fn message(id: u64, log: &LogIdentity) -> Packet {
-    Packet::Response { id, body: log.encode_to_vec().into() }
+fn message(topic: Topic, log: &LogIdentity) -> Packet {
+    Packet::Notice { topic, body: log.encode_to_vec().into() }
 }

@@ -33,7 +33,6 @@ mod known_groups;
 mod lifecycle;
 mod log;
 mod mailbox;
-mod notice;
 mod pool;
 mod proposals;
 mod reach;

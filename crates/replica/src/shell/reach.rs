@@ -7,13 +7,11 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use conclave_consensus::{GroupId, NodeId, Slot, Time};
-use conclave_transport::Packet;
+use conclave_transport::{Packet, Topic};
 use prost::Message as _;
 
-use super::{clock, group::Group, notice::Notice, shared::Shared};
+use super::{clock, group::Group, shared::Shared};
 
-/// The request id of each report.
-const REPORT: u64 = Notice::Reach as u64;
 /// A report expires, because its sender can crash, and its withdrawal can be lost.
 const VALID_FOR: Duration = Duration::from_secs(2);
 
@@ -47,7 +45,7 @@ impl Group {
 /// The reports for the other nodes of a group.
 pub(super) fn reports(own: NodeId, group: &Group, reach: Option<Slot>) -> Vec<(NodeId, Packet)> {
     let report = Report { group: group.id.0, reach: reach.map(|slot| slot.0) };
-    let packet = Packet::Response { id: REPORT, body: report.encode_to_vec().into() };
+    let packet = Packet::Notice { topic: Topic::Reach, body: report.encode_to_vec().into() };
     let membership = group.newest_membership.lock();
     let others = membership.nodes.values().filter(|node| **node != own);
     others.map(|node| (*node, packet.clone())).collect()
@@ -56,7 +54,7 @@ pub(super) fn reports(own: NodeId, group: &Group, reach: Option<Slot>) -> Vec<(N
 /// Takes the reports out of the packets of another node.
 pub(super) fn receive(shared: &Shared, from: NodeId, packets: &mut Vec<Packet>) {
     packets.retain(|packet| {
-        let Packet::Response { id: REPORT, body } = packet else { return true };
+        let Packet::Notice { topic: Topic::Reach, body } = packet else { return true };
         if let Ok(report) = Report::decode(body.clone())
             && let Some(group) = shared.groups.read(GroupId(report.group), Arc::clone)
         {

@@ -36,7 +36,7 @@ fn a_replica_without_a_membership_answers_its_senders() {
         drained(&mut fixture)[..],
         [
             HostEffect::Role { leader: Some(NodeId(20)), .. },
-            HostEffect::Send { to: NodeId(20), packet: Packet::Response { .. } }
+            HostEffect::Send { to: NodeId(20), packet: Packet::Notice { .. } }
         ]
     ));
     assert_eq!(receivers(&fixture.step(Time(0), propose(1))), [20]);

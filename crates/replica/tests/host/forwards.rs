@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conclave_consensus::NodeId;
 use conclave_replica::{HostInput, ProposeError};
-use conclave_transport::Packet;
+use conclave_transport::{Packet, Topic};
 
 use crate::net::{ELECTION, Engine, Fate, GROUP, Net};
 
@@ -231,5 +231,5 @@ fn commands_without_a_binding_are_never_sent_again() {
 
 /// Whether the packet is a note, which is a message between hosts about forwarded commands.
 fn is_note(packet: &Packet) -> bool {
-    matches!(packet, Packet::Response { id: 0, .. })
+    matches!(packet, Packet::Notice { topic: Topic::Note, .. })
 }

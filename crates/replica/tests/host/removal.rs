@@ -38,7 +38,7 @@ fn a_removed_group_gets_no_more_steps() {
     assert!(
         answers.iter().any(|effect| matches!(
             effect,
-            HostEffect::Send { to: NodeId(20), packet: Packet::Response { .. } }
+            HostEffect::Send { to: NodeId(20), packet: Packet::Notice { .. } }
         )),
         "the sender learns that the group was removed: {answers:?}"
     );

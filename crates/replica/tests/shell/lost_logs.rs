@@ -9,7 +9,7 @@ use conclave_replica::{
     GroupSetup, HostRecord, Prepared, Shell, ShellConfig, begin_epoch, boot_group, boot_time,
 };
 use conclave_storage::{HOST_GROUP, LogStore, MemoryLog};
-use conclave_transport::{Inbound, MemoryNetwork, MemoryTransport, Packet, Transport};
+use conclave_transport::{Inbound, MemoryNetwork, MemoryTransport, Packet, Topic, Transport};
 use prost::Message as _;
 
 use crate::fixture::{GROUP, Sum, add, until, within};
@@ -34,7 +34,9 @@ struct Deaf(Arc<dyn Inbound>);
 
 impl Inbound for Deaf {
     fn receive(&self, from: NodeId, mut packets: Vec<Packet>) {
-        packets.retain(|packet| !matches!(packet, Packet::Response { id: 1.., .. }));
+        packets.retain(
+            |packet| !matches!(packet, Packet::Notice { topic, .. } if *topic != Topic::Note),
+        );
         self.0.receive(from, packets);
     }
 }

@@ -302,6 +302,14 @@ fn unknown_kinds_of_frames_and_unknown_fields_are_ignored() {
     assert_eq!((decoder.take_unknown(), decoder.take_unknown()), (1, 0));
 }
 
+/// The example `echo_rate` counts its requests from zero.
+#[test]
+fn a_response_with_the_id_of_a_notice_stays_a_response() {
+    let ids = [0, u64::MAX, u64::MAX - 1, u64::MAX - 2, u64::MAX - 3];
+    let responses = ids.map(|id| Packet::Response { id, body: Bytes::from_static(b"answer") });
+    assert_eq!(decoded(&encoded(&responses)), Ok((responses.to_vec(), HEADER_BYTES)));
+}
+
 #[test]
 fn payload_lengths_must_fit_exactly() {
     for (len, error) in

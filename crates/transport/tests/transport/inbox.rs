@@ -10,7 +10,7 @@ use conclave_consensus::{
     Ballot, Class, Entries, Entry, Epoch, GroupId, Kind, Message, NodeId, Outcome, Proposal,
     ProposalId, ReplicaId, Slot,
 };
-use conclave_transport::{Inbound, Lane, Packet, SnapshotPrefix};
+use conclave_transport::{Inbound, Lane, Packet, SnapshotPrefix, Topic};
 use parking_lot::{Condvar, Mutex};
 
 /// Maximum time that a test waits for a packet.
@@ -125,7 +125,7 @@ pub(crate) fn every_kind() -> Vec<Packet> {
             entries,
         },
     };
-    let notice = |id| Packet::Response { id, body: Bytes::from_static(b"notice") };
+    let notice = |topic| Packet::Notice { topic, body: Bytes::from_static(b"notice") };
     let unnamed = SnapshotPrefix { pieces: 3, ..SnapshotPrefix::default() };
     let three = SnapshotPrefix { slot: 43, pieces: 3, digest: 0xd1 << 64 | 0xd0 };
     vec![
@@ -167,11 +167,11 @@ pub(crate) fn every_kind() -> Vec<Packet> {
             body: Bytes::from_static(b"state"),
             last: true,
         },
-        notice(0),
-        notice(u64::MAX),
-        notice(u64::MAX - 1),
-        notice(u64::MAX - 2),
-        notice(u64::MAX - 3),
+        notice(Topic::Note),
+        notice(Topic::Greeting),
+        notice(Topic::GreetingConfirmed),
+        notice(Topic::GreetingRefused),
+        notice(Topic::Reach),
     ]
 }
 
