@@ -117,6 +117,8 @@ impl LogSlice {
 }
 
 /// The input of a core.
+///
+/// Some inputs are *hints*. An engine may ignore a hint, but never returns an error for it.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// Time has passed. The driver must send a tick at the deadline that
@@ -190,6 +192,79 @@ pub enum Input {
     /// A durable checkpoint exists, so the log's entries below the checkpoint's slot can be
     /// removed.
     Compacted(SnapshotMeta),
+    /// Adds a learner whose id the caller has assigned; see [`Membership::with_learner`]. Apart
+    /// from the id, this input works like [`Reconfigure`](Self::Reconfigure) with
+    /// [`MembershipChange::AddLearner`]. An engine without assigned ids returns
+    /// [`StepError::Unsupported`].
+    AddLearner {
+        /// The id of this request. The outcome has the same id.
+        id: ProposalId,
+        /// The id of the learner.
+        replica: ReplicaId,
+        /// The node of the learner.
+        node: NodeId,
+    },
+    /// A hint that the process on a node has ended, for example because the node refuses
+    /// connections. If the leader is on this node, a voter campaigns without waiting for an
+    /// election timeout.
+    ///
+    /// The hint may be false. An election still needs a quorum that does not hear the leader, a
+    /// message of the leader cancels the hint, and every lease promise is kept.
+    Suspect(NodeId),
+    /// A hint that says whether the disk of this node is much slower than the disks of its peers.
+    /// While it is, the [priority](crate::Settings::priority) of this replica is 0. A sleeping
+    /// leader wakes to hand over.
+    DiskSlow(bool),
+    /// A hint that says whether the disks of this node are almost full. While they are, the
+    /// [priority](crate::Settings::priority) of this replica is 0, so that another replica takes
+    /// over the leadership.
+    DiskFull(bool),
+    /// A hint to fill the leader's log with no-ops up to this slot. It has no effect if this
+    /// replica does not lead, or if its log already reaches the slot.
+    ///
+    /// Without the no-ops, these slots could stay undecided, and the host could not find out which
+    /// proposals are lost. An engine with the rule [`SlotBySlot`](LossRule::SlotBySlot) must
+    /// therefore follow this hint.
+    Fill(Slot),
+    /// A hint to remove the log's entries below this slot, to free disk space.
+    ///
+    /// The log always keeps the last entry of the newest durable checkpoint, and all later entries.
+    ///
+    /// The log also keeps the entries that live followers need. Without these entries, a follower
+    /// might have to fetch one snapshot after another. But the log does not keep them while
+    /// [the disks are almost full](Self::DiskFull).
+    CutLog(Slot),
+    /// A hint to lower the core's limits for entries in memory to about this number of bytes, until
+    /// the next such hint. The limits never rise above the core's settings.
+    LimitMemory(usize),
+    /// A hint to write down how far the log is chosen, because the replica is about to stop. After
+    /// its next start, it can then apply these entries without a leader.
+    RecordChosen,
+}
+
+impl Input {
+    /// Whether a core reads the time of this input. A driver can pass the other inputs without
+    /// fresh [`Peer`](Self::Peer) reports. At the later time, a sleeping core would take its peers
+    /// for dead.
+    #[must_use]
+    #[inline]
+    pub fn is_timed(&self) -> bool {
+        !matches!(
+            self,
+            Self::DiskFull(_)
+                | Self::Fill(_)
+                | Self::CutLog(_)
+                | Self::LimitMemory(_)
+                | Self::RecordChosen
+        )
+    }
+
+    /// Whether a sleeping core checks if its sleep is over, before it handles this input.
+    #[must_use]
+    #[inline]
+    pub fn checks_sleep(&self) -> bool {
+        self.is_timed() && !matches!(self, Self::Peer { .. } | Self::Suspect(_) | Self::DiskSlow(_))
+    }
 }
 
 /// What the core knows about a proposal that it reports in an `Effect::Lost`.
@@ -483,23 +558,6 @@ pub trait Consensus: Send + fmt::Debug {
         Err(StepError::Unsupported("recovery from a lost quorum"))
     }
 
-    /// Adds a learner whose id the caller has assigned; see [`Membership::with_learner`]. Apart
-    /// from the id, this method works like [`Input::Reconfigure`] with
-    /// [`MembershipChange::AddLearner`], and the core reports the outcome in the same way.
-    ///
-    /// # Errors
-    /// The errors of [`Input::Reconfigure`], and [`StepError::Unsupported`] if the engine cannot
-    /// add learners with assigned ids.
-    fn add_learner(
-        &mut self,
-        _now: Time,
-        _id: ProposalId,
-        _replica: ReplicaId,
-        _node: NodeId,
-    ) -> Result<(), StepError> {
-        Err(StepError::Unsupported("learners with assigned ids"))
-    }
-
     /// Returns the rule by which the leader's host decides whether a proposal of an earlier ballot
     /// is lost. A proposal is *lost* if it can never be chosen. Only a lost proposal is safe to
     /// send again.
@@ -510,54 +568,16 @@ pub trait Consensus: Send + fmt::Debug {
         None
     }
 
-    /// Fills the leader's log with no-ops up to the slot `upto`. Does nothing if this replica does
-    /// not lead, or if its log already reaches `upto`.
-    ///
-    /// Without the no-ops, these slots could stay undecided, and the host could not find out which
-    /// proposals are lost. Only engines with the rule [`SlotBySlot`](LossRule::SlotBySlot) need
-    /// this method.
-    fn fill(&mut self, _upto: Slot) {}
-
-    /// Tells the core whether the disks of this node are almost full. While the disks are almost
-    /// full, the [priority](crate::Settings::priority) of this replica is 0, so that another
-    /// replica takes over the leadership. Does nothing by default.
-    fn yield_leadership(&mut self, _yields: bool) {}
-
-    /// Tells the core whether the disk of this node is much slower than the disks of its peers.
-    /// While it is, the [priority](crate::Settings::priority) of this replica is 0. A sleeping
-    /// leader wakes to hand over. Does nothing by default.
-    fn set_slow_disk(&mut self, _now: Time, _is_slow: bool) {}
-
-    /// Gives the hint that the process on a node has ended, for example because the node refuses
-    /// connections. If the leader is on this node, a voter campaigns without waiting for an
-    /// election timeout. Does nothing by default.
-    ///
-    /// The hint may be false. An election still needs a quorum that does not hear the leader, a
-    /// message of the leader cancels the hint, and every lease promise is kept.
-    fn suspect(&mut self, _now: Time, _node: NodeId) {}
-
-    /// Writes down how far the log is chosen, because the replica is about to stop. After its next
-    /// start, it can then apply these entries without a leader. Does nothing by default.
-    #[doc(hidden)]
-    fn record_chosen(&mut self) {}
-
-    /// Removes the log's entries below a slot to free disk space. Does nothing by default.
-    ///
-    /// The log always keeps the last entry of the newest durable checkpoint, and all later entries.
-    ///
-    /// The log also keeps the entries that live followers need. Without these entries, a follower
-    /// might have to fetch one snapshot after another. But the log does not keep them while
-    /// [the disks are almost full](Self::yield_leadership).
-    fn cut_log(&mut self, _below: Slot) {}
+    /// Passes the hint [`Input::Suspect`] to [`step`](Self::step).
+    fn suspect(&mut self, now: Time, node: NodeId) {
+        // A hint causes no error.
+        let _ = self.step(now, Input::Suspect(node));
+    }
 
     /// The size of the entries that the core keeps in memory. The default is 0.
     fn memory_bytes(&self) -> usize {
         0
     }
-
-    /// Lowers the core's limits for entries in memory to about `bytes`, until the next call. The
-    /// limits never rise above the core's settings. Does nothing by default.
-    fn limit_memory(&mut self, _bytes: usize) {}
 }
 
 /// How a host finds out that a proposal is lost. The rule covers proposals that were made in an

@@ -68,7 +68,7 @@ pub struct Settings {
     pub cache_bytes_max: usize,
     /// Number of entries below a checkpoint that stay in the log, so that lagging followers can
     /// catch up without a snapshot. If the disk is almost full or the group is idle, the host can
-    /// [remove](crate::Consensus::cut_log) these entries. Default 5,000.
+    /// [remove](crate::Input::CutLog) these entries. Default 5,000.
     pub compaction_margin_entries: u64,
     /// While a live follower still needs entries below a checkpoint, the log keeps at most this
     /// many of them. Default 100,000.

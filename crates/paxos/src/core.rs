@@ -425,12 +425,41 @@ impl Paxos {
         self.retry_catch_up();
         self.report_doubtful();
     }
+
+    fn on_disk_full(&mut self, is_full: bool) {
+        self.priority.is_disk_full = is_full;
+        self.settings.priority = self.priority.current();
+    }
+
+    fn on_disk_slow(&mut self, is_slow: bool) {
+        self.priority.is_disk_slow = is_slow;
+        self.settings.priority = self.priority.current();
+        if is_slow && self.is_leader() {
+            self.wake();
+        }
+    }
+
+    fn record_chosen(&mut self) {
+        if self.chosen > self.chosen_recorded.max(self.state.slot) && !self.fetch.is_installing() {
+            self.write_meta();
+        }
+    }
+
+    fn cut_log(&mut self, below: Slot) {
+        let mut below = below.min(self.state.slot);
+        if !self.priority.is_disk_full {
+            below = self.needed_slots().fold(below, Slot::min);
+        }
+        self.cut_below(below);
+    }
 }
 
 impl Consensus for Paxos {
     fn step(&mut self, now: Time, input: Input) -> Result<(), StepError> {
-        self.now = self.now.max(now);
-        if !matches!(input, Input::Peer { .. }) {
+        if input.is_timed() {
+            self.now = self.now.max(now);
+        }
+        if input.checks_sleep() {
             self.wake_if_needed();
         }
         match input {
@@ -448,6 +477,14 @@ impl Consensus for Paxos {
             Input::SnapshotInstalled(mark) => self.on_snapshot_installed(mark),
             Input::Applied(slot) => self.delivery.on_applied(slot)?,
             Input::Compacted(meta) => self.on_compacted(meta)?,
+            Input::AddLearner { id, replica, node } => self.add_assigned(id, replica, node)?,
+            Input::Suspect(node) => self.suspect_leader_on(node),
+            Input::DiskSlow(is_slow) => self.on_disk_slow(is_slow),
+            Input::DiskFull(is_full) => self.on_disk_full(is_full),
+            Input::Fill(upto) => self.propose_noops(upto),
+            Input::CutLog(below) => self.cut_log(below),
+            Input::LimitMemory(bytes) => self.memory_limits.lower(&mut self.settings, bytes),
+            Input::RecordChosen => self.record_chosen(),
         }
         Ok(())
     }
@@ -527,18 +564,6 @@ impl Consensus for Paxos {
         self.become_sole_member(node)
     }
 
-    fn add_learner(
-        &mut self,
-        now: Time,
-        id: ProposalId,
-        replica: ReplicaId,
-        node: NodeId,
-    ) -> Result<(), StepError> {
-        self.now = self.now.max(now);
-        self.wake_if_needed();
-        self.add_assigned(id, replica, node)
-    }
-
     /// The outcome of a proposal stays unknown until an entry is chosen at the proposal's own slot.
     /// Even if only one replica accepted the proposal, a later leader can find it on that replica
     /// and get it chosen.
@@ -546,48 +571,7 @@ impl Consensus for Paxos {
         self.is_leader().then(|| LossRule::SlotBySlot(self.log.last()))
     }
 
-    fn fill(&mut self, upto: Slot) {
-        self.propose_noops(upto);
-    }
-
-    fn yield_leadership(&mut self, yields: bool) {
-        self.priority.is_disk_full = yields;
-        self.settings.priority = self.priority.current();
-    }
-
-    fn set_slow_disk(&mut self, now: Time, is_slow: bool) {
-        self.now = self.now.max(now);
-        self.priority.is_disk_slow = is_slow;
-        self.settings.priority = self.priority.current();
-        if is_slow && self.is_leader() {
-            self.wake();
-        }
-    }
-
-    fn suspect(&mut self, now: Time, node: NodeId) {
-        self.now = self.now.max(now);
-        self.suspect_leader_on(node);
-    }
-
-    fn record_chosen(&mut self) {
-        if self.chosen > self.chosen_recorded.max(self.state.slot) && !self.fetch.is_installing() {
-            self.write_meta();
-        }
-    }
-
     fn memory_bytes(&self) -> usize {
         self.log.bytes() + self.delivery.open_bytes_below(self.log.cached_from())
-    }
-
-    fn limit_memory(&mut self, bytes: usize) {
-        self.memory_limits.lower(&mut self.settings, bytes);
-    }
-
-    fn cut_log(&mut self, below: Slot) {
-        let mut below = below.min(self.state.slot);
-        if !self.priority.is_disk_full {
-            below = self.needed_slots().fold(below, Slot::min);
-        }
-        self.cut_below(below);
     }
 }

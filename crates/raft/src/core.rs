@@ -329,12 +329,43 @@ impl Raft {
         self.remind_leader();
         self.reads().ask_late_again();
     }
+
+    fn on_disk_full(&mut self, is_full: bool) {
+        self.priority.is_disk_full = is_full;
+        self.settings.priority = self.priority.current();
+    }
+
+    fn on_disk_slow(&mut self, is_slow: bool) {
+        self.priority.is_disk_slow = is_slow;
+        self.settings.priority = self.priority.current();
+        if is_slow && self.is_leader() {
+            self.wake();
+        }
+    }
+
+    fn record_chosen(&mut self) {
+        if self.committed > self.state.slot && !self.fetch.is_installing() {
+            self.outbox.write_meta(self.meta.encode_with(self.committed));
+        }
+    }
+
+    fn cut_log(&mut self, below: Slot) {
+        // An `Append` contains the ballot of the entry just before its first entry. So keep one
+        // entry more than the followers need.
+        let mut below = below.min(self.state.slot);
+        if !self.priority.is_disk_full {
+            below = self.needed_slots().map(Slot::before).fold(below, Slot::min);
+        }
+        self.cut_below(below);
+    }
 }
 
 impl Consensus for Raft {
     fn step(&mut self, now: Time, input: Input) -> Result<(), StepError> {
-        self.now = self.now.max(now);
-        if !matches!(input, Input::Peer { .. }) {
+        if input.is_timed() {
+            self.now = self.now.max(now);
+        }
+        if input.checks_sleep() {
             self.wake_if_needed();
         }
         match input {
@@ -352,6 +383,15 @@ impl Consensus for Raft {
             Input::SnapshotInstalled(mark) => self.on_snapshot_installed(mark),
             Input::Applied(slot) => self.on_applied(slot)?,
             Input::Compacted(meta) => self.on_compacted(meta)?,
+            Input::AddLearner { id, replica, node } => self.add_assigned(id, replica, node)?,
+            Input::Suspect(node) => self.suspect_leader_on(node),
+            Input::DiskSlow(is_slow) => self.on_disk_slow(is_slow),
+            Input::DiskFull(is_full) => self.on_disk_full(is_full),
+            // The loss rule of Raft needs no no-ops.
+            Input::Fill(_) => {}
+            Input::CutLog(below) => self.cut_log(below),
+            Input::LimitMemory(bytes) => self.memory_limits.lower(&mut self.settings, bytes),
+            Input::RecordChosen => self.record_chosen(),
         }
         Ok(())
     }
@@ -424,18 +464,6 @@ impl Consensus for Raft {
         self.become_sole_member(node)
     }
 
-    fn add_learner(
-        &mut self,
-        now: Time,
-        id: ProposalId,
-        replica: ReplicaId,
-        node: NodeId,
-    ) -> Result<(), StepError> {
-        self.now = self.now.max(now);
-        self.wake_if_needed();
-        self.add_assigned(id, replica, node)
-    }
-
     /// Terms never decrease along a log. So once the first entry of a leader's term is committed,
     /// no later slot can contain an entry of an earlier term. Every proposal of an earlier term is
     /// then either chosen or lost.
@@ -446,47 +474,8 @@ impl Consensus for Raft {
         }
     }
 
-    fn yield_leadership(&mut self, yields: bool) {
-        self.priority.is_disk_full = yields;
-        self.settings.priority = self.priority.current();
-    }
-
-    fn set_slow_disk(&mut self, now: Time, is_slow: bool) {
-        self.now = self.now.max(now);
-        self.priority.is_disk_slow = is_slow;
-        self.settings.priority = self.priority.current();
-        if is_slow && self.is_leader() {
-            self.wake();
-        }
-    }
-
-    fn suspect(&mut self, now: Time, node: NodeId) {
-        self.now = self.now.max(now);
-        self.suspect_leader_on(node);
-    }
-
-    fn record_chosen(&mut self) {
-        if self.committed > self.state.slot && !self.fetch.is_installing() {
-            self.outbox.write_meta(self.meta.encode_with(self.committed));
-        }
-    }
-
     fn memory_bytes(&self) -> usize {
         self.log.bytes() + self.delivery.open_bytes_below(self.log.cached_from())
-    }
-
-    fn limit_memory(&mut self, bytes: usize) {
-        self.memory_limits.lower(&mut self.settings, bytes);
-    }
-
-    fn cut_log(&mut self, below: Slot) {
-        // An `Append` contains the ballot of the entry just before its first entry. So keep one
-        // entry more than the followers need.
-        let mut below = below.min(self.state.slot);
-        if !self.priority.is_disk_full {
-            below = self.needed_slots().map(Slot::before).fold(below, Slot::min);
-        }
-        self.cut_below(below);
     }
 }
 

@@ -472,8 +472,8 @@ impl Cluster {
         replica: ReplicaId,
         node: NodeId,
     ) -> Result<ProposalId, StepError> {
-        let (now, proposal) = (self.clock(id), self.next_proposal(id));
-        self.core(id).add_learner(now, proposal, replica, node)?;
+        let proposal = self.next_proposal(id);
+        self.step(id, Input::AddLearner { id: proposal, replica, node })?;
         self.node(id).open.insert(proposal);
         self.drain(id);
         Ok(proposal)

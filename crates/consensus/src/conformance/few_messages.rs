@@ -179,10 +179,10 @@ pub fn work_tells_the_leader_of_a_changed_priority(engine: Engine) {
     let mut cluster = Cluster::with(engine, 3, 0, 1, settings);
     cluster.alive_for = Some(ELECTION);
     cluster.elect_this(replica(1));
-    cluster.ids().into_iter().for_each(|id| cluster.core(id).yield_leadership(true));
+    cluster.ids().into_iter().for_each(|id| cluster.step(id, Input::DiskFull(true)).unwrap());
     cluster.run(ELECTION * 2);
     assert!(all_sleep(&cluster));
-    cluster.core(replica(3)).yield_leadership(false);
+    cluster.step(replica(3), Input::DiskFull(false)).unwrap();
     write(&mut cluster);
     cluster.run(ELECTION);
     assert_eq!(cluster.serving(), Some(replica(3)));

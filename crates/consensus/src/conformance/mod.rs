@@ -42,9 +42,8 @@ use proptest::{
 /// source file of these tests.
 ///
 /// With the word `optional` before the engine, the macro runs only the optional tests, in the
-/// module `optional`. These tests cover the optional methods of [`Consensus`](crate::Consensus),
-/// hanging disks, and sleeping groups. An engine that fails the optional tests can still be
-/// correct.
+/// module `optional`. These tests cover the optional [inputs](crate::Input) and methods, hanging
+/// disks, and sleeping groups. An engine that fails the optional tests can still be correct.
 ///
 /// A few tests search many random schedules, and take seconds without optimisation. Attributes in
 /// brackets before the other arguments apply to these tests, for example `[#[ignore]]`.

@@ -3,7 +3,7 @@
 //! attempt.
 
 use crate::{
-    ReplicaId, Settings,
+    Input, ReplicaId, Settings,
     cluster::{Cluster, ELECTION, Engine, HEARTBEAT, members, replica},
 };
 
@@ -83,14 +83,14 @@ pub fn a_learners_priority_is_ignored(engine: Engine) {
 pub fn a_leader_that_yields_hands_over_to_one_that_does_not(engine: Engine) {
     let mut cluster = led_by_one(engine, &[1, 1, 1]);
     for id in [1, 2] {
-        cluster.core(replica(id)).yield_leadership(true);
+        cluster.step(replica(id), Input::DiskFull(true)).unwrap();
     }
     cluster.run(ELECTION * 2);
     assert_eq!(cluster.serving(), Some(replica(3)));
-    cluster.core(replica(3)).yield_leadership(true);
+    cluster.step(replica(3), Input::DiskFull(true)).unwrap();
     cluster.run(ELECTION * 10);
     assert_eq!(cluster.serving(), Some(replica(3)), "all of them yield");
-    cluster.core(replica(2)).yield_leadership(false);
+    cluster.step(replica(2), Input::DiskFull(false)).unwrap();
     cluster.run(ELECTION * 5);
     assert_eq!(cluster.serving(), Some(replica(2)));
 }

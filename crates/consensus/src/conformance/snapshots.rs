@@ -199,7 +199,7 @@ pub fn the_log_is_kept_for_live_followers_within_a_bound(engine: Engine) {
 /// Lets replica 1 remove the log entries before the slot `below`. Returns the first slot that is
 /// still in the log.
 fn cut_log(cluster: &mut Cluster, below: u64) -> Slot {
-    cluster.core(replica(1)).cut_log(Slot(below));
+    cluster.step(replica(1), Input::CutLog(Slot(below))).unwrap();
     cluster.drain(replica(1));
     cluster.run_until_idle();
     cluster.nodes[&replica(1)].disk.first
@@ -270,7 +270,7 @@ pub fn a_cut_on_an_almost_full_disk_ignores_the_followers(engine: Engine) {
         cluster.elect_this(replica(1));
         cluster.stalled.insert(replica(3)); // The replica answers only heartbeats.
         assert!(write_and_cut(&mut cluster) <= Slot(2), "replica 3 needs the entries");
-        cluster.core(replica(1)).yield_leadership(true);
+        cluster.step(replica(1), Input::DiskFull(true)).unwrap();
         let checkpoint = cluster.nodes[&replica(1)].disk.state.slot;
         assert_eq!(cut_log(&mut cluster, u64::MAX), checkpoint, "priority {priority}");
     }

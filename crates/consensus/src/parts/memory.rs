@@ -29,7 +29,7 @@ impl MemoryLimits {
         self.uncommitted
     }
 
-    /// Changes `settings` for [`Consensus::limit_memory`](crate::Consensus::limit_memory).
+    /// Changes `settings` for [`Input::LimitMemory`](crate::Input::LimitMemory).
     pub fn lower(&self, settings: &mut Settings, bytes: usize) {
         let bytes = bytes.max(1);
         settings.inflight_bytes_max = self.inflight.min(bytes);

@@ -6,9 +6,9 @@ use crate::Settings;
 #[derive(Clone, Copy, Debug)]
 pub struct Priority {
     configured: u8,
-    /// See [`Consensus::yield_leadership`](crate::Consensus::yield_leadership).
+    /// See [`Input::DiskFull`](crate::Input::DiskFull).
     pub is_disk_full: bool,
-    /// See [`Consensus::set_slow_disk`](crate::Consensus::set_slow_disk).
+    /// See [`Input::DiskSlow`](crate::Input::DiskSlow).
     pub is_disk_slow: bool,
 }
 

@@ -6,7 +6,7 @@ use crate::{Membership, NodeId, ReplicaId, Time, Timing};
 const TURNS_PER_BEAT: u32 = 4;
 
 /// A follower's reason to believe that its leader is gone; see
-/// [`Consensus::suspect`](crate::Consensus::suspect).
+/// [`Input::Suspect`](crate::Input::Suspect).
 ///
 /// All voters get the hint at almost the same time. To avoid a split vote, they campaign in a fixed
 /// order: by replica id, beginning after the leader's id. The order applies for one election

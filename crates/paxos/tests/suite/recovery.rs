@@ -69,9 +69,10 @@ fn a_lost_proposal_is_resent() {
 fn a_follower_that_is_short_of_memory_still_fills_its_gap() {
     let engine = Engine {
         boot: |boot, settings| {
+            let now = boot.now;
             let mut core = (PAXOS.boot)(boot, settings)?;
             if core.replica() == replica(2) {
-                core.limit_memory(1);
+                core.step(now, Input::LimitMemory(1)).unwrap();
             }
             Ok(core)
         },

@@ -117,7 +117,7 @@ fn a_checkpoint_during_a_change_of_the_membership_causes_no_snapshot() {
     assert_eq!(cluster.serving(), None);
     cluster.checkpoint(replica(1));
     assert!(cluster.nodes[&replica(1)].disk.state.slot >= Slot(8));
-    cluster.core(replica(1)).cut_log(Slot(8));
+    cluster.step(replica(1), Input::CutLog(Slot(8))).unwrap();
     cluster.cut.clear();
     cluster.run(ELECTION);
     assert_eq!(cluster.nodes[&replica(3)].fetching, None);

@@ -6,10 +6,7 @@
 
 use std::cell::Cell;
 
-use conclave_consensus::{
-    Consensus, Effect, Input, LossRule, NodeId, ProposalId, ReplicaId, Slot, Status, StepError,
-    Time,
-};
+use conclave_consensus::{Consensus, Effect, Input, LossRule, ReplicaId, Status, StepError, Time};
 
 use crate::{isolation, share::Share};
 
@@ -66,15 +63,9 @@ impl Core {
         self.check(result)
     }
 
-    pub(super) fn add_learner(
-        &mut self,
-        now: Time,
-        id: ProposalId,
-        replica: ReplicaId,
-        node: NodeId,
-    ) -> Result<(), StepError> {
-        let result = self.call(|core| core.add_learner(now, id, replica, node));
-        self.check(result)
+    /// Passes an input that the core may ignore, and that causes no error.
+    pub(super) fn hint(&mut self, now: Time, input: Input) {
+        let _ = self.step(now, input);
     }
 
     /// Moves the effects of the core to the end of `out`. After a failure, there are no effects.
@@ -112,36 +103,12 @@ impl Core {
         self.ask(|core| core.loss_rule()).flatten()
     }
 
-    pub(super) fn fill(&mut self, upto: Slot) {
-        self.call(|core| core.fill(upto));
-    }
-
-    pub(super) fn yield_leadership(&mut self, yields: bool) {
-        self.call(|core| core.yield_leadership(yields));
-    }
-
-    pub(super) fn set_slow_disk(&mut self, now: Time, is_slow: bool) {
-        self.call(|core| core.set_slow_disk(now, is_slow));
-    }
-
-    pub(super) fn record_chosen(&mut self) {
-        self.call(|core| core.record_chosen());
-    }
-
-    pub(super) fn suspect(&mut self, now: Time, node: NodeId) {
-        self.call(|core| core.suspect(now, node));
-    }
-
     /// Counts the core's entries in `share`, and tells the core how much it may hold.
-    pub(super) fn keep_within(&mut self, share: &mut Share) {
-        self.call(|core| {
-            share.set_roughly(core.memory_bytes());
-            core.limit_memory(share.allowance());
-        });
-    }
-
-    pub(super) fn cut_log(&mut self, below: Slot) {
-        self.call(|core| core.cut_log(below));
+    pub(super) fn keep_within(&mut self, now: Time, share: &mut Share) {
+        if let Some(bytes) = self.ask(|core| core.memory_bytes()) {
+            share.set_roughly(bytes);
+            self.hint(now, Input::LimitMemory(share.allowance()));
+        }
     }
 }
 

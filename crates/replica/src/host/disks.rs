@@ -24,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_consensus::{GroupId, LogOp, NodeId, Time};
+use conclave_consensus::{GroupId, Input, LogOp, NodeId, Time};
 
 use super::{
     Host,
@@ -206,10 +206,7 @@ impl Host {
         if is_slow != was_slow {
             let groups: Vec<GroupId> = self.groups().collect();
             for group in groups {
-                self.call_core(group, |core, now| {
-                    core.set_slow_disk(now, is_slow);
-                    Ok(())
-                });
+                self.feed(group, Input::DiskSlow(is_slow));
             }
         }
     }

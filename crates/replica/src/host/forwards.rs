@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_consensus::{
-    GroupId, LossRule, NodeId, Outcome, Proposal, ProposalId, Slot, StepError, Time,
+    GroupId, Input, LossRule, NodeId, Outcome, Proposal, ProposalId, Slot, StepError, Time,
 };
 use conclave_transport::Packet;
 use prost::Message as _;
@@ -256,7 +256,7 @@ impl Host {
         if let Some(LossRule::SlotBySlot(last)) = g.core.loss_rule()
             && upto.0 <= last.0 + REACH_MAX
         {
-            g.core.fill(upto);
+            g.core.hint(self.now, Input::Fill(upto));
             self.touched.add(group, g);
         }
     }

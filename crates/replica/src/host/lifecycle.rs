@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use conclave_consensus::{Consensus, GroupId, Time};
+use conclave_consensus::{Consensus, GroupId, Input, Time};
 
 use super::{
     Group, Host, PANICKED,
@@ -40,10 +40,10 @@ impl Host {
 
     fn add(&mut self, group: GroupId, mut core: Core, generation: u64) {
         if self.room != Room::Enough {
-            core.yield_leadership(true);
+            core.hint(self.now, Input::DiskFull(true));
         }
         if self.has_slow_disk() {
-            core.set_slow_disk(self.now, true);
+            core.hint(self.now, Input::DiskSlow(true));
         }
         let Some(status) = core.status() else {
             self.effects.push(HostEffect::Halt { group, why: PANICKED });

@@ -211,17 +211,14 @@ impl Nodes {
 
 impl Host {
     /// Passes on the hint that the process on `node` has ended, to each group that `node` leads.
-    /// The hint may be false; see [`Consensus::suspect`](conclave_consensus::Consensus::suspect).
+    /// The hint may be false; see [`Input::Suspect`].
     pub fn suspect(&mut self, now: Time, node: NodeId) {
         self.now = self.now.max(now);
         let is_led = |g: &Group| g.leader.and_then(|leader| g.addresses.of(leader)) == Some(node);
         let led = self.groups.iter().filter(|(_, g)| is_led(g));
         let led: Vec<GroupId> = led.map(|(group, _)| group).collect();
         for group in led {
-            self.call_core(group, |core, now| {
-                core.suspect(now, node);
-                Ok(())
-            });
+            self.feed(group, Input::Suspect(node));
         }
     }
 

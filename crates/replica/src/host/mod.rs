@@ -360,7 +360,7 @@ impl Host {
     pub fn set_room(&mut self, room: Room) {
         self.room = room;
         for (_, g) in self.groups.iter_mut() {
-            g.core.yield_leadership(room != Room::Enough);
+            g.core.hint(self.now, Input::DiskFull(room != Room::Enough));
         }
     }
 
@@ -368,7 +368,7 @@ impl Host {
     pub(crate) fn record_chosen(&mut self) {
         for (group, g) in self.groups.iter_mut() {
             self.touched.add(group, g);
-            g.core.record_chosen();
+            g.core.hint(self.now, Input::RecordChosen);
         }
     }
 
@@ -378,7 +378,7 @@ impl Host {
     pub fn cut_log(&mut self, group: GroupId, below: Slot) {
         let Some(g) = self.groups.get_mut(group) else { return };
         self.touched.add(group, g);
-        g.core.cut_log(below);
+        g.core.hint(self.now, Input::CutLog(below));
     }
 
     /// Like [`cut_log`](Self::cut_log), for a group that has had no work for some time. Cuts the
@@ -441,23 +441,14 @@ impl Host {
         false
     }
 
-    /// Passes an input to the core of a group. Returns `None` for an unknown group.
+    /// Passes an input to the core of a group. Before that, tells the core which nodes are alive,
+    /// if the last report could be outdated. A violated invariant stops the node. Returns `None`
+    /// for an unknown group.
     fn step_core(&mut self, group: GroupId, input: Input) -> Option<Result<(), StepError>> {
-        self.call_core(group, |core, now| core.step(now, input))
-    }
-
-    /// Calls a method of a core. Before the call, tells the core which nodes are alive, if the last
-    /// report could be outdated. A violated invariant stops the node. Returns `None` for an unknown
-    /// group.
-    fn call_core(
-        &mut self,
-        group: GroupId,
-        method: impl FnOnce(&mut Core, Time) -> Result<(), StepError>,
-    ) -> Option<Result<(), StepError>> {
         let g = self.groups.get_mut(group)?;
         self.touched.add(group, g);
         self.nodes.refresh(self.now, group, g, &mut self.effects);
-        let result = method(&mut g.core, self.now);
+        let result = g.core.step(self.now, input);
         if let Err(StepError::Broken(why)) = result {
             self.effects.push(HostEffect::Halt { group, why });
         }
@@ -525,7 +516,7 @@ impl Host {
         let mut scratch = std::mem::take(&mut self.scratch);
         g.core.drain(&mut scratch);
         if let Some(share) = &mut g.memory {
-            g.core.keep_within(share);
+            g.core.keep_within(self.now, share);
         }
         let awaits_applied = g.core.awaits_applied();
         self.awaiting_applied += usize::from(awaits_applied);

@@ -186,7 +186,7 @@ impl Host {
         (replica, node): (ReplicaId, NodeId),
     ) {
         self.now = self.now.max(now);
-        let result = self.call_core(group, |core, now| core.add_learner(now, id, replica, node));
+        let result = self.step_core(group, Input::AddLearner { id, replica, node });
         self.answer_change(group, id, result);
     }
 

@@ -8,7 +8,7 @@ use std::sync::{
 };
 
 use conclave_consensus::{
-    Consensus, Effect, Input, LossRule, NodeId, ReadMode, ReplicaId, Slot, Status, StepError, Time,
+    Consensus, Effect, Input, LossRule, ReadMode, ReplicaId, Status, StepError, Time,
 };
 
 /// A core that answers reads under its leader lease while it leads. Without a lease, the leader
@@ -69,25 +69,5 @@ impl Consensus for LeaseReads {
 
     fn loss_rule(&self) -> Option<LossRule> {
         self.core.loss_rule()
-    }
-
-    fn fill(&mut self, upto: Slot) {
-        self.core.fill(upto);
-    }
-
-    fn yield_leadership(&mut self, yields: bool) {
-        self.core.yield_leadership(yields);
-    }
-
-    fn set_slow_disk(&mut self, now: Time, is_slow: bool) {
-        self.core.set_slow_disk(now, is_slow);
-    }
-
-    fn suspect(&mut self, now: Time, node: NodeId) {
-        self.core.suspect(now, node);
-    }
-
-    fn cut_log(&mut self, below: Slot) {
-        self.core.cut_log(below);
     }
 }
