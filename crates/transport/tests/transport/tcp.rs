@@ -129,9 +129,9 @@ fn both_nodes_count_the_same_packets_and_bytes() {
     wait_for("the counts", || {
         let (sent, received) = (one.transport.stats(), two.transport.stats());
         let (sent, received) = (&sent.peers[0], &received.peers[0]);
-        sent.consensus.sent_packets == 10
+        sent.consensus.sent_packets == 15
             && sent.bulk.sent_packets == 4
-            && received.consensus.received_packets == 10
+            && received.consensus.received_packets == 15
             && received.bulk.received_packets == 4
             && sent.consensus.sent_bytes == received.consensus.received_bytes
             && sent.consensus.connected_since.is_some()
