@@ -51,7 +51,9 @@ impl RunError {
             {
                 1
             }
-            NodeError::Halted(Fatal::Log(_) | Fatal::State { .. }) => EXIT_DISK_FAILED,
+            NodeError::Halted(Fatal::Log(_) | Fatal::LogReplaced | Fatal::State { .. }) => {
+                EXIT_DISK_FAILED
+            }
             _ if has_cause(error, Errno::IO) => EXIT_DISK_FAILED,
             _ => 1,
         }

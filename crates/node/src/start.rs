@@ -347,7 +347,6 @@ fn shell_config(
             // nodes exchange at this interval.
             alive_every: Some(config.heartbeat_interval),
             alive_for: config.election_timeout,
-            gather_for: Duration::ZERO,
             ..HostConfig::of(node, epoch)
         },
         checkpoint: CheckpointPolicy {

@@ -54,13 +54,13 @@ use conclave_fair::Budget;
 
 pub use handshake::{
     About, AnswerFuture, Doorkeeper, Enquiry, HandshakeError, OpenDoor, Refusal, TunnelFuture,
-    VERSION_MAX, VERSION_MIN,
+    VERSION_ADMITTED_MIN, VERSION_MAX, VERSION_MIN,
 };
 #[cfg(unix)]
 pub use listening::listen_on_path;
 pub use listening::{Listening, Port};
 pub use memory::{Link, MemoryNetwork, MemoryTransport};
-pub use packet::{Lane, Packet, SnapshotPrefix};
+pub use packet::{Lane, Packet, SnapshotPrefix, Topic};
 pub use queue::QueueBounds;
 pub use stats::{Failure, LaneStats, PeerStats, TransportStats};
 pub use stream::{Acceptor, Connector, Plain, Stream, StreamFuture};

@@ -52,11 +52,15 @@ pub(crate) struct RefusedHead {
     pub busy: bool,
 }
 
-/// The head of a frame of kind 5 (a request) or 6 (its response). The body follows the head.
+/// The head of a frame of kind 5 (a request) or 6 (its response, or a notice). The body follows the
+/// head.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct CallHead {
     #[prost(uint64, tag = "1")]
     pub id: u64,
+    /// Marks a response whose id would otherwise make it a notice. `1b99059a` ignores this field.
+    #[prost(bool, tag = "2")]
+    pub is_no_notice: bool,
 }
 
 /// The head of a frame of kind 7, which requests a piece of a snapshot.
@@ -157,7 +161,8 @@ pub(crate) struct Answer {
     /// The id of the node's data directory, or zero if the node sends no id.
     #[prost(fixed64, tag = "7")]
     pub incarnation: u64,
-    /// Whether this node sends the receipts that the dialing node wants. Older nodes send none.
+    /// Whether this node sends the receipts that the dialing node wants. Only `1b99059a` reads
+    /// this field, and expects no receipts without it.
     #[prost(bool, tag = "8")]
     pub sends_receipts: bool,
 }

@@ -16,7 +16,7 @@ use conclave_consensus::{
 };
 use conclave_raft::{Raft, describe};
 use conclave_transport::{
-    ClusterId, Inbound, Packet, SnapshotPrefix, TcpOptions, TcpTransport,
+    ClusterId, Inbound, Packet, SnapshotPrefix, TcpOptions, TcpTransport, Topic,
     codec::{Decoder, Encoder},
 };
 
@@ -117,6 +117,7 @@ fn packets() -> Vec<Packet> {
         Packet::Refused { group, ids: vec![id], outcome: Outcome::Unknown, busy: true },
         Packet::Request { id: 1, body: body.clone() },
         Packet::Response { id: 1, body: body.clone() },
+        Packet::Notice { topic: Topic::Note, body: body.clone() },
         Packet::SnapshotPull { group, fetch: 2, at_least: 300, piece: 5, have },
         Packet::SnapshotPiece { group, fetch: 2, after: have, body, last: true },
     ]

@@ -472,8 +472,8 @@ impl Cluster {
         replica: ReplicaId,
         node: NodeId,
     ) -> Result<ProposalId, StepError> {
-        let (now, proposal) = (self.clock(id), self.next_proposal(id));
-        self.core(id).add_learner(now, proposal, replica, node)?;
+        let proposal = self.next_proposal(id);
+        self.step(id, Input::AddLearner { id: proposal, replica, node })?;
         self.node(id).open.insert(proposal);
         self.drain(id);
         Ok(proposal)
@@ -518,12 +518,6 @@ impl Cluster {
         let (taken, left) = std::mem::take(&mut self.network).into_iter().partition(is_on_it);
         self.network = left;
         taken
-    }
-
-    /// The old name of [`run_until_idle`](Self::run_until_idle).
-    #[deprecated(since = "0.1.1", note = "renamed to `run_until_idle`")]
-    pub fn settle(&mut self) {
-        self.run_until_idle();
     }
 
     /// Delivers messages and syncs writes until no message and no write is left.

@@ -199,7 +199,7 @@ pub fn the_log_is_kept_for_live_followers_within_a_bound(engine: Engine) {
 /// Lets replica 1 remove the log entries before the slot `below`. Returns the first slot that is
 /// still in the log.
 fn cut_log(cluster: &mut Cluster, below: u64) -> Slot {
-    cluster.core(replica(1)).cut_log(Slot(below));
+    cluster.step(replica(1), Input::CutLog(Slot(below))).unwrap();
     cluster.drain(replica(1));
     cluster.run_until_idle();
     cluster.nodes[&replica(1)].disk.first
@@ -270,7 +270,7 @@ pub fn a_cut_on_an_almost_full_disk_ignores_the_followers(engine: Engine) {
         cluster.elect_this(replica(1));
         cluster.stalled.insert(replica(3)); // The replica answers only heartbeats.
         assert!(write_and_cut(&mut cluster) <= Slot(2), "replica 3 needs the entries");
-        cluster.core(replica(1)).yield_leadership(true);
+        cluster.step(replica(1), Input::DiskFull(true)).unwrap();
         let checkpoint = cluster.nodes[&replica(1)].disk.state.slot;
         assert_eq!(cut_log(&mut cluster, u64::MAX), checkpoint, "priority {priority}");
     }
@@ -286,18 +286,3 @@ pub fn a_checkpoint_beyond_the_delivered_slots_is_refused(engine: Engine) {
     assert!(matches!(core.step(now, Input::Compacted(meta)), Err(StepError::Broken(_))));
     assert!(matches!(core.step(now, Input::Applied(Slot(9))), Err(StepError::Broken(_))));
 }
-
-// Aliases with the old names of these tests, for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    a_checkpoint_beyond_the_delivered_slots_is_refused as a_checkpoint_of_what_was_never_handed_out_is_a_broken_driver,
-    a_crash_during_an_installation_leaves_the_old_state as a_crash_before_the_snapshot_is_the_state_leaves_the_old_one,
-    a_delayed_snapshot_is_ignored as a_delayed_snapshot_unlearns_nothing,
-    a_failed_fetch_is_retried as a_fetch_that_failed_is_asked_for_again,
-    a_replica_that_installs_a_snapshot_runs_for_no_election as nobody_stands_for_election_while_it_installs,
-    a_replica_too_far_behind_continues_from_a_snapshot as a_replica_too_far_behind_fetches_a_snapshot_and_goes_on_from_it,
-    a_second_offer_during_a_fetch_adds_a_source as who_else_offers_a_snapshot_is_named_while_one_is_fetched,
-    constant_reads_do_not_delay_snapshot_offers as reads_without_pause_do_not_keep_a_replica_from_its_snapshot,
-    the_log_is_kept_for_live_followers_within_a_bound as the_log_waits_for_a_live_follower_but_not_for_ever_and_not_for_a_dead_one,
-    the_log_keeps_a_margin_below_a_checkpoint as a_margin_stays_below_a_checkpoint,
-};

@@ -15,7 +15,7 @@
 //!    slow. So nothing moves.
 //! 3. A disk stops being slow after it has stayed below half of one of these limits for
 //!    [`CALM_WINDOWS`]. This time doubles if the disk soon becomes slow again.
-//! 4. A report expires. Peers that are idle, silent or of an earlier release do not count.
+//! 4. A report expires. Peers that are idle or silent do not count.
 //! 5. A node does not blame its disk for the time that a healthy disk needs for the same bytes.
 //!    Otherwise one busy group could drive all other leaders from its nodes.
 
@@ -24,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_consensus::{GroupId, LogOp, NodeId, Time};
+use conclave_consensus::{GroupId, Input, LogOp, NodeId, Time};
 
 use super::{
     Host,
@@ -206,10 +206,7 @@ impl Host {
         if is_slow != was_slow {
             let groups: Vec<GroupId> = self.groups().collect();
             for group in groups {
-                self.call_core(group, |core, now| {
-                    core.set_slow_disk(now, is_slow);
-                    Ok(())
-                });
+                self.feed(group, Input::DiskSlow(is_slow));
             }
         }
     }

@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use conclave_consensus::{Consensus, GroupId, Time};
+use conclave_consensus::{Consensus, GroupId, Input, Time};
 
 use super::{
     Group, Host, PANICKED,
     addresses::Addresses,
     core::Core,
-    gathering::Gathering,
     in_flight::{InFlight, Taken},
 };
 use crate::{HostEffect, Room, share::Share};
@@ -41,10 +40,10 @@ impl Host {
 
     fn add(&mut self, group: GroupId, mut core: Core, generation: u64) {
         if self.room != Room::Enough {
-            core.yield_leadership(true);
+            core.hint(self.now, Input::DiskFull(true));
         }
         if self.has_slow_disk() {
-            core.set_slow_disk(self.now, true);
+            core.hint(self.now, Input::DiskSlow(true));
         }
         let Some(status) = core.status() else {
             self.effects.push(HostEffect::Halt { group, why: PANICKED });
@@ -58,7 +57,6 @@ impl Host {
             in_flight: InFlight::default(),
             taken: Taken::default(),
             announce_after: Time(0),
-            gathering: Gathering::default(),
             parked: VecDeque::new(),
             parked_count: 0,
             parked_bytes: 0,

@@ -26,7 +26,6 @@ mod disks;
 mod early;
 mod fetch;
 mod forwards;
-mod gathering;
 mod in_flight;
 mod lifecycle;
 mod liveness;
@@ -43,8 +42,9 @@ use conclave_consensus::{
     Ballot, Effect, Epoch, GroupId, Input, Message, NodeId, Proposal, ReadId, ReplicaId, Slot,
     Status, StepError, Time, parts::Inflight,
 };
-use conclave_transport::Packet;
+use conclave_transport::{Packet, Topic};
 
+pub(crate) use self::core::PANICKED;
 use self::{
     addresses::Addresses,
     core::Core,
@@ -52,12 +52,10 @@ use self::{
     disks::Disks,
     early::EarlyMessages,
     fetch::{Fetch, Piece},
-    gathering::{Arrived, Busy, Gathering},
     in_flight::{InFlight, Taken},
     liveness::Nodes,
     snapshots::UnknownNode,
 };
-pub(crate) use self::{core::PANICKED, notes::NOTE};
 use crate::{
     PieceRequest, Room,
     effects::{HostEffect, HostInput, ProposeError},
@@ -98,14 +96,6 @@ pub struct HostConfig {
     /// Time for which a node counts as alive after a heartbeat. Use the length of an election
     /// timeout. This time should be several times `alive_every`. Default 1 s.
     pub alive_for: Duration,
-    /// Maximum time for which the leader of a group gathers commands before it proposes them
-    /// together. The host gathers commands only while many groups are busy. The actual wait is
-    /// usually much shorter than this maximum. With zero, the default, the host proposes each
-    /// command immediately.
-    pub gather_for: Duration,
-    /// The host gathers commands while at least this number of groups are busy at the same time.
-    /// Default 8.
-    pub gather_groups_min: usize,
 }
 
 impl HostConfig {
@@ -121,8 +111,6 @@ impl HostConfig {
             piece_timeout: Duration::from_millis(500),
             alive_every: None,
             alive_for: Duration::from_secs(1),
-            gather_for: Duration::ZERO,
-            gather_groups_min: 8,
         }
     }
 }
@@ -169,7 +157,6 @@ struct Group {
     /// The earliest time at which this leader may announce again that it supports bindings. A
     /// binding limits the ballot and the slots of a forwarded command (see [`in_flight`]).
     announce_after: Time,
-    gathering: Gathering,
     parked: VecDeque<Parked>,
     parked_count: usize,
     parked_bytes: usize,
@@ -225,7 +212,6 @@ pub struct Host {
     nodes: Nodes,
     disks: Disks,
     touched: Touched,
-    busy: Busy,
     early: EarlyMessages,
     effects: Vec<HostEffect>,
     scratch: Vec<Effect>,
@@ -256,7 +242,6 @@ impl Host {
             nodes,
             disks: Disks::default(),
             touched: Touched::default(),
-            busy: Busy::default(),
             early: EarlyMessages::default(),
             effects: Vec::new(),
             scratch: Vec::new(),
@@ -315,7 +300,7 @@ impl Host {
             }
             HostInput::Propose { group, batch } => {
                 let until = self.now.after(self.config.parked_for);
-                self.arrive(group, Arrived::Here { batch, until });
+                self.propose(group, batch, until);
             }
             HostInput::ProposeIn { group, ballot, proposal } => {
                 self.propose_in(group, ballot, proposal)
@@ -375,7 +360,7 @@ impl Host {
     pub fn set_room(&mut self, room: Room) {
         self.room = room;
         for (_, g) in self.groups.iter_mut() {
-            g.core.yield_leadership(room != Room::Enough);
+            g.core.hint(self.now, Input::DiskFull(room != Room::Enough));
         }
     }
 
@@ -383,7 +368,7 @@ impl Host {
     pub(crate) fn record_chosen(&mut self) {
         for (group, g) in self.groups.iter_mut() {
             self.touched.add(group, g);
-            g.core.record_chosen();
+            g.core.hint(self.now, Input::RecordChosen);
         }
     }
 
@@ -393,7 +378,7 @@ impl Host {
     pub fn cut_log(&mut self, group: GroupId, below: Slot) {
         let Some(g) = self.groups.get_mut(group) else { return };
         self.touched.add(group, g);
-        g.core.cut_log(below);
+        g.core.hint(self.now, Input::CutLog(below));
     }
 
     /// Like [`cut_log`](Self::cut_log), for a group that has had no work for some time. Cuts the
@@ -415,7 +400,6 @@ impl Host {
             collected += 1;
         }
         self.touched.0.clear();
-        self.busy.add(collected);
         out.append(&mut self.effects);
     }
 
@@ -434,10 +418,6 @@ impl Host {
             self.touched.add(group, g);
             if g.core.next_deadline().is_some_and(|at| at <= now) {
                 self.feed(group, Input::Tick);
-            }
-            if self.groups.get(group).is_some_and(|g| g.gathering.until.is_some_and(|at| at <= now))
-            {
-                self.propose_gathered(group);
             }
             self.unpark_if_due(group);
             self.check_in_flight(group);
@@ -461,23 +441,14 @@ impl Host {
         false
     }
 
-    /// Passes an input to the core of a group. Returns `None` for an unknown group.
+    /// Passes an input to the core of a group. Before that, tells the core which nodes are alive,
+    /// if the last report could be outdated. A violated invariant stops the node. Returns `None`
+    /// for an unknown group.
     fn step_core(&mut self, group: GroupId, input: Input) -> Option<Result<(), StepError>> {
-        self.call_core(group, |core, now| core.step(now, input))
-    }
-
-    /// Calls a method of a core. Before the call, tells the core which nodes are alive, if the last
-    /// report could be outdated. A violated invariant stops the node. Returns `None` for an unknown
-    /// group.
-    fn call_core(
-        &mut self,
-        group: GroupId,
-        method: impl FnOnce(&mut Core, Time) -> Result<(), StepError>,
-    ) -> Option<Result<(), StepError>> {
         let g = self.groups.get_mut(group)?;
         self.touched.add(group, g);
         self.nodes.refresh(self.now, group, g, &mut self.effects);
-        let result = method(&mut g.core, self.now);
+        let result = g.core.step(self.now, input);
         if let Err(StepError::Broken(why)) = result {
             self.effects.push(HostEffect::Halt { group, why });
         }
@@ -488,9 +459,7 @@ impl Host {
         match packet {
             Packet::Consensus { group, message } => self.message(from, group, message),
             Packet::Alive { epoch } => self.alive(from, epoch),
-            Packet::Forward { group, batch } => {
-                self.arrive(group, Arrived::From { node: from, batch })
-            }
+            Packet::Forward { group, batch } => self.forwarded(from, group, batch),
             Packet::Refused { group, ids, outcome, busy } => {
                 self.refused(group, &ids, outcome, busy)
             }
@@ -511,10 +480,9 @@ impl Host {
                     }
                 });
             }
-            Packet::Response { id: NOTE, body } => self.noted(from, body),
-            // Requests and responses between services never get here: the module `shell::calls`
-            // handles them first.
-            Packet::Request { .. } | Packet::Response { .. } => {}
+            Packet::Notice { topic: Topic::Note, body } => self.noted(from, body),
+            // The calls of services and the other notices are for the shell.
+            Packet::Request { .. } | Packet::Response { .. } | Packet::Notice { .. } => {}
         }
     }
 
@@ -548,7 +516,7 @@ impl Host {
         let mut scratch = std::mem::take(&mut self.scratch);
         g.core.drain(&mut scratch);
         if let Some(share) = &mut g.memory {
-            g.core.keep_within(share);
+            g.core.keep_within(self.now, share);
         }
         let awaits_applied = g.core.awaits_applied();
         self.awaiting_applied += usize::from(awaits_applied);
@@ -583,10 +551,9 @@ impl Host {
                 }
                 Effect::Commit(entries) => {
                     decided.extend(g.in_flight.chosen(self.config.node, &entries));
-                    g.gathering.chosen(self.now, entries.len());
                     self.effects.push(HostEffect::Apply { group, entries });
                 }
-                Effect::Lost { id, outcome } => self.lost(group, id, outcome),
+                Effect::Lost { id, outcome } => self.lost(id, outcome),
                 Effect::ReadReady { id, at } => {
                     if g.reads.remove(&id) {
                         self.effects.push(HostEffect::ReadReady { group, id, at });
@@ -620,7 +587,6 @@ impl Host {
                 }
                 Effect::Role { ballot, leader, serving } => {
                     if (g.leader, g.ballot) != (leader, ballot) {
-                        g.gathering.restart();
                         has_changed = true;
                         // The same replica can win again, in a new ballot.
                         led_anew |= leader.is_some();
@@ -647,9 +613,6 @@ impl Host {
         if led_anew {
             self.have_filled(group);
             self.unpark(group);
-        }
-        if has_changed {
-            self.propose_gathered(group);
         }
     }
 }

@@ -13,7 +13,6 @@ use conclave_consensus::{
     Ballot, GroupId, Input, MembershipChange, NodeId, Outcome, Proposal, ProposalId, ReadError,
     ReadId, ReadMode, ReplicaId, StepError, Time,
 };
-use conclave_transport::Packet;
 
 use super::{Host, Parked};
 use crate::{HostEffect, ProposeError, ReconfigureError};
@@ -72,12 +71,7 @@ impl Host {
         only_in: Option<Ballot>,
     ) -> Result<(), StepError> {
         self.step_core(group, Input::Propose { batch: batch.to_vec(), only_in })
-            .unwrap_or(Err(StepError::NotLeader { leader: None }))?;
-        let now = self.now;
-        if let Some(g) = self.groups.get_mut(group) {
-            g.gathering.proposed(now, batch.len());
-        }
-        Ok(())
+            .unwrap_or(Err(StepError::NotLeader { leader: None }))
     }
 
     pub(super) fn park(&mut self, group: GroupId, batch: Vec<Proposal>, until: Time) {
@@ -192,7 +186,7 @@ impl Host {
         (replica, node): (ReplicaId, NodeId),
     ) {
         self.now = self.now.max(now);
-        let result = self.call_core(group, |core, now| core.add_learner(now, id, replica, node));
+        let result = self.step_core(group, Input::AddLearner { id, replica, node });
         self.answer_change(group, id, result);
     }
 
@@ -228,20 +222,15 @@ impl Host {
         self.effects.push(HostEffect::ChangeRefused { id, why });
     }
 
-    pub(super) fn lost(&mut self, group: GroupId, id: ProposalId, outcome: Outcome) {
+    /// Fails a proposal of this node. Another node that has forwarded a proposal learns the outcome
+    /// from the chosen entries.
+    pub(super) fn lost(&mut self, id: ProposalId, outcome: Outcome) {
         if id.node == self.config.node {
             let why = match outcome {
                 Outcome::Dropped => ProposeError::LeaderChanged,
                 Outcome::Unknown => ProposeError::Unknown,
             };
             self.fail(id, why);
-        } else if !id.is_none() {
-            // The node that forwarded the command may already have sent it again, so this report
-            // may be about an earlier copy. To mark such a report, put `ProposalId::NONE` first in
-            // `ids`. A host that supports bindings (see `in_flight`) ignores marked reports.
-            let ids = vec![ProposalId::NONE, id];
-            let packet = Packet::Refused { group, ids, outcome, busy: false };
-            self.effects.push(HostEffect::Send { to: id.node, packet });
         }
     }
 
