@@ -9,7 +9,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_kv::Reader;
 
-use super::{Backend, BoxFuture};
+use super::{BoxFuture, ServedStore};
 
 /// Finds the replicas of stores by the ids of the stores.
 pub trait Replicas: Send + Sync {
@@ -49,13 +49,11 @@ pub trait Replica: Send + Sync {
 
     /// The backend for clients. `None` if this node does not serve the store to clients now, for
     /// example because the store is deleted.
-    fn backend(&self) -> Option<Arc<dyn Backend>>;
+    fn backend(&self) -> Option<Arc<dyn ServedStore>>;
 
     /// Whether commands should go through this replica. They should not while the replica arrives
-    /// or leaves, because it would lose their replies. The default is true.
-    fn takes_commands(&self) -> bool {
-        true
-    }
+    /// or leaves, because it would lose their replies.
+    fn takes_commands(&self) -> bool;
 
     /// Replicates a command that comes from a member, not from a client. Returns the reply of the
     /// state machine. Retries for a limited time, but only if the failed attempt certainly had no

@@ -2,7 +2,6 @@
 
 /// How much of its store a replica has. After a start, it has only its checkpoint, and does not
 /// know how much of the *tail* is chosen. The tail is the part of its log after the checkpoint.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// Like `Undecided`, and the tail changes users or permissions.
@@ -16,7 +15,6 @@ pub enum Stage {
 }
 
 /// The state of a replica since its start.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// How much the replica has.

@@ -158,7 +158,7 @@ impl Console {
     /// A summary of the back-ups of all stores on this member.
     fn backups(&self, stores: &StoresMetrics) -> Option<pb::Backups> {
         let interval = self.backup_interval?;
-        let of_default = self.default.backend.newer_metrics().backups;
+        let of_default = self.default.backend.metrics().backups;
         let of_others = stores.backups.filter(|_| stores.stores > 0);
         let all = || of_default.iter().chain(&of_others);
         let saved_at = all().map(|BackupMetrics { saved_at, .. }| *saved_at).min()?;

@@ -42,7 +42,7 @@ impl ConsoleService {
     ) -> Result<pb::PlacementResponse, Status> {
         let stores_max = rows_max(request.limit)?;
         let from = numbers::<1>(&request.page)?.map_or(0, |[from]| from.cast_unsigned());
-        let all = self.node.stores.list().await?;
+        let all = self.node.stores.admin().list().await?;
         let first = all.partition_point(|store| store.group < from);
         let page = &all[first..all.len().min(first + stores_max)];
         let next = all.get(first + stores_max).map(|next| next.group.to_string());

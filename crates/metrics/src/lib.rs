@@ -226,33 +226,10 @@ pub struct BackendMetrics {
     pub keys: u64,
     /// Counts of lease operations.
     pub leases: LeaseMetrics,
-}
-
-/// The metrics of a backend that are not in [`BackendMetrics`].
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct NewerMetrics {
     /// Back-ups by this member. `None` if the member makes no back-ups.
     pub backups: Option<BackupMetrics>,
-    /// Connections with the other members.
-    pub connections: Vec<ConnectionMetrics>,
     /// Number of batches of entries that were slow to apply, in all stores.
-    #[doc(hidden)]
     pub slow_applies: u64,
-}
-
-/// Connections with one other member, since this member started.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct ConnectionMetrics {
-    /// The other member's id.
-    pub id: u64,
-    /// Number of connections that were lost.
-    pub disconnects: u64,
-    /// Number of messages sent to the member.
-    pub sent_messages: u64,
-    /// Durations of round trips to the member.
-    pub round_trips: HistogramSnapshot,
 }
 
 /// Back-ups since this member started.
@@ -290,10 +267,6 @@ pub struct StoresMetrics {
     /// Number of replicas that this member has removed because their data was wrong. A member does
     /// this only for stores that it leads.
     pub wrong_replicas: u64,
-    /// Always 0, because the node delays no writes.
-    pub paced_writes: u64,
-    /// Always 0, because the node delays no reads.
-    pub paced_reads: u64,
     /// Back-ups by this member, or `None` if it makes no back-ups. The back-ups contain all writes
     /// from before the time `saved_at`. This holds for every store.
     pub backups: Option<BackupMetrics>,
@@ -362,6 +335,12 @@ pub struct PeerMetrics {
     pub sent_failures: u64,
     /// Whether a connection exists now.
     pub connected: bool,
+    /// Number of connections that were lost.
+    pub disconnects: u64,
+    /// Number of messages sent to the member.
+    pub sent_messages: u64,
+    /// Durations of round trips to the member.
+    pub round_trips: HistogramSnapshot,
 }
 
 /// The counters that the services update.

@@ -63,7 +63,7 @@ pub(super) fn alarms_of_node(context: &ServiceContext, stores: &dyn Stores) -> V
 
 fn has_named_stores(stores: &dyn Stores) -> bool {
     let has_any = |all: &Reader| all.stores().iter().any(|store| store.state() == State::Active);
-    stores.catalog_reader().is_some_and(has_any)
+    stores.catalog().reader().is_some_and(has_any)
 }
 
 /// Checks that this node can serve reads. With named stores, the check reads the catalog. A slow or
@@ -76,7 +76,7 @@ pub(super) async fn read_of_node(
 ) -> Result<(), KvError> {
     match has_named_stores(stores) {
         true if serializable => Ok(()),
-        true => match stores.check_catalog().await {
+        true => match stores.catalog().check().await {
             // The stores of another program can lack this check.
             Err(EtcdError::NotCapable) => check_read(context, false).await,
             outcome => Ok(outcome?),
@@ -112,7 +112,7 @@ impl Check {
                 }
             }
             Self::SerializableRead => read_of_node(context, stores, true).await.map_err(text),
-            Self::LinearizableRead => match stores.outage() {
+            Self::LinearizableRead => match stores.health().outage() {
                 Some(reason) => Err(format!("this member is sick: {reason}")),
                 None => read_of_node(context, stores, false).await.map_err(text),
             },
@@ -120,7 +120,7 @@ impl Check {
                 Err(EtcdError::NotSupportedForLearner.to_string())
             }
             Self::NonLearner => Ok(()),
-            Self::Stores if stores.is_ready() => Ok(()),
+            Self::Stores if stores.health().is_ready() => Ok(()),
             Self::Stores => Err(
                 "some stores do not have all their replicas yet, or this member has not caught up"
                     .to_owned(),

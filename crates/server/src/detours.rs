@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use conclave_api::etcdserverpb::RangeRequest;
-use conclave_backend::Backend;
+use conclave_backend::ServedStore;
 use conclave_backend::fitness::{Grade, Route, Verdicts};
 use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_runtime::body_limits::PREFIX_BYTES;
@@ -119,7 +119,7 @@ impl OtherStores {
     }
 
     /// The route of a call to a store of which this member has a replica.
-    pub(super) fn route(&self, store: &str, own: &dyn Backend) -> Route {
+    pub(super) fn route(&self, store: &str, own: &dyn ServedStore) -> Route {
         let id = own.store_id();
         let is_behind = own.standing().is_behind;
         let grade = if is_behind { Grade::Stuck } else { self.own_grade(id) };

@@ -16,7 +16,7 @@ use conclave_api::conclave::v1::tenants_server::TenantsServer;
 use conclave_api::conclave::v1::transactions_server::TransactionsServer;
 use conclave_api::grpc::health::v1::health_server::HealthServer;
 use conclave_auth::Secured;
-use conclave_backend::{Backend, Stores};
+use conclave_backend::{ServedStore, Stores};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_config::Config;
 use conclave_console::{Console, page};
@@ -107,7 +107,7 @@ impl Dispatch {
 
     pub(super) fn new(
         config: &Config,
-        backend: Arc<dyn Backend>,
+        backend: Arc<dyn ServedStore>,
         stores: Arc<dyn Stores>,
         stopping: watch::Receiver<bool>,
     ) -> Self {

@@ -7,7 +7,7 @@
 use std::pin::pin;
 
 use conclave_api::errors::EtcdError;
-use conclave_backend::{Backend, Stage, Standing};
+use conclave_backend::{ServedStore, Stage, Standing};
 use conclave_catalog::DEFAULT;
 use conclave_services::ServiceContext;
 use conclave_services::methods::{Method, Server};
@@ -126,7 +126,7 @@ impl Arrival<'_> {
         }
     }
 
-    fn backend(&self) -> &dyn Backend {
+    fn backend(&self) -> &dyn ServedStore {
         &*self.context.backend
     }
 

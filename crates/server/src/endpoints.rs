@@ -120,7 +120,7 @@ impl Endpoints {
             Page::Metrics => {
                 let others = match &self.console {
                     Some(console) => console.stores_metrics().await,
-                    None => Arc::new(self.stores.metrics().await),
+                    None => Arc::new(self.stores.health().metrics().await),
                 };
                 let metrics = exposition::text(
                     &self.context,
@@ -169,9 +169,9 @@ impl Endpoints {
             Some(format!("ALARM {alarm}"))
         } else if !serializable && self.context.backend.raft().leader.is_none() {
             Some("RAFT NO LEADER".to_owned())
-        } else if !serializable && self.stores.is_behind() {
+        } else if !serializable && self.stores.health().is_behind() {
             Some("CATCHING UP".to_owned())
-        } else if !serializable && let Some(reason) = self.stores.outage() {
+        } else if !serializable && let Some(reason) = self.stores.health().outage() {
             Some(format!("SICK: {reason}"))
         } else {
             read_of_node(&self.context, &*self.stores, serializable)

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
-use conclave_backend::{Backend, Stage, fitness::Route};
+use conclave_backend::{ServedStore, Stage, fitness::Route};
 use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
 use conclave_consensus::node_mutant;
 use conclave_services::methods::{METHODS, Method, Need, Server};
@@ -75,7 +75,7 @@ impl Administrator {
 
     /// Gives a call the administrator's permissions. While a store moves in, it belongs to every
     /// administrator, although it already has the users of its source.
-    pub(super) fn grant_permissions<B>(self, request: &mut Request<B>, store: &dyn Backend) {
+    pub(super) fn grant_permissions<B>(self, request: &mut Request<B>, store: &dyn ServedStore) {
         let moves_in = request.uri().path().starts_with("/conclave.v1.Following/");
         if self == Self::Root || moves_in || store.reader().is_following() {
             request.extensions_mut().insert(Credentials::Member);
@@ -190,7 +190,7 @@ impl OtherStores {
     }
 
     pub(super) fn keeps_tombstones(&self) -> bool {
-        self.stores.catalog_reader().is_some_and(Reader::keeps_tombstones)
+        self.stores.catalog().reader().is_some_and(Reader::keeps_tombstones)
     }
 
     /// A name may choose a store only if it outlives the store. So the first such call in the life
@@ -207,7 +207,7 @@ impl OtherStores {
             let turn = tokio::time::timeout(all.config.request_timeout(), all.amending.lock());
             let turn = turn.await.map_err(|_| EtcdError::Timeout)?;
             if !all.keeps_tombstones() {
-                all.stores.change_cluster(ClusterChange::default()).await?;
+                all.stores.admin().change_cluster(ClusterChange::default()).await?;
             }
             drop(turn);
             if !all.keeps_tombstones() {
@@ -234,7 +234,10 @@ impl OtherStores {
         if let Err(status) = access.check(DEFAULT_NAME) {
             return refused(status);
         }
-        if called.server != Server::Kv && uses_data(called) && !self.stores.is_default_closed() {
+        if called.server != Server::Kv
+            && uses_data(called)
+            && !self.stores.catalog().is_default_closed()
+        {
             access.needs_open_default.store(true, Relaxed);
         }
         if uses_store(called) && self.stores.verdicts().is_some() {
@@ -267,9 +270,9 @@ impl OtherStores {
         request: Request<CallBody>,
         is_named: bool,
     ) -> ResponseFuture {
-        let misses_closing =
-            request.headers().contains_key(DEFAULT_CLOSED) && !self.stores.is_default_closed();
-        if misses_closing || !self.stores.knows_domain() {
+        let misses_closing = request.headers().contains_key(DEFAULT_CLOSED)
+            && !self.stores.catalog().is_default_closed();
+        if misses_closing || !self.stores.catalog().knows_domain() {
             return refused(Status::unavailable(NO_CATALOG));
         }
         let identity = Identity::read(request.headers());
@@ -281,7 +284,7 @@ impl OtherStores {
             return refused(Status::unavailable(NO_CATALOG));
         }
         let stores = Arc::clone(&self.stores);
-        let needs_open_default = !stores.is_default_closed();
+        let needs_open_default = !stores.catalog().is_default_closed();
         let answer = self.answer_in_default(method, request, is_named);
         if !METHODS[method].is_stream() {
             return answer;
@@ -303,7 +306,7 @@ impl OtherStores {
         is_named: bool,
     ) -> ResponseFuture {
         let called = &METHODS[method];
-        let is_closed = self.stores.is_default_closed();
+        let is_closed = self.stores.catalog().is_default_closed();
         if !is_closed && !called.administers() {
             return self.default_servers.answer(method, request);
         }

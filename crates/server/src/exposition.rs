@@ -8,7 +8,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 use conclave_backend::Room;
 use conclave_config::{API_VERSION, CONCLAVE_VERSION};
 use conclave_console::Console;
-use conclave_metrics::{BackendMetrics, Exposition, NewerMetrics, StoresMetrics};
+use conclave_metrics::{BackendMetrics, Exposition, StoresMetrics};
 use conclave_runtime::open_files;
 use conclave_services::{ServiceContext, TransactionsService, methods::Calls};
 
@@ -24,20 +24,20 @@ pub(super) fn text(
     across: &TransactionsService,
 ) -> String {
     let mut out = Exposition::default();
-    let (backend, newer) = (context.backend.metrics(), context.backend.newer_metrics());
+    let backend = context.backend.metrics();
     server(&mut out, context, &backend);
     health(&mut out, context, checks);
-    disk(&mut out, context, &backend, &newer);
+    disk(&mut out, context, &backend);
     store(&mut out, context, backend.keys + others.keys);
     leases(&mut out, &backend);
-    backups(&mut out, &newer);
+    backups(&mut out, &backend);
     stores::expose(&mut out, others);
     if let Some(console) = console {
         console.expose(&mut out, others);
     }
     transactions::expose(&mut out, across.metrics(), &across.led_parts());
     watches(&mut out, context, in_use);
-    network(&mut out, context, &backend, &newer);
+    network(&mut out, context, &backend);
     calls.expose(&mut out);
     process(&mut out);
     files(&mut out);
@@ -181,16 +181,11 @@ fn health(out: &mut Exposition, context: &ServiceContext, checks: &[CheckCounts;
     }
 }
 
-fn disk(
-    out: &mut Exposition,
-    context: &ServiceContext,
-    backend: &BackendMetrics,
-    newer: &NewerMetrics,
-) {
+fn disk(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetrics) {
     out.counter(
         "etcd_server_slow_apply_total",
         "The number of batches of entries that took more than 100 ms to apply.",
-        newer.slow_applies,
+        backend.slow_applies,
     );
     out.histogram(
         "etcd_debugging_snap_save_total_duration_seconds",
@@ -236,8 +231,8 @@ fn disk(
     );
 }
 
-fn backups(out: &mut Exposition, newer: &NewerMetrics) {
-    let Some(backups) = newer.backups else { return };
+fn backups(out: &mut Exposition, backend: &BackendMetrics) {
+    let Some(backups) = backend.backups else { return };
     out.counter(
         "conclave_backup_failures_total",
         "The total number of failed scheduled back-ups.",
@@ -348,12 +343,7 @@ fn watches(out: &mut Exposition, context: &ServiceContext, in_use: &[Arc<Service
     );
 }
 
-fn network(
-    out: &mut Exposition,
-    context: &ServiceContext,
-    backend: &BackendMetrics,
-    newer: &NewerMetrics,
-) {
+fn network(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetrics) {
     let metrics = &context.metrics;
     out.counter(
         "etcd_network_client_grpc_received_bytes_total",
@@ -382,14 +372,14 @@ fn network(
     }
     let name = "etcd_network_disconnected_peers_total";
     out.family(name, "counter", "The total number of disconnected peers.");
-    for peer in &newer.connections {
+    for peer in &backend.peers {
         let labels: [(&str, &dyn std::fmt::Display); 2] =
             [("Local", &format_args!("{local:x}")), ("Remote", &format_args!("{:x}", peer.id))];
         out.sample(name, &labels, peer.disconnects);
     }
     let name = "etcd_network_peer_round_trip_time_seconds";
     out.family(name, "histogram", "Round-Trip-Time histogram between peers");
-    for peer in &newer.connections {
+    for peer in &backend.peers {
         out.durations(name, &[("To", &format_args!("{:x}", peer.id))], &peer.round_trips);
     }
     let name = "etcd_network_peer_sent_bytes_total";
@@ -399,7 +389,7 @@ fn network(
     }
     let name = "conclave_network_peer_sent_messages_total";
     out.family(name, "counter", "The total number of messages sent to peers.");
-    for peer in &newer.connections {
+    for peer in &backend.peers {
         out.sample(name, &[("To", &format_args!("{:x}", peer.id))], peer.sent_messages);
     }
     let name = "etcd_network_peer_received_bytes_total";

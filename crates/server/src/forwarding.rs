@@ -410,8 +410,10 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Execut
 mod tests {
     use std::future::pending;
 
-    use conclave_backend::{Backend, BoxFuture, NewStore, StoreChange, StoreError};
-    use conclave_catalog::Store;
+    use conclave_backend::{
+        BoxFuture, CatalogView, NodeAdmin, NodeHealth, OnlyDefault, Replicas, ServedStore,
+        StoreAdmin, StoreError, Uploads, fitness::Verdicts,
+    };
     use conclave_transport::Stream;
     use hyper::{server::conn::http2, service::service_fn};
     use tokio::io::duplex;
@@ -425,8 +427,6 @@ mod tests {
     /// Needs two seconds to open a tunnel. Records the member of each tunnel.
     #[derive(Debug, Default)]
     struct SlowTunnels(Mutex<Vec<u64>>);
-
-    type Changed<'a> = BoxFuture<'a, Result<Store, StoreError>>;
 
     impl Stores for SlowTunnels {
         fn tunnel(&self, member: u64) -> BoxFuture<'_, std::io::Result<Box<dyn Stream>>> {
@@ -448,40 +448,56 @@ mod tests {
             })
         }
 
-        fn running(&self, _: &str) -> Option<Arc<dyn Backend>> {
+        fn running(&self, _: &str) -> Option<Arc<dyn ServedStore>> {
             None
         }
 
-        fn open(&self, _: &str) -> BoxFuture<'_, Result<Arc<dyn Backend>, StoreError>> {
+        fn open(&self, _: &str) -> BoxFuture<'_, Result<Arc<dyn ServedStore>, StoreError>> {
             Box::pin(pending())
         }
 
-        fn domain(&self) -> Option<Arc<str>> {
+        fn id(&self, _: &str) -> Option<u64> {
             None
         }
 
-        fn list(&self) -> BoxFuture<'_, Result<Vec<Store>, StoreError>> {
+        fn find(&self, _: &str) -> BoxFuture<'_, Result<u64, StoreError>> {
             Box::pin(pending())
         }
 
-        fn create(&self, _: NewStore) -> Changed<'_> {
-            Box::pin(pending())
+        fn elsewhere(&self, _: &str) -> Vec<u64> {
+            Vec::new()
         }
 
-        fn set(&self, _: &str, _: StoreChange) -> Changed<'_> {
-            Box::pin(pending())
+        fn is_starting(&self, _: &str) -> bool {
+            false
         }
 
-        fn delete(&self, _: &str) -> Changed<'_> {
-            Box::pin(pending())
+        fn replicas(&self) -> Option<&dyn Replicas> {
+            None
         }
 
-        fn undelete(&self, _: &str, _: Option<&str>) -> Changed<'_> {
-            Box::pin(pending())
+        fn verdicts(&self) -> Option<&tokio::sync::watch::Sender<Verdicts>> {
+            None
         }
 
-        fn set_domain(&self, _: &str) -> BoxFuture<'_, Result<(), StoreError>> {
-            Box::pin(pending())
+        fn catalog(&self) -> &dyn CatalogView {
+            &OnlyDefault
+        }
+
+        fn health(&self) -> &dyn NodeHealth {
+            &OnlyDefault
+        }
+
+        fn admin(&self) -> &dyn StoreAdmin {
+            &OnlyDefault
+        }
+
+        fn nodes(&self) -> &dyn NodeAdmin {
+            &OnlyDefault
+        }
+
+        fn uploads(&self) -> Option<&dyn Uploads> {
+            None
         }
     }
 

@@ -24,7 +24,7 @@ impl OtherStores {
         request: &Request<B>,
         access: &StoreAccess,
     ) -> Result<(), Status> {
-        let Some(catalog) = self.stores.catalog_reader() else { return Ok(()) };
+        let Some(catalog) = self.stores.catalog().reader() else { return Ok(()) };
         let Some(authority) = authority(request) else { return Ok(()) };
         let checked = Some((catalog.version(), authority.clone()));
         if *access.host_of_default.lock() == checked {

@@ -34,20 +34,20 @@ impl Identity {
             Self::Names(names) if store != DEFAULT_NAME && names.iter().any(|it| it == VIEWER) => {
                 false
             }
-            Self::Names(names) if stores.admits(store, names) => true,
+            Self::Names(names) if stores.catalog().admits(store, names) => true,
             _ => self.is_tenant_of(stores, store),
         }
     }
 
     /// Whether the certificate leads to this store, or to the home of this store.
     pub(super) fn is_tenant_of(&self, stores: &dyn Stores, store: &str) -> bool {
-        let found = self.store(stores).zip(stores.catalog_reader());
+        let found = self.store(stores).zip(stores.catalog().reader());
         found.is_some_and(|(own, all)| own.name == store || all.serves_clients_of(store, &own))
     }
 
     /// The store to which the certificate leads.
     pub(super) fn choice(&self, stores: &dyn Stores) -> Choice {
-        match (self, stores.catalog_reader()) {
+        match (self, stores.catalog().reader()) {
             (Self::Names(names), Some(catalog)) if !names.is_empty() => catalog.choice(names),
             (Self::Names(_), _) => Choice::Free,
             (Self::Authority(key), catalog) => {

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use conclave_backend::Backend;
+use conclave_backend::ServedStore;
 use conclave_catalog::STORES_MAX;
 use conclave_services::methods::Method;
 use http::header::{HeaderMap, HeaderName};
@@ -60,7 +60,7 @@ impl LastAnswers {
     pub(super) fn mark_local(
         &self,
         store: &str,
-        own: &dyn Backend,
+        own: &dyn ServedStore,
         method: &Method,
         headers: &mut HeaderMap,
     ) {

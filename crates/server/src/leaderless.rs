@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
-use conclave_backend::Backend;
+use conclave_backend::ServedStore;
 use conclave_platform::task::spawn;
 use http::{HeaderMap, Response};
 use tokio::sync::watch;
@@ -43,7 +43,7 @@ pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
 
 /// Supervises all streams that require a leader, and ends them if the leader is lost.
 pub(super) struct LeaderMonitor {
-    backend: Arc<dyn Backend>,
+    backend: Arc<dyn ServedStore>,
     election_timeout: Duration,
     /// Notifies all open streams when they must end.
     ends: watch::Sender<()>,
@@ -51,7 +51,7 @@ pub(super) struct LeaderMonitor {
 }
 
 impl LeaderMonitor {
-    pub(super) fn new(backend: Arc<dyn Backend>, election_timeout: Duration) -> Arc<Self> {
+    pub(super) fn new(backend: Arc<dyn ServedStore>, election_timeout: Duration) -> Arc<Self> {
         let (ends, _) = watch::channel(());
         Arc::new(Self { backend, election_timeout, ends, is_watching: AtomicBool::new(false) })
     }

@@ -72,7 +72,7 @@ pub use self::forwarded::Forwarded;
 use self::listeners::Bound;
 pub use self::listeners::{ListenError, Listeners};
 pub use conclave_auth::Secured;
-use conclave_backend::{Backend, OnlyDefault, Stores};
+use conclave_backend::{Backend, ForeignBackend, OnlyDefault, ServedStore, Stores};
 use conclave_config::Config;
 use conclave_runtime::open_files;
 use conclave_tls::Issuers;
@@ -108,7 +108,7 @@ pub struct Server {
 
 /// Wraps a task that the node cannot do without, so that its panic stops the node.
 fn vital<F: Future<Output = ()>>(
-    backend: &Arc<dyn Backend>,
+    backend: &Arc<dyn ServedStore>,
     name: &'static str,
     task: F,
 ) -> impl Future<Output = ()> + use<F> {
@@ -119,10 +119,16 @@ fn vital<F: Future<Output = ()>>(
 }
 
 impl Server {
-    /// Starts to serve requests for one store, `default`. Needs a tokio runtime.
+    /// Starts to serve requests for one store, `default`, as [`ForeignBackend`] describes. Needs a
+    /// tokio runtime.
     #[must_use]
     pub fn serve(listeners: Listeners, config: &Config, backend: Arc<dyn Backend>) -> Self {
-        Self::serve_stores(listeners, config, backend, Arc::new(OnlyDefault))
+        Self::serve_stores(
+            listeners,
+            config,
+            Arc::new(ForeignBackend(backend)),
+            Arc::new(OnlyDefault),
+        )
     }
 
     /// Starts to serve requests for several stores. `backend` belongs to the store `default`. Needs
@@ -131,7 +137,7 @@ impl Server {
     pub fn serve_stores(
         listeners: Listeners,
         config: &Config,
-        backend: Arc<dyn Backend>,
+        backend: Arc<dyn ServedStore>,
         stores: Arc<dyn Stores>,
     ) -> Self {
         let client_addr = listeners.client_addr();

@@ -26,7 +26,7 @@ pub(super) struct Revocable {
 
 impl Revocable {
     fn is_revoked(&self) -> bool {
-        self.needs_open_default && self.stores.is_default_closed()
+        self.needs_open_default && self.stores.catalog().is_default_closed()
             || !self.identity.is_admitted(&*self.stores, &self.store)
     }
 }

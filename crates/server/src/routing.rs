@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use conclave_api::errors::EtcdError;
-use conclave_backend::{Backend, StoreError, fitness::Route};
+use conclave_backend::{ServedStore, StoreError, fitness::Route};
 use conclave_catalog::DEFAULT_NAME;
 use conclave_runtime::body_limits::PREFIX_BYTES;
 use conclave_services::StoreCertificate;
@@ -55,7 +55,7 @@ const LAST_RESORT_AFTER: Duration = Duration::from_secs(1);
 
 /// Where a call goes next.
 enum Target {
-    Here(Arc<dyn Backend>),
+    Here(Arc<dyn ServedStore>),
     Elsewhere {
         id: Option<u64>,
         members: Vec<u64>,
@@ -132,7 +132,8 @@ impl OtherStores {
             Choice::Own
         };
         // An old catalog can give the name to a store that was deleted or replaced.
-        if demand > Demand::Rescue && store != DEFAULT_NAME && self.stores.is_catalog_undecided() {
+        if demand > Demand::Rescue && store != DEFAULT_NAME && self.stores.catalog().is_undecided()
+        {
             let tries_others =
                 retries::client_tries_others(Some(&METHODS[method]), request.headers());
             Box::pin(self.know_domain(tries_others)).await?;
@@ -293,7 +294,7 @@ impl OtherStores {
     }
 
     /// Waits until this member serves a store. Returns `None` if other members have replicas.
-    async fn wait_for(&self, store: &str) -> Result<Option<Arc<dyn Backend>>, StoreError> {
+    async fn wait_for(&self, store: &str) -> Result<Option<Arc<dyn ServedStore>>, StoreError> {
         let found = self.stores.find(store).await;
         if !self.stores.elsewhere(store).is_empty() {
             return Ok(None);
@@ -405,7 +406,7 @@ impl OtherStores {
                 // A closed `default` can admit a client only because the client has named it.
                 if store != DEFAULT_NAME {
                     address_to_store(request.headers_mut(), store, id);
-                } else if self.stores.is_default_closed() {
+                } else if self.stores.catalog().is_default_closed() {
                     request.headers_mut().insert(DEFAULT_CLOSED, HeaderValue::from_static("true"));
                 }
                 // Most calls are not forwarded, so their futures should not contain this one.
@@ -436,7 +437,7 @@ impl OtherStores {
             request.extensions_mut().insert(role);
         }
         let is_exempt = Administrator::exempts(&request);
-        let check = |backend: Arc<dyn Backend>| match id {
+        let check = |backend: Arc<dyn ServedStore>| match id {
             // A member of an older version sends neither the id nor the names.
             None => Ok(backend),
             Some(id) if id != backend.store_id() => Err(not_served(store)),
@@ -466,7 +467,7 @@ impl OtherStores {
 
     async fn answer_here(
         self: &Arc<Self>,
-        backend: Arc<dyn Backend>,
+        backend: Arc<dyn ServedStore>,
         store: &str,
         method: usize,
         mut request: Request<CallBody>,

@@ -9,7 +9,7 @@ use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use conclave_backend::Backend;
+use conclave_backend::ServedStore;
 use conclave_services::ServiceContext;
 use parking_lot::RwLock;
 
@@ -30,7 +30,7 @@ struct Started {
 
 impl Started {
     /// Whether the servers use this backend. A store that stops and starts again has a new backend.
-    fn serve(&self, backend: &Arc<dyn Backend>) -> bool {
+    fn serve(&self, backend: &Arc<dyn ServedStore>) -> bool {
         ptr::addr_eq(Arc::as_ptr(&self.servers.context.backend), Arc::as_ptr(backend))
     }
 
@@ -53,7 +53,7 @@ impl ServerCache {
     /// Returns the servers for this backend. If there are none, calls `start` to create them.
     pub(super) fn find_or_start(
         &self,
-        backend: &Arc<dyn Backend>,
+        backend: &Arc<dyn ServedStore>,
         start: impl FnOnce() -> Servers,
     ) -> Arc<Servers> {
         let find = |all: &HashMap<u64, Started>| {
@@ -82,7 +82,7 @@ impl ServerCache {
         self.0.read().values().map(|started| Arc::clone(&started.servers.context)).collect()
     }
 
-    pub(super) fn remove(&self, backend: &Arc<dyn Backend>) {
+    pub(super) fn remove(&self, backend: &Arc<dyn ServedStore>) {
         self.remove_if(backend, |_| true);
     }
 
@@ -93,7 +93,7 @@ impl ServerCache {
     /// - The store requires authentication, and only the servers hold the users' tokens.
     /// - The store has leases, and the servers have recorded which clients use leases. The console
     ///   shows these records.
-    pub(super) fn remove_unused(&self, backend: &Arc<dyn Backend>) {
+    pub(super) fn remove_unused(&self, backend: &Arc<dyn ServedStore>) {
         self.remove_if(backend, |started| {
             !started.is_used.swap(false, Ordering::Relaxed)
                 && !started.has_calls()
@@ -102,7 +102,7 @@ impl ServerCache {
         });
     }
 
-    fn remove_if(&self, backend: &Arc<dyn Backend>, condition: impl Fn(&Started) -> bool) {
+    fn remove_if(&self, backend: &Arc<dyn ServedStore>, condition: impl Fn(&Started) -> bool) {
         let (id, mut all) = (backend.store_id(), self.0.write());
         let found = all.get(&id).is_some_and(|found| found.serve(backend) && condition(found));
         let removed = if found { all.remove(&id) } else { None };

@@ -138,7 +138,7 @@ impl StoreAccess {
         if self.path.is_empty() {
             return false;
         }
-        let version = self.stores.catalog_reader().map_or(0, Reader::authorities_version);
+        let version = self.stores.catalog().reader().map_or(0, Reader::authorities_version);
         if version != self.path_checked.load(Relaxed) {
             let issuers = self.authorities.current();
             if self.path.iter().any(|key| issuers.contains(key))
@@ -154,9 +154,9 @@ impl StoreAccess {
     /// Whether the client has lost access to a store that it used earlier. This call is cheap if
     /// the catalog has not changed since the last call.
     pub(super) fn is_lost(&self) -> bool {
-        let version = self.stores.catalog_version();
+        let version = self.stores.catalog().version();
         let keeps_all = || self.used.lock().iter().all(|store| self.is_admitted(store));
-        (self.needs_open_default.load(Relaxed) && self.stores.is_default_closed())
+        (self.needs_open_default.load(Relaxed) && self.stores.catalog().is_default_closed())
             || (self.checked.swap(version, Relaxed) != version
                 && (self.is_outdated() || !keeps_all()))
     }

@@ -36,7 +36,7 @@ impl StoreAuthorities {
     pub(super) fn current(&self) -> Arc<Issuers> {
         let stores = self.stores.upgrade();
         let (issuers, known) = &mut *self.known.lock();
-        while let Some(catalog) = stores.as_ref().and_then(|stores| stores.catalog_reader())
+        while let Some(catalog) = stores.as_ref().and_then(|stores| stores.catalog().reader())
             && let version = catalog.authorities_version()
             && version != *known
         {

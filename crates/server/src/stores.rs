@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use conclave_backend::{Backend, Stores};
+use conclave_backend::{ServedStore, Stores};
 use conclave_catalog::{DEFAULT_NAME, check_name};
 use conclave_config::Config;
 use conclave_platform::task::spawn;
@@ -118,7 +118,7 @@ impl OtherStores {
     /// Returns the store that the request chooses with its host name. Returns `None` if the host
     /// name is not a subdomain of the stores' DNS domain.
     pub(super) fn named_by_host<B>(&self, request: &Request<B>) -> Option<NamedByHost> {
-        let domain = self.stores.domain()?;
+        let domain = self.stores.catalog().domain()?;
         let authority = authority(request)?;
         let store = store_below(&domain, authority.host())?.to_ascii_lowercase();
         Some(NamedByHost { host: format!("{store}.{domain}"), store })
@@ -132,7 +132,7 @@ impl OtherStores {
     /// Whether a request must wait until this member's catalog is current. `client` is `None` for
     /// calls that another member forwards.
     pub(super) fn must_wait<B>(&self, request: &Request<B>, client: Option<&Client>) -> bool {
-        !self.stores.knows_domain()
+        !self.stores.catalog().knows_domain()
             && (self.may_name_store(request)
                 || client.is_some_and(|client| self.may_be_limited(request, client)))
     }
@@ -180,15 +180,15 @@ impl OtherStores {
     pub(super) async fn know_domain(&self, tries_others: bool) -> Result<(), Status> {
         let patience = if tries_others { WAIT_MAX } else { self.config.request_timeout() };
         let known = async {
-            while !self.stores.knows_domain()
+            while !self.stores.catalog().knows_domain()
                 && !self.is_stopping()
-                && !self.stores.is_catalog_damaged()
+                && !self.stores.catalog().is_damaged()
             {
                 sleep(PAUSE).await;
             }
         };
         let _ = timeout(patience, known).await;
-        if self.stores.knows_domain() {
+        if self.stores.catalog().knows_domain() {
             return Ok(());
         }
         self.refuse_damaged_catalog().and(Err(Status::unavailable(NO_CATALOG)))
@@ -196,7 +196,7 @@ impl OtherStores {
 
     /// A repair can take long, so a client should not wait for it.
     pub(super) fn refuse_damaged_catalog(&self) -> Result<(), Status> {
-        if self.stores.is_catalog_damaged() {
+        if self.stores.catalog().is_damaged() {
             Err(Status::unavailable(DAMAGED_CATALOG))
         } else {
             Ok(())
@@ -213,7 +213,7 @@ impl OtherStores {
     }
 
     /// Returns the servers for this backend. The first call starts them.
-    pub(super) fn servers(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Arc<Servers> {
+    pub(super) fn servers(self: &Arc<Self>, backend: Arc<dyn ServedStore>) -> Arc<Servers> {
         self.started.find_or_start(&backend, || {
             let (end, ended) = watch::channel(false);
             let context = self.default.of_store(&self.config, Arc::clone(&backend), ended);
@@ -229,7 +229,7 @@ impl OtherStores {
 /// drops the servers if they are not used for some time.
 async fn end_with(
     all: Weak<OtherStores>,
-    backend: Arc<dyn Backend>,
+    backend: Arc<dyn ServedStore>,
     context: Weak<ServiceContext>,
     end: watch::Sender<bool>,
     mut stopping: watch::Receiver<bool>,

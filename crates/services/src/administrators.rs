@@ -85,13 +85,13 @@ impl ServiceContext {
         }
         let ends_users = call.uri.path() == "/etcdserverpb.Auth/AuthDisable";
         let has_users = || self.backend.reader().requires_authentication();
-        let is_protected = || stores.catalog_reader().is_some_and(Reader::has_protected_store);
+        let is_protected = || stores.catalog().reader().is_some_and(Reader::has_protected_store);
         // Without users, only a cluster with client certificates gets its first protected store.
-        let may_be_outdated =
-            checks_certificates && (stores.catalog_reader().is_some() || !stores.knows_domain());
+        let may_be_outdated = checks_certificates
+            && (stores.catalog().reader().is_some() || !stores.catalog().knows_domain());
         if may_be_outdated && (ends_users || !has_users()) && !is_protected() {
             // This waits until the member's catalog is current.
-            stores.list().await?;
+            stores.admin().list().await?;
         }
         if !is_protected() {
             return Ok(());

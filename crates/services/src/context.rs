@@ -8,7 +8,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{RangeRequest, ResponseHeader};
 use conclave_auth::{Authenticator, Credentials};
-use conclave_backend::{Backend, BarrierError, ProposeError};
+use conclave_backend::{BarrierError, ProposeError, ServedStore};
 use conclave_config::{Config, Quota};
 use conclave_fair::{Account, Budget, Limit, Resource};
 use conclave_kv::alarms::takes_space;
@@ -91,7 +91,7 @@ const ROLLBACKS_MAX: usize = 64;
 /// The state that all services of a store share.
 pub struct ServiceContext {
     /// Replicates the commands of the store, and holds its data.
-    pub backend: Arc<dyn Backend>,
+    pub backend: Arc<dyn ServedStore>,
     /// The memory budget of the node.
     pub budget: Budget,
     /// What the store uses of the node.
@@ -138,7 +138,7 @@ impl ServiceContext {
     /// Creates the state for the store `default`. Streams end when `stopping` becomes true.
     pub fn new(
         config: &Config,
-        backend: Arc<dyn Backend>,
+        backend: Arc<dyn ServedStore>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let lease_ttl_min = config.election_timeout * 3 / 2;
@@ -183,7 +183,7 @@ impl ServiceContext {
     pub fn of_store(
         &self,
         config: &Config,
-        backend: Arc<dyn Backend>,
+        backend: Arc<dyn ServedStore>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let account = self.budget.account(backend.store_id());

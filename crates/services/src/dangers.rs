@@ -31,8 +31,8 @@ pub(crate) async fn check(
 ) -> Result<Vec<pb::Danger>, Status> {
     // The census must include each member and each store that a client has seen.
     context.read_barrier().await?;
-    stores.list().await?;
-    let census = stores.census(None).await;
+    stores.admin().list().await?;
+    let census = stores.health().census(None).await;
     let members = context.backend.members();
     let shown = |Danger { store, cause }: Danger<'_>| {
         let mut danger = pb::Danger::default();
@@ -56,7 +56,7 @@ pub(crate) async fn is_stuck(stores: &dyn Stores, member: u64) -> bool {
     let runs = |(node, health)| {
         node == member && matches!(health, Health::Well | Health::Behind | Health::Sick)
     };
-    let census = stores.census(None).await;
+    let census = stores.health().census(None).await;
     census.stores.iter().any(|store| store.matters() && store.is_dead() && store.voters().any(runs))
 }
 

@@ -101,7 +101,7 @@ impl NodesService {
         let (member, change) = self.read(request, pool)?;
         // Read this list before the change. If the read failed after the change, the client would
         // think that the change had failed.
-        let list = self.stores.nodes(Some((member.id, change.clone()))).await?;
+        let list = self.stores.nodes().survey(Some((member.id, change.clone()))).await?.list;
         let (stores, id) = (Arc::clone(&self.stores), member.id);
         let details = Details::default()
             .with("id", [format!("{id:x}")])
@@ -109,7 +109,7 @@ impl NodesService {
             .with("pool", change.pool.as_deref().map(pool_text))
             .with("weight", change.weight)
             .with("draining", change.draining);
-        let work = async move { stores.set_node(id, change).await };
+        let work = async move { stores.nodes().set_node(id, change).await };
         let node = actor.record("node set", member.name.clone(), details.0, work).await?;
         let settings = pb::Node { weight: node.share(), zone: node.zone, ..shown(member, &list) };
         Ok(Response::new(pb::Node { draining: node.draining, ..settings }))
@@ -121,7 +121,8 @@ impl NodesService {
         preview: Option<(Member, NodeChange)>,
     ) -> Result<pb::SurveyResponse, Status> {
         let (member, change) = preview.unzip();
-        let survey = self.stores.survey(member.as_ref().map(|of| of.id).zip(change)).await?;
+        let survey =
+            self.stores.nodes().survey(member.as_ref().map(|of| of.id).zip(change)).await?;
         let mut list = self.show(&survey.list);
         let new = member.filter(|member| member.id == NodeChange::NEW_NODE);
         list.nodes.extend(new.map(|member| shown(member, &survey.list)));
@@ -191,7 +192,7 @@ impl nodes_server::Nodes for NodesService {
         &self,
         _: Request<pb::ListNodesRequest>,
     ) -> Result<Response<pb::ListNodesResponse>, Status> {
-        Ok(Response::new(self.show(&self.stores.nodes(None).await?)))
+        Ok(Response::new(self.show(&self.stores.nodes().survey(None).await?.list)))
     }
 
     async fn set(
@@ -216,7 +217,7 @@ impl nodes_server::Nodes for NodesService {
     ) -> Result<Response<pb::SetMovesResponse>, Status> {
         let actor = Actor::of(&self.context, &request);
         let (stores, stopped) = (Arc::clone(&self.stores), request.into_inner().stopped);
-        let work = async move { stores.stop_moves(stopped).await };
+        let work = async move { stores.nodes().stop_moves(stopped).await };
         actor
             .record("cluster set", String::new(), format!("moves-stopped={stopped}"), work)
             .await?;

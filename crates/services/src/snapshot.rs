@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use conclave_api::etcdserverpb::SnapshotResponse;
 use conclave_api::metadata::NAMES_STORES_HEADER;
-use conclave_backend::{Backend, Stores};
+use conclave_backend::{ServedStore, Stores};
 use conclave_catalog::{DEFAULT, State};
 use conclave_consensus::GroupId;
 use conclave_datadir::snapshot_file::{self, Bounded, Protection};
@@ -97,7 +97,7 @@ impl Snapshots {
     }
 
     fn read_catalog<T>(&self, read: impl FnOnce(&conclave_catalog::Reader) -> T) -> Option<T> {
-        self.stores.get()?.upgrade()?.catalog_reader().map(read)
+        self.stores.get()?.upgrade()?.catalog().reader().map(read)
     }
 
     /// Refuses a snapshot of `default` that would pass for one of the whole cluster.
@@ -106,7 +106,7 @@ impl Snapshots {
     /// and keys, because these clients have no other way to their back-up.
     pub(crate) fn check_choice<T>(
         &self,
-        backend: &dyn Backend,
+        backend: &dyn ServedStore,
         request: &Request<T>,
     ) -> Result<(), Status> {
         let metadata = request.metadata();
@@ -140,7 +140,7 @@ impl Snapshots {
 
     /// Starts a snapshot. The member continues to read the store while the client receives the
     /// first parts.
-    pub(crate) fn send(&self, backend: &Arc<dyn Backend>) -> Parts {
+    pub(crate) fn send(&self, backend: &Arc<dyn ServedStore>) -> Parts {
         let (pieces, received) = channel(PIECES_WAITING_MAX);
         let (this, backend) = (self.clone(), Arc::clone(backend));
         spawn(async move {

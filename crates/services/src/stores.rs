@@ -49,7 +49,7 @@ impl StoresService {
         self.check_protection(&actor, &store.client_names, &store.settings).await?;
         let (stores, name, details) =
             (Arc::clone(&self.stores), store.name.clone(), Details::of_new(&store));
-        let work = async move { stores.create(store).await };
+        let work = async move { stores.admin().create(store).await };
         Ok(actor.record("store create", name, details.0, work).await?)
     }
 
@@ -68,7 +68,7 @@ impl StoresService {
         let details = Details::of_new(&store).with("bump-revision", [first.bump_revision]);
         let work = async move {
             let _turn = turn;
-            stores.create_from(store, snapshot, first.bump_revision).await
+            stores.admin().create_from(store, snapshot, first.bump_revision).await
         };
         Ok(actor.record("store create from snapshot", name, details.0, work).await?)
     }
@@ -83,7 +83,7 @@ impl StoresService {
         self.check_protection(&actor, client_names, &change.settings).await?;
         let (stores, object, details) =
             (Arc::clone(&self.stores), name.clone(), Details::of_store(&change));
-        let work = async move { stores.set(&name, change).await };
+        let work = async move { stores.admin().set(&name, change).await };
         Ok(actor.record("store set", object, details.0, work).await?)
     }
 
@@ -140,10 +140,14 @@ impl StoresService {
     /// Refuses to give up a domain while the clients of former stores would then reach `default`.
     /// The catalog itself refuses this while a store is active.
     async fn spare_former_clients(&self, new: &str) -> Result<(), Status> {
-        let Some(old) = self.stores.domain().filter(|old| &**old != new) else { return Ok(()) };
-        let are_gone = self.stores.list().await?.iter().all(|store| store.state() != State::Active);
-        let had_stores = self.stores.catalog_reader().is_some_and(|all| all.next_group() != FIRST);
-        if had_stores && are_gone && !self.stores.is_default_closed() {
+        let Some(old) = self.stores.catalog().domain().filter(|old| &**old != new) else {
+            return Ok(());
+        };
+        let are_gone =
+            self.stores.admin().list().await?.iter().all(|store| store.state() != State::Active);
+        let had_stores =
+            self.stores.catalog().reader().is_some_and(|all| all.next_group() != FIRST);
+        if had_stores && are_gone && !self.stores.catalog().is_default_closed() {
             return Err(Status::failed_precondition(format!(
                 "clients that still use the domain {old} would reach the store \"default\": first \
                  run `conclave store close-default`"
@@ -303,12 +307,17 @@ impl stores_server::Stores for StoresService {
         &self,
         _: Request<pb::ListRequest>,
     ) -> Result<Response<pb::ListResponse>, Status> {
-        let others = self.stores.list().await?;
+        let others = self.stores.admin().list().await?;
         let members = self.context.backend.members();
         let others = others.into_iter().map(|store| self.shown_among(&members, store));
         Ok(Response::new(pb::ListResponse {
             stores: [self.default()].into_iter().chain(others).collect(),
-            domain: self.stores.domain().map(|domain| domain.to_string()).unwrap_or_default(),
+            domain: self
+                .stores
+                .catalog()
+                .domain()
+                .map(|domain| domain.to_string())
+                .unwrap_or_default(),
         }))
     }
 
@@ -317,7 +326,7 @@ impl stores_server::Stores for StoresService {
         if name == DEFAULT_NAME {
             return Ok(Response::new(self.default()));
         }
-        let stores = self.stores.list().await?;
+        let stores = self.stores.admin().list().await?;
         Ok(Response::new(self.shown(select(&stores, &name)?)))
     }
 
@@ -337,7 +346,7 @@ impl stores_server::Stores for StoresService {
         let name = request.into_inner().name;
         check_other(&name)?;
         let (stores, object) = (Arc::clone(&self.stores), name.clone());
-        let work = async move { stores.delete(&name).await };
+        let work = async move { stores.admin().delete(&name).await };
         let store = actor.record("store delete", object, String::new(), work).await?;
         Ok(Response::new(self.shown(store)))
     }
@@ -353,7 +362,7 @@ impl stores_server::Stores for StoresService {
         let details = format!("new-name={new_name}");
         let work = async move {
             let new_name = Some(new_name.as_str()).filter(|name| !name.is_empty());
-            stores.undelete(&name, new_name).await
+            stores.admin().undelete(&name, new_name).await
         };
         let store = actor.record("store undelete", object, details, work).await?;
         Ok(Response::new(self.shown(store)))
@@ -367,7 +376,7 @@ impl stores_server::Stores for StoresService {
         let pb::PurgeRequest { name, force } = request.into_inner();
         check_other(&name)?;
         let (stores, object) = (Arc::clone(&self.stores), name.clone());
-        let work = async move { stores.purge(&name, force).await };
+        let work = async move { stores.admin().purge(&name, force).await };
         let store = actor.record("store purge", object, format!("force={force}"), work).await?;
         let state = "purged".to_owned();
         Ok(Response::new(pb::Store {
@@ -388,7 +397,7 @@ impl stores_server::Stores for StoresService {
         self.check_domain(&domain)?;
         self.spare_former_clients(&domain).await?;
         let (stores, new) = (Arc::clone(&self.stores), domain.clone());
-        let work = async move { stores.set_domain(&new).await };
+        let work = async move { stores.admin().set_domain(&new).await };
         actor.record("cluster set", String::new(), format!("domain={domain}"), work).await?;
         Ok(Response::new(pb::SetDomainResponse { domain }))
     }

@@ -195,7 +195,7 @@ impl TransactionsService {
                 (connection.check)(name).map_err(|why| in_store(name, why))?;
             }
             part.store = found.map_err(|why| in_store(name, why))?;
-            if part.store == DEFAULT.0 && self.stores.is_default_closed() {
+            if part.store == DEFAULT.0 && self.stores.catalog().is_default_closed() {
                 let credentials = Credentials::from(&part.sender);
                 let admitted = self.context.admit_to_closed(&credentials, names_default).await;
                 admitted.map_err(|why| in_store(name, why))?;
@@ -294,7 +294,7 @@ impl transactions_server::Transactions for TransactionsService {
         let response =
             |((store, id), TxnResponse { header, responses, .. }): ((String, u64), _)| {
                 let mut header = header.unwrap_or_default();
-                header.cluster_id = match self.stores.catalog_reader() {
+                header.cluster_id = match self.stores.catalog().reader() {
                     Some(catalog) if id != DEFAULT.0 => {
                         identity.cluster_id ^ catalog.timeline(GroupId(id))
                     }

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_auth::SimpleTokens;
 use conclave_backend::{
-    Backend, BarrierError, BoxFuture, Change, FeatureError, ProposeError, RaftStatus, Room,
-    Standing, StorageStatus, awaited::AwaitedKeys,
+    Backend, BarrierError, BoxFuture, Capacity, Change, Coordination, FeatureError, Hosting,
+    ProposeError, RaftStatus, ReplicaProgress, Room, Standing, StorageStatus, awaited::AwaitedKeys,
 };
 use conclave_config::Config;
 use conclave_consensus::{GroupId, NodeId};
@@ -24,10 +24,7 @@ use conclave_datadir::identity::Identity;
 use conclave_fair::Budget;
 use conclave_kv::{Reader, command::is_ordinary_write, feature::Feature};
 use conclave_membership::{Members, features::Features, leadership};
-use conclave_metrics::{
-    BackendMetrics, ConnectionMetrics, Counter, Histogram, NewerMetrics, PeerMetrics,
-    SnapshotMetrics,
-};
+use conclave_metrics::{BackendMetrics, Counter, Histogram, PeerMetrics, SnapshotMetrics};
 use conclave_platform::clock;
 use conclave_replica::ShellObserver;
 use conclave_storage::WalObserver;
@@ -105,7 +102,7 @@ pub struct ReplicatedBackend {
     quota_bytes: watch::Sender<u64>,
     /// Whether this node has stopped serving the store.
     stopped: watch::Sender<bool>,
-    /// See [`Backend::has_left`].
+    /// See [`Hosting::has_left`].
     has_left: AtomicBool,
     /// Whether [`catch_up`](Self::catch_up) has succeeded.
     has_caught_up: AtomicBool,
@@ -279,20 +276,12 @@ impl Backend for ReplicatedBackend {
         })
     }
 
-    fn state_age(&self) -> Option<Duration> {
-        self.store.group.state_age()
-    }
-
     fn reader(&self) -> &Reader {
         &self.store.group.reader
     }
 
     fn identity(&self) -> Identity {
         self.identity
-    }
-
-    fn shown_cluster_id(&self) -> u64 {
-        self.identity.cluster_id ^ self.timeline.load(Ordering::Relaxed) ^ self.reader().timeline()
     }
 
     fn raft(&self) -> RaftStatus {
@@ -305,6 +294,87 @@ impl Backend for ReplicatedBackend {
             applied_index: group.applied().0,
             is_learner: self.is_learner(),
         }
+    }
+
+    fn members(&self) -> Vec<Member> {
+        let mut members = self.node.members.list();
+        if !self.is_default() {
+            members.retain(|member| self.is_member(member));
+        }
+        members
+    }
+
+    fn change_members(&self, change: Change) -> BoxFuture<'_, Result<u64, EtcdError>> {
+        if !self.is_default() {
+            return Box::pin(ready(Err(EtcdError::NotCapable)));
+        }
+        Box::pin(self.node.members.change(change))
+    }
+
+    fn move_leader(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
+        let own = NodeId(self.identity.member_id);
+        let patience = self.node.config.request_timeout();
+        Box::pin(leadership::move_to(&self.store.group, own, NodeId(to), patience))
+    }
+
+    fn renew_lease(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {
+        Box::pin(self.store.leases.renew(id))
+    }
+
+    fn lease_left(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {
+        Box::pin(self.store.leases.left(id))
+    }
+
+    fn awaited_keys(&self) -> &AwaitedKeys {
+        &self.store.awaited
+    }
+
+    fn storage(&self) -> StorageStatus {
+        let size_bytes = self.store.state.size_bytes().max(EMPTY_STATE_BYTES);
+        StorageStatus { size_bytes, in_use_bytes: size_bytes }
+    }
+
+    fn metrics(&self) -> BackendMetrics {
+        let stats = self.node.transport.stats();
+        let is_connected = |peer: &PeerStats| peer.consensus.connected_since.is_some();
+        let peers = stats.peers.iter().map(|peer| PeerMetrics {
+            id: peer.node.0,
+            sent_bytes: peer.consensus.sent_bytes + peer.bulk.sent_bytes,
+            received_bytes: peer.consensus.received_bytes + peer.bulk.received_bytes,
+            sent_failures: peer.consensus.dropped() + peer.bulk.dropped(),
+            connected: is_connected(peer),
+            disconnects: peer.consensus.connects.saturating_sub(is_connected(peer).into()),
+            sent_messages: peer.consensus.sent_packets + peer.bulk.sent_packets,
+            round_trips: self.node.members.round_trips(peer.node),
+        });
+        let group = &self.store.group;
+        let counters = group.handle.counters();
+        BackendMetrics {
+            leader_changes: counters.leader_changes,
+            proposals_pending: group.handle.proposals_pending() as u64,
+            proposals_failed: counters.proposals_failed,
+            read_barriers_failed: self.barriers_failed.value(),
+            wal_fsync: self.node.observer.log_sync.snapshot(),
+            wal_written_bytes: self.node.storage.wal.written_bytes(),
+            backend_commit: self.node.observer.checkpoint.snapshot(),
+            peers: peers.collect(),
+            snapshots: SnapshotMetrics {
+                begun: counters.fetches,
+                resumed: counters.fetches_resumed,
+                failed: counters.fetches_failed,
+                bytes: counters.fetched_bytes,
+            },
+            keys: group.reader.stats().keys,
+            leases: self.store.leases.metrics(),
+            backups: self.store.backups.as_ref().map(|backups| backups.metrics()),
+            slow_applies: self.node.observer.slow_applies.value(),
+        }
+    }
+}
+
+impl ReplicaProgress for ReplicatedBackend {
+    fn state_age(&self) -> Option<Duration> {
+        self.store.group.state_age()
     }
 
     fn term(&self) -> u64 {
@@ -340,10 +410,6 @@ impl Backend for ReplicatedBackend {
         own
     }
 
-    fn task_panicked(&self, name: &'static str) {
-        self.store.group.handle.task_panicked(name);
-    }
-
     /// One election is no reason to fail, because the error "no leader" ends a watch for good.
     /// Planned work causes such elections.
     fn is_leaderless(&self) -> bool {
@@ -354,25 +420,6 @@ impl Backend for ReplicatedBackend {
         self.store.group.role().leader.is_none()
             && !self.has_left()
             && (!contact.has_begun() || contact.is_lost_for(limit))
-    }
-
-    fn writes_checkpoints(&self) -> bool {
-        true
-    }
-
-    fn has_left(&self) -> bool {
-        self.has_left.load(Ordering::SeqCst)
-    }
-
-    fn tokens(&self) -> Option<Arc<SimpleTokens>> {
-        Some(Arc::clone(&self.store.tokens))
-    }
-
-    fn search_token(&self, digest: Bytes) -> BoxFuture<'_, ()> {
-        let (peers, group) = (self.node.transport.stats().peers, &self.store.group);
-        let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
-        let members = connected.map(|peer| peer.node).collect();
-        Box::pin(self.node.tokens.search(&group.handle, members, group.id(), digest))
     }
 
     /// Returns the error for a command that has timed out. As in etcd, the error names the cause:
@@ -392,55 +439,19 @@ impl Backend for ReplicatedBackend {
             EtcdError::TimeoutDueToConnectionLost
         }
     }
+}
 
-    fn members(&self) -> Vec<Member> {
-        let mut members = self.node.members.list();
-        if !self.is_default() {
-            members.retain(|member| self.is_member(member));
-        }
-        members
-    }
-
-    fn change_members(&self, change: Change) -> BoxFuture<'_, Result<u64, EtcdError>> {
-        if !self.is_default() {
-            return Box::pin(ready(Err(EtcdError::NotCapable)));
-        }
-        Box::pin(self.node.members.change(change))
-    }
-
-    fn move_leader(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
-        let own = NodeId(self.identity.member_id);
-        let patience = self.node.config.request_timeout();
-        Box::pin(leadership::move_to(&self.store.group, own, NodeId(to), patience))
-    }
-
-    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
-        Box::pin(self.node.features.require_in(&self.store.group, feature))
-    }
-
-    fn renew_lease(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {
-        Box::pin(self.store.leases.renew(id))
-    }
-
-    fn lease_left(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {
-        Box::pin(self.store.leases.left(id))
-    }
-
-    fn leases_left(&self, ids: &[i64]) -> BoxFuture<'_, Vec<Option<i64>>> {
-        let ids = ids.to_vec();
-        Box::pin(async move { self.store.leases.all_left(&ids).await })
-    }
-
+impl Hosting for ReplicatedBackend {
     fn store_id(&self) -> u64 {
         self.store.group.id().0
     }
 
-    fn budget(&self) -> Option<Budget> {
-        Some(self.node.budget.clone())
+    fn shown_cluster_id(&self) -> u64 {
+        self.identity.cluster_id ^ self.timeline.load(Ordering::Relaxed) ^ self.reader().timeline()
     }
 
-    fn quota_bytes(&self) -> Option<u64> {
-        Some(*self.quota_bytes.borrow()).filter(|bytes| *bytes > 0)
+    fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::SeqCst)
     }
 
     fn stopped(&self) -> BoxFuture<'_, ()> {
@@ -451,13 +462,22 @@ impl Backend for ReplicatedBackend {
         })
     }
 
-    fn awaited_keys(&self) -> &AwaitedKeys {
-        &self.store.awaited
+    fn writes_checkpoints(&self) -> bool {
+        true
     }
 
-    fn storage(&self) -> StorageStatus {
-        let size_bytes = self.store.state.size_bytes().max(EMPTY_STATE_BYTES);
-        StorageStatus { size_bytes, in_use_bytes: size_bytes }
+    fn task_panicked(&self, name: &'static str) {
+        self.store.group.handle.task_panicked(name);
+    }
+}
+
+impl Capacity for ReplicatedBackend {
+    fn budget(&self) -> Option<Budget> {
+        Some(self.node.budget.clone())
+    }
+
+    fn quota_bytes(&self) -> Option<u64> {
+        Some(*self.quota_bytes.borrow()).filter(|bytes| *bytes > 0)
     }
 
     fn room(&self) -> Room {
@@ -475,54 +495,26 @@ impl Backend for ReplicatedBackend {
     fn others_keys_bytes_max(&self) -> Option<u64> {
         self.node.members.keys_bytes_max(&self.store.group.membership)
     }
+}
 
-    fn metrics(&self) -> BackendMetrics {
-        let stats = self.node.transport.stats();
-        let peers = stats.peers.iter().map(|peer| PeerMetrics {
-            id: peer.node.0,
-            sent_bytes: peer.consensus.sent_bytes + peer.bulk.sent_bytes,
-            received_bytes: peer.consensus.received_bytes + peer.bulk.received_bytes,
-            sent_failures: peer.consensus.dropped() + peer.bulk.dropped(),
-            connected: peer.consensus.connected_since.is_some(),
-        });
-        let group = &self.store.group;
-        let counters = group.handle.counters();
-        BackendMetrics {
-            leader_changes: counters.leader_changes,
-            proposals_pending: group.handle.proposals_pending() as u64,
-            proposals_failed: counters.proposals_failed,
-            read_barriers_failed: self.barriers_failed.value(),
-            wal_fsync: self.node.observer.log_sync.snapshot(),
-            wal_written_bytes: self.node.storage.wal.written_bytes(),
-            backend_commit: self.node.observer.checkpoint.snapshot(),
-            peers: peers.collect(),
-            snapshots: SnapshotMetrics {
-                begun: counters.fetches,
-                resumed: counters.fetches_resumed,
-                failed: counters.fetches_failed,
-                bytes: counters.fetched_bytes,
-            },
-            keys: group.reader.stats().keys,
-            leases: self.store.leases.metrics(),
-        }
+impl Coordination for ReplicatedBackend {
+    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
+        Box::pin(self.node.features.require_in(&self.store.group, feature))
     }
 
-    fn newer_metrics(&self) -> NewerMetrics {
-        let stats = self.node.transport.stats();
-        let connections = stats.peers.iter().map(|peer| {
-            let is_connected = peer.consensus.connected_since.is_some();
-            let mut metrics = ConnectionMetrics::default();
-            metrics.id = peer.node.0;
-            metrics.disconnects = peer.consensus.connects.saturating_sub(is_connected.into());
-            metrics.sent_messages = peer.consensus.sent_packets + peer.bulk.sent_packets;
-            metrics.round_trips = self.node.members.round_trips(peer.node);
-            metrics
-        });
-        let backups = self.store.backups.as_ref().map(|backups| backups.metrics());
-        let mut metrics = NewerMetrics::default();
-        metrics.backups = backups;
-        metrics.slow_applies = self.node.observer.slow_applies.value();
-        metrics.connections = connections.collect();
-        metrics
+    fn tokens(&self) -> Option<Arc<SimpleTokens>> {
+        Some(Arc::clone(&self.store.tokens))
+    }
+
+    fn search_token(&self, digest: Bytes) -> BoxFuture<'_, ()> {
+        let (peers, group) = (self.node.transport.stats().peers, &self.store.group);
+        let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
+        let members = connected.map(|peer| peer.node).collect();
+        Box::pin(self.node.tokens.search(&group.handle, members, group.id(), digest))
+    }
+
+    fn leases_left(&self, ids: &[i64]) -> BoxFuture<'_, Vec<Option<i64>>> {
+        let ids = ids.to_vec();
+        Box::pin(async move { self.store.leases.all_left(&ids).await })
     }
 }

@@ -53,7 +53,7 @@ impl Console {
     /// The whole cluster. Unless `sees_all` is true, the answer names only the store `default`.
     pub(crate) async fn fleet(&self, sees_all: bool) -> (pb::NowResponse, pb::FleetResponse) {
         let (mut now, Gathered { views, room, exposed }, mut census) =
-            join3(self.members(), self.gather(ALL), self.stores.census(None)).await;
+            join3(self.members(), self.gather(ALL), self.stores.health().census(None)).await;
         // The problems of the members describe most problems of `default` in more detail. But an
         // alarm that a client has raised need not name a member.
         let mut shown = vec![Kind::NoQuorum, Kind::MissingReplicas, Kind::AlmostFull];
@@ -91,7 +91,7 @@ impl Console {
     /// One store, as its own users may see it.
     pub(crate) async fn one_store(&self, id: u64) -> pb::FleetResponse {
         let (Gathered { mut views, .. }, census) =
-            join(self.gather(id), self.stores.census(Some(id))).await;
+            join(self.gather(id), self.stores.health().census(Some(id))).await;
         // These errors contain paths of the nodes, which can belong to other stores.
         for View { facts, .. } in views.values_mut().flatten() {
             let of_archive =

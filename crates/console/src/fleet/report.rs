@@ -46,7 +46,7 @@ impl Console {
         if let Some((_, metrics)) = collected.as_ref().filter(|(until, _)| began < *until) {
             return Arc::clone(metrics);
         }
-        let metrics = Arc::new(self.stores.metrics().await);
+        let metrics = Arc::new(self.stores.health().metrics().await);
         self.read_meters();
         let until = Instant::now() + (REUSE * began.elapsed()).min(REUSE_MAX);
         *collected = (metrics.facts.len() > FEW_STORES).then(|| (until, Arc::clone(&metrics)));

@@ -123,7 +123,7 @@ impl Tenants {
         }
         // Without other stores, there is nobody to protect.
         let is_named = ![DEFAULT.0, self.anonymous.id()].contains(&account.id());
-        if !is_named && self.stores.catalog_reader().is_none_or(|it| it.stores().is_empty()) {
+        if !is_named && self.stores.catalog().reader().is_none_or(|it| it.stores().is_empty()) {
             return usize::MAX;
         }
         let limit_bytes = self.budget.limit_bytes();

@@ -50,8 +50,6 @@ pub(super) fn expose(out: &mut Exposition, stores: &StoresMetrics) {
         "The total number of replicas with wrong data that this member has removed.",
         stores.wrong_replicas,
     );
-    out.counter("conclave_stores_paced_writes_total", "Deprecated. Always 0.", stores.paced_writes);
-    out.counter("conclave_stores_paced_reads_total", "Deprecated. Always 0.", stores.paced_reads);
     if let Some(backups) = stores.backups {
         out.counter(
             "conclave_stores_backup_failures_total",

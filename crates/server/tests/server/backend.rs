@@ -1,39 +1,49 @@
 //! Provides a backend without consensus. The backend applies commands immediately, and a test can
 //! make the next calls fail.
 
-use std::collections::VecDeque;
-use std::fmt::Display;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::{
+    collections::VecDeque,
+    fmt::Display,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
-use conclave_api::errors::EtcdError;
-use conclave_api::etcdserverpb::kv_client::KvClient;
-use conclave_api::etcdserverpb::lease_client::LeaseClient;
-use conclave_api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest};
-use conclave_backend::awaited::AwaitedKeys;
+use conclave_api::{
+    errors::EtcdError,
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest, kv_client::KvClient,
+        lease_client::LeaseClient,
+    },
+};
 use conclave_backend::{
-    Backend, BarrierError, BoxFuture, Change, FeatureError, ProposeError, RaftStatus, Room,
-    StorageStatus, Stores,
+    Backend, BarrierError, BoxFuture, Capacity, Change, Coordination, FeatureError, Hosting,
+    OnlyDefault, ProposeError, RaftStatus, ReplicaProgress, Room, SimpleTokens, Standing,
+    StorageStatus, Stores, awaited::AwaitedKeys,
 };
 use conclave_client::plain_channel;
-use conclave_config::Config;
-use conclave_config::url::Url;
+use conclave_config::{Config, url::Url};
 use conclave_consensus::{
     Ballot, Entry, GroupId, Kind, NodeId, ProposalId, Slot, SnapshotMeta, Time,
 };
 use conclave_datadir::identity::Identity;
 use conclave_fair::Budget;
-use conclave_kv::command::{self, Revision};
-use conclave_kv::feature::Feature;
-use conclave_kv::{LeaseChange, LeaseObserver, Lessor, Machine, Options, Reader, Renewal};
+use conclave_kv::{
+    LeaseChange, LeaseObserver, Lessor, Machine, Options, Reader, Renewal,
+    command::{self, Revision},
+    feature::Feature,
+};
 use conclave_metrics::{BackendMetrics, SnapshotMetrics};
 use conclave_server::{Listeners, Server};
-use conclave_storage::{MemoryEngine, StateEngine, StateMachine};
+use conclave_storage::MemoryEngine;
 use tokio::sync::watch;
-use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::{
+    Status,
+    transport::{Channel, Endpoint},
+};
 
 use crate::scans::{Scans, Store};
 
@@ -198,10 +208,6 @@ impl Fake {
 }
 
 impl Backend for Fake {
-    fn budget(&self) -> Option<Budget> {
-        self.budget.get().cloned()
-    }
-
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
         Box::pin(async move {
             match self.fault() {
@@ -231,10 +237,6 @@ impl Backend for Fake {
         })
     }
 
-    fn state_age(&self) -> Option<Duration> {
-        *self.state_age.lock().unwrap()
-    }
-
     fn reader(&self) -> &Reader {
         &self.reader
     }
@@ -258,15 +260,6 @@ impl Backend for Fake {
 
     fn move_leader(&self, _: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
         Box::pin(async { Err(EtcdError::NotLeader) })
-    }
-
-    /// Raises the cluster's feature level immediately, because this backend has no other members
-    /// that must agree.
-    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
-        if self.reader.feature_level() < feature.level() {
-            self.apply(command::raise_feature_level(feature.level()));
-        }
-        Box::pin(async { Ok(()) })
     }
 
     fn renew_lease(&self, id: i64) -> BoxFuture<'_, Result<Option<i64>, EtcdError>> {
@@ -296,8 +289,72 @@ impl Backend for Fake {
         })
     }
 
+    fn awaited_keys(&self) -> &AwaitedKeys {
+        &self.awaited
+    }
+
+    fn storage(&self) -> StorageStatus {
+        StorageStatus { size_bytes: 4096, in_use_bytes: 1024 }
+    }
+
+    fn metrics(&self) -> BackendMetrics {
+        let snapshots = SnapshotMetrics { begun: 3, resumed: 1, failed: 2, bytes: 4096 };
+        BackendMetrics { leader_changes: 2, snapshots, ..BackendMetrics::default() }
+    }
+}
+
+impl ReplicaProgress for Fake {
+    fn state_age(&self) -> Option<Duration> {
+        *self.state_age.lock().unwrap()
+    }
+
+    fn term(&self) -> u64 {
+        self.raft().term
+    }
+
+    fn is_learner(&self) -> bool {
+        self.raft().is_learner
+    }
+
+    fn is_joining(&self) -> bool {
+        false
+    }
+
+    fn awaits_first_leader(&self) -> bool {
+        false
+    }
+
+    fn awaits_first_barrier(&self) -> bool {
+        false
+    }
+
+    fn standing(&self) -> Standing {
+        Standing::CURRENT
+    }
+
+    fn is_leaderless(&self) -> bool {
+        self.raft().leader.is_none()
+    }
+
+    fn late(&self, _: Duration) -> EtcdError {
+        match self.raft().leader {
+            Some(_) => EtcdError::Timeout,
+            None => EtcdError::TimeoutDueToConnectionLost,
+        }
+    }
+}
+
+impl Hosting for Fake {
     fn store_id(&self) -> u64 {
         self.store_id
+    }
+
+    fn shown_cluster_id(&self) -> u64 {
+        self.identity().cluster_id ^ self.reader().timeline()
+    }
+
+    fn has_left(&self) -> bool {
+        false
     }
 
     fn stopped(&self) -> BoxFuture<'_, ()> {
@@ -307,12 +364,20 @@ impl Backend for Fake {
         })
     }
 
-    fn awaited_keys(&self) -> &AwaitedKeys {
-        &self.awaited
+    fn writes_checkpoints(&self) -> bool {
+        false
     }
 
-    fn storage(&self) -> StorageStatus {
-        StorageStatus { size_bytes: 4096, in_use_bytes: 1024 }
+    fn task_panicked(&self, _: &'static str) {}
+}
+
+impl Capacity for Fake {
+    fn budget(&self) -> Option<Budget> {
+        self.budget.get().cloned()
+    }
+
+    fn quota_bytes(&self) -> Option<u64> {
+        None
     }
 
     fn room(&self) -> Room {
@@ -323,9 +388,43 @@ impl Backend for Fake {
         self.others_are_full.load(Ordering::SeqCst)
     }
 
-    fn metrics(&self) -> BackendMetrics {
-        let snapshots = SnapshotMetrics { begun: 3, resumed: 1, failed: 2, bytes: 4096 };
-        BackendMetrics { leader_changes: 2, snapshots, ..BackendMetrics::default() }
+    fn outgrown_member(&self) -> Option<u64> {
+        None
+    }
+
+    fn others_keys_bytes_max(&self) -> Option<u64> {
+        None
+    }
+}
+
+impl Coordination for Fake {
+    /// Raises the cluster's feature level immediately, because this backend has no other members
+    /// that must agree.
+    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
+        if self.reader.feature_level() < feature.level() {
+            self.apply(command::raise_feature_level(feature.level()));
+        }
+        Box::pin(async { Ok(()) })
+    }
+
+    fn tokens(&self) -> Option<Arc<SimpleTokens>> {
+        None
+    }
+
+    fn search_token(&self, _: Bytes) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn leases_left(&self, ids: &[i64]) -> BoxFuture<'_, Vec<Option<i64>>> {
+        let ids = ids.to_vec();
+        Box::pin(async move {
+            let mut left = Vec::with_capacity(ids.len());
+            for id in ids {
+                let Ok(seconds) = self.lease_left(id).await else { break };
+                left.push(seconds);
+            }
+            left
+        })
     }
 }
 
@@ -339,7 +438,7 @@ pub(crate) struct Running {
 /// is always five seconds plus two election timeouts, so this function sets the election timeout to
 /// 50 ms.
 pub(crate) fn start(change: impl FnOnce(&mut Config)) -> Running {
-    serve(change, |listeners, config, fake| Server::serve(listeners, config, fake))
+    start_stores(change, Arc::new(OnlyDefault))
 }
 
 /// Like [`start`], but the server also serves these stores.

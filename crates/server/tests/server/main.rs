@@ -15,6 +15,7 @@ mod consistency;
 mod console;
 mod downgrades;
 mod elections;
+mod foreign;
 mod gateway;
 mod grpc;
 mod http;
@@ -27,7 +28,6 @@ mod locks;
 mod logs;
 #[path = "../shared/office.rs"]
 mod office;
-mod released;
 mod requests;
 mod retries;
 mod room;

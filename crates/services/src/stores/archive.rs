@@ -13,11 +13,12 @@ impl Archive for StoresService {
         request: Request<pb::UploadRequest>,
     ) -> Result<Response<pb::UploadResponse>, Status> {
         let pb::UploadRequest { ids, await_recipients, .. } = request.into_inner();
-        let failed = self.stores.upload(ids, await_recipients).await;
         let mut response = pb::UploadResponse::default();
-        response.has_archive = failed.is_some();
-        response.time_ms = self.stores.archive_time_ms().unwrap_or_default();
-        for (id, reason) in failed.unwrap_or_default() {
+        let Some(uploads) = self.stores.uploads() else { return Ok(Response::new(response)) };
+        let failed = uploads.upload(ids, await_recipients).await;
+        response.has_archive = true;
+        response.time_ms = uploads.time_ms();
+        for (id, reason) in failed {
             let mut upload = pb::UnconfirmedUpload::default();
             (upload.id, upload.reason) = (id, reason);
             response.unconfirmed.push(upload);

@@ -36,7 +36,7 @@ impl StoresService {
             }
         }
         // A cluster that has tenants already must go on serving them. Its status names the port.
-        if self.stores.catalog_reader().is_some_and(Reader::has_protected_store) {
+        if self.stores.catalog().reader().is_some_and(Reader::has_protected_store) {
             return Ok(());
         }
         let config = Arc::clone(&self.config);

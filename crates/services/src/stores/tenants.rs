@@ -29,7 +29,7 @@ impl StoresService {
     /// Describes a store. The certificates are left out, so that a list of all stores stays small.
     fn tenant(&self, members: &[Member], store: Store) -> pb::Tenant {
         let mut settings =
-            Arc::unwrap_or_clone(self.stores.settings(store.group).unwrap_or_default());
+            Arc::unwrap_or_clone(self.stores.catalog().settings(store.group).unwrap_or_default());
         for authority in &mut settings.authorities {
             authority.certificate = Bytes::new();
         }
@@ -39,7 +39,7 @@ impl StoresService {
         tenant.settings = Some(settings);
         let arriving = store.replicas.iter().filter(|replica| store.arriving.contains(&replica.id));
         tenant.arriving_nodes = arriving.map(|replica| replica.node).collect();
-        if let Some(catalog) = self.stores.catalog_reader() {
+        if let Some(catalog) = self.stores.catalog().reader() {
             tenant.has_own_cluster_id = catalog.timeline(GroupId(store.group)) != 0;
             let home = catalog.home(GroupId(store.group));
             tenant.clients_of = home.map(|home| home.name.clone()).unwrap_or_default();
@@ -58,7 +58,7 @@ impl StoresService {
 
     fn cluster(&self) -> pb::ClusterSettings {
         let mut cluster = pb::ClusterSettings::default();
-        cluster.default_closed = self.stores.is_default_closed();
+        cluster.default_closed = self.stores.catalog().is_default_closed();
         cluster
     }
 
@@ -155,7 +155,7 @@ impl Tenants for StoresService {
         if !ids.is_empty() {
             let stores = Arc::clone(&self.stores);
             let details = Details::default().with("id", &ids).with("force", [force]);
-            let work = async move { stores.replace(ids, force).await };
+            let work = async move { stores.admin().replace(ids, force).await };
             let stores = actor.record("store replace", String::new(), details.0, work).await?;
             let members = self.context.backend.members();
             answer.tenants = stores.into_iter().map(|store| self.tenant(&members, store)).collect();
@@ -170,10 +170,10 @@ impl Tenants for StoresService {
         let name = request.into_inner().name;
         let mut list = pb::ListTenantsResponse::default();
         let stores = match &*name {
-            "" => self.stores.list().await?,
+            "" => self.stores.admin().list().await?,
             // Operators can look at `default` even if the catalog has no quorum.
             DEFAULT_NAME => Vec::new(),
-            name => vec![select(&self.stores.list().await?, name)?],
+            name => vec![select(&self.stores.admin().list().await?, name)?],
         };
         if name.is_empty() || name == DEFAULT_NAME {
             let mut default = pb::Tenant::default();
@@ -181,19 +181,20 @@ impl Tenants for StoresService {
             default.has_own_cluster_id = self.context.backend.reader().timeline() != 0;
             list.tenants.push(default);
         }
-        list.tombstones = self.stores.catalog_reader().map(Reader::tombstones).unwrap_or_default();
+        list.tombstones =
+            self.stores.catalog().reader().map(Reader::tombstones).unwrap_or_default();
         list.tombstones.retain_mut(|tombstone| {
             tombstone.certificate = Bytes::new();
             name.is_empty() || stores.iter().any(|store| store.name == tombstone.store)
         });
         let members = self.context.backend.members();
         list.tenants.extend(stores.into_iter().map(|store| self.tenant(&members, store)));
-        list.domain = self.stores.domain().as_deref().unwrap_or_default().to_owned();
+        list.domain = self.stores.catalog().domain().as_deref().unwrap_or_default().to_owned();
         list.cluster = Some(self.cluster());
         list.feature_level = Some(self.context.backend.reader().feature_level());
-        let keys = self.stores.catalog_reader().map(|catalog| catalog.encryption(CATALOG));
+        let keys = self.stores.catalog().reader().map(|catalog| catalog.encryption(CATALOG));
         list.archive_recipients = Some(keys.unwrap_or_default().recipients);
-        let random = self.stores.catalog_reader().map(Reader::history).filter(|id| *id != 0);
+        let random = self.stores.catalog().reader().map(Reader::history).filter(|id| *id != 0);
         let cluster_id = self.context.backend.identity().cluster_id;
         list.archive_history = random.map_or(0, |random| random ^ cluster_id);
         Ok(Response::new(list))
@@ -219,9 +220,9 @@ impl Tenants for StoresService {
         normalize(&mut change.archive_recipients)?;
         if !change.release.is_empty() {
             // This waits until the member's catalog is current.
-            self.stores.list().await?;
+            self.stores.admin().list().await?;
             let revoked =
-                self.stores.catalog_reader().map(Reader::revoked_keys).unwrap_or_default();
+                self.stores.catalog().reader().map(Reader::revoked_keys).unwrap_or_default();
             if change.release.iter().any(|gone| revoked.iter().any(|key| gone.key == key[..])) {
                 return Err(Status::failed_precondition(
                     "the key of an operator or a node stays revoked: give its owner a new one",
@@ -232,7 +233,7 @@ impl Tenants for StoresService {
         let names = change.restore.iter().map(|tombstone| tombstone.client_name.clone());
         super::client_names(names.filter(|name| !name.is_empty()).collect(), &extensions)?;
         let (stores, details) = (Arc::clone(&self.stores), Details::of_cluster(&change));
-        let work = async move { stores.change_cluster(change).await };
+        let work = async move { stores.admin().change_cluster(change).await };
         actor.record("cluster set", String::new(), details.0, work).await?;
         Ok(Response::new(self.cluster()))
     }

@@ -8,21 +8,35 @@ mod routing;
 mod streams;
 mod transactions;
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
-
-use conclave_api::etcdserverpb::{PutRequest, RangeRequest};
-use conclave_backend::{
-    Backend, BoxFuture, NewStore, NodeChange, NodeList, NodeState, Replicas, StoreChange,
-    StoreError, Stores,
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    },
 };
-use conclave_catalog::{Engine, Node, Replica, Share, State, Store};
+
+use conclave_api::{
+    errors::EtcdError,
+    etcdserverpb::{PutRequest, RangeRequest},
+};
+use conclave_backend::{
+    BoxFuture, CatalogView, NewStore, NodeAdmin, NodeChange, NodeHealth, NodeList, NodeState,
+    NodeSurvey, OnlyDefault, Replicas, ServedStore, StoreAdmin, StoreChange, StoreError, Stores,
+    Uploads, fitness::Verdicts,
+};
+use conclave_catalog::{ClusterChange, Engine, Node, Reader, Replica, Share, State, Store};
 use conclave_client::plain_channel;
 use conclave_config::Config;
-use tonic::Request;
-use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::{Channel, Endpoint};
+use conclave_transport::Stream;
+use tokio::sync::watch;
+use tonic::{
+    Request,
+    metadata::AsciiMetadataValue,
+    transport::{Channel, Endpoint},
+};
 
 use crate::backend::{Fake, Running, start_stores};
 
@@ -101,11 +115,11 @@ fn ready<T: Send + 'static>(
 }
 
 impl Stores for Cluster {
-    fn running(&self, name: &str) -> Option<Arc<dyn Backend>> {
+    fn running(&self, name: &str) -> Option<Arc<dyn ServedStore>> {
         self.running.lock().unwrap().get(name).map(|fake| Arc::clone(fake) as _)
     }
 
-    fn open(&self, name: &str) -> BoxFuture<'_, Result<Arc<dyn Backend>, StoreError>> {
+    fn open(&self, name: &str) -> BoxFuture<'_, Result<Arc<dyn ServedStore>, StoreError>> {
         let name = name.to_owned();
         Box::pin(async move {
             tokio::task::yield_now().await;
@@ -121,6 +135,53 @@ impl Stores for Cluster {
         Some(self)
     }
 
+    fn id(&self, name: &str) -> Option<u64> {
+        self.running(name).map(|backend| backend.store_id())
+    }
+
+    fn find(&self, name: &str) -> BoxFuture<'_, Result<u64, StoreError>> {
+        let opening = self.open(name);
+        Box::pin(async move { Ok(opening.await?.store_id()) })
+    }
+
+    fn elsewhere(&self, _: &str) -> Vec<u64> {
+        Vec::new()
+    }
+
+    fn is_starting(&self, _: &str) -> bool {
+        false
+    }
+
+    fn verdicts(&self) -> Option<&watch::Sender<Verdicts>> {
+        None
+    }
+
+    fn tunnel(&self, member: u64) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+        OnlyDefault.tunnel(member)
+    }
+
+    fn catalog(&self) -> &dyn CatalogView {
+        self
+    }
+
+    fn health(&self) -> &dyn NodeHealth {
+        &OnlyDefault
+    }
+
+    fn admin(&self) -> &dyn StoreAdmin {
+        self
+    }
+
+    fn nodes(&self) -> &dyn NodeAdmin {
+        self
+    }
+
+    fn uploads(&self) -> Option<&dyn Uploads> {
+        None
+    }
+}
+
+impl CatalogView for Cluster {
     fn domain(&self) -> Option<Arc<str>> {
         self.domain.lock().unwrap().clone()
     }
@@ -139,10 +200,28 @@ impl Stores for Cluster {
         }
     }
 
-    fn catalog_version(&self) -> u64 {
+    fn version(&self) -> u64 {
         self.version.load(Ordering::Relaxed)
     }
 
+    fn reader(&self) -> Option<&Reader> {
+        None
+    }
+
+    fn is_undecided(&self) -> bool {
+        false
+    }
+
+    fn is_damaged(&self) -> bool {
+        false
+    }
+
+    fn check(&self) -> BoxFuture<'_, Result<(), EtcdError>> {
+        OnlyDefault.check()
+    }
+}
+
+impl StoreAdmin for Cluster {
     fn list(&self) -> BoxFuture<'_, Result<Vec<Store>, StoreError>> {
         ready(Ok(self.entries.lock().unwrap().clone()))
     }
@@ -197,10 +276,33 @@ impl Stores for Cluster {
         ready(Ok(()))
     }
 
-    fn nodes(
+    fn create_from(
+        &self,
+        request: NewStore,
+        snapshot: File,
+        revision_bump: u64,
+    ) -> BoxFuture<'_, Result<Store, StoreError>> {
+        OnlyDefault.create_from(request, snapshot, revision_bump)
+    }
+
+    fn replace(&self, ids: Vec<u64>, force: bool) -> BoxFuture<'_, Result<Vec<Store>, StoreError>> {
+        OnlyDefault.replace(ids, force)
+    }
+
+    fn purge(&self, name_or_id: &str, force: bool) -> BoxFuture<'_, Result<Store, StoreError>> {
+        OnlyDefault.purge(name_or_id, force)
+    }
+
+    fn change_cluster(&self, change: ClusterChange) -> BoxFuture<'_, Result<(), StoreError>> {
+        OnlyDefault.change_cluster(change)
+    }
+}
+
+impl NodeAdmin for Cluster {
+    fn survey(
         &self,
         preview: Option<(u64, NodeChange)>,
-    ) -> BoxFuture<'_, Result<NodeList, StoreError>> {
+    ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
         let mut node = self.node.lock().unwrap().clone();
         if let Some((_, change)) = preview {
             node = change.apply(node);
@@ -208,7 +310,8 @@ impl Stores for Cluster {
         let share = Share { replicas: 2, arriving: 1, leaving: if node.draining { 2 } else { 0 } };
         let moves_are_stopped = self.moves_are_stopped.load(Ordering::Relaxed);
         let nodes = vec![NodeState { node, share, leads: Some(1) }];
-        ready(Ok(NodeList { nodes, moves_are_stopped, ..NodeList::default() }))
+        let list = NodeList { nodes, moves_are_stopped, ..NodeList::default() };
+        ready(Ok(NodeSurvey { list, ..NodeSurvey::default() }))
     }
 
     fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {

@@ -1,30 +1,38 @@
 //! Tests `conclave.v1.Transactions`: transactions across stores.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use conclave_api::conclave::v1::transactions_client::TransactionsClient;
-use conclave_api::conclave::v1::{ListTransactionsRequest, Part, TxnRequest};
-use conclave_api::errors::EtcdError;
-use conclave_api::etcdserverpb::{self, request_op};
-use conclave_backend::{Backend, BoxFuture, ProposeError, Replica, Replicas};
-use conclave_kv::Reader;
-use conclave_kv::alarms::Alarm;
-use conclave_kv::{across, command};
+use conclave_api::{
+    conclave::v1::{
+        ListTransactionsRequest, Part, TxnRequest, transactions_client::TransactionsClient,
+    },
+    errors::EtcdError,
+    etcdserverpb::{self, request_op},
+};
+use conclave_backend::{Backend, BoxFuture, Hosting, ProposeError, Replica, Replicas, ServedStore};
+use conclave_kv::{Reader, across, alarms::Alarm, command};
 use conclave_twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict};
 use expect_test::expect;
 use testbed::until;
 use tokio::time::{sleep, timeout};
 use tonic::Request;
 
-use super::administration::ask;
-use super::permissions::{guard, token};
-use super::{Cluster, get, put, to_store};
-use crate::backend::{Fake, Fault, Running, lines, told};
-use crate::office::Office;
-use crate::requests::op;
+use super::{
+    Cluster,
+    administration::ask,
+    get,
+    permissions::{guard, token},
+    put, to_store,
+};
+use crate::{
+    backend::{Fake, Fault, Running, lines, told},
+    office::Office,
+    requests::op,
+};
 
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
@@ -33,11 +41,15 @@ struct Here(Arc<Fake>, bool);
 
 impl Replica for Here {
     fn store_id(&self) -> u64 {
-        Backend::store_id(&*self.0)
+        Hosting::store_id(&*self.0)
     }
 
-    fn backend(&self) -> Option<Arc<dyn Backend>> {
+    fn backend(&self) -> Option<Arc<dyn ServedStore>> {
         Some(Arc::clone(&self.0) as _)
+    }
+
+    fn takes_commands(&self) -> bool {
+        true
     }
 
     fn propose(&self, command: Bytes) -> BoxFuture<'_, Result<Bytes, EtcdError>> {
