@@ -62,8 +62,8 @@ pub trait Hosting {
     fn shown_cluster_id(&self) -> u64;
 
     /// Whether this backend has left its clients to other replicas. A backend that returns true
-    /// promises that [`Stopped`](crate::ProposeError::Stopped) means that the command had no effect. The server
-    /// then sends the call to another replica.
+    /// promises that [`Stopped`](crate::ProposeError::Stopped) means that the command had no
+    /// effect. The server then sends the call to another replica.
     fn has_left(&self) -> bool;
 
     /// Completes when this member stops serving the store, for example because the store is
@@ -81,8 +81,8 @@ pub trait Hosting {
 
 /// How much memory and disk space a store can use.
 pub trait Capacity {
-    /// The memory budget of the node. The account of this store has the id
-    /// [`Hosting::store_id`]. With `None`, the server creates a budget from its settings.
+    /// The memory budget of the node. The account of this store has the id [`Hosting::store_id`].
+    /// With `None`, the server creates a budget from its settings.
     fn budget(&self) -> Option<Budget>;
 
     /// The maximum size of the store in bytes, if the store has its own quota. Otherwise,
@@ -116,14 +116,15 @@ pub trait Coordination {
     /// See [`FeatureError`]. The text of the error is for the client.
     fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>>;
 
-    /// The tokens that the store has issued since the start of the replica. With `None`, the server collects the tokens itself.
+    /// The tokens that the store has issued since the start of the replica. With `None`, the server
+    /// collects the tokens itself.
     fn tokens(&self) -> Option<Arc<SimpleTokens>>;
 
     /// Asks the other members for the token with this digest, and adds the token to
     /// [`tokens`](Self::tokens) if they know it.
     fn search_token(&self, digest: Bytes) -> BoxFuture<'_, ()>;
 
-    /// Like [`Backend::lease_left`], for several leases. The result is shorter than `ids`
-    /// if the leader does not answer.
+    /// Like [`Backend::lease_left`], for several leases. The result is shorter than `ids` if the
+    /// leader does not answer.
     fn leases_left(&self, ids: &[i64]) -> BoxFuture<'_, Vec<Option<i64>>>;
 }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_across::InTransactions;
 use conclave_api::errors::EtcdError;
-use conclave_backend::{Backend, BoxFuture, Replica, Replicas};
+use conclave_backend::{BoxFuture, Replica, Replicas, ServedStore};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME, State, Store};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Reader, StoreObserver};
@@ -14,9 +14,9 @@ use conclave_membership::{RegistryChanges, group::Group};
 use conclave_store::replicated::ReplicatedBackend;
 use tokio::time::{Instant, timeout};
 
-use super::{
-    NodeStores,
+use crate::{
     catalog::{catch_up, propose},
+    locator::Locator,
 };
 
 /// Receives the changes of the store `default`.
@@ -57,7 +57,7 @@ impl Replica for NodeReplica {
         self.group.id().0
     }
 
-    fn backend(&self) -> Option<Arc<dyn Backend>> {
+    fn backend(&self) -> Option<Arc<dyn ServedStore>> {
         self.backend.clone().map(|backend| backend as _)
     }
 
@@ -95,7 +95,7 @@ impl Replica for NodeReplica {
     }
 }
 
-impl NodeStores {
+impl Locator {
     fn listed(&self, store: u64) -> Option<Arc<Store>> {
         self.catalog.get()?.reader.store(GroupId(store))
     }
@@ -119,7 +119,7 @@ impl NodeStores {
     }
 }
 
-impl Replicas for NodeStores {
+impl Replicas for Locator {
     fn name(&self, store: u64) -> Option<String> {
         if store == DEFAULT.0 {
             return Some(DEFAULT_NAME.to_owned());
@@ -141,7 +141,7 @@ impl Replicas for NodeStores {
                 || self.listed(store).is_some_and(|store| store.state() == State::Active);
             store != DEFAULT.0
                 && !is_active()
-                && self.catalog_barrier().await.is_ok()
+                && self.catalog.barrier().await.is_ok()
                 && !is_active()
         })
     }
@@ -149,7 +149,7 @@ impl Replicas for NodeStores {
     fn is_removed(&self, store: u64) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             store != DEFAULT.0
-                && self.catalog_barrier().await.is_ok()
+                && self.catalog.barrier().await.is_ok()
                 && self.listed(store).is_none()
         })
     }

@@ -12,10 +12,10 @@ use conclave_archive::{
     Bucket, HistoryId,
     upload::{self, Answer, Archived, Archiver, Checker, Limits, Notice, Policy, Tap},
 };
-use conclave_backend::{BoxFuture, StoreError};
+use conclave_backend::{BoxFuture, StoreError, Uploads};
 use conclave_bucket::Probe;
 use conclave_catalog::{
-    Amendment, CATALOG, ClusterChange, DEFAULT, DEFAULT_NAME, Encryption, FIRST, Listing,
+    Amendment, CATALOG, ClusterChange, DEFAULT, DEFAULT_NAME, Encryption, FIRST, Listing, Place,
 };
 use conclave_consensus::{Boot, Entry, GroupId, LogSlice, Membership, NodeId, Slot, SlotRange};
 use conclave_datadir::identity::new_incarnation;
@@ -26,10 +26,14 @@ use conclave_platform::task::spawn;
 use conclave_replica::Handle;
 use conclave_runtime::{limiter::Limiter, utc};
 use conclave_storage::{LogStore as _, StateStore};
+use conclave_store::{
+    peer_router::PeerRouter,
+    replicated::{NodeParts, ReplicatedBackend},
+};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::NodeStores;
+use crate::{catalog::Catalog, duties::Recipients, reports::reachable};
 
 /// The number of threads that read and compress for the archive.
 const THREADS: usize = 2;
@@ -93,99 +97,9 @@ impl Archive {
         archive.archiver.tap(group, machine, state).replaying(logged).catching_up(has_caught_up)
     }
 
-    /// The id under which the archive keeps this cluster.
-    pub(crate) fn history(&self, stores: &NodeStores) -> Option<u64> {
-        if !self.is_current.load(Ordering::Acquire) {
-            return None;
-        }
-        let random = Some(stores.catalog.get()?.reader.history()).filter(|id| *id != 0)?;
-        // `--force-new-cluster` keeps the catalog, but chooses a random id for the cluster.
-        Some(random ^ stores.node.members.identity().cluster_id)
-    }
-
-    /// Runs the uploads until the task is aborted.
-    pub(super) async fn run(&self, stores: &Arc<NodeStores>) {
-        stores.peer_router.route(stores, |stores, Request { from, notice }, respond| {
-            spawn(async move {
-                let Some(Archive { archiver, .. }) = stores.archive.as_deref() else { return };
-                calls::reply(respond, &archiver.answer(&*stores, NodeId(from), notice).await);
-            });
-        });
-        let stores = &**stores;
-        let replicas = Arc::new(stores.handle.clone());
-        *self.replicas.lock() = Arc::downgrade(&replicas);
-        let begin = async {
-            let mut pause = crate::PAUSE;
-            while let Err(error) = begin_history(stores).await {
-                if self.start_error.lock().replace(error.to_string()).is_none() {
-                    tracing::warn!(
-                        %error,
-                        "the archive cannot begin yet: start and upgrade all members"
-                    );
-                }
-                sleep(pause).await;
-                pause = PAUSE_MAX.min(2 * pause);
-            }
-            *self.start_error.lock() = None;
-            self.archiver.compare_clocks(stores).await;
-            self.is_current.store(true, Ordering::Release);
-        };
-        let (bucket, cluster) = (&*self.bucket, stores.node.members.identity().cluster_id);
-        let probe = self.probe.run(bucket, cluster, stores.place.node, || stores.reachable());
-        let clocks = self.archiver.watch_clocks(stores);
-        let checks = self.checker.run(&self.archiver, stores, bucket);
-        futures::join!(begin, probe, clocks, checks, self.archiver.run(stores, bucket));
-    }
-
     /// Uploads the last entries before the node stops, because their times are only in memory.
     pub(super) async fn flush(&self) {
         self.archiver.flush(FLUSH_LIMIT).await;
-    }
-
-    /// See [`Stores::upload`](conclave_backend::Stores::upload).
-    pub(super) async fn upload_now(
-        &self,
-        stores: &NodeStores,
-        ids: Vec<u64>,
-        awaits_keys: bool,
-    ) -> Vec<(u64, String)> {
-        let _ = timeout(CATALOG_LIMIT, stores.current_catalog()).await;
-        let catalog = stores.catalog.get().map(|catalog| &catalog.reader);
-        let is_archived = |group: &GroupId| upload::Node::policy(stores, *group).is_some();
-        let mut groups: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
-        if groups.is_empty() {
-            let stores = catalog.map(|catalog| catalog.stores()).unwrap_or_default();
-            let filled = stores.iter().filter(|store| !store.awaits_snapshot);
-            groups.extend(filled.map(|store| GroupId(store.group)).filter(is_archived));
-        }
-        groups.retain(|group| ![DEFAULT, CATALOG].contains(group));
-        let (mut groups, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_archived);
-        groups.extend([DEFAULT, CATALOG]);
-        let mut failed = self.archiver.upload_now(stores, groups, DEMAND_LIMIT, awaits_keys).await;
-        if let Some(error) = &*self.start_error.lock() {
-            failed.values_mut().for_each(|why| *why = format!("the archive cannot begin: {error}"));
-        }
-        for group in others {
-            let why = match catalog.map(|catalog| (catalog.listing(group), catalog.store(group))) {
-                // A purged store has no changes that wait.
-                Some((Listing::Purged { .. }, _)) => continue,
-                Some((_, Some(_))) => "its archive is off",
-                _ => "the cluster has no such store",
-            };
-            failed.insert(group, why.to_owned());
-        }
-        failed.into_iter().map(|(group, why)| (group.0, why)).collect()
-    }
-
-    async fn work<T: Send + 'static>(
-        &self,
-        stores: &NodeStores,
-        group: GroupId,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        let limiter =
-            self.limiter.of_store(&stores.node.budget.account(group.0), Resource::Archive);
-        limiter.next().await.run(work).await.ok()
     }
 
     pub(crate) fn facts(&self, group: GroupId) -> Option<ArchiveFacts> {
@@ -216,61 +130,165 @@ impl Archive {
         facts.probe_error = self.probe.error();
         facts.error = self.start_error.lock().clone().or(facts.error.take());
     }
+}
 
-    /// The time that the archive gives to new entries.
-    pub(crate) fn time_ms(&self) -> u64 {
-        self.archiver.now().0
+/// Uploads the changes of the groups that this node leads.
+#[doc(hidden)]
+pub struct Uploader {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) handle: Handle,
+    pub(crate) place: Place,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) archive: Arc<Archive>,
+}
+
+impl Uploader {
+    /// The id under which the archive keeps this cluster.
+    pub fn history(&self) -> Option<u64> {
+        if !self.archive.is_current.load(Ordering::Acquire) {
+            return None;
+        }
+        let random = Some(self.catalog.get()?.reader.history()).filter(|id| *id != 0)?;
+        // `--force-new-cluster` keeps the catalog, but chooses a random id for the cluster.
+        Some(random ^ self.node.members.identity().cluster_id)
+    }
+
+    /// Runs the uploads until the task is aborted.
+    pub(super) async fn run(self: Arc<Self>, router: Arc<PeerRouter>, recipients: Arc<Recipients>) {
+        router.route(&self, |uploader, Request { from, notice }, respond| {
+            spawn(async move {
+                let archiver = &uploader.archive.archiver;
+                calls::reply(respond, &archiver.answer(&*uploader, NodeId(from), notice).await);
+            });
+        });
+        let replicas = Arc::new(self.handle.clone());
+        *self.archive.replicas.lock() = Arc::downgrade(&replicas);
+        let begin = async {
+            let mut pause = crate::PAUSE;
+            while let Err(error) = self.begin_history(&recipients).await {
+                if self.archive.start_error.lock().replace(error.to_string()).is_none() {
+                    tracing::warn!(
+                        %error,
+                        "the archive cannot begin yet: start and upgrade all members"
+                    );
+                }
+                sleep(pause).await;
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+            *self.archive.start_error.lock() = None;
+            self.archive.archiver.compare_clocks(&*self).await;
+            self.archive.is_current.store(true, Ordering::Release);
+        };
+        let (bucket, cluster) = (&*self.archive.bucket, self.node.members.identity().cluster_id);
+        let probe =
+            self.archive.probe.run(bucket, cluster, self.place.node, || reachable(&self.node));
+        let clocks = self.archive.archiver.watch_clocks(&*self);
+        let checks = self.archive.checker.run(&self.archive.archiver, &*self, bucket);
+        futures::join!(begin, probe, clocks, checks, self.archive.archiver.run(&*self, bucket));
+    }
+
+    async fn upload_now(&self, ids: Vec<u64>, awaits_keys: bool) -> Vec<(u64, String)> {
+        let _ = timeout(CATALOG_LIMIT, self.catalog.current()).await;
+        let catalog = self.catalog.get().map(|catalog| &catalog.reader);
+        let is_archived = |group: &GroupId| upload::Node::policy(self, *group).is_some();
+        let mut groups: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
+        if groups.is_empty() {
+            let stores = catalog.map(|catalog| catalog.stores()).unwrap_or_default();
+            let filled = stores.iter().filter(|store| !store.awaits_snapshot);
+            groups.extend(filled.map(|store| GroupId(store.group)).filter(is_archived));
+        }
+        groups.retain(|group| ![DEFAULT, CATALOG].contains(group));
+        let (mut groups, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_archived);
+        groups.extend([DEFAULT, CATALOG]);
+        let mut failed =
+            self.archive.archiver.upload_now(self, groups, DEMAND_LIMIT, awaits_keys).await;
+        if let Some(error) = &*self.archive.start_error.lock() {
+            failed.values_mut().for_each(|why| *why = format!("the archive cannot begin: {error}"));
+        }
+        for group in others {
+            let why = match catalog.map(|catalog| (catalog.listing(group), catalog.store(group))) {
+                // A purged store has no changes that wait.
+                Some((Listing::Purged { .. }, _)) => continue,
+                Some((_, Some(_))) => "its archive is off",
+                _ => "the cluster has no such store",
+            };
+            failed.insert(group, why.to_owned());
+        }
+        failed.into_iter().map(|(group, why)| (group.0, why)).collect()
+    }
+
+    async fn limited<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let limiter =
+            self.archive.limiter.of_store(&self.node.budget.account(group.0), Resource::Archive);
+        limiter.next().await.run(work).await.ok()
     }
 
     /// See [`Archiver::finish`].
-    pub(crate) async fn finish(&self, stores: &NodeStores, group: GroupId) -> bool {
-        self.archiver.finish(stores, group).await
+    pub(crate) async fn finish(&self, group: GroupId) -> bool {
+        self.archive.archiver.finish(self, group).await
+    }
+
+    /// Brings this node's catalog up to date, and makes sure that it has a history. If the cluster
+    /// has no recipients, it first gets those that a member knows.
+    async fn begin_history(&self, recipients: &Recipients) -> Result<(), StoreError> {
+        recipients.record_protection().await?;
+        if self.catalog.group().await.reader.history() == 0 {
+            self.change_history(0).await?;
+        }
+        Ok(())
+    }
+
+    async fn change_history(&self, old: u64) -> Result<(), StoreError> {
+        let new = new_incarnation().max(1);
+        self.catalog.propose_change(Amendment::History { old, new }.encode()).await.map(drop)
+    }
+
+    fn periods(&self, group: GroupId) -> Option<Policy> {
+        let flags = self.node.config.archive.as_ref()?;
+        if group == DEFAULT {
+            return Some(Policy::new(DEFAULT_NAME, flags.interval, flags.keep));
+        }
+        let catalog = &self.catalog.get()?.reader;
+        let or = |seconds: u32, flag| {
+            if seconds == 0 { flag } else { Duration::from_secs(seconds.into()) }
+        };
+        if group == CATALOG {
+            // The restore of a store needs the catalog of the same moment.
+            let settings = catalog
+                .stores()
+                .into_iter()
+                .filter_map(|store| catalog.settings(GroupId(store.group)));
+            let (interval, keep) =
+                settings.fold((flags.interval, flags.keep), |(interval, keep), of| {
+                    (
+                        interval.min(or(of.archive_interval_seconds, interval)),
+                        keep.max(or(of.archive_keep_seconds, keep)),
+                    )
+                });
+            return Some(Policy::new("(catalog)", interval, keep));
+        }
+        let (store, own) = (catalog.store(group)?, catalog.settings(group).unwrap_or_default());
+        let (interval, keep) = (
+            or(own.archive_interval_seconds, flags.interval),
+            or(own.archive_keep_seconds, flags.keep),
+        );
+        (!own.archive_off).then(|| Policy::new(&store.name, interval, keep))
     }
 }
 
-/// Brings this node's catalog up to date, and makes sure that it has a history. If the cluster
-/// has no recipients, it first gets those that a member knows.
-async fn begin_history(stores: &NodeStores) -> Result<(), StoreError> {
-    stores.record_protection().await?;
-    if stores.catalog().await.reader.history() == 0 {
-        change_history(stores, 0).await?;
+impl Uploads for Uploader {
+    fn upload(&self, ids: Vec<u64>, awaits_keys: bool) -> BoxFuture<'_, Vec<(u64, String)>> {
+        Box::pin(self.upload_now(ids, awaits_keys))
     }
-    Ok(())
-}
 
-async fn change_history(stores: &NodeStores, old: u64) -> Result<(), StoreError> {
-    let new = new_incarnation().max(1);
-    stores.propose_change(Amendment::History { old, new }.encode()).await.map(drop)
-}
-
-fn periods(stores: &NodeStores, group: GroupId) -> Option<Policy> {
-    let flags = stores.node.config.archive.as_ref()?;
-    if group == DEFAULT {
-        return Some(Policy::new(DEFAULT_NAME, flags.interval, flags.keep));
+    fn time_ms(&self) -> u64 {
+        self.archive.archiver.now().0
     }
-    let catalog = &stores.catalog.get()?.reader;
-    let or = |seconds: u32, flag| {
-        if seconds == 0 { flag } else { Duration::from_secs(seconds.into()) }
-    };
-    if group == CATALOG {
-        // The restore of a store needs the catalog of the same moment.
-        let settings =
-            catalog.stores().into_iter().filter_map(|store| catalog.settings(GroupId(store.group)));
-        let (interval, keep) =
-            settings.fold((flags.interval, flags.keep), |(interval, keep), of| {
-                (
-                    interval.min(or(of.archive_interval_seconds, interval)),
-                    keep.max(or(of.archive_keep_seconds, keep)),
-                )
-            });
-        return Some(Policy::new("(catalog)", interval, keep));
-    }
-    let (store, own) = (catalog.store(group)?, catalog.settings(group).unwrap_or_default());
-    let (interval, keep) = (
-        or(own.archive_interval_seconds, flags.interval),
-        or(own.archive_keep_seconds, flags.keep),
-    );
-    (!own.archive_off).then(|| Policy::new(&store.name, interval, keep))
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -286,7 +304,7 @@ impl Call for Request {
     type Answer = Answer;
 }
 
-impl upload::Node for NodeStores {
+impl upload::Node for Uploader {
     fn id(&self) -> NodeId {
         NodeId(self.place.node)
     }
@@ -296,17 +314,17 @@ impl upload::Node for NodeStores {
     }
 
     fn history(&self) -> Option<HistoryId> {
-        self.archive_history().map(HistoryId)
+        Self::history(self).map(HistoryId)
     }
 
     fn replace_history(&self, old: HistoryId) -> BoxFuture<'_, ()> {
         // After a failure, the next upload finds the reason again.
         let old = old.0 ^ self.node.members.identity().cluster_id;
-        Box::pin(async move { drop(change_history(self, old).await) })
+        Box::pin(async move { drop(self.change_history(old).await) })
     }
 
     fn policy(&self, group: GroupId) -> Option<Policy> {
-        let mut policy = periods(self, group)?;
+        let mut policy = self.periods(group)?;
         policy.keys_version = self.encryption(group).map_or(0, |keys| keys.version);
         Some(policy)
     }
@@ -355,8 +373,7 @@ impl upload::Node for NodeStores {
     ) -> BoxFuture<'_, Vec<Entry>> {
         let log = Arc::clone(&self.node.storage.wal);
         Box::pin(async move {
-            let Some(archive) = &self.archive else { return Vec::new() };
-            match archive.work(self, group, move || log.read(group, range, bytes_max)).await {
+            match self.limited(group, move || log.read(group, range, bytes_max)).await {
                 Some(Ok(LogSlice::Entries(entries))) => entries,
                 _ => Vec::new(),
             }
@@ -365,9 +382,7 @@ impl upload::Node for NodeStores {
 
     fn work(&self, group: GroupId, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Some(archive) = &self.archive {
-                archive.work(self, group, work).await;
-            }
+            self.limited(group, work).await;
         })
     }
 }

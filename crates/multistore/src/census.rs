@@ -2,18 +2,20 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use conclave_backend::{Backend as _, Stage, Stores as _, fitness::Grade};
+use conclave_backend::{CatalogView as _, ReplicaProgress as _, Stage, fitness::Grade};
 use conclave_catalog::{
     CATALOG, DEFAULT, DEFAULT_NAME, Store,
     safety::{Census, Health, Holder, Redundancy},
 };
 use conclave_consensus::{GroupId, Membership};
 use conclave_storage::LogStore as _;
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use tokio::time::sleep;
 
 use crate::{
-    NodeStores,
-    reports::{Report, ReportRequest},
+    catalog::Catalog,
+    fitness::Fitness,
+    reports::{Report, ReportRequest, Reporter, reachable},
     usage::CATALOG_NAME,
 };
 
@@ -54,20 +56,20 @@ fn condition(reports: &Reports, node: u64, group: u64) -> Option<&Condition> {
     reports.get(&node)?.inventory.as_ref()?.replicas.get(&group)
 }
 
-impl NodeStores {
-    fn listed_stores(&self, only: u64) -> Vec<Arc<Store>> {
-        match self.catalog.get() {
-            Some(catalog) if only == ALL => catalog.reader.stores(),
-            catalog => Vec::from_iter(catalog.and_then(|found| found.reader.store(GroupId(only)))),
-        }
+fn listed_stores(catalog: &Catalog, only: u64) -> Vec<Arc<Store>> {
+    match catalog.get() {
+        Some(catalog) if only == ALL => catalog.reader.stores(),
+        catalog => Vec::from_iter(catalog.and_then(|found| found.reader.store(GroupId(only)))),
     }
+}
 
+impl Reporter {
     /// This member's replicas of one store, or of all.
     pub(crate) fn inventory(&self, only: u64) -> Inventory {
         let mut replicas = BTreeMap::new();
         let mut add = |group: GroupId, has_caught_up: bool, votes| {
             let cannot_store = self.fitness.verdicts.borrow().own.of(group.0) >= Grade::Stuck;
-            let health = if self.damage(group).is_some() {
+            let health = if self.repairs.damage(group).is_some() {
                 Health::Damaged
             } else if !has_caught_up {
                 Health::Behind
@@ -81,8 +83,8 @@ impl NodeStores {
             replicas.insert(group.0, Condition { health: health.into(), votes, stored, chosen });
         };
         add(DEFAULT, self.default.standing().stage == Stage::Current, None);
-        add(CATALOG, self.catalog.get().is_some() && self.knows_domain(), None);
-        for store in self.listed_stores(only) {
+        add(CATALOG, self.catalog.get().is_some() && self.catalog.knows_domain(), None);
+        for store in listed_stores(&self.catalog, only) {
             let Some((_, stage)) = store.replica_at(self.place) else { continue };
             let group = GroupId(store.group);
             let hosted = self.hosted.read().get(&group).cloned();
@@ -96,16 +98,29 @@ impl NodeStores {
                 _ => add(group, false, None),
             }
         }
-        Inventory { replicas, reachable: self.reachable().into_iter().collect() }
+        Inventory { replicas, reachable: reachable(&self.node).into_iter().collect() }
     }
+}
 
+/// Finds out how many healthy replicas each store has.
+pub(crate) struct CensusTaker {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) fitness: Arc<Fitness>,
+    pub(crate) reporter: Arc<Reporter>,
+}
+
+impl CensusTaker {
     /// The members do not answer at the same moment. So a write or a move can make a healthy store
     /// look weak for a moment, and such a store gets some more looks.
-    pub(crate) async fn take_census(&self, only: Option<u64>) -> Census {
+    pub(crate) async fn take(&self, only: Option<u64>) -> Census {
         let only = only.unwrap_or(ALL);
         let request =
             ReportRequest { is_short: true, inventory_of: Some(only), ..ReportRequest::default() };
-        let ask = || self.ask_nodes(self.reachable().into_iter().collect(), request.clone());
+        let ask = || {
+            self.reporter.ask_nodes(reachable(&self.node).into_iter().collect(), request.clone())
+        };
         let first = ask().await;
         let mut census = self.census_of(only, &first, &first);
         let mut answers = first.len();
@@ -145,7 +160,7 @@ impl NodeStores {
         let members = self.voter_count();
         let catalog = self.catalog.get();
         let nodes = catalog.map(|catalog| catalog.reader.nodes()).unwrap_or_default();
-        let listed = self.listed_stores(only);
+        let listed = listed_stores(&self.catalog, only);
         let mut census =
             Census::of(listed.iter().map(|store| &**store), &nodes, members, |_, _| {
                 Health::Unknown

@@ -22,7 +22,7 @@ use std::{collections::BTreeSet, fs::File, path::Path, sync::Arc};
 
 use conclave_backend::{NewStore, StoreError};
 use conclave_catalog::{
-    Command, DEFAULT_NAME, Refusal, SettingsChange, Store, check_name, check_replicas,
+    Command, DEFAULT_NAME, Place, Refusal, SettingsChange, Store, check_name, check_replicas,
     safety::Redundancy,
 };
 use conclave_consensus::{Ballot, GroupId, Slot, SnapshotMeta};
@@ -36,13 +36,25 @@ use conclave_kv::{
     snapshot_file::{import_with_users, members, read_revision, read_users},
 };
 use conclave_platform::task::spawn_blocking;
+use conclave_replica::Handle;
 use conclave_runtime::utc;
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-pub(crate) use self::replacing::Replacement;
 use self::replicating::{add_replicas, nodes_with_room};
-use super::NodeStores;
+use crate::{
+    activation::Activation,
+    catalog::Catalog,
+    changes::Changes,
+    peer_calls::PeerCalls,
+    replicas::{Hosted, Runner},
+    reports::Reporter,
+    settings::Editor,
+    tasks::TaskHost,
+};
+
+pub(crate) use self::replacing::Replacement;
 
 /// The name of the snapshot in error messages.
 const SNAPSHOT: &str = "the snapshot";
@@ -83,7 +95,7 @@ struct Start {
 impl Start {
     /// For a store that replaces `old`.
     async fn after(
-        stores: &NodeStores,
+        imports: &Imports,
         old: &Store,
         request: &NewStore,
         snapshot: SnapshotFile,
@@ -95,44 +107,57 @@ impl Start {
             let (own, bump);
             (own, snapshot) = inspect(snapshot, |of| read_revision(&mut of.database)).await?;
             let is_forced = revision_bump > 0 || request.is_held;
-            (bump, has_quorum) = Replacement::new(stores).bump_above(old, own, is_forced).await?;
+            (bump, has_quorum) = Replacement::new(imports).bump_above(old, own, is_forced).await?;
             start.revision_bump = bump.max(revision_bump);
             start.first_revision = own.saturating_add_unsigned(start.revision_bump);
         }
-        start.users = Some(users::choose(stores, old, request, saved, has_quorum).await?);
+        start.users = Some(users::choose(imports, old, request, saved, has_quorum).await?);
         Ok((start, snapshot))
     }
 
     /// For a store that replaces none.
     async fn alone(
-        stores: &NodeStores,
+        imports: &Imports,
         request: &NewStore,
         snapshot: SnapshotFile,
         mut revision_bump: u64,
     ) -> Result<(Self, SnapshotFile), StoreError> {
         let (of_etcd, mut snapshot) = inspect(snapshot, |of| members(&mut of.database)).await?;
-        let catalog = &stores.catalog().await.reader;
+        let catalog = &imports.catalog.group().await.reader;
         let continues = request.continues.unwrap_or_else(|| {
             revision_bump == 0 && continuing::may_continue(catalog, request, !of_etcd.is_empty())
         });
         if continues && request.source.is_empty() {
             let own;
             (own, snapshot) = inspect(snapshot, |of| read_revision(&mut of.database)).await?;
-            revision_bump = Replacement::new(stores).bump_above_name(&request.name, own).await;
+            revision_bump = Replacement::new(imports).bump_above_name(&request.name, own).await;
         }
         Ok((Self { revision_bump, ..Self::default() }, snapshot))
     }
 }
 
 /// The imports that run on this node.
-#[derive(Debug, Default)]
-pub(super) struct Imports {
+#[doc(hidden)]
+pub struct Imports {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) handle: Handle,
+    pub(crate) place: Place,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) changes: Arc<Changes>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
+    pub(crate) editor: Arc<Editor>,
+    pub(crate) runner: Arc<Runner>,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) tasks: Arc<TaskHost>,
+    pub(crate) calls: Arc<PeerCalls>,
+    pub(crate) activation: Arc<Activation>,
     /// An import holds this lock while it adds its store to the catalog. During this time, the
     /// catalog can already list the store, although `groups` does not contain its group yet.
-    adding: tokio::sync::Mutex<()>,
-    groups: Mutex<BTreeSet<GroupId>>,
+    pub(crate) adding: tokio::sync::Mutex<()>,
+    pub(crate) groups: Mutex<BTreeSet<GroupId>>,
     /// The failed imports that the catalog may still list. Their replicas can run.
-    failed: Mutex<BTreeSet<GroupId>>,
+    pub(crate) failed: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Imports {
@@ -143,7 +168,6 @@ impl Imports {
 
     pub(super) async fn create_from_snapshot(
         &self,
-        stores: &NodeStores,
         mut request: NewStore,
         snapshot: File,
         revision_bump: u64,
@@ -162,15 +186,15 @@ impl Imports {
         let source = Some(request.source.clone()).filter(|source| !source.is_empty());
         let source = source.map(Source::decode).transpose().map_err(unusable)?;
         // The entry of the store records its first revision, which needs this level.
-        stores.node.features.require_catalog(Feature::Revocations).await?;
+        self.node.features.require_catalog(Feature::Revocations).await?;
         // The store gets all replicas but the first one by a move.
-        let replicas = stores.possible_replicas(replica_count).await?;
-        if replicas > 1 && stores.catalog().await.reader.moves_are_stopped() {
+        let replicas = self.editor.possible_replicas(replica_count).await?;
+        if replicas > 1 && self.catalog.group().await.reader.moves_are_stopped() {
             return Err(StoreError::MovesStopped);
         }
-        stores.begin_timelines().await?;
-        let catalog = &stores.catalog().await.reader;
-        let replacement = Replacement::new(stores);
+        self.editor.begin_timelines().await?;
+        let catalog = &self.catalog.group().await.reader;
+        let replacement = Replacement::new(self);
         let old = match request.settings.origin.as_ref().map_or(0, |origin| origin.replaces) {
             0 => None,
             id => Some(replacement.to_replace(id, &name).await?),
@@ -179,40 +203,42 @@ impl Imports {
             // A successor gets the pool of the old store.
             request.settings.pool = None;
         } else {
-            stores.prepare_pool(None, replica_count, &mut request.settings).await?;
+            self.editor.prepare_pool(None, replica_count, &mut request.settings).await?;
         }
         let is_forced = revision_bump > 0;
         if let Some(old) = old.as_ref().filter(|_| !is_forced) {
             let replicas = Redundancy::listed(old, &catalog.nodes()).meant;
-            if nodes_with_room(stores, size_bytes).await.len() < replicas {
+            if nodes_with_room(self, size_bytes).await.len() < replicas {
                 return Err(unusable(NO_ROOM));
             }
         }
         let (start, snapshot) = match &old {
-            Some(old) => Start::after(stores, old, &request, snapshot, revision_bump).await?,
-            None => Start::alone(stores, &request, snapshot, revision_bump).await?,
+            Some(old) => Start::after(self, old, &request, snapshot, revision_bump).await?,
+            None => Start::alone(self, &request, snapshot, revision_bump).await?,
         };
         if let Some(origin) = &mut request.settings.origin {
             origin.first_revision = start.first_revision;
         }
         let create = Command::Create {
             name,
-            engine: engine.unwrap_or(stores.node.config.engine.into()),
-            places: vec![stores.place],
+            engine: engine.unwrap_or(self.node.config.engine.into()),
+            places: vec![self.place],
             quota_bytes,
             client_names,
             replica_count,
-            snapshot_until: conclave_tasks::purge_time(stores),
+            snapshot_until: conclave_tasks::purge_time(&*self.tasks),
         };
-        let store = self.begin(stores, create, request.settings).await?;
+        let store = self.begin(create, request.settings).await?;
         let group = GroupId(store.group);
         let created = async {
-            let imported = import(stores, &store, snapshot, space, start, source).await;
-            self.end(stores, group);
+            let imported = import(self, &store, snapshot, space, start, source).await;
+            self.end(group);
             imported?;
-            add_replicas(stores, &store, size_bytes).await;
+            add_replicas(self, &store, size_bytes).await;
             match old {
-                None => stores.confirm_active(take_name(stores, &store).await?, "created").await,
+                None => {
+                    self.activation.confirm_active(take_name(self, &store).await?, "created").await
+                }
                 Some(_) if request.is_held => {
                     catalog.store(group).map(Arc::unwrap_or_clone).ok_or_else(purged)
                 }
@@ -227,44 +253,39 @@ impl Imports {
         // This has no effect on an active store. It fails if the catalog has no quorum.
         // `discard_interrupted` then tries again.
         if created.as_ref().is_err_and(|error| !matches!(error, StoreError::Unconfirmed { .. }))
-            && discard(stores, group).await.is_err()
+            && self.discard(group).await.is_err()
         {
             self.failed.lock().insert(group);
-            stores.changes.add(&[group]);
+            self.changes.add(&[group]);
         }
         created
     }
 
     /// Adds an incomplete store to the catalog. The caller owns the store's group until it calls
     /// [`end`](Self::end).
-    pub(crate) async fn begin(
+    pub async fn begin(
         &self,
-        stores: &NodeStores,
         create: Command,
         settings: SettingsChange,
     ) -> Result<Store, StoreError> {
         let _adding = self.adding.lock().await;
-        let store = stores.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?;
+        let store = self.editor.add_entry(create, settings).await?.ok_or(Refusal::Invalid)?;
         self.groups.lock().insert(GroupId(store.group));
         Ok(store)
     }
 
     /// Lets this node start or destroy its replica of the group.
-    pub(crate) fn end(&self, stores: &NodeStores, group: GroupId) {
+    pub fn end(&self, group: GroupId) {
         self.groups.lock().remove(&group);
-        stores.changes.add(&[group]);
+        self.changes.add(&[group]);
     }
 
     /// Removes a store from the catalog if the store waits for a snapshot on this node, but its
     /// import no longer runs. Such a store can never get its snapshot.
-    pub(crate) async fn discard_interrupted(
-        &self,
-        stores: &NodeStores,
-        group: GroupId,
-    ) -> Result<(), StoreError> {
-        let entry = stores.catalog().await.reader.store(group);
+    pub async fn discard_interrupted(&self, group: GroupId) -> Result<(), StoreError> {
+        let entry = self.catalog.group().await.reader.store(group);
         let is_own = |store: &Store| {
-            store.first_replicas().iter().any(|replica| replica.place() == stores.place)
+            store.first_replicas().iter().any(|replica| replica.place() == self.place)
         };
         let Some(store) = entry.filter(|store| store.awaits_snapshot && is_own(store)) else {
             self.failed.lock().remove(&group);
@@ -272,8 +293,8 @@ impl Imports {
         };
         drop(self.adding.lock().await);
         let goes_on = self.owns(group)
-            || stores.hosted.read().contains_key(&group) && !self.failed.lock().contains(&group);
-        if !goes_on && discard(stores, group).await? {
+            || self.hosted.read().contains_key(&group) && !self.failed.lock().contains(&group);
+        if !goes_on && self.discard(group).await? {
             tracing::warn!(
                 store = store.name,
                 "the import of a store was interrupted: create the store again"
@@ -281,11 +302,27 @@ impl Imports {
         }
         Ok(())
     }
+
+    /// Removes an incomplete store from the catalog, and returns whether this call has removed it.
+    /// Has no effect if the store has been active, because clients may have used it.
+    pub async fn discard(&self, group: GroupId) -> Result<bool, StoreError> {
+        loop {
+            let entry = self.catalog.group().await.reader.store(group);
+            let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return Ok(false) };
+            let purge = Command::Purge { group: group.0, version: store.version };
+            match self.catalog.change(purge).await {
+                // The entry has changed in the meantime. This node has applied the refused command,
+                // so its catalog now shows that change.
+                Err(StoreError::Refused(Refusal::Outdated | Refusal::NotFound)) => {}
+                outcome => return outcome.map(|_| true),
+            }
+        }
+    }
 }
 
 /// Makes an imported store active.
-async fn take_name(stores: &NodeStores, store: &Store) -> Result<Store, StoreError> {
-    match stores.activate(store, &store.name).await {
+async fn take_name(imports: &Imports, store: &Store) -> Result<Store, StoreError> {
+    match imports.activation.activate(store, &store.name).await {
         Err(StoreError::NotFound(_)) => Err(purged()),
         outcome => outcome,
     }
@@ -294,7 +331,7 @@ async fn take_name(stores: &NodeStores, store: &Store) -> Result<Store, StoreErr
 /// Writes a snapshot to the log and the state of this node's replica, and starts the replica.
 /// `space` frees the snapshot's file.
 async fn import(
-    stores: &NodeStores,
+    imports: &Imports,
     store: &Store,
     mut snapshot: SnapshotFile,
     space: LastHandle,
@@ -308,8 +345,8 @@ async fn import(
         config: store.first_membership(),
         ..SnapshotMeta::default()
     };
-    stores.handle.begin_log(group, meta.clone()).await.map_err(unusable)?;
-    let node = Arc::clone(&stores.node);
+    imports.handle.begin_log(group, meta.clone()).await.map_err(unusable)?;
+    let node = Arc::clone(&imports.node);
     let importing = spawn_blocking(move || {
         let state = node.storage.group(group).map_err(unusable)?.state;
         let (database, level) = (&mut snapshot.database, first_feature(source.as_ref()).level());
@@ -321,20 +358,5 @@ async fn import(
     });
     importing.await.map_err(unusable)??;
     let replica = *store.replicas.first().ok_or(Refusal::Invalid)?;
-    stores.start_replica(&Arc::new(store.clone()), replica, true).await.map_err(unusable)
-}
-
-/// Removes an incomplete store from the catalog, and returns whether this call has removed it.
-/// Has no effect if the store has been active, because clients may have used it.
-pub(crate) async fn discard(stores: &NodeStores, group: GroupId) -> Result<bool, StoreError> {
-    loop {
-        let entry = stores.catalog().await.reader.store(group);
-        let Some(store) = entry.filter(|store| store.awaits_snapshot) else { return Ok(false) };
-        match stores.change(Command::Purge { group: group.0, version: store.version }).await {
-            // The entry has changed in the meantime. This node has applied the refused command,
-            // so its catalog now shows that change.
-            Err(StoreError::Refused(Refusal::Outdated | Refusal::NotFound)) => {}
-            outcome => return outcome.map(|_| true),
-        }
-    }
+    imports.runner.start_replica(&Arc::new(store.clone()), replica, true).await.map_err(unusable)
 }

@@ -8,7 +8,8 @@
 //!   them when the catalog changes (`duties::reconcile`).
 //! - The leader of each store's group changes the membership of the group. A replica
 //!   stops serving clients before it is removed.
-//! - The client-facing server uses the stores through the trait [`Stores`] (`requests`).
+//! - The client-facing server finds the stores through the trait [`Stores`] (`locator`). Operators
+//!   change stores (`requests`, `settings`) and `nodes`.
 //! - Transactions across stores find the replicas of a store by its id (`across`).
 //! - Each node saves, compares and compacts its stores regularly (`duties`).
 //! - Each node judges whether its replicas can serve as well as others (`fitness`).
@@ -31,7 +32,17 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+/// Creates a part of the node. The fields before the semicolon get clones of the variables with
+/// their names. The fields after it are the part's own state, and begin with their defaults.
+macro_rules! part {
+    ($part:ident: $($shared:ident),* $(; $($own:ident),*)?) => {
+        Arc::new($part { $($shared: $shared.clone(),)* $($($own: Default::default(),)*)? })
+    };
+}
+
+mod accounts;
 mod across;
+mod activation;
 mod archive;
 mod catalog;
 mod census;
@@ -39,6 +50,7 @@ mod changes;
 mod duties;
 mod fitness;
 mod importing;
+mod locator;
 mod members;
 mod nodes;
 mod peer_calls;
@@ -53,27 +65,47 @@ mod succession;
 mod tasks;
 mod usage;
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    fmt,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64},
-    },
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use conclave_across::InTransactions;
-use conclave_catalog::{Command, Place, SettingsChange, Steward, Store};
-use conclave_consensus::{GroupId, NodeId, ReplicaId};
-use conclave_replica::{AddError, DestroyError, Handle};
+use conclave_catalog::{Place, Steward};
+use conclave_consensus::{NodeId, ReplicaId};
+use conclave_datadir::identity::Bootstrap;
+use conclave_membership::{calls::reply, leadership};
+use conclave_platform::task::spawn;
+use conclave_replica::Handle;
 use conclave_storage::StateError;
-use futures::{FutureExt as _, future::join_all};
-use parking_lot::{Mutex, RwLock};
-use thiserror::Error;
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, sleep},
+use conclave_store::{
+    hash_check::HashChecker,
+    peer_router::PeerRouter,
+    replicated::{NodeParts, ReplicatedBackend},
+};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+
+use self::{
+    activation::Activation,
+    archive::Uploader,
+    catalog::{Catalog, CatalogStart},
+    census::CensusTaker,
+    changes::Changes,
+    duties::{Backups, HashChecks, Local, Recipients, Reconciliation},
+    fitness::Fitness,
+    importing::Imports,
+    locator::Locator,
+    members::CatalogKeeper,
+    nodes::Nodes,
+    peer_calls::PeerCalls,
+    readiness::Readiness,
+    replicas::{Hosted, HostedReplica, Rebuilder, Repairs, Runner},
+    reports::{ReportRequest, Reporter},
+    requests::Administration,
+    room::Gauges,
+    settings::Editor,
+    succession::Turnover,
+    tasks::TaskHost,
+    usage::Monitor,
 };
 
 // The tests of `conclave-node` run whole clusters. They need the hidden items of this crate.
@@ -85,105 +117,49 @@ pub use self::{
     recovery::{ForcedStart, ForcedStartError, Survivor},
     tasks::RETENTION,
 };
-use conclave_backend::StoreError;
-use conclave_datadir::identity::Bootstrap;
-use conclave_membership::leadership;
-use conclave_store::{
-    hash_check::HashChecker,
-    peer_router::PeerRouter,
-    replicated::{NodeParts, ReplicatedBackend},
-    storage::OpenError,
-};
-
-use self::{
-    catalog::CatalogGroup,
-    changes::Changes,
-    duties::{Backups, HashChecks, Local},
-    fitness::Fitness,
-    importing::Imports,
-    members::CatalogLeader,
-    readiness::Readiness,
-    replicas::HostedReplica,
-};
 
 /// Pause before the node repeats a request that a group has refused, or that has failed.
 #[doc(hidden)]
 pub const PAUSE: Duration = Duration::from_millis(20);
-/// Pause before this node tries again to start its replica of the catalog.
-const CATALOG_PAUSE: Duration = Duration::from_secs(5);
 
 /// Manages this node's replicas of the cluster's stores.
+///
+/// This type only creates the parts and connects them. `conclave-node` and its tests reach the
+/// hidden fields.
 pub struct NodeStores {
     #[doc(hidden)]
     pub node: Arc<NodeParts>,
     #[doc(hidden)]
     pub handle: Handle,
-    peer_router: Arc<PeerRouter>,
-    /// The ids of this node and of its data directory.
     #[doc(hidden)]
     pub place: Place,
-    replica_of_default: ReplicaId,
     #[doc(hidden)]
     pub default: Arc<ReplicatedBackend>,
     #[doc(hidden)]
     pub changes: Arc<Changes>,
-    /// The group of the catalog. Empty until this node's replica of the catalog has started.
     #[doc(hidden)]
-    pub catalog: Arc<OnceLock<CatalogGroup>>,
-    /// Whether this node knows the current DNS domain of the stores' host names. False from the
-    /// node's start until its catalog is up to date.
-    knows_domain: AtomicBool,
-    /// Whether the catalog has the mark `Outdated`, and has passed no barrier yet. Such a catalog
-    /// can list replicas that this node has destroyed and forgotten. If they started again, they
-    /// could vote twice.
-    is_catalog_outdated: AtomicBool,
-    /// The slot of the last change that the catalog's log had at the start.
-    catalog_tail_end: AtomicU64,
-    steward: Mutex<Steward>,
-    /// The replicas that have started.
+    pub catalog: Arc<Catalog>,
     #[doc(hidden)]
-    pub hosted: Arc<RwLock<HashMap<GroupId, Arc<HostedReplica>>>>,
-    /// The replicas that may still wait for their first data.
-    unfilled: Mutex<BTreeSet<GroupId>>,
-    readiness: Mutex<Readiness>,
-    fitness: Arc<Fitness>,
-    usage: Mutex<usage::Usage>,
-    gauges: room::Gauges,
-    hash_checks: Arc<HashChecks>,
-    repairs: Arc<replicas::Repairs>,
-    backups: Option<Arc<Backups>>,
-    imports: Imports,
-    archive: Option<Arc<Archive>>,
-    shares: Mutex<Option<nodes::CachedShares>>,
-}
-
-/// Why a replica could not be started or destroyed.
-#[derive(Debug, Error)]
-enum ReplicaError {
-    /// The log or the state cannot be opened.
-    #[error(transparent)]
-    Open(#[from] OpenError),
-    /// The shell refused the replica.
-    #[error(transparent)]
-    Add(#[from] AddError),
-    /// The log of the replica cannot be destroyed.
-    #[error(transparent)]
-    Destroy(#[from] DestroyError),
-    /// The catalog did not accept this node's report about the replica.
-    #[error(transparent)]
-    Catalog(#[from] StoreError),
-    /// A request still reads the state of the replica.
-    #[error("a request still reads the data of the store")]
-    InUse,
-    /// The code that opens the replica's data panicked.
-    #[error("cannot open the data of the store: {0}")]
-    Panicked(tokio::task::JoinError),
-}
-
-impl From<tokio::task::JoinError> for ReplicaError {
-    fn from(error: tokio::task::JoinError) -> Self {
-        Self::Panicked(error)
-    }
+    pub hosted: Arc<Hosted>,
+    #[doc(hidden)]
+    pub repairs: Arc<Repairs>,
+    #[doc(hidden)]
+    pub readiness: Arc<Readiness>,
+    #[doc(hidden)]
+    pub imports: Arc<Imports>,
+    #[doc(hidden)]
+    pub reconciliation: Arc<Reconciliation>,
+    #[doc(hidden)]
+    pub keeper: Arc<CatalogKeeper>,
+    #[doc(hidden)]
+    pub uploader: Option<Arc<Uploader>>,
+    locator: Arc<Locator>,
+    monitor: Arc<Monitor>,
+    administration: Arc<Administration>,
+    nodes: Arc<Nodes>,
+    rebuilder: Arc<Rebuilder>,
+    /// The router keeps only a weak reference.
+    _recipients: Arc<Recipients>,
 }
 
 impl fmt::Debug for NodeStores {
@@ -206,111 +182,146 @@ impl NodeStores {
     ) -> (Arc<Self>, Vec<JoinHandle<()>>) {
         let place =
             Place { node: bootstrap.identity.member_id, incarnation: bootstrap.incarnation };
+        let replica_of_default = ReplicaId(bootstrap.replica);
+
+        // What the node has. Each part below holds only parts that come before it.
         let changes = Arc::new(Changes::new(in_transactions));
         let fitness =
             Fitness::new(place.node, handle.clone(), &peer_router, node.config.election_timeout);
-        let local = Local {
-            fitness: Arc::clone(&fitness),
-            node,
-            place,
-            default,
-            changes,
-            catalog: Arc::default(),
-            hosted: Arc::default(),
-        };
-        let Local { node, default, changes, catalog, hosted, .. } = local.clone();
-        let stores = Arc::new(Self {
+        let repairs = Repairs::new(&node);
+        let hosted = Hosted::new(&repairs);
+        let catalog = Catalog::new(&node, &default, &changes, &repairs);
+        let local = Arc::unwrap_or_clone(
+            part!(Local: fitness, node, place, default, changes, catalog, hosted),
+        );
+        let hash_checks = Arc::new(HashChecks::new(local.clone()));
+        let backups = Backups::new(local.clone()).map(Arc::new);
+        let uploader = archive
+            .as_ref()
+            .map(|archive| part!(Uploader: node, handle, place, default, catalog, archive));
+
+        // What the node observes.
+        let locator = part!(Locator: node, place, default, changes, catalog, hosted, fitness);
+        let gauges = part!(Gauges: node, default, catalog, hosted, fitness; disk, loads, figures,
+            shortages);
+        let readiness = part!(Readiness: node, place, replica_of_default, default, catalog, hosted,
+            repairs; progress);
+        let reporter = part!(Reporter: node, handle, place, default, catalog, hosted, repairs,
+            fitness, gauges, readiness);
+        let census = part!(CensusTaker: node, default, catalog, fitness, reporter);
+        let monitor = part!(Monitor: node, handle, place, default, catalog, hosted, repairs,
+            fitness, gauges, readiness, census, hash_checks, backups, archive; usage);
+
+        // What the node changes.
+        let editor = part!(Editor: node, default, catalog, backups);
+        let runner = part!(Runner: node, handle, place, peer_router, changes, catalog, hosted,
+            repairs, archive);
+        let tasks = part!(TaskHost: node, handle, place, changes, catalog, hosted, repairs, gauges,
+            uploader);
+        let calls = part!(PeerCalls: handle, place, tasks);
+        let activation = part!(Activation: node, place, changes, hosted, editor, tasks);
+        let imports = part!(Imports: node, handle, place, default, changes, catalog, hosted, editor,
+            runner, reporter, tasks, calls, activation; adding, groups, failed);
+        let administration = part!(Administration: node, catalog, editor, activation, imports,
+            tasks);
+        let nodes = part!(Nodes: node, place, default, changes, catalog, reporter; shares);
+        let turnover = part!(Turnover: node, default, changes, catalog, census);
+        let keeper = part!(CatalogKeeper: node, default, catalog, gauges, reporter, tasks,
+            turnover);
+        let rebuilder = part!(Rebuilder: node, handle, place, default, catalog, hosted, repairs,
+            readiness, census, tasks, runner);
+        let recipients = part!(Recipients: node, default, catalog, editor);
+        let steward = Mutex::new(Steward::new(place));
+        let reconciliation = Arc::new(Reconciliation {
+            node: node.clone(),
+            catalog: catalog.clone(),
+            hosted: hosted.clone(),
+            runner,
+            imports: imports.clone(),
+            tasks,
+            steward,
+        });
+        let catalog_start = part!(CatalogStart: node, handle, place, replica_of_default, default,
+            changes, catalog, repairs, archive, reconciliation);
+
+        let departures = Arc::downgrade(&turnover);
+        node.members.set_departures(departures.clone());
+        node.members.set_succession(departures);
+        calls.add_routes(&peer_router);
+        peer_router.route(&reporter, |reporter, request: ReportRequest, respond| {
+            reply(respond, &reporter.report(&request));
+        });
+        peer_router.route(&hash_checks, |checks, request, respond| {
+            spawn(async move { checks.answer_leader(request, respond) });
+        });
+        recipients.add_routes(&peer_router);
+
+        let judged = readiness.clone();
+        let duties = duties::run(local, reconciliation.clone(), hash_checks, backups.clone());
+        let accounts = accounts::update(node.budget.clone(), catalog.clone(), changes.clone());
+        let mut running = vec![
+            handle.spawn_vital("fitness", fitness.run(move || judged.was_ready())),
+            handle.spawn_vital("readiness", readiness.clone().become_ready(reporter)),
+            handle.spawn_vital("catalog", catalog_start.run()),
+            handle.spawn_vital("recipients", recipients.clone().record_own_protection()),
+            handle.spawn_vital("duties", duties),
+            handle.spawn_vital("catalog-leader", keeper.clone().run()),
+            handle.spawn_vital("zone", nodes.clone().set_own_zone()),
+            handle.spawn_vital("repair", rebuilder.clone().run(peer_router.clone())),
+            handle.spawn_vital("disk", gauges.watch_disk()),
+            handle.spawn_vital("accounts", accounts),
+        ];
+        if let Some(uploader) = uploader.clone() {
+            running
+                .push(handle.spawn_vital("archive", uploader.run(peer_router, recipients.clone())));
+        }
+        if let Some(backups) = backups {
+            running.push(handle.spawn_vital("backups", backups.save_lists()));
+        }
+        let stores = Self {
             node,
             handle,
-            peer_router,
             place,
-            replica_of_default: ReplicaId(bootstrap.replica),
             default,
             changes,
             catalog,
-            knows_domain: AtomicBool::new(false),
-            is_catalog_outdated: AtomicBool::new(false),
-            catalog_tail_end: AtomicU64::new(0),
-            steward: Mutex::new(Steward::new(place)),
             hosted,
-            unfilled: Mutex::default(),
-            readiness: Mutex::new(Readiness::new(Instant::now())),
-            fitness: Arc::clone(&fitness),
-            usage: Mutex::default(),
-            gauges: room::Gauges::default(),
-            hash_checks: Arc::new(HashChecks::new(local.clone())),
-            repairs: Arc::default(),
-            backups: Backups::new(local.clone()).map(Arc::new),
-            imports: Imports::default(),
-            archive,
-            shares: Mutex::default(),
-        });
-        let departures = Arc::downgrade(&stores);
-        stores.node.members.set_departures(departures);
-        let succession = Arc::downgrade(&stores);
-        stores.node.members.set_succession(succession);
-        stores.add_routes();
-        let handle = &stores.handle;
-        let judged = Arc::clone(&stores);
-        let mut tasks = vec![
-            handle.spawn_vital("fitness", fitness.run(move || judged.was_ready())),
-            handle.spawn_vital("readiness", Arc::clone(&stores).become_ready()),
-            handle.spawn_vital("catalog", Arc::clone(&stores).open_catalog()),
-            handle.spawn_vital("duties", duties::run(Arc::clone(&stores), local)),
-            handle.spawn_vital("catalog-leader", CatalogLeader::run(Arc::clone(&stores))),
-            handle.spawn_vital("zone", Arc::clone(&stores).set_own_zone()),
-            handle.spawn_vital("repair", Arc::clone(&stores.repairs).run(Arc::clone(&stores))),
-            handle.spawn_vital("disk", Arc::clone(&stores).watch_disk()),
-            handle.spawn_vital("accounts", Arc::clone(&stores).update_accounts()),
-        ];
-        if let Some(archive) = stores.archive.clone() {
-            let stores = Arc::clone(&stores);
-            tasks.push(handle.spawn_vital("archive", async move { archive.run(&stores).await }));
-        }
-        tasks.extend(
-            stores
-                .backups
-                .clone()
-                .map(|backups| handle.spawn_vital("backups", backups.save_lists())),
-        );
-        (stores, tasks)
+            repairs,
+            readiness,
+            imports,
+            reconciliation,
+            keeper,
+            uploader,
+            locator,
+            monitor,
+            administration,
+            nodes,
+            rebuilder,
+            _recipients: recipients,
+        };
+        (Arc::new(stores), running)
     }
 
     /// Adds the hash checks of `default` to the duties.
     #[doc(hidden)]
     pub fn compare_default_with(&self, checker: Arc<HashChecker>) {
-        assert!(self.hash_checks.of_default.set(checker).is_ok(), "`default` has one checker");
+        assert!(
+            self.monitor.hash_checks.of_default.set(checker).is_ok(),
+            "`default` has one checker"
+        );
         self.changes.add(&[conclave_catalog::DEFAULT]);
     }
 
-    async fn open_catalog(self: Arc<Self>) {
-        let catalog = loop {
-            match self.start_or_repair_catalog().await {
-                Ok(catalog) => break catalog,
-                Err(error) => {
-                    tracing::error!(%error, "cannot start this node's replica of the catalog");
-                    sleep(CATALOG_PAUSE).await;
-                }
-            }
-        };
-        assert!(self.catalog.set(catalog.clone()).is_ok(), "only this task sets the catalog");
-        self.changes.add_all();
-        let ended = self.handle.ended(conclave_catalog::CATALOG);
-        let end = tokio::select! {
-            end = ended => end,
-            end = self.confirm_catalog(&catalog).then(|()| std::future::pending()) => end,
-        };
-        tracing::warn!(
-            reason = %end,
-            "this node's replica of the catalog has ended: this node does not notice changes of \
-             the stores until it restarts"
-        );
+    /// Waits until this node should restart, to replace the damaged state of `default` or of the
+    /// catalog. Returns the damage.
+    pub async fn restart_for_repair(&self) -> StateError {
+        self.rebuilder.restart_for_repair().await
     }
 
     /// Transfers the leadership of all groups that this node leads, before the node stops.
     pub async fn hand_over(&self) {
-        if let Some(archive) = &self.archive {
-            archive.flush().await;
+        if let Some(uploader) = &self.uploader {
+            uploader.archive.flush().await;
         }
         let own = NodeId(self.place.node);
         let hosted: Vec<Arc<HostedReplica>> = self.hosted.read().values().cloned().collect();
@@ -329,38 +340,6 @@ impl NodeStores {
 
     /// Stops serving all stores. The caller must first abort the tasks from [`begin`](Self::begin).
     pub fn close(&self) {
-        self.hosted.write().drain().for_each(|(_, hosted)| hosted.close());
-    }
-}
-
-// `conclave-node` and its tests reach the private parts through these methods.
-#[doc(hidden)]
-impl NodeStores {
-    pub fn damage(&self, group: GroupId) -> Option<String> {
-        self.repairs.damage(self, group)
-    }
-
-    pub async fn restart_for_repair(&self) -> StateError {
-        self.repairs.restart_for_repair(self).await
-    }
-
-    pub fn archive_history(&self) -> Option<u64> {
-        self.archive.as_ref()?.history(self)
-    }
-
-    pub async fn begin_import(&self, create: Command) -> Result<Store, StoreError> {
-        self.imports.begin(self, create, SettingsChange::default()).await
-    }
-
-    pub fn end_import(&self, group: GroupId) {
-        self.imports.end(self, group);
-    }
-
-    pub async fn discard_interrupted(&self, group: GroupId) -> Result<(), StoreError> {
-        self.imports.discard_interrupted(self, group).await
-    }
-
-    pub async fn discard(&self, group: GroupId) -> Result<bool, StoreError> {
-        importing::discard(self, group).await
+        self.hosted.close();
     }
 }

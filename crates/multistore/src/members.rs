@@ -6,26 +6,21 @@
 //! - The replicas of the stores move when the nodes change ([`Moves`]).
 //! - The entry of a deleted store is removed after some time.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use conclave_api::{errors::EtcdError, etcdserverpb::Member};
-use conclave_backend::{BoxFuture, Change, StoreError};
-use conclave_catalog::{
-    Command, Node, Refusal, Replica, State, Step, Store, member_step, safety::Redundancy,
-};
-use conclave_consensus::{Membership, NodeId, ReplicaId};
-use conclave_membership::Departures;
+use conclave_api::etcdserverpb::Member;
+use conclave_backend::Change;
+use conclave_catalog::{Command, Node, Replica, State, Step, Store, member_step};
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use conclave_tasks::{self as tasks, Deletions, Moves};
 use tokio::time::{Instant, timeout};
 
-use super::{
-    NodeStores, catalog::CatalogGroup, reports::ReportRequest, room::surveys::Surveys,
-    succession::is_unstarted,
+use crate::{
+    catalog::{Catalog, CatalogGroup},
+    reports::{ReportRequest, Reporter},
+    room::{Gauges, surveys::Surveys},
+    succession::{Turnover, is_unstarted},
+    tasks::TaskHost,
 };
 
 /// Interval at which the leader compares the catalog with the cluster.
@@ -58,7 +53,7 @@ fn node_change(
 }
 
 /// Returns the stores with a replica on `node`, including replicas that are being removed.
-fn stores_on(catalog: &CatalogGroup, node: u64) -> impl Iterator<Item = Arc<Store>> {
+pub(crate) fn stores_on(catalog: &CatalogGroup, node: u64) -> impl Iterator<Item = Arc<Store>> {
     let is_here = move |replica: &Replica| replica.node == node;
     let stores = catalog.reader.stores().into_iter();
     stores.filter(move |store| store.replicas.iter().chain(&store.leaving).any(is_here))
@@ -69,9 +64,29 @@ fn is_in_use(catalog: &CatalogGroup, node: u64) -> bool {
     stores_on(catalog, node).any(|store| store.state() == State::Active)
 }
 
+/// Does the work of the catalog's leader, each time that this node becomes that leader.
+#[doc(hidden)]
+pub struct CatalogKeeper {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) gauges: Arc<Gauges>,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) tasks: Arc<TaskHost>,
+    pub(crate) turnover: Arc<Turnover>,
+}
+
+impl CatalogKeeper {
+    /// Runs until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let catalog = self.catalog.group().await;
+        while catalog.lead_once(|_| CatalogLeader::new(&self, catalog).keep_catalog()).await {}
+    }
+}
+
 /// This node as the leader of the catalog. The value lives as long as one leadership.
-pub(crate) struct CatalogLeader<'a> {
-    stores: &'a NodeStores,
+struct CatalogLeader<'a> {
+    keeper: &'a CatalogKeeper,
     catalog: &'a CatalogGroup,
     /// The nodes that are being removed, each with the start time of its removal.
     departures: BTreeMap<u64, Instant>,
@@ -80,17 +95,10 @@ pub(crate) struct CatalogLeader<'a> {
 }
 
 impl<'a> CatalogLeader<'a> {
-    /// Does the work of the catalog's leader, each time that this node becomes the leader of the
-    /// catalog. Runs until the task is aborted.
-    pub(crate) async fn run(stores: Arc<NodeStores>) {
-        let catalog = stores.catalog().await;
-        while catalog.lead_once(|_| CatalogLeader::new(&stores, catalog).keep_catalog()).await {}
-    }
-
-    fn new(stores: &'a NodeStores, catalog: &'a CatalogGroup) -> Self {
-        let moves = Moves::new(stores.node.config.election_timeout);
+    fn new(keeper: &'a CatalogKeeper, catalog: &'a CatalogGroup) -> Self {
+        let moves = Moves::new(keeper.node.config.election_timeout);
         Self {
-            stores,
+            keeper,
             catalog,
             departures: BTreeMap::new(),
             deletions: Deletions::default(),
@@ -99,26 +107,26 @@ impl<'a> CatalogLeader<'a> {
     }
 
     async fn keep_catalog(mut self) {
-        let Self { stores, catalog, .. } = self;
-        let mut changes = stores.node.members.changes();
+        let Self { keeper, catalog, .. } = self;
+        let mut changes = keeper.node.members.changes();
         let ids = || catalog.reader.nodes().iter().map(|node| node.id).collect();
-        let mut surveys = Surveys::new(stores);
+        let mut surveys = Surveys::new(keeper);
         loop {
             // Ignore errors, because the next pass of the loop repeats this step.
-            let _ = timeout(stores.node.config.request_timeout(), self.keep_members()).await;
+            let _ = timeout(keeper.node.config.request_timeout(), self.keep_members()).await;
             if let Err(error) = self.keep_entries().await {
                 tracing::debug!(%error, "the catalog is not up to date yet");
             }
-            if surveys.update(stores, &catalog.reader).await {
+            if surveys.update(keeper, &catalog.reader).await {
                 self.moves.forget_plan();
             }
-            if let Err(error) = self.moves.begin_due(stores, &catalog.reader).await {
+            if let Err(error) = self.moves.begin_due(&*keeper.tasks, &catalog.reader).await {
                 tracing::debug!(%error, "not all due moves have begun");
             }
             self.end_departures(Instant::now()).await;
             let short = ReportRequest { is_short: true, ..ReportRequest::default() };
             let pause = timeout(TICK, changes.changed());
-            let (_, reports) = futures::join!(pause, stores.ask_nodes(ids(), short));
+            let (_, reports) = futures::join!(pause, keeper.reporter.ask_nodes(ids(), short));
             self.moves.update(
                 reports.iter().map(|(node, report)| (*node, report.receiving)),
                 Instant::now(),
@@ -127,9 +135,9 @@ impl<'a> CatalogLeader<'a> {
     }
 
     async fn keep_members(&self) {
-        let Self { stores, catalog, .. } = *self;
+        let Self { keeper, catalog, .. } = *self;
         let Some(status) = catalog.status().await.filter(|status| status.serving) else { return };
-        if !catalog.knows_replicas(stores.node.config.election_timeout) {
+        if !catalog.knows_replicas(keeper.node.config.election_timeout) {
             return;
         }
         // A node that leaves the cluster keeps its replica of the catalog as long as it has
@@ -138,12 +146,12 @@ impl<'a> CatalogLeader<'a> {
         let leaving = leaving.map(|node| node.id);
         let leaving: Vec<u64> = leaving.filter(|node| !is_in_use(catalog, *node)).collect();
         let next_step = || {
-            let default = stores.default.store.group.membership.borrow().clone();
+            let default = keeper.default.store.group.membership.borrow().clone();
             let is_settled =
                 !default.is_joint() && !default.nodes.is_empty() && !status.config.is_joint();
             if is_settled { member_step(&default, &leaving, &status) } else { None }
         };
-        if next_step().is_none() || stores.default_barrier().await.is_err() {
+        if next_step().is_none() || keeper.catalog.default_barrier().await.is_err() {
             return;
         }
         let outcome = match next_step() {
@@ -159,29 +167,29 @@ impl<'a> CatalogLeader<'a> {
     /// Updates the catalog's list of nodes, purges the deleted stores whose retention time has
     /// passed, and deletes the stores that have lost all replicas.
     async fn keep_entries(&mut self) -> Result<(), tasks::Error> {
-        let Self { stores, catalog, .. } = *self;
+        let Self { keeper, catalog, .. } = *self;
         let mut nodes = catalog.reader.nodes();
         let next_change = |nodes: &[Node]| {
-            let directory = |member| stores.node.members.incarnation(member);
-            let members = stores.node.members.list();
+            let directory = |member| keeper.node.members.incarnation(member);
+            let members = keeper.node.members.list();
             // A node that rejoins has its entry a moment before it is a member.
             let is_coming = |node: &Node| {
                 is_unstarted(node)
                     && members.iter().all(|member| member.id != node.id)
-                    && stores.node.members.peer_urls(node.id).is_some()
+                    && keeper.node.members.peer_urls(node.id).is_some()
             };
             let nodes = Vec::from_iter(nodes.iter().filter(|node| !is_coming(node)).cloned());
             node_change(&nodes, &members, directory)
         };
         while next_change(&nodes).is_some() {
-            stores.default_barrier().await?;
+            keeper.catalog.default_barrier().await?;
             if let Some(change) = next_change(&nodes) {
-                stores.keep_pool(&catalog.reader, &change).await?;
-                tasks::Node::change(stores, change).await?;
+                keeper.turnover.keep_pool(&catalog.reader, &change).await?;
+                tasks::Node::change(&*keeper.tasks, change).await?;
             }
             nodes = catalog.reader.nodes();
         }
-        self.deletions.purge_due(stores, &catalog.reader).await
+        self.deletions.purge_due(&*keeper.tasks, &catalog.reader).await
     }
 
     /// Completes or cancels the removal of a member if the removal has taken longer than
@@ -190,7 +198,7 @@ impl<'a> CatalogLeader<'a> {
     /// - If the node has already lost its replica of the catalog, completes the removal.
     /// - If the node still has this replica, cancels the removal.
     async fn end_departures(&mut self, now: Instant) {
-        let Self { stores, catalog, .. } = *self;
+        let Self { keeper, catalog, .. } = *self;
         // A *drain* moves all replicas away from a node. Skip a node if an operator has started its
         // drain, because only the operator can end such a drain.
         let nodes = catalog.reader.nodes().into_iter().filter(Node::is_departing);
@@ -205,40 +213,19 @@ impl<'a> CatalogLeader<'a> {
             let outcome = if node.leaving {
                 // Complete the removal. The node has already lost its replica of the catalog, so it
                 // cannot stay in the cluster.
-                stores.node.members.change(Change::Remove(id)).await.map(drop)
+                keeper.node.members.change(Change::Remove(id)).await.map(drop)
             } else {
                 let stays = |node| Node { draining: false, ..node };
-                mark(stores, catalog, id, stays).await
+                keeper.catalog.mark(id, stays).await
             };
             tracing::warn!(member = format_args!("{id:x}"), ?outcome, "ended an old departure");
         }
     }
 }
 
-/// Changes a node's entry in the catalog, or creates the entry.
-pub(super) async fn mark(
-    stores: &NodeStores,
-    catalog: &CatalogGroup,
-    id: u64,
-    change: impl Fn(Node) -> Node,
-) -> Result<(), EtcdError> {
-    loop {
-        let known = catalog.reader.nodes().into_iter().find(|node| node.id == id);
-        let wanted = change(known.clone().unwrap_or(Node { id, ..Node::default() }));
-        if known.as_ref() == Some(&wanted) {
-            return Ok(());
-        }
-        match stores.change(Command::SetNode(wanted)).await {
-            Ok(_) | Err(StoreError::Refused(Refusal::Outdated)) => {}
-            Err(StoreError::Etcd(error)) => return Err(error),
-            Err(_) => return Err(EtcdError::Unhealthy),
-        }
-    }
-}
-
 // The tests of `conclave-node` run single steps of a leader, and keep its state between the steps.
 #[doc(hidden)]
-impl NodeStores {
+impl CatalogKeeper {
     pub async fn keep_entries(
         &self,
         catalog: &CatalogGroup,
@@ -264,72 +251,12 @@ impl NodeStores {
     }
 }
 
-impl Departures for NodeStores {
-    /// Prepares the removal of a member in two steps. First, the leaders of all stores remove the
-    /// node's replicas. Then the leader of the catalog removes the node's replica of the catalog.
-    /// The removal can be cancelled only before the second step.
-    fn prepare(&self, node: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
-        Box::pin(async move {
-            // This node needs the catalog to move replicas away from the member. So the removal
-            // must fail if a catalog exists but this node runs no replica of it. `current_catalog`
-            // times out with an error in this case.
-            let Some(catalog) = self.current_catalog().await? else { return Ok(()) };
-            let has_node = |members: &Membership, replicas: &BTreeSet<ReplicaId>| {
-                replicas.iter().any(|id| members.nodes.get(id) == Some(&NodeId(node)))
-            };
-            let votes = {
-                let members = self.default.store.group.membership.borrow();
-                has_node(&members, &members.voters)
-            };
-            if !votes && !catalog.reader.nodes().iter().any(|entry| entry.id == node) {
-                // The removal of a learner needs no preparation, because no quorum needs the
-                // learner.
-                return Ok(());
-            }
-            let patience = self.node.config.request_timeout() / 2;
-            let free = || stores_on(catalog, node).next().is_none().then_some(());
-            // A drain leaves the replicas that have no other place, so the removal takes it over.
-            let departs = |entry: Node| Node {
-                draining: true,
-                drained: entry.drained && free().is_some(),
-                ..entry
-            };
-            mark(self, catalog, node, departs).await?;
-            let _ = timeout(patience, self.changes.wait_for(free)).await;
-            for store in stores_on(catalog, node) {
-                // A deleted store that can never return would block the removal forever.
-                if store.state() == State::Deleted {
-                    let census = self.take_census(Some(store.group)).await;
-                    if !census.stores.iter().any(Redundancy::matters) {
-                        continue;
-                    }
-                }
-                tracing::warn!(
-                    store = store.name,
-                    member = format_args!("{node:x}"),
-                    "the member is not removed yet, because a store still has a replica there"
-                );
-                return Err(EtcdError::Timeout);
-            }
-            mark(self, catalog, node, |entry| Node { draining: true, leaving: true, ..entry })
-                .await?;
-            let mut membership = catalog.membership.clone();
-            let is_gone = |membership: &Membership| {
-                !membership.is_joint() && !membership.nodes.values().any(|at| at.0 == node)
-            };
-            match timeout(patience, membership.wait_for(is_gone)).await {
-                Ok(Ok(_)) => Ok(()),
-                Ok(Err(_)) => Err(EtcdError::Stopped),
-                Err(_) => Err(EtcdError::Timeout),
-            }
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use conclave_catalog::catalog_replica;
-    use conclave_consensus::{Ballot, MembershipChange, Progress, Slot, Status};
+    use conclave_consensus::{
+        Ballot, Membership, MembershipChange, NodeId, Progress, ReplicaId, Slot, Status,
+    };
 
     use super::*;
 

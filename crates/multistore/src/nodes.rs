@@ -4,19 +4,25 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_api::{conclave::v1::NodeRoom, errors::EtcdError};
-use conclave_backend::{NodeChange, NodeList, NodeState, NodeSurvey, StoreError};
+use conclave_backend::{
+    BoxFuture, NodeAdmin, NodeChange, NodeList, NodeState, NodeSurvey, StoreError,
+};
 use conclave_catalog::{
-    Amendment, Command, Disk, Node, Refusal, RoomChange, Share, Situation,
+    Amendment, Command, Disk, Node, Place, Refusal, RoomChange, Share, Situation,
     safety::{Census, Health, Plan},
     shares,
 };
 use conclave_kv::feature::Feature;
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::{
-    NodeStores,
-    reports::{Report, ReportRequest},
+use crate::{
+    catalog::Catalog,
+    changes::Changes,
+    reports::{Report, ReportRequest, Reporter},
     room::surveys::{differ, figures},
+    succession::unstarted_if_new,
     tasks::plan_moves,
 };
 
@@ -65,17 +71,36 @@ fn room_of(id: u64, report: Option<&Report>) -> NodeRoom {
     room
 }
 
-impl NodeStores {
+/// Carries out the commands of operators about nodes.
+pub(crate) struct Nodes {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) place: Place,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) changes: Arc<Changes>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) shares: Mutex<Option<CachedShares>>,
+}
+
+impl Nodes {
+    /// Gives a member that has not started an entry, which can then take its settings.
+    async fn enter_unstarted(&self, id: u64) -> Result<(), EtcdError> {
+        match self.node.members.incarnation(id) {
+            Some(_) => Ok(()),
+            None => self.catalog.mark(id, unstarted_if_new).await,
+        }
+    }
+
     /// Enters `--zone` into the catalog, unless the node has a zone. Waits until the cluster has a
     /// catalog, so that the flag never raises the feature level.
     pub(super) async fn set_own_zone(self: Arc<Self>) {
         let Some(zone) = &self.node.config.zone else { return };
-        let (catalog, id) = (self.catalog().await, self.place.node);
+        let (catalog, id) = (self.catalog.group().await, self.place.node);
         let own = || catalog.reader.nodes().into_iter().find(|node| node.id == id);
         let mut change = NodeChange::default();
         change.zone = Some(zone.clone());
         loop {
-            if self.catalog_barrier().await.is_ok()
+            if self.catalog.barrier().await.is_ok()
                 && (!self.changes.wait_for(own).await.zone.is_empty()
                     || self.change_node(id, change.clone()).await.is_ok())
             {
@@ -104,15 +129,15 @@ impl NodeStores {
 
     /// Lists the nodes with their replicas, and the moves that are still necessary. If `preview`
     /// contains a change, the result shows the state after this change.
-    pub(crate) async fn survey_nodes(
+    async fn survey_nodes(
         &self,
         preview: Option<(u64, NodeChange)>,
     ) -> Result<NodeSurvey, StoreError> {
-        let catalog = self.current_catalog().await?.map(|catalog| &catalog.reader);
+        let catalog = self.catalog.current().await?.map(|catalog| &catalog.reader);
         let members = Vec::from_iter(self.node.members.list().iter().map(|member| member.id));
         let request = ReportRequest { wants_uses: true, ..ReportRequest::default() };
         let listed = catalog.map(|catalog| catalog.stores()).unwrap_or_default();
-        let reports = self.ask_nodes(members.clone(), request).await;
+        let reports = self.reporter.ask_nodes(members.clone(), request).await;
         let version = catalog.map_or(0, |catalog| catalog.version());
         let situation =
             catalog.map(|catalog| catalog.situation(figures(catalog, &listed, &reports)));
@@ -156,7 +181,7 @@ impl NodeStores {
 
     /// Gives a member another pool. The member need not have started.
     async fn change_pool(&self, id: u64, pool: String) -> Result<(), StoreError> {
-        let catalog = self.current_catalog().await?.map(|catalog| &catalog.reader);
+        let catalog = self.catalog.current().await?.map(|catalog| &catalog.reader);
         // A request without an effect must not create the catalog.
         if catalog.map(|catalog| catalog.pool_of_node(id)).unwrap_or_default() == pool {
             return Ok(());
@@ -164,16 +189,12 @@ impl NodeStores {
         catalog.map_or(Ok(()), |catalog| catalog.check_pool_of_node(id, &pool))?;
         self.node.features.require_catalog(Feature::Pools).await?;
         let change = RoomChange { pools: [(id, pool)].into(), ..RoomChange::default() };
-        self.propose_change(Amendment::Room(change).encode()).await.map(drop)
+        self.catalog.propose_change(Amendment::Room(change).encode()).await.map(drop)
     }
 
     /// Changes the settings of a member, which must not be a learner. Returns the member's updated
     /// entry in the catalog.
-    pub(super) async fn change_node(
-        &self,
-        id: u64,
-        mut change: NodeChange,
-    ) -> Result<Node, StoreError> {
+    async fn change_node(&self, id: u64, mut change: NodeChange) -> Result<Node, StoreError> {
         if let Some(pool) = change.pool.take() {
             self.change_pool(id, pool).await?;
             if change == NodeChange::default() {
@@ -183,8 +204,8 @@ impl NodeStores {
             }
         }
         self.node.features.require_catalog(Feature::Stores).await?;
-        let catalog = self.catalog_barrier().await?;
-        self.enter_unstarted(catalog, id).await?;
+        let catalog = self.catalog.barrier().await?;
+        self.enter_unstarted(id).await?;
         let find = || catalog.reader.nodes().into_iter().find(|node| node.id == id);
         for _ in 0..ATTEMPTS_MAX {
             // A new member has no entry until the catalog's leader adds one. So wait for the entry.
@@ -195,12 +216,32 @@ impl NodeStores {
                 return Err(StoreError::Leaving);
             }
             let wanted = change.clone().apply(known);
-            match self.change(Command::SetNode(wanted.clone())).await {
+            match self.catalog.change(Command::SetNode(wanted.clone())).await {
                 Ok(_) => return Ok(wanted),
                 Err(StoreError::Refused(Refusal::Outdated)) => {}
                 Err(error) => return Err(error),
             }
         }
         Err(Refusal::Outdated.into())
+    }
+}
+
+impl NodeAdmin for Nodes {
+    fn survey(
+        &self,
+        preview: Option<(u64, NodeChange)>,
+    ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
+        Box::pin(self.survey_nodes(preview))
+    }
+
+    fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async move {
+            self.node.features.require_catalog(Feature::Stores).await?;
+            self.catalog.change(Command::StopMoves { is_stopped }).await.map(drop)
+        })
+    }
+
+    fn set_node(&self, id: u64, change: NodeChange) -> BoxFuture<'_, Result<Node, StoreError>> {
+        Box::pin(self.change_node(id, change))
     }
 }

@@ -1,13 +1,16 @@
-//! Defines the requests about seals, users and removals, and routes all requests about stores.
+//! Defines the requests about seals, users and removals, and answers them.
 
 use std::sync::Arc;
 
+use conclave_catalog::Place;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_kv::{Reader, following::Users, stores::Seal};
 use conclave_membership::calls::{self, Call, Field};
 use conclave_platform::task::spawn;
+use conclave_replica::Handle;
+use conclave_store::peer_router::PeerRouter;
 
-use super::{NodeStores, reports::ReportRequest};
+use crate::tasks::TaskHost;
 
 /// Asks a member for [`conclave_tasks::prepare_removal`].
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -87,10 +90,19 @@ impl Call for SealRequest {
     type Answer = Answer;
 }
 
-impl NodeStores {
+/// Asks other members about their replicas of a store, and answers such requests.
+pub(crate) struct PeerCalls {
+    pub(crate) handle: Handle,
+    pub(crate) place: Place,
+    pub(crate) tasks: Arc<TaskHost>,
+}
+
+impl PeerCalls {
     async fn write_seal(&self, SealRequest { group, version, deleted }: SealRequest) -> Answer {
-        let replica = conclave_tasks::Node::replica(self, GroupId(group));
-        let done = conclave_tasks::seal_here(self, GroupId(group), Seal { version, deleted }).await;
+        let replica = conclave_tasks::Node::replica(&*self.tasks, GroupId(group));
+        let done =
+            conclave_tasks::seal_here(&*self.tasks, GroupId(group), Seal { version, deleted })
+                .await;
         let replica = done.and(replica);
         let reader = replica.as_ref().map(|replica| replica.reader());
         let auth = reader.map(Reader::auth_status);
@@ -121,7 +133,7 @@ impl NodeStores {
     }
 
     fn users_here(&self, group: GroupId) -> Option<Users> {
-        Some(conclave_tasks::Node::replica(self, group)?.reader().all_users())
+        Some(conclave_tasks::Node::replica(&*self.tasks, group)?.reader().all_users())
     }
 
     /// The users that the replica of any member has.
@@ -132,42 +144,36 @@ impl NodeStores {
         calls::ask(&self.handle, member, &UsersRequest { group: group.0 }).await?.users
     }
 
-    pub(super) async fn ask_for_seal(
-        &self,
-        member: NodeId,
-        GroupId(group): GroupId,
-        Seal { version, deleted }: Seal,
-    ) -> Option<bool> {
-        let request = SealRequest { group, version, deleted };
-        let answer = calls::ask(&self.handle, member, &request).await?;
-        answer.is_written.then_some(answer.in_transactions)
-    }
-
-    pub(super) async fn announce_removal(&self, member: NodeId, GroupId(group): GroupId) {
-        calls::ask(&self.handle, member, &Removal { group }).await;
-    }
-
     /// Begins to answer the requests of other members about the stores of this node.
-    pub(super) fn add_routes(self: &Arc<Self>) {
-        self.peer_router.route(self, |stores, Removal { group }, respond| {
+    pub(super) fn add_routes(self: &Arc<Self>, router: &PeerRouter) {
+        router.route(self, |own, Removal { group }, respond| {
             spawn(async move {
-                conclave_tasks::prepare_removal(&*stores, GroupId(group)).await;
+                conclave_tasks::prepare_removal(&*own.tasks, GroupId(group)).await;
                 calls::reply(respond, &());
             });
         });
-        self.peer_router.route(self, |stores, request, respond| {
-            spawn(async move { calls::reply(respond, &stores.write_seal(request).await) });
+        router.route(self, |own, request, respond| {
+            spawn(async move { calls::reply(respond, &own.write_seal(request).await) });
         });
-        self.peer_router.route(self, |stores, UsersRequest { group }, respond| {
+        router.route(self, |own, UsersRequest { group }, respond| {
             spawn(async move {
-                calls::reply(respond, &UsersAnswer { users: stores.users_here(GroupId(group)) });
+                calls::reply(respond, &UsersAnswer { users: own.users_here(GroupId(group)) });
             });
         });
-        self.peer_router.route(self, |stores, request: ReportRequest, respond| {
-            calls::reply(respond, &stores.report(&request));
-        });
-        self.peer_router.route(self, |stores, request, respond| {
-            spawn(async move { stores.hash_checks.answer_leader(request, respond) });
-        });
     }
+}
+
+pub(super) async fn ask_for_seal(
+    handle: &Handle,
+    member: NodeId,
+    GroupId(group): GroupId,
+    Seal { version, deleted }: Seal,
+) -> Option<bool> {
+    let request = SealRequest { group, version, deleted };
+    let answer = calls::ask(handle, member, &request).await?;
+    answer.is_written.then_some(answer.in_transactions)
+}
+
+pub(super) async fn announce_removal(handle: &Handle, member: NodeId, GroupId(group): GroupId) {
+    calls::ask(handle, member, &Removal { group }).await;
 }

@@ -8,18 +8,20 @@
 //! grace period, the node therefore waits only while another node is ready and serves a pending
 //! store.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use conclave_backend::{Backend as _, Stage, Standing};
-use conclave_catalog::{DEFAULT, Node, Store, catalog_replica, safety::Redundancy};
+use conclave_backend::{Backend as _, ReplicaProgress as _, Stage, Standing};
+use conclave_catalog::{DEFAULT, Node, Place, Store, catalog_replica, safety::Redundancy};
 use conclave_consensus::{GroupId, ReplicaId, node_mutant};
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{NodeStores, replicas::HostedReplica, reports::ReportRequest};
+use crate::{
+    catalog::Catalog,
+    replicas::{Hosted, HostedReplica, Repairs},
+    reports::{ReportRequest, Reporter, reachable},
+};
 
 /// Maximum time that the node waits without progress before it reports ready anyway. Progress means
 /// that the number of pending stores falls, or that a replica is receiving data.
@@ -36,7 +38,7 @@ const GRACE_ELECTIONS: u32 = 10;
 
 /// The progress of a node from its start until it is ready.
 #[derive(Debug)]
-pub(super) struct Readiness {
+pub(crate) struct Progress {
     /// Whether the node is ready. Once true, the value stays true, so that a later move of replicas
     /// does not make all members unready.
     is_ready: bool,
@@ -48,8 +50,14 @@ pub(super) struct Readiness {
     began: Instant,
 }
 
-impl Readiness {
-    pub(super) fn new(now: Instant) -> Self {
+impl Default for Progress {
+    fn default() -> Self {
+        Self::new(Instant::now())
+    }
+}
+
+impl Progress {
+    fn new(now: Instant) -> Self {
         Self { is_ready: false, incomplete: usize::MAX, since: now, began: now }
     }
 
@@ -67,24 +75,36 @@ impl Readiness {
     }
 }
 
-impl NodeStores {
-    #[doc(hidden)]
+/// Decides whether this node is ready.
+#[doc(hidden)]
+pub struct Readiness {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) place: Place,
+    pub(crate) replica_of_default: ReplicaId,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) progress: Mutex<Progress>,
+}
+
+impl Readiness {
     pub fn is_ready(&self, now: Instant) -> bool {
-        let mut readiness = self.readiness.lock();
-        if !readiness.is_ready {
+        let mut progress = self.progress.lock();
+        if !progress.is_ready {
             // If this node does not know the domain of the stores' host names yet, it refuses many
             // requests, even to the store `default`.
-            let must_wait = !self.knows_domain.load(Ordering::Acquire)
+            let must_wait = !self.catalog.is_confirmed()
                 || self.hosted.read().values().any(|hosted| is_receiving(hosted))
                 || self.has_replica_behind();
-            readiness.update(self.pending().map_or(usize::MAX, |all| all.len()), must_wait, now);
+            progress.update(self.pending().map_or(usize::MAX, |all| all.len()), must_wait, now);
         }
-        readiness.is_ready
+        progress.is_ready
     }
 
     /// The last result of [`is_ready`](Self::is_ready).
     pub(super) fn was_ready(&self) -> bool {
-        self.readiness.lock().is_ready
+        self.progress.lock().is_ready
     }
 
     pub(super) fn has_replica_behind(&self) -> bool {
@@ -97,7 +117,7 @@ impl NodeStores {
     }
 
     /// Runs until the node is ready. Ends the wait for stores that no ready node serves.
-    pub(super) async fn become_ready(self: Arc<Self>) {
+    pub(super) async fn become_ready(self: Arc<Self>, reporter: Arc<Reporter>) {
         let election_timeout = self.node.config.election_timeout;
         let mut fewest = usize::MAX;
         let mut grace_began = Instant::now();
@@ -107,7 +127,7 @@ impl NodeStores {
                     fewest = pending.len();
                     grace_began = Instant::now();
                 }
-                Some(pending) if !self.must_wait_for(&pending).await => {
+                Some(pending) if !self.must_wait_for(&reporter, &pending).await => {
                     // After a restart of all nodes, those that have the data become ready first.
                     let periods = if self.has_replica_behind() { 2 } else { 1 };
                     if grace_began.elapsed() >= periods * GRACE_ELECTIONS * election_timeout {
@@ -115,7 +135,7 @@ impl NodeStores {
                             stores = pending.len(),
                             "this member no longer waits for stores that no ready member serves"
                         );
-                        self.readiness.lock().is_ready = true;
+                        self.progress.lock().is_ready = true;
                     }
                 }
                 _ => grace_began = Instant::now(),
@@ -125,8 +145,8 @@ impl NodeStores {
     }
 
     /// Whether another node may be ready and serve one of these stores.
-    async fn must_wait_for(&self, pending: &[GroupId]) -> bool {
-        let mut reachable = self.reachable();
+    async fn must_wait_for(&self, reporter: &Reporter, pending: &[GroupId]) -> bool {
+        let mut reachable = reachable(&self.node);
         let voters = self.default.store.group.membership.borrow().voters.len();
         // A node that is cut off knows nothing about the stores.
         if 2 * reachable.len() <= voters {
@@ -134,12 +154,12 @@ impl NodeStores {
         }
         reachable.remove(&self.place.node);
         // The rebuild of a damaged replica can be stopped for any time.
-        let intact = pending.iter().filter(|group| self.damage(**group).is_none());
+        let intact = pending.iter().filter(|group| self.repairs.damage(**group).is_none());
         let awaited: Vec<u64> = intact.map(|group| group.0).collect();
         if awaited.is_empty() {
             return false;
         }
-        let reports = self
+        let reports = reporter
             .ask_nodes(
                 Vec::from_iter(reachable.clone()),
                 ReportRequest { is_short: true, awaited, ..ReportRequest::default() },
@@ -160,7 +180,7 @@ impl NodeStores {
 
     /// The pending stores. `None` if this node does not know them yet.
     fn pending(&self) -> Option<Vec<GroupId>> {
-        if !self.knows_domain.load(Ordering::Acquire) {
+        if !self.catalog.is_confirmed() {
             return None;
         }
         let mut pending = Vec::new();
@@ -188,7 +208,7 @@ impl NodeStores {
         nodes: &[Node],
         hosted: &HashMap<GroupId, Arc<HostedReplica>>,
     ) -> bool {
-        if self.damage(GroupId(store.group)).is_some() {
+        if self.repairs.damage(GroupId(store.group)).is_some() {
             return false;
         }
         let own = store.voting().find(|replica| replica.place() == self.place);
@@ -223,25 +243,25 @@ mod tests {
     #[test]
     fn a_node_waits_for_stores_only_while_there_is_progress() {
         let start = Instant::now();
-        let mut readiness = Readiness::new(start);
+        let mut progress = Progress::new(start);
         for (incomplete, patiences, is_ready) in [(9, 0, false), (8, 1, false), (8, 2, true)] {
-            readiness.update(incomplete, false, start + patiences * PATIENCE);
-            assert_eq!(readiness.is_ready, is_ready, "{incomplete} after {patiences}");
+            progress.update(incomplete, false, start + patiences * PATIENCE);
+            assert_eq!(progress.is_ready, is_ready, "{incomplete} after {patiences}");
         }
-        let mut readiness = Readiness::new(start);
-        readiness.update(0, false, start);
-        assert!(readiness.is_ready);
+        let mut progress = Progress::new(start);
+        progress.update(0, false, start);
+        assert!(progress.is_ready);
     }
 
     #[test]
     fn patience_begins_after_the_node_has_received_its_data() {
         let start = Instant::now();
-        let mut readiness = Readiness::new(start);
+        let mut progress = Progress::new(start);
         for (is_receiving, patiences, is_ready) in
             [(true, 1, false), (true, 9, false), (false, 9, false), (false, 10, true)]
         {
-            readiness.update(3, is_receiving, start + patiences * PATIENCE);
-            assert_eq!(readiness.is_ready, is_ready, "{is_receiving} after {patiences}");
+            progress.update(3, is_receiving, start + patiences * PATIENCE);
+            assert_eq!(progress.is_ready, is_ready, "{is_receiving} after {patiences}");
         }
     }
 }

@@ -14,6 +14,7 @@
 mod repair;
 
 use std::{
+    collections::{BTreeSet, HashMap},
     pin::pin,
     sync::{
         Arc, Weak,
@@ -22,19 +23,24 @@ use std::{
     time::Duration,
 };
 
-use conclave_backend::{Backend as _, Standing};
-use conclave_catalog::{Replica, State};
+use conclave_backend::{Hosting as _, Standing, StoreError};
+use conclave_catalog::{Place, Replica, State, Store};
 use conclave_config::{Config, engine::Engine};
 use conclave_consensus::{Boot, GroupId, Membership, NodeId, ReplicaId, Settings, Time};
 use conclave_kv::feature::Feature;
 use conclave_membership::group::Group;
 use conclave_platform::task::spawn_blocking;
-use conclave_replica::{AddError, GroupEnd, Handle, Role};
+use conclave_replica::{AddError, DestroyError, GroupEnd, Handle, Role};
 use conclave_storage::StateMachine as _;
 use conclave_store::{
-    OpenStore, catch_up::CatchUp, replicated::ReplicatedBackend, storage::OpenError,
+    OpenStore,
+    catch_up::CatchUp,
+    peer_router::PeerRouter,
+    replicated::{NodeParts, ReplicatedBackend},
+    storage::OpenError,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use thiserror::Error;
 use tokio::{
     sync::watch::Receiver,
     task::JoinHandle,
@@ -42,18 +48,50 @@ use tokio::{
 };
 
 use self::repair::Condition;
-pub(crate) use self::repair::Repairs;
-use super::{
-    Archive, NodeStores, ReplicaError,
+use crate::{
+    Archive,
+    catalog::Catalog,
     changes::{Changes, SealObserver},
+    readiness::is_receiving,
     recovery::is_damaged,
 };
+
+pub(crate) use self::repair::{Rebuilder, Repairs};
 
 /// Maximum time that the removal of a replica waits for requests that still read the replica's
 /// state. After that, the removal fails, and the node tries again later.
 const CLOSE_LIMIT: Duration = Duration::from_secs(10);
 /// Interval at which the removal of a replica checks whether requests still read its state.
 const CLOSE_PAUSE: Duration = Duration::from_millis(5);
+
+/// Why a replica could not be started or destroyed.
+#[derive(Debug, Error)]
+pub(crate) enum ReplicaError {
+    /// The log or the state cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The shell refused the replica.
+    #[error(transparent)]
+    Add(#[from] AddError),
+    /// The log of the replica cannot be destroyed.
+    #[error(transparent)]
+    Destroy(#[from] DestroyError),
+    /// The catalog did not accept this node's report about the replica.
+    #[error(transparent)]
+    Catalog(#[from] StoreError),
+    /// A request still reads the state of the replica.
+    #[error("a request still reads the data of the store")]
+    InUse,
+    /// The code that opens the replica's data panicked.
+    #[error("cannot open the data of the store: {0}")]
+    Panicked(tokio::task::JoinError),
+}
+
+impl From<tokio::task::JoinError> for ReplicaError {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::Panicked(error)
+    }
+}
 
 /// A replica that this node has started, and the store to which the replica belongs.
 #[doc(hidden)]
@@ -183,12 +221,77 @@ async fn watch(
     changes.add(&[group]);
 }
 
-impl NodeStores {
+/// The replicas that this node has started.
+#[doc(hidden)]
+pub struct Hosted {
+    repairs: Arc<Repairs>,
+    all: RwLock<HashMap<GroupId, Arc<HostedReplica>>>,
+    /// The replicas that may still wait for their first data.
+    unfilled: Mutex<BTreeSet<GroupId>>,
+}
+
+impl Hosted {
+    pub(crate) fn new(repairs: &Arc<Repairs>) -> Arc<Self> {
+        part!(Self: repairs; all, unfilled)
+    }
+
+    /// The replicas, by store.
+    pub fn read(&self) -> RwLockReadGuard<'_, HashMap<GroupId, Arc<HostedReplica>>> {
+        self.all.read()
+    }
+
+    /// The backend of a store, or `None` if this node does not serve the store now.
+    pub(crate) fn backend(&self, group: GroupId) -> Option<Arc<ReplicatedBackend>> {
+        self.read().get(&group)?.backend()
+    }
+
+    /// A replica that is too damaged to start counts as started and ended.
+    pub(crate) fn has_started(&self, group: GroupId) -> bool {
+        self.read().contains_key(&group) || self.repairs.has(group)
+    }
+
+    /// The number of replicas that are receiving their first data.
+    pub(crate) fn receiving(&self) -> u32 {
+        let all = self.read();
+        let mut receiving = 0;
+        self.unfilled.lock().retain(|group| {
+            let Some(hosted) = all.get(group) else { return false };
+            receiving += u32::from(is_receiving(hosted));
+            hosted.group.membership.borrow().nodes.is_empty()
+        });
+        receiving
+    }
+
+    /// Stops serving all stores.
+    pub(crate) fn close(&self) {
+        self.all.write().drain().for_each(|(_, hosted)| hosted.close());
+    }
+}
+
+/// Whether the catalog wants a replica of the store at this place.
+pub(crate) fn has_replica(store: &Store, place: Place) -> bool {
+    store.replicas.iter().any(|replica| replica.place() == place)
+}
+
+/// Starts, serves and destroys single replicas.
+pub(crate) struct Runner {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) handle: Handle,
+    pub(crate) place: Place,
+    pub(crate) peer_router: Arc<PeerRouter>,
+    pub(crate) changes: Arc<Changes>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) archive: Option<Arc<Archive>>,
+}
+
+impl Runner {
     /// Starts a replica. `is_new` is true if the replica is one of the first replicas of a new
     /// store.
     pub(super) async fn start_replica(
         &self,
-        store: &Arc<conclave_catalog::Store>,
+        store: &Arc<Store>,
         replica: Replica,
         is_new: bool,
     ) -> Result<(), ReplicaError> {
@@ -247,13 +350,13 @@ impl NodeStores {
             has_ended: AtomicBool::new(false),
             service: Mutex::default(),
         });
-        let earlier = self.hosted.write().insert(id, Arc::clone(&hosted));
+        let earlier = self.hosted.all.write().insert(id, Arc::clone(&hosted));
         assert!(
             earlier.is_none_or(|earlier| !earlier.runs()),
             "a node runs one replica of a store"
         );
         if hosted.group.membership.borrow().nodes.is_empty() {
-            self.unfilled.lock().insert(id);
+            self.hosted.unfilled.lock().insert(id);
         }
         self.changes.add(&[id]);
         // Register the store for a check of unfinished transactions. If the replica reported such
@@ -322,7 +425,7 @@ impl NodeStores {
 
     /// Stops a replica, and destroys its log and its state.
     pub(super) async fn destroy_replica(&self, group: GroupId) -> Result<(), ReplicaError> {
-        let hosted = self.hosted.write().remove(&group);
+        let hosted = self.hosted.all.write().remove(&group);
         if let Some(hosted) = hosted {
             hosted.close();
             self.changes.add(&[group]);

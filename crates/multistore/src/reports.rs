@@ -1,14 +1,28 @@
 //! Asks the other nodes how many stores they lead, and how many replicas they are receiving. The
 //! answers also tell the catalog's leader which nodes are alive.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
+use conclave_catalog::Place;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_membership::calls::{self, Call, Field};
+use conclave_replica::Handle;
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::{NodeStores, census::Inventory, readiness::is_receiving, room::Use};
+use crate::{
+    catalog::Catalog,
+    census::Inventory,
+    fitness::Fitness,
+    readiness::Readiness,
+    replicas::{Hosted, Repairs},
+    room::{Gauges, Use},
+};
 
 /// Maximum time to wait for an answer.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
@@ -56,20 +70,30 @@ pub(super) struct Report {
     pub(super) inventory: Option<Inventory>,
 }
 
-impl NodeStores {
+/// Makes the reports of this node, and asks for those of the others.
+pub(crate) struct Reporter {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) handle: Handle,
+    pub(crate) place: Place,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) fitness: Arc<Fitness>,
+    pub(crate) gauges: Arc<Gauges>,
+    pub(crate) readiness: Arc<Readiness>,
+}
+
+impl Reporter {
     pub(super) fn report(&self, request: &ReportRequest) -> Report {
-        let serves_any =
-            request.awaited.iter().any(|group| self.serves(GroupId(*group))) && self.was_ready();
+        let serves_any = request.awaited.iter().any(|group| self.readiness.serves(GroupId(*group)))
+            && self.readiness.was_ready();
         let mut report = Report { serves_none: !serves_any, ..Report::default() };
-        report.uses = request.wants_uses.then(|| self.own_use());
+        report.uses = request.wants_uses.then(|| self.gauges.own_use());
         report.inventory = request.inventory_of.map(|only| self.inventory(only));
-        let all = self.hosted.read();
-        self.unfilled.lock().retain(|group| {
-            let Some(hosted) = all.get(group) else { return false };
-            report.receiving += u32::from(is_receiving(hosted));
-            hosted.group.membership.borrow().nodes.is_empty()
-        });
+        report.receiving = self.hosted.receiving();
         if !request.is_short {
+            let all = self.hosted.read();
             report.leads = all.values().map(|hosted| u32::from(hosted.group.role().serving)).sum();
         }
         report
@@ -92,4 +116,17 @@ impl NodeStores {
         };
         join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
+}
+
+/// This node, and the connected nodes that answer.
+pub(crate) fn reachable(node: &NodeParts) -> BTreeSet<u64> {
+    let peers = node.transport.stats().peers;
+    let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
+    let mut reachable: BTreeSet<u64> = connected.map(|peer| peer.node.0).collect();
+    // A frozen process keeps its connections.
+    for member in node.members.silent() {
+        reachable.remove(&member);
+    }
+    reachable.insert(node.members.identity().member_id);
+    reachable
 }

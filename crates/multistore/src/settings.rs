@@ -1,31 +1,35 @@
-//! Changes the settings of stores and of the cluster, and passes them to this node's accounts.
+//! Changes the settings of stores and of the cluster.
 
 use std::sync::Arc;
 
+use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_backend::{StoreChange, StoreError};
 use conclave_catalog::{
-    AmendError, Amendment, CATALOG, Changed, ClusterChange, Command, Listing, Refusal,
-    SettingsChange, Store, check_pool, check_replicas, check_settings, concerns_homes, read_pool,
-    revoked_key,
+    AmendError, Amendment, CATALOG, Changed, ClusterChange, Command, Node, PlaceError,
+    REPLICAS_DEFAULT, Refusal, SettingsChange, Store, check_pool, check_replicas, check_settings,
+    concerns_homes, read_pool, revoked_key,
 };
 use conclave_consensus::GroupId;
 use conclave_encryption::Secret;
-use conclave_fair::Weight;
 use conclave_kv::feature::Feature;
-use tokio::time::{Instant, sleep};
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
+use tokio::time::{sleep, timeout};
 
-use super::NodeStores;
-
-const _: () = assert!(conclave_catalog::STORE_WEIGHT_MAX == Weight::MAX.get());
+use crate::{PAUSE, catalog::Catalog, duties::Backups};
 
 /// The feature with the highest level.
 const NEWEST: Feature = Feature::Revocations;
 const _: () = assert!(NEWEST.level() == conclave_kv::feature::LEVEL);
 
-/// After a pass over all stores, a task rests this many times as long as the pass took.
-const REST: u32 = 20;
+/// Changes the entries and the settings in the catalog, with the features that they need.
+pub(crate) struct Editor {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) backups: Option<Arc<Backups>>,
+}
 
-impl NodeStores {
+impl Editor {
     async fn amend(&self, amendment: Amendment) -> Result<Changed, StoreError> {
         self.node.features.require_catalog(Feature::Tenants).await?;
         let recipients = match &amendment {
@@ -36,13 +40,14 @@ impl NodeStores {
             _ => "",
         };
         if !recipients.is_empty()
-            && self.catalog_barrier().await?.reader.encryption(CATALOG).secret.is_empty()
+            && self.catalog.barrier().await?.reader.encryption(CATALOG).secret.is_empty()
         {
             self.begin_timelines().await?;
-            self.propose_change(Amendment::Encryption { secret: Secret::random().0 }.encode())
+            self.catalog
+                .propose_change(Amendment::Encryption { secret: Secret::random().0 }.encode())
                 .await?;
         }
-        let changed = self.propose_change(amendment.encode()).await?;
+        let changed = self.catalog.propose_change(amendment.encode()).await?;
         if let Some(backups) = &self.backups {
             backups.save_list_before_answer().await;
         }
@@ -55,9 +60,9 @@ impl NodeStores {
             return Ok(());
         }
         self.node.features.require_catalog(Feature::Timelines).await?;
-        if !self.catalog_barrier().await?.reader.has_timelines() {
+        if !self.catalog.barrier().await?.reader.has_timelines() {
             let salt = conclave_datadir::identity::new_incarnation();
-            self.propose_change(Amendment::Timelines { salt }.encode()).await?;
+            self.catalog.propose_change(Amendment::Timelines { salt }.encode()).await?;
         }
         Ok(())
     }
@@ -69,7 +74,7 @@ impl NodeStores {
         }
         let name = change.clients_of();
         if !name.is_empty()
-            && self.current_catalog().await?.is_none_or(|it| it.reader.named(name).is_none())
+            && self.catalog.current().await?.is_none_or(|it| it.reader.named(name).is_none())
         {
             return Err(AmendError::Home(name.to_owned()).into());
         }
@@ -85,7 +90,7 @@ impl NodeStores {
         change: &mut SettingsChange,
     ) -> Result<String, StoreError> {
         self.usable_nodes().await?;
-        let catalog = &self.catalog().await.reader;
+        let catalog = &self.catalog.group().await.reader;
         let old =
             store.map(|store| catalog.pool_of_store(GroupId(store.group))).unwrap_or_default();
         let pool = change.pool.as_deref().map_or(Ok(old.clone()), read_pool)?;
@@ -109,7 +114,7 @@ impl NodeStores {
         settings: SettingsChange,
     ) -> Result<Changed, StoreError> {
         if settings == SettingsChange::default() {
-            return self.change(create).await;
+            return self.catalog.change(create).await;
         }
         check_settings(&settings)?;
         self.prepare_homes(&settings).await?;
@@ -126,7 +131,7 @@ impl NodeStores {
     /// Lets the catalog keep tombstones. Without one, a tenant that has lost its store would count
     /// as an unlisted client, which can use `default` and all unprotected stores.
     pub(super) async fn begin_tombstones(&self) -> Result<(), StoreError> {
-        if !self.catalog().await.reader.keeps_tombstones() {
+        if !self.catalog.group().await.reader.keeps_tombstones() {
             self.amend(Amendment::Cluster(ClusterChange::default())).await?;
         }
         Ok(())
@@ -137,7 +142,7 @@ impl NodeStores {
         name: &str,
         change: StoreChange,
     ) -> Result<Store, StoreError> {
-        let mut store = Store::clone(&*self.entry_to_change(name).await?);
+        let mut store = Store::clone(&*self.catalog.entry_to_change(name).await?);
         let group = store.group;
         let mut settings = change.settings;
         if let Some(replica_count) = change.replica_count {
@@ -192,7 +197,7 @@ impl NodeStores {
             change.archive_recipients.clone_from(own);
         }
         // A request that cannot have an effect must not create the catalog.
-        if !self.current_catalog().await?.is_some_and(|catalog| catalog.reader.keeps_tombstones()) {
+        if !self.catalog.current().await?.is_some_and(|catalog| catalog.reader.keeps_tombstones()) {
             if !change.release.is_empty() {
                 return Err(AmendError::NoTombstone.into());
             }
@@ -206,45 +211,67 @@ impl NodeStores {
         self.amend(Amendment::Cluster(change)).await.map(drop)
     }
 
-    /// Waits until the catalog has another version than `seen`. The caller's last pass over all
-    /// stores has begun at the time `began`, and ends with this call.
-    pub(super) fn catalog_change(&self, seen: u64, began: Instant) -> impl Future<Output = ()> {
-        let rest = sleep(REST * began.elapsed());
-        async move {
-            rest.await;
-            let reader = &self.catalog().await.reader;
-            self.changes.wait_for(|| (reader.version() != seen).then_some(())).await;
-        }
-    }
-
-    /// Waits until the revoked keys may differ from those of the version `seen`. Returns the new
-    /// version and its keys.
-    #[doc(hidden)]
-    pub async fn revoked_keys_after(&self, seen: u64) -> (u64, Vec<[u8; 32]>) {
-        let reader = &self.catalog().await.reader;
-        let changed = || Some(reader.authorities_version()).filter(|version| *version != seen);
-        (self.changes.wait_for(changed).await, reader.revoked_keys())
-    }
-
-    /// Keeps the accounts equal to the catalog. This includes the stores without a replica on this
-    /// node, because the node forwards their calls. Runs until the task is aborted.
-    pub(super) async fn update_accounts(self: Arc<Self>) {
-        let (reader, budget) = (&self.catalog().await.reader, &self.node.budget);
-        loop {
-            let (version, began) = (reader.version(), Instant::now());
-            for store in reader.stores() {
-                let account = budget.account(store.group);
-                account.set_name(&store.name);
-                let Some(settings) = reader.settings(GroupId(store.group)) else { continue };
-                account.set_weight(Weight::new(settings.weight).unwrap_or_default());
-                account.set_limits(settings.connections_max, settings.watches_max);
-            }
-            for account in budget.accounts() {
-                if matches!(reader.listing(GroupId(account.id())), Listing::Purged { .. }) {
-                    budget.close(account.id());
+    /// Changes the entry of a store. The caller has just read this entry. Returns an error if the
+    /// store no longer exists.
+    pub(super) async fn change_entry(
+        &self,
+        name: &str,
+        command: Command,
+    ) -> Result<Store, StoreError> {
+        match self.catalog.change(command).await {
+            Ok(Some(store)) => {
+                if let Some(backups) = &self.backups {
+                    backups.save_list_before_answer().await;
                 }
+                Ok(store)
             }
-            self.catalog_change(version, began).await;
+            Ok(None) | Err(StoreError::Refused(Refusal::NotFound)) => {
+                Err(StoreError::NotFound(name.to_owned()))
+            }
+            Err(error) => Err(error),
         }
+    }
+
+    /// Returns the number of replicas for a new store. `chosen` is the number that the operator
+    /// asks for, and the cluster must have that many nodes. If `chosen` is 0, the store gets three
+    /// replicas, or fewer in a small cluster.
+    pub(super) async fn possible_replicas(&self, chosen: u32) -> Result<usize, StoreError> {
+        let nodes = self.usable_nodes().await?;
+        match chosen as usize {
+            0 => Ok(nodes.min(REPLICAS_DEFAULT)),
+            replicas if replicas > nodes => Err(PlaceError::TooFewNodes { replicas, nodes }.into()),
+            replicas => Ok(replicas),
+        }
+    }
+
+    /// Returns the number of nodes that can host replicas. After a change of the members, the
+    /// catalog's leader updates the catalog's list of nodes with a short delay. So this call waits
+    /// until the list is current.
+    pub(super) async fn usable_nodes(&self) -> Result<usize, EtcdError> {
+        let find = || {
+            let nodes = self.catalog.get()?.reader.nodes();
+            let members = self.node.members.list();
+            let has_started = |member: &&Member| {
+                !member.is_learner && self.node.members.incarnation(member.id).is_some()
+            };
+            let is_listed = |member: &Member| nodes.iter().any(|node| node.id == member.id);
+            let is_member = |node: &Node| members.iter().any(|member| member.id == node.id);
+            let usable = nodes.iter().filter(|node| node.can_hold()).count();
+            let is_current =
+                members.iter().filter(has_started).all(is_listed) && nodes.iter().all(is_member);
+            (is_current && usable > 0).then_some(usable)
+        };
+        // Poll at short intervals, because no single notification reports changes of both the
+        // members and the catalog. It is rarely necessary to wait here.
+        let waiting = async {
+            loop {
+                if let Some(usable) = find() {
+                    return usable;
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        let patience = self.node.config.request_timeout();
+        timeout(patience, waiting).await.map_err(|_| EtcdError::Timeout)
     }
 }

@@ -5,18 +5,26 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_backend::{BoxFuture, StoreError};
-use conclave_catalog::{self as catalog, Changed, Command, Move, Situation, Store};
+use conclave_catalog::{self as catalog, Changed, Command, Move, Place, Situation};
 use conclave_consensus::{
     ChangeError, GroupId, Membership, MembershipChange, NodeId, ReplicaId, Status,
 };
 use conclave_kv::{Reader, command, stores::Seal};
 use conclave_platform::task::{spawn, spawn_blocking};
-use conclave_replica::ReconfigureError;
+use conclave_replica::{Handle, ReconfigureError};
 use conclave_runtime::utc;
+use conclave_store::replicated::NodeParts;
 use conclave_tasks::{self as tasks, Config, Error, Reason, Replica};
 use tokio::time::{Instant, sleep_until};
 
-use super::{NodeStores, catalog::propose, replicas::HostedReplica, requests::Purpose};
+use crate::{
+    archive::Uploader,
+    catalog::{Catalog, propose},
+    changes::Changes,
+    peer_calls::{announce_removal, ask_for_seal},
+    replicas::{Hosted, HostedReplica, Repairs},
+    room::Gauges,
+};
 
 /// Minimum time between the deletion of a store and the removal of its data. An operator who
 /// notices a mistake on the next day can still restore the store.
@@ -35,7 +43,20 @@ pub(super) async fn plan_moves(situation: Arc<Situation>) -> Vec<Move> {
     }
 }
 
-impl NodeStores {
+/// This node, as the tasks see it.
+pub(crate) struct TaskHost {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) handle: Handle,
+    pub(crate) place: Place,
+    pub(crate) changes: Arc<Changes>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) gauges: Arc<Gauges>,
+    pub(crate) uploader: Option<Arc<Uploader>>,
+}
+
+impl TaskHost {
     /// Whether this node leads the store and has work to do for it. This check is cheap.
     pub(super) fn has_duty(&self, hosted: &HostedReplica) -> bool {
         let group = &hosted.group;
@@ -50,33 +71,13 @@ impl NodeStores {
     /// Does a part of the work for a store that this node leads. The caller repeats the call as
     /// long as there is [work to do](Self::has_duty).
     pub(super) async fn lead(&self, hosted: &HostedReplica) {
-        if let Some(store) = self.catalog().await.reader.store(hosted.group.id()) {
+        if let Some(store) = self.catalog.group().await.reader.store(hosted.group.id()) {
             tasks::lead(self, &store).await;
         }
     }
-
-    /// See [`Stores::purge`](conclave_backend::Stores::purge).
-    pub(super) async fn purge_store(
-        &self,
-        name_or_id: &str,
-        force: bool,
-    ) -> Result<Store, StoreError> {
-        let store = self.deleted_entry(name_or_id, Purpose::Purge).await?;
-        let (name, catalog) = (store.name.clone(), self.catalog().await);
-        tasks::purge(self, &catalog.reader, store, force).await.map_err(|error| match error {
-            Error::Refused(refusal) => StoreError::Refused(refusal),
-            Error::Etcd(error) => StoreError::Etcd(error),
-            Error::NotFound => StoreError::NotFound(name),
-            Error::NotDeleted => StoreError::NotDeleted(name),
-            Error::InTransactions => StoreError::InTransactions(name),
-            Error::Silent => StoreError::Silent(name),
-            Error::NotArchived => StoreError::NotArchived(name),
-            Error::QuorumLost => StoreError::QuorumLost(name),
-        })
-    }
 }
 
-impl tasks::Node for NodeStores {
+impl tasks::Node for TaskHost {
     fn config(&self) -> Config {
         let config = &self.node.config;
         Config {
@@ -95,7 +96,7 @@ impl tasks::Node for NodeStores {
 
     fn change(&self, command: Command) -> BoxFuture<'_, Result<Changed, Error>> {
         Box::pin(async {
-            self.change(command).await.map_err(|error| match error {
+            self.catalog.change(command).await.map_err(|error| match error {
                 StoreError::Refused(refusal) => refusal.into(),
                 StoreError::Etcd(error) => error.into(),
                 _ => EtcdError::Unhealthy.into(),
@@ -127,24 +128,24 @@ impl tasks::Node for NodeStores {
     }
 
     fn seal_at(&self, member: NodeId, group: GroupId, seal: Seal) -> BoxFuture<'_, Option<bool>> {
-        Box::pin(self.ask_for_seal(member, group, seal))
+        Box::pin(ask_for_seal(&self.handle, member, group, seal))
     }
 
     fn archive_end(&self, group: GroupId) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            match &self.archive {
-                Some(archive) => archive.finish(self, group).await,
+            match &self.uploader {
+                Some(uploader) => uploader.finish(group).await,
                 None => true,
             }
         })
     }
 
     fn is_healthy_at(&self, group: GroupId, replica: catalog::Replica) -> BoxFuture<'_, bool> {
-        Box::pin(self.repairs.ask_for_health(self, group, replica))
+        Box::pin(self.ask_for_health(group, replica))
     }
 
     fn prepare_removal_at(&self, member: NodeId, group: GroupId) -> BoxFuture<'_, ()> {
-        Box::pin(self.announce_removal(member, group))
+        Box::pin(announce_removal(&self.handle, member, group))
     }
 }
 

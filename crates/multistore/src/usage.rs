@@ -6,15 +6,28 @@
 
 mod facts;
 
-use std::{cmp::Reverse, collections::HashMap, time::Duration};
+use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
-use conclave_catalog::State;
+use conclave_backend::{BoxFuture, NodeHealth};
+use conclave_catalog::{Place, State, safety::Census};
 use conclave_consensus::GroupId;
 use conclave_metrics::{StoreFacts, StoreMetrics, StoresMetrics};
+use conclave_replica::Handle;
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
+use parking_lot::Mutex;
 use tokio::{task::yield_now, time::Instant};
 
 use self::facts::Survey;
-use super::{NodeStores, replicas::HostedReplica};
+use crate::{
+    Archive,
+    catalog::Catalog,
+    census::CensusTaker,
+    duties::{Backups, HashChecks},
+    fitness::Fitness,
+    readiness::Readiness,
+    replicas::{Hosted, HostedReplica, Repairs},
+    room::Gauges,
+};
 
 /// The name of the catalog among the stores. No store can have this name.
 pub(crate) const CATALOG_NAME: &str = "(catalog)";
@@ -104,10 +117,29 @@ impl Usage {
     }
 }
 
-impl NodeStores {
+/// Says how well this node and its replicas work.
+pub(crate) struct Monitor {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) handle: Handle,
+    pub(crate) place: Place,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) fitness: Arc<Fitness>,
+    pub(crate) gauges: Arc<Gauges>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) census: Arc<CensusTaker>,
+    pub(crate) hash_checks: Arc<HashChecks>,
+    pub(crate) backups: Option<Arc<Backups>>,
+    pub(crate) archive: Option<Arc<Archive>>,
+    pub(crate) usage: Mutex<Usage>,
+}
+
+impl Monitor {
     /// Collects the metrics. With thousands of stores, this takes some milliseconds, so the
     /// function regularly yields to other tasks.
-    pub(crate) async fn collect_metrics(&self) -> StoresMetrics {
+    async fn collect_metrics(&self) -> StoresMetrics {
         let survey = Survey::new(self);
         let mut facts = vec![survey.of_default()];
         facts.extend(survey.of_catalog());
@@ -130,11 +162,33 @@ impl NodeStores {
         }
         let mut metrics = self.usage.lock().collect(all, Instant::now());
         metrics.archive = self.archive.as_ref().map(|archive| archive.metrics(&facts));
-        metrics.disk = self.disk_facts();
+        metrics.disk = self.gauges.disk_facts();
         metrics.facts = facts;
         metrics.wrong_replicas = self.hash_checks.wrong_replicas.value();
         metrics.backups = self.backups.as_ref().map(|backups| backups.metrics());
         metrics
+    }
+}
+
+impl NodeHealth for Monitor {
+    fn is_ready(&self) -> bool {
+        self.readiness.is_ready(Instant::now())
+    }
+
+    fn is_behind(&self) -> bool {
+        !self.readiness.was_ready() && self.readiness.has_replica_behind()
+    }
+
+    fn outage(&self) -> Option<&'static str> {
+        self.fitness.outage()
+    }
+
+    fn metrics(&self) -> BoxFuture<'_, StoresMetrics> {
+        Box::pin(self.collect_metrics())
+    }
+
+    fn census(&self, only: Option<u64>) -> BoxFuture<'_, Census> {
+        Box::pin(self.census.take(only))
     }
 }
 

@@ -201,7 +201,7 @@ impl Backups {
 
     pub(super) async fn prepare(&self) {
         let once = async {
-            self.local.catalog().await;
+            self.local.catalog.group().await;
             let room = Room::new(&self.settings.dir, self.local.place.node);
             let _ = spawn_blocking(move || room.remove_unfinished()).await;
             // This attempt preserves the list of another cluster. `save_lists` reports an error.
@@ -241,7 +241,7 @@ impl Backups {
         let (Some(files), Some((name, end))) = (self.files(group), self.end(group)) else {
             return true;
         };
-        let protection = Protection::of(&self.local.catalog().await.reader, group);
+        let protection = Protection::of(&self.local.catalog.group().await.reader, group);
         let is_current = last.end == Some(end)
             && found.is_some_and(|found| group == CATALOG || found.protection == protection);
         if !is_current || !renew(files.clone(), self.local.group(group)).await {

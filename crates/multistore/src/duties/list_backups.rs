@@ -33,7 +33,7 @@ impl Backups {
     /// Saves the list after each change of the catalog. Never returns.
     pub(crate) async fn save_lists(self: Arc<Self>) {
         self.prepare().await;
-        let reader = &self.local.catalog().await.reader;
+        let reader = &self.local.catalog.group().await.reader;
         let mut has_failed = false;
         let mut protection = None;
         loop {
@@ -75,7 +75,7 @@ impl Backups {
 
     /// Saves the list, unless this member has already saved the same contents.
     pub(super) async fn save_list(&self) -> Result<(), BackupError> {
-        let catalog = self.local.catalog().await;
+        let catalog = self.local.catalog.group().await;
         let version = self.list.lock().await.as_ref().map(|list| list.version);
         if version == Some(catalog.reader.version()) {
             return Ok(());

@@ -13,25 +13,27 @@ mod queue;
 mod reconcile;
 mod scrubbing;
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::{Arc, OnceLock},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use conclave_catalog::{CATALOG, DEFAULT, Place, State, Store};
 use conclave_consensus::GroupId;
 use conclave_membership::group::Group;
 use conclave_storage::LogStore as _;
 use conclave_store::replicated::{NodeParts, ReplicatedBackend};
-use parking_lot::RwLock;
 
-pub(crate) use self::{backups::Backups, hash_checks::HashChecks};
 use self::{
     backups::DefaultBackups, compaction::Compaction, hash_checks::DefaultHashChecks,
-    leader_balance::LeaderBalance, queue::Queue, reconcile::Reconciliation,
+    leader_balance::LeaderBalance, queue::Queue,
 };
 use crate::{
-    NodeStores, catalog::CatalogGroup, changes::Changes, fitness::Fitness, replicas::HostedReplica,
+    catalog::Catalog,
+    changes::Changes,
+    fitness::Fitness,
+    replicas::{Hosted, HostedReplica},
+};
+
+pub(crate) use self::{
+    backups::Backups, hash_checks::HashChecks, protection::Recipients, reconcile::Reconciliation,
 };
 
 /// What a duty sees of its node.
@@ -42,8 +44,8 @@ pub(crate) struct Local {
     pub(crate) place: Place,
     pub(crate) default: Arc<ReplicatedBackend>,
     pub(crate) changes: Arc<Changes>,
-    pub(crate) catalog: Arc<OnceLock<CatalogGroup>>,
-    pub(crate) hosted: Arc<RwLock<HashMap<GroupId, Arc<HostedReplica>>>>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
 }
 
 impl Local {
@@ -67,10 +69,6 @@ impl Local {
         (store.state() == State::Active && self.hosted.read().contains_key(&id)).then_some(store)
     }
 
-    async fn catalog(&self) -> &CatalogGroup {
-        self.changes.wait_for(|| self.catalog.get()).await
-    }
-
     /// All groups that are in the catalog, in the log, or running. A replica that waits for its
     /// first data is not in the log yet.
     fn all_groups(&self) -> BTreeSet<GroupId> {
@@ -84,23 +82,23 @@ impl Local {
 }
 
 /// Runs the duties until the task is aborted. Those of `default` do not need the catalog.
-pub(crate) async fn run(stores: Arc<NodeStores>, local: Local) {
-    stores.share_recipients();
-    futures::join!(stores.record_own_protection(), run_queue(Arc::clone(&stores), local));
-}
-
-async fn run_queue(stores: Arc<NodeStores>, local: Local) {
+pub(crate) async fn run(
+    local: Local,
+    reconciliation: Arc<Reconciliation>,
+    hash_checks: Arc<HashChecks>,
+    backups: Option<Arc<Backups>>,
+) {
     let mut queue = Queue::default();
-    queue.add(Arc::new(Reconciliation(Arc::clone(&stores))));
+    queue.add(reconciliation);
     queue.add(Arc::new(LeaderBalance::new(local.clone())));
     for is_for_default in [true, false] {
         queue.add(Arc::new(Compaction::new(local.clone(), is_for_default)));
     }
     queue.add(Arc::new(scrubbing::Scrubbing::new(local.clone())));
-    queue.add(stores.hash_checks.clone());
-    queue.add(Arc::new(DefaultHashChecks(Arc::clone(&stores.hash_checks))));
-    if let Some(backups) = &stores.backups {
-        queue.add(backups.clone());
+    queue.add(hash_checks.clone());
+    queue.add(Arc::new(DefaultHashChecks(hash_checks)));
+    if let Some(backups) = backups {
+        queue.add(backups);
         queue.add(Arc::new(DefaultBackups(local.clone())));
     }
     let mut role = local.default.store.group.role.clone();

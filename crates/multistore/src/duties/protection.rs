@@ -18,7 +18,8 @@ use conclave_membership::{
 use conclave_platform::task::spawn_blocking;
 use conclave_store::{
     backups::{BackupError, Keys},
-    replicated::NodeParts,
+    peer_router::PeerRouter,
+    replicated::{NodeParts, ReplicatedBackend},
 };
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
@@ -27,7 +28,7 @@ use super::{
     Local,
     backups::{CATCH_UP_MAX, apply_all},
 };
-use crate::NodeStores;
+use crate::{catalog::Catalog, settings::Editor};
 
 /// Maximum time to wait for the recipients of another member.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -86,7 +87,7 @@ impl Local {
         let may_have_keys = || !default.reader.catalog_founders().is_empty();
         let mut is_confirmed = !may_have_keys() && apply_all(default).await.is_ok();
         if may_have_keys() {
-            let catalog = timeout(CATCH_UP_MAX, self.catalog()).await;
+            let catalog = timeout(CATCH_UP_MAX, self.catalog.group()).await;
             let catalog = catalog.map_err(|_| BackupError::Behind)?;
             is_confirmed = apply_all(catalog).await.is_ok();
             if !is_confirmed && catalog.reader.version() == 0 {
@@ -110,19 +111,27 @@ impl Local {
     }
 }
 
-impl NodeStores {
+/// Brings the first recipients and the restored revocations into the catalog.
+pub(crate) struct Recipients {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) editor: Arc<Editor>,
+}
+
+impl Recipients {
     /// Begins to tell other members the recipients that this member knows.
-    pub(super) fn share_recipients(self: &Arc<Self>) {
-        self.peer_router.route(self, |stores, Question {}, respond| {
-            let known = stores.catalog.get().map(|catalog| catalog.reader.encryption(DEFAULT));
+    pub(crate) fn add_routes(self: &Arc<Self>, router: &PeerRouter) {
+        router.route(self, |own, Question {}, respond| {
+            let known = own.catalog.get().map(|catalog| catalog.reader.encryption(DEFAULT));
             let known = known.map(|keys| keys.recipients).filter(|keys| !keys.is_empty());
-            let recipients = known.unwrap_or_else(|| stores.node.config.archive_recipients.clone());
+            let recipients = known.unwrap_or_else(|| own.node.config.archive_recipients.clone());
             calls::reply(respond, &Answer { recipients });
         });
     }
 
     /// Ends when the catalog has what this member's flag and its restored snapshot protect.
-    pub(super) async fn record_own_protection(&self) {
+    pub(crate) async fn record_own_protection(self: Arc<Self>) {
         if self.node.config.archive_recipients.is_empty()
             && restored(&self.node).await == Protection::default()
         {
@@ -143,13 +152,13 @@ impl NodeStores {
     pub(crate) async fn record_protection(&self) -> Result<(), StoreError> {
         let restored = restored(&self.node).await;
         self.node.features.require_catalog(Feature::Tenants).await?;
-        let catalog = &self.catalog_barrier().await?.reader;
+        let catalog = &self.catalog.barrier().await?.reader;
         if catalog.encryption(DEFAULT).recipients.is_empty() {
             let mut change = ClusterChange::default();
             change.archive_recipients =
                 first_recipients(&self.node, &self.default.store.group, &restored).await;
             if !change.archive_recipients.is_empty() {
-                self.set_cluster(change).await?;
+                self.editor.set_cluster(change).await?;
             }
         }
         let (known, mut missing) = (catalog.revoked_keys(), restored.revoked_keys());
@@ -157,7 +166,7 @@ impl NodeStores {
         for keys in missing.chunks(REVOCATIONS_MAX) {
             let mut change = ClusterChange::default();
             change.restore = keys.iter().copied().map(revocation).collect();
-            self.set_cluster(change).await?;
+            self.editor.set_cluster(change).await?;
         }
         Ok(())
     }

@@ -36,7 +36,8 @@ impl Scrubbing {
     }
 
     async fn scrub_if_due(&self) {
-        let (catalog, log) = (&self.local.catalog().await.reader, &self.local.node.storage.wal);
+        let (catalog, log) =
+            (&self.local.catalog.group().await.reader, &self.local.node.storage.wal);
         let version = catalog.purge_version();
         if version == self.clean_version.load(Relaxed) {
             return;

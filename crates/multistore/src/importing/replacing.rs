@@ -24,8 +24,8 @@ use futures::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{take_name, unusable};
-use crate::{NodeStores, PAUSE, peer_calls::Position};
+use super::{Imports, take_name, unusable};
+use crate::{PAUSE, peer_calls::Position};
 
 /// The new store begins so far above the present revision of the old store.
 const DISTANCE: i64 = 1_000_000_000;
@@ -56,16 +56,16 @@ fn silent(store: &Store) -> StoreError {
 
 /// The steps with which restored stores take the place of old ones.
 pub(crate) struct Replacement<'a> {
-    stores: &'a NodeStores,
+    imports: &'a Imports,
 }
 
 impl<'a> Replacement<'a> {
-    pub(crate) fn new(stores: &'a NodeStores) -> Self {
-        Self { stores }
+    pub(crate) fn new(imports: &'a Imports) -> Self {
+        Self { imports }
     }
 
     pub(super) async fn to_replace(&self, id: u64, name: &str) -> Result<Arc<Store>, StoreError> {
-        let (catalog, group) = (self.stores.current_catalog().await?, GroupId(id));
+        let (catalog, group) = (self.imports.catalog.current().await?, GroupId(id));
         let entry = catalog.and_then(|all| {
             let is_replaced = all.reader.settings(group).is_some_and(|own| own.replaced_by != 0);
             let store = all.reader.store(group).filter(|_| !is_replaced)?;
@@ -77,7 +77,7 @@ impl<'a> Replacement<'a> {
     /// Fails if a deleted store would get a name under which a successor has had higher revisions,
     /// and perhaps other users.
     pub(crate) async fn check_return(&self, store: &Store, name: &str) -> Result<(), StoreError> {
-        let catalog = &self.stores.catalog().await.reader;
+        let catalog = &self.imports.catalog.group().await.reader;
         let settings = |of: &Store| catalog.settings(GroupId(of.group)).unwrap_or_default();
         let is_successor = |other: &Arc<Store>| {
             let follows = |origin: &Origin| origin.ancestors.contains(&store.group);
@@ -97,7 +97,7 @@ impl<'a> Replacement<'a> {
     /// The number to add to the revision `own`, so that a new store continues all earlier stores
     /// with its name.
     pub(super) async fn bump_above_name(&self, name: &str, own: i64) -> u64 {
-        let mut earlier = self.stores.catalog().await.reader.stores();
+        let mut earlier = self.imports.catalog.group().await.reader.stores();
         earlier.retain(|store| store.name == name && !store.awaits_snapshot);
         let positions = join_all(earlier.iter().map(|old| self.old_position(old, true))).await;
         let revisions = positions.into_iter().flatten().flatten().map(|last| last.revision);
@@ -115,7 +115,7 @@ impl<'a> Replacement<'a> {
     ) -> Result<(u64, bool), StoreError> {
         let Some(present) = self.old_position(old, is_forced).await? else {
             // Each earlier replacement can have skipped as many revisions since the snapshot.
-            let settings = self.stores.catalog().await.reader.settings(GroupId(old.group));
+            let settings = self.imports.catalog.group().await.reader.settings(GroupId(old.group));
             let earlier = settings.and_then(|it| Some(it.origin.as_ref()?.ancestors.len()));
             let skipped = DISTANCE.unsigned_abs() * (1 + earlier.unwrap_or(0) as u64);
             // So can a restore, which takes its revision from the clock.
@@ -148,7 +148,7 @@ impl<'a> Replacement<'a> {
         let ended = join_all(pairs.iter().map(|pair| self.end_store(pair, is_forced))).await;
         let activated = match ended.into_iter().find_map(Result::err) {
             Some(error) => vec![Err(error)],
-            None => join_all(pairs.iter().map(|pair| take_name(self.stores, &pair.new))).await,
+            None => join_all(pairs.iter().map(|pair| take_name(self.imports, &pair.new))).await,
         };
         // The other failures leave it open whether the catalog has made the change.
         let has_no_effect = |result: &Result<Store, StoreError>| match result {
@@ -158,13 +158,14 @@ impl<'a> Replacement<'a> {
         if activated.iter().all(has_no_effect) {
             join_all(pairs.iter().map(|pair| self.put_back(&pair.old))).await;
         }
-        let confirm =
-            |store: Result<_, _>| async { self.stores.confirm_active(store?, "created").await };
+        let confirm = |store: Result<_, _>| async {
+            self.imports.activation.confirm_active(store?, "created").await
+        };
         join_all(activated.into_iter().map(confirm)).await.into_iter().collect()
     }
 
     async fn pair(&self, id: u64, is_forced: bool) -> Result<Pair, StoreError> {
-        let (catalog, group) = (self.stores.current_catalog().await?, GroupId(id));
+        let (catalog, group) = (self.imports.catalog.current().await?, GroupId(id));
         let found = catalog.and_then(|all| {
             let replaces = all.reader.settings(group)?.origin.as_ref()?.replaces;
             Some((all.reader.store(group).filter(|new| new.awaits_snapshot)?, replaces))
@@ -182,8 +183,9 @@ impl<'a> Replacement<'a> {
     async fn end_store(&self, pair: &Pair, is_forced: bool) -> Result<(), StoreError> {
         let mut old = Store::clone(&pair.old);
         if old.state() == State::Active {
-            let delete = Command::Delete { group: old.group, purge_at: purge_time(self.stores) };
-            old = self.stores.change(delete).await?.ok_or(Refusal::NotFound)?;
+            let delete =
+                Command::Delete { group: old.group, purge_at: purge_time(&*self.imports.tasks) };
+            old = self.imports.catalog.change(delete).await?.ok_or(Refusal::NotFound)?;
         }
         if !pair.answers {
             return Ok(());
@@ -209,10 +211,10 @@ impl<'a> Replacement<'a> {
     /// taken the name.
     async fn put_back(&self, store: &Store) {
         if store.state() == State::Active
-            && let Ok(store) = self.stores.activate(store, &store.name).await
+            && let Ok(store) = self.imports.activation.activate(store, &store.name).await
         {
             // Without this confirmation, the store's leader lifts the seal.
-            let _ = self.stores.confirm_active(store, "restored").await;
+            let _ = self.imports.activation.confirm_active(store, "restored").await;
         }
     }
 
@@ -223,7 +225,7 @@ impl<'a> Replacement<'a> {
         old: &Store,
         is_forced: bool,
     ) -> Result<Option<Position>, StoreError> {
-        if is_lost(old, &self.stores.catalog().await.reader.nodes()) {
+        if is_lost(old, &self.imports.catalog.group().await.reader.nodes()) {
             return Ok(None);
         }
         match self.position(old).await {
@@ -238,7 +240,7 @@ impl<'a> Replacement<'a> {
         let ask = |member| {
             timeout(
                 ATTEMPT_MAX,
-                self.stores.position_after(NodeId(member), GroupId(store.group), seal),
+                self.imports.calls.position_after(NodeId(member), GroupId(store.group), seal),
             )
         };
         let asking = async {
@@ -255,6 +257,6 @@ impl<'a> Replacement<'a> {
                 sleep(PAUSE).await;
             }
         };
-        timeout(self.stores.node.config.request_timeout(), asking).await.ok()
+        timeout(self.imports.node.config.request_timeout(), asking).await.ok()
     }
 }

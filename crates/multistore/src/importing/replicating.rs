@@ -7,7 +7,12 @@ use conclave_catalog::{Command, Place, Reader, Replica, Store};
 use conclave_consensus::{GroupId, node_mutant};
 use tokio::time::{Instant, sleep};
 
-use crate::{NodeStores, PAUSE, reports::ReportRequest, room::surveys::figures};
+use super::Imports;
+use crate::{
+    PAUSE,
+    reports::{ReportRequest, reachable},
+    room::surveys::figures,
+};
 
 /// The replicas get this time, plus the time to copy the data at [`BYTES_PER_SECOND_MIN`].
 const WAIT_MIN: Duration = Duration::from_secs(30);
@@ -46,38 +51,38 @@ fn places(
 }
 
 /// The nodes whose disks could take a replica of this size.
-pub(super) async fn nodes_with_room(stores: &NodeStores, size_bytes: u64) -> Vec<u64> {
-    let catalog = &stores.catalog().await.reader;
+pub(super) async fn nodes_with_room(imports: &Imports, size_bytes: u64) -> Vec<u64> {
+    let catalog = &imports.catalog.group().await.reader;
     let listed = catalog.stores();
-    let reachable = Vec::from_iter(stores.reachable());
+    let reachable = Vec::from_iter(reachable(&imports.node));
     let request = ReportRequest { is_short: true, wants_uses: true, ..ReportRequest::default() };
-    let reports = stores.ask_nodes(reachable, request).await;
+    let reports = imports.reporter.ask_nodes(reachable, request).await;
     catalog.situation(figures(catalog, &listed, &reports)).nodes_with_room(size_bytes)
 }
 
 /// Waits until an incomplete store has voting replicas on all nodes that it can get, but only
 /// for a limited time. The catalog's leader adds the rest when the store is active.
-pub(super) async fn add_replicas(stores: &NodeStores, store: &Store, size_bytes: u64) {
+pub(super) async fn add_replicas(imports: &Imports, store: &Store, size_bytes: u64) {
     if store.wanted_replicas() == 1 || node_mutant!(RewoundWithOneReplica) {
         return;
     }
-    let catalog = &stores.catalog().await.reader;
-    let roomy = nodes_with_room(stores, size_bytes).await;
-    let reachable = stores.reachable();
+    let catalog = &imports.catalog.group().await.reader;
+    let roomy = nodes_with_room(imports, size_bytes).await;
+    let reachable = reachable(&imports.node);
     let is_able = |node| reachable.contains(&node) && roomy.contains(&node);
-    let mut places = places(catalog, store, stores.place, is_able);
+    let mut places = places(catalog, store, imports.place, is_able);
     let patience = WAIT_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
     let deadline = Instant::now() + patience;
     while let Some(store) = catalog.store(GroupId(store.group))
         && Instant::now() < deadline
     {
         // The group promotes all new replicas together, so a silent one would block the others.
-        let reachable = stores.reachable();
+        let reachable = reachable(&imports.node);
         places.retain(|place| reachable.contains(&place.node));
         if !store.replicas.iter().map(Replica::place).eq(places.iter().copied()) {
             let (group, version, places) = (store.group, store.version, places.clone());
             // After a failure, the next round tries again.
-            let _ = stores.change(Command::Move { group, version, places }).await;
+            let _ = imports.catalog.change(Command::Move { group, version, places }).await;
         } else if !store.is_moving() {
             return;
         }

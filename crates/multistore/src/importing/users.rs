@@ -13,8 +13,7 @@ use conclave_kv::following::Users;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::unusable;
-use crate::NodeStores;
+use super::{Imports, unusable};
 
 /// Maximum time to wait for the users of one replica.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -25,8 +24,8 @@ fn version(users: &Users) -> (u64, bool) {
 }
 
 /// The newest users that a running replica has.
-async fn present(stores: &NodeStores, old: &Store) -> Option<Users> {
-    let ask = |node| timeout(ANSWER_MAX, stores.users_at(NodeId(node), GroupId(old.group)));
+async fn present(imports: &Imports, old: &Store) -> Option<Users> {
+    let ask = |node| timeout(ANSWER_MAX, imports.calls.users_at(NodeId(node), GroupId(old.group)));
     let replicas = old.replicas.iter().chain(&old.leaving);
     let answers = join_all(replicas.map(|replica| ask(replica.node))).await;
     answers.into_iter().flatten().flatten().max_by_key(version)
@@ -34,13 +33,13 @@ async fn present(stores: &NodeStores, old: &Store) -> Option<Users> {
 
 /// The users of the successor of `old`. `saved` are those of its snapshot.
 pub(super) async fn choose(
-    stores: &NodeStores,
+    imports: &Imports,
     old: &Store,
     request: &NewStore,
     mut saved: Users,
     has_quorum: bool,
 ) -> Result<Users, StoreError> {
-    let present = present(stores, old).await;
+    let present = present(imports, old).await;
     // A store that has never had users has no deletion to keep, and would open the data to all.
     let is_blank = |users: &Users| !users.enabled && users.revision <= 1;
     if request.old_users || saved.enabled && present.as_ref().is_some_and(is_blank) {

@@ -15,9 +15,9 @@ use std::{
     time::Duration,
 };
 
-use conclave_backend::Backend as _;
+use conclave_backend::Hosting as _;
 use conclave_catalog::{
-    CATALOG, FIRST, Reader, Replica,
+    CATALOG, FIRST, Place, Reader, Replica,
     safety::{Danger, Plan, Redundancy},
 };
 use conclave_consensus::{GroupId, NodeId};
@@ -26,10 +26,11 @@ use conclave_membership::{
     leadership,
 };
 use conclave_platform::task::spawn;
-use conclave_replica::GroupEnd;
+use conclave_replica::{GroupEnd, Handle};
 use conclave_storage::{StateError, StateStore};
 use conclave_store::{
-    replicated::ReplicatedBackend,
+    peer_router::PeerRouter,
+    replicated::{NodeParts, ReplicatedBackend},
     storage::{DATA, OpenError},
 };
 use conclave_tasks::Repair;
@@ -40,7 +41,14 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{NodeStores, catalog::catch_up, recovery::is_damaged};
+use crate::{
+    catalog::{Catalog, catch_up},
+    census::CensusTaker,
+    readiness::Readiness,
+    recovery::is_damaged,
+    replicas::{Hosted, Runner},
+    tasks::TaskHost,
+};
 
 /// Each earlier repair of a store on this node delays the next one by this time, up to
 /// [`DELAY_MAX`]. So a broken disk does not keep the other nodes busy with snapshots.
@@ -48,8 +56,9 @@ const DELAY: Duration = Duration::from_secs(5);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// The damaged replicas of this node.
-#[derive(Default)]
-pub(crate) struct Repairs {
+#[doc(hidden)]
+pub struct Repairs {
+    node: Arc<NodeParts>,
     /// The last case of each group. A case stays until its store is purged.
     cases: Mutex<BTreeMap<GroupId, Case>>,
     found: Notify,
@@ -122,6 +131,10 @@ impl Condition {
 }
 
 impl Repairs {
+    pub(crate) fn new(node: &Arc<NodeParts>) -> Arc<Self> {
+        part!(Self: node; cases, found)
+    }
+
     /// The condition of a replica that is about to start.
     pub(crate) fn condition(self: &Arc<Self>, group: GroupId, replica: u64) -> Arc<Condition> {
         let repairs = Arc::downgrade(self);
@@ -153,8 +166,8 @@ impl Repairs {
     }
 
     /// Why this node's replica of a group is damaged. `None` again after the rebuild.
-    pub(crate) fn damage(&self, stores: &NodeStores, group: GroupId) -> Option<String> {
-        if let Some(error) = stores.node.storage.damage.found.borrow().get(&group) {
+    pub fn damage(&self, group: GroupId) -> Option<String> {
+        if let Some(error) = self.node.storage.damage.found.borrow().get(&group) {
             return Some(error.to_string());
         }
         let cases = self.cases.lock();
@@ -179,126 +192,6 @@ impl Repairs {
         }
     }
 
-    async fn watch_catalog(self: &Arc<Self>, stores: &NodeStores) {
-        // An earlier attempt to start the catalog may have failed.
-        self.advance(CATALOG, Stage::Damaged, Stage::Rebuilt);
-        match stores.handle.ended(CATALOG).await {
-            GroupEnd::Stopped | GroupEnd::Removed => {}
-            failure => self.condition(CATALOG, 0).report(&failure),
-        }
-    }
-
-    pub(crate) async fn ask_for_health(
-        &self,
-        stores: &NodeStores,
-        GroupId(group): GroupId,
-        replica: Replica,
-    ) -> bool {
-        let question = Question { group, replica: replica.id };
-        if replica.node == stores.place.node {
-            return self.is_healthy(stores, question).await;
-        }
-        let answer =
-            calls::ask_for(&stores.handle, GroupId(group), NodeId(replica.node), &question).await;
-        answer.is_some_and(|answer| !answer.is_unhealthy)
-    }
-
-    async fn is_healthy(&self, stores: &NodeStores, Question { group, replica }: Question) -> bool {
-        if GroupId(group) < FIRST {
-            // The other member needs only a checkpoint, so no quorum is necessary.
-            return self.damage(stores, GroupId(group)).is_none();
-        }
-        let hosted = stores.hosted.read().get(&GroupId(group)).cloned();
-        let Some(hosted) = hosted.filter(|hosted| hosted.replica.0 == replica) else {
-            return false;
-        };
-        // The barrier makes a sleeping group replace a failed leader. It also shows that this
-        // replica can apply the entry at which the other replica may have failed.
-        timeout(3 * stores.node.config.election_timeout, catch_up(&hosted.group)).await == Ok(true)
-            && hosted.condition.cause.get().is_none()
-    }
-
-    /// Waits until this node should restart, to replace the state of `default` or of the catalog.
-    /// Returns the damage.
-    ///
-    /// The restart must not take the quorum from any store. All other members must be ready, and
-    /// damaged members take turns in the order of their ids.
-    pub(crate) async fn restart_for_repair(&self, stores: &NodeStores) -> StateError {
-        let (mut found, own) = (stores.node.storage.damage.found.subscribe(), stores.place.node);
-        loop {
-            // The wait cannot fail, because `stores` owns the sender.
-            drop(found.wait_for(|all| !all.is_empty()).await);
-            // Members that find damage at about the same time learn of each other in this pause.
-            sleep(DELAY).await;
-            // A catalog that has not started needs no restart.
-            let has_catalog = stores.catalog.get().is_some();
-            let damaged = found.borrow().clone();
-            for (group, error) in damaged {
-                let ask = |id| async move {
-                    let question = Question { group: group.0, replica: 0 };
-                    let answer = timeout(DELAY, calls::ask(&stores.handle, NodeId(id), &question))
-                        .await
-                        .ok()??;
-                    let goes_first = answer.is_recovering || answer.will_restart && id < own;
-                    (!goes_first).then_some(!answer.is_unhealthy)
-                };
-                let others = stores.node.members.list().into_iter().map(|member| member.id);
-                let intact = join_all(others.filter(|id| *id != own).map(ask)).await;
-                if (group == DATA || has_catalog)
-                    && !intact.contains(&None)
-                    && intact.contains(&Some(true))
-                    && !is_needed(stores).await
-                {
-                    return error;
-                }
-            }
-        }
-    }
-
-    /// Has the damaged replicas of this node rebuilt. Runs until the task is aborted.
-    pub(crate) async fn run(self: Arc<Self>, stores: Arc<NodeStores>) {
-        stores.peer_router.route(&stores, |stores, question: Question, respond| {
-            spawn(async move {
-                let is_unhealthy = !stores.repairs.is_healthy(&stores, question).await;
-                let is_rebuilding = stores
-                    .repairs
-                    .cases
-                    .lock()
-                    .range(FIRST..)
-                    .any(|(_, case)| case.stage != Stage::Rebuilt);
-                let is_recovering = is_rebuilding
-                    || GroupId(question.group) < FIRST && !stores.is_ready(Instant::now());
-                let will_restart = !stores.node.storage.damage.found.borrow().is_empty();
-                calls::reply(respond, &Answer { is_unhealthy, is_recovering, will_restart });
-            });
-        });
-        let default = &*stores.default.store.state;
-        self.condition(DATA, 0).observe(default);
-        default.set_account(stores.node.budget.account(stores.default.store_id()));
-        let catalog = &stores.catalog().await.reader;
-        join(self.watch_catalog(&stores), self.repair_regularly(&stores, catalog)).await;
-    }
-
-    async fn repair_regularly(&self, stores: &NodeStores, catalog: &Reader) {
-        loop {
-            let open = self.open(catalog);
-            if open.is_empty() {
-                self.found.notified().await;
-                continue;
-            }
-            let mut attempts = Vec::new();
-            for (condition, stage, due) in open {
-                match stage {
-                    Stage::Damaged if due > Instant::now() => {}
-                    Stage::Damaged => attempts.push(give_up(stores, catalog, condition)),
-                    Stage::Destroyed | Stage::Rebuilt => self.end_if_rebuilt(catalog, &condition),
-                }
-            }
-            join_all(attempts).await;
-            let _ = timeout(stores.node.config.election_timeout, self.found.notified()).await;
-        }
-    }
-
     fn end_if_rebuilt(&self, catalog: &Reader, condition: &Condition) {
         let group = GroupId(condition.group);
         let Some(store) = catalog.store(group) else { return };
@@ -309,27 +202,163 @@ impl Repairs {
     }
 }
 
-/// Whether a named store needs this node for its quorum. `default` and the catalog do not count,
-/// because the damaged replicas of most members could block each other forever.
-async fn is_needed(stores: &NodeStores) -> bool {
-    let census = stores.take_census(None).await;
-    census
-        .endangered(Plan::Stop(&[stores.place.node]))
-        .iter()
-        .any(|Danger { store, cause }| store.group >= FIRST.0 && cause.blocks() && !store.is_dead())
+/// Has the damaged replicas of this node rebuilt, at a time when no store loses its quorum.
+pub(crate) struct Rebuilder {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) handle: Handle,
+    pub(crate) place: Place,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) census: Arc<CensusTaker>,
+    pub(crate) tasks: Arc<TaskHost>,
+    pub(crate) runner: Arc<Runner>,
 }
 
-async fn give_up(stores: &NodeStores, catalog: &Reader, condition: Arc<Condition>) {
-    let group = GroupId(condition.group);
-    let repair = conclave_tasks::repair(stores, catalog, group, condition.replica).await;
-    let is_alone = repair == Repair::Alone;
-    condition.is_alone.store(is_alone, Ordering::Release);
-    stores.update_service(group);
-    // A new replica copies the data of the leader, which fails if this data is damaged.
-    let is_copied = catalog.store(group).is_some_and(|store| !store.arriving.is_empty());
-    let hosted = stores.hosted.read().get(&group).cloned();
-    if let Some(hosted) = hosted.filter(|_| is_copied && !is_alone) {
-        leadership::hand_over(&hosted.group, NodeId(stores.place.node)).await;
+impl Rebuilder {
+    /// Waits until this node should restart, to replace the state of `default` or of the catalog.
+    /// Returns the damage.
+    ///
+    /// The restart must not take the quorum from any store. All other members must be ready, and
+    /// damaged members take turns in the order of their ids.
+    pub(crate) async fn restart_for_repair(&self) -> StateError {
+        let (mut found, own) = (self.node.storage.damage.found.subscribe(), self.place.node);
+        loop {
+            // The wait cannot fail, because the node owns the sender.
+            drop(found.wait_for(|all| !all.is_empty()).await);
+            // Members that find damage at about the same time learn of each other in this pause.
+            sleep(DELAY).await;
+            // A catalog that has not started needs no restart.
+            let has_catalog = self.catalog.get().is_some();
+            let damaged = found.borrow().clone();
+            for (group, error) in damaged {
+                let ask = |id| async move {
+                    let question = Question { group: group.0, replica: 0 };
+                    let answer = timeout(DELAY, calls::ask(&self.handle, NodeId(id), &question))
+                        .await
+                        .ok()??;
+                    let goes_first = answer.is_recovering || answer.will_restart && id < own;
+                    (!goes_first).then_some(!answer.is_unhealthy)
+                };
+                let others = self.node.members.list().into_iter().map(|member| member.id);
+                let intact = join_all(others.filter(|id| *id != own).map(ask)).await;
+                if (group == DATA || has_catalog)
+                    && !intact.contains(&None)
+                    && intact.contains(&Some(true))
+                    && !self.is_needed().await
+                {
+                    return error;
+                }
+            }
+        }
+    }
+
+    /// Has the damaged replicas of this node rebuilt. Runs until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>, router: Arc<PeerRouter>) {
+        router.route(&self, |rebuilder, question: Question, respond| {
+            spawn(async move {
+                let is_unhealthy = !rebuilder.tasks.is_healthy(question).await;
+                let is_rebuilding = rebuilder
+                    .repairs
+                    .cases
+                    .lock()
+                    .range(FIRST..)
+                    .any(|(_, case)| case.stage != Stage::Rebuilt);
+                let is_recovering = is_rebuilding
+                    || GroupId(question.group) < FIRST
+                        && !rebuilder.readiness.is_ready(Instant::now());
+                let will_restart = !rebuilder.node.storage.damage.found.borrow().is_empty();
+                calls::reply(respond, &Answer { is_unhealthy, is_recovering, will_restart });
+            });
+        });
+        let default = &*self.default.store.state;
+        self.repairs.condition(DATA, 0).observe(default);
+        default.set_account(self.node.budget.account(self.default.store_id()));
+        let catalog = &self.catalog.group().await.reader;
+        join(self.watch_catalog(), self.repair_regularly(catalog)).await;
+    }
+
+    async fn repair_regularly(&self, catalog: &Reader) {
+        loop {
+            let open = self.repairs.open(catalog);
+            if open.is_empty() {
+                self.repairs.found.notified().await;
+                continue;
+            }
+            let mut attempts = Vec::new();
+            for (condition, stage, due) in open {
+                match stage {
+                    Stage::Damaged if due > Instant::now() => {}
+                    Stage::Damaged => attempts.push(self.give_up(catalog, condition)),
+                    Stage::Destroyed | Stage::Rebuilt => {
+                        self.repairs.end_if_rebuilt(catalog, &condition);
+                    }
+                }
+            }
+            join_all(attempts).await;
+            let _ = timeout(self.node.config.election_timeout, self.repairs.found.notified()).await;
+        }
+    }
+
+    async fn watch_catalog(&self) {
+        // An earlier attempt to start the catalog may have failed.
+        self.repairs.advance(CATALOG, Stage::Damaged, Stage::Rebuilt);
+        match self.handle.ended(CATALOG).await {
+            GroupEnd::Stopped | GroupEnd::Removed => {}
+            failure => self.repairs.condition(CATALOG, 0).report(&failure),
+        }
+    }
+
+    /// Whether a named store needs this node for its quorum. `default` and the catalog do not
+    /// count, because the damaged replicas of most members could block each other forever.
+    async fn is_needed(&self) -> bool {
+        let census = self.census.take(None).await;
+        census.endangered(Plan::Stop(&[self.place.node])).iter().any(|Danger { store, cause }| {
+            store.group >= FIRST.0 && cause.blocks() && !store.is_dead()
+        })
+    }
+
+    async fn give_up(&self, catalog: &Reader, condition: Arc<Condition>) {
+        let group = GroupId(condition.group);
+        let repair = conclave_tasks::repair(&*self.tasks, catalog, group, condition.replica).await;
+        let is_alone = repair == Repair::Alone;
+        condition.is_alone.store(is_alone, Ordering::Release);
+        self.runner.update_service(group);
+        // A new replica copies the data of the leader, which fails if this data is damaged.
+        let is_copied = catalog.store(group).is_some_and(|store| !store.arriving.is_empty());
+        let hosted = self.hosted.read().get(&group).cloned();
+        if let Some(hosted) = hosted.filter(|_| is_copied && !is_alone) {
+            leadership::hand_over(&hosted.group, NodeId(self.place.node)).await;
+        }
+    }
+}
+
+impl TaskHost {
+    pub(crate) async fn ask_for_health(&self, GroupId(group): GroupId, replica: Replica) -> bool {
+        let question = Question { group, replica: replica.id };
+        if replica.node == self.place.node {
+            return self.is_healthy(question).await;
+        }
+        let answer =
+            calls::ask_for(&self.handle, GroupId(group), NodeId(replica.node), &question).await;
+        answer.is_some_and(|answer| !answer.is_unhealthy)
+    }
+
+    async fn is_healthy(&self, Question { group, replica }: Question) -> bool {
+        if GroupId(group) < FIRST {
+            // The other member needs only a checkpoint, so no quorum is necessary.
+            return self.repairs.damage(GroupId(group)).is_none();
+        }
+        let hosted = self.hosted.read().get(&GroupId(group)).cloned();
+        let Some(hosted) = hosted.filter(|hosted| hosted.replica.0 == replica) else {
+            return false;
+        };
+        // The barrier makes a sleeping group replace a failed leader. It also shows that this
+        // replica can apply the entry at which the other replica may have failed.
+        timeout(3 * self.node.config.election_timeout, catch_up(&hosted.group)).await == Ok(true)
+            && hosted.condition.cause.get().is_none()
     }
 }
 
@@ -350,7 +379,7 @@ struct Answer {
     /// Whether some replicas of the member do not vote yet, or are being rebuilt.
     #[prost(bool, tag = "25")]
     is_recovering: bool,
-    /// Whether the member waits for its own [restart](Repairs::restart_for_repair).
+    /// Whether the member waits for its own [restart](Rebuilder::restart_for_repair).
     #[prost(bool, tag = "26")]
     will_restart: bool,
 }

@@ -15,11 +15,12 @@ use conclave_consensus::node_mutant;
 use conclave_fair::{Account, Resource};
 use conclave_metrics::DiskFacts;
 use conclave_platform::{disk::used_and_free, task::spawn_blocking};
+use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use self::growth::{Growth, Verdict};
-use crate::NodeStores;
+use crate::{catalog::Catalog, fitness::Fitness, replicas::Hosted};
 
 /// The node looks at its disk so often that writes at this rate cannot surprise it.
 const BYTES_PER_SECOND_MAX: f64 = 1e9;
@@ -49,18 +50,22 @@ pub(crate) struct Use {
     pub(crate) stores: BTreeMap<u64, Cost>,
 }
 
-/// The measurements of a node.
-#[derive(Debug, Default)]
+/// Measures the disk and the load of this node.
 pub(crate) struct Gauges {
-    disk: Mutex<Option<Disk>>,
-    loads: Mutex<Loads>,
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) default: Arc<ReplicatedBackend>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) hosted: Arc<Hosted>,
+    pub(crate) fitness: Arc<Fitness>,
+    pub(crate) disk: Mutex<Option<Disk>>,
+    pub(crate) loads: Mutex<Loads>,
     /// The last survey of the whole cluster. Only the catalog's leader keeps these two up to date.
     pub(crate) figures: Mutex<Figures>,
-    shortages: Mutex<Vec<(u64, u64)>>,
+    pub(crate) shortages: Mutex<Vec<(u64, u64)>>,
 }
 
 #[derive(Debug, Default)]
-struct Loads {
+pub(crate) struct Loads {
     read_at: Option<Instant>,
     /// For each store, its work so far, and its smoothed share of the time.
     stores: BTreeMap<u64, (Duration, f64)>,
@@ -115,7 +120,7 @@ fn pause(disk: Disk) -> Duration {
     Duration::from_secs_f64(seconds).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
-impl NodeStores {
+impl Gauges {
     /// The size of each replica that has its data, without `default`. This loads no idle store.
     fn sizes(&self) -> BTreeMap<u64, u64> {
         let hosted = Vec::from_iter(self.hosted.read().values().cloned());
@@ -137,7 +142,7 @@ impl NodeStores {
             };
             let is_exhausted = disk.is_some_and(|disk| disk.free_bytes < FREE_BYTES_MIN);
             self.fitness.is_disk_exhausted.store(is_exhausted, Ordering::Relaxed);
-            *self.gauges.disk.lock() = disk;
+            *self.disk.lock() = disk;
             let mut verdict = Verdict::default();
             if let Some(disk) = disk.filter(|disk| disk.is_crowded()) {
                 let mut sizes = self.sizes();
@@ -164,7 +169,7 @@ impl NodeStores {
     pub(crate) fn own_use(&self) -> Use {
         let budget = &self.node.budget;
         let sizes = self.sizes();
-        let mut loads = self.gauges.loads.lock();
+        let mut loads = self.loads.lock();
         loads.update(&budget.accounts(), Instant::now());
         let cost = |(&store, &bytes)| (store, Cost { bytes, load_us: loads.micros(store) });
         let is_reported = |(_, cost): &(u64, Cost)| {
@@ -172,7 +177,7 @@ impl NodeStores {
         };
         let limit_bytes = budget.limit_bytes();
         Use {
-            disk: *self.gauges.disk.lock(),
+            disk: *self.disk.lock(),
             memory_used_bytes: budget.used_bytes() as u64,
             memory_limit_bytes: (limit_bytes != usize::MAX).then_some(limit_bytes as u64),
             total: Cost {
@@ -184,12 +189,12 @@ impl NodeStores {
     }
 
     pub(crate) fn disk_facts(&self) -> DiskFacts {
-        let disk = self.gauges.disk.lock().unwrap_or_default();
+        let disk = self.disk.lock().unwrap_or_default();
         let mut facts = DiskFacts::default();
         facts.used_bytes = disk.used_bytes;
         facts.free_bytes = disk.free_bytes;
         if self.catalog.get().is_some_and(|catalog| catalog.role().serving) {
-            facts.shortages = self.gauges.shortages.lock().iter().copied().collect();
+            facts.shortages = self.shortages.lock().iter().copied().collect();
         }
         facts
     }

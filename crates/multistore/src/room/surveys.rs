@@ -9,7 +9,7 @@ use conclave_platform::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::{
-    NodeStores,
+    members::CatalogKeeper,
     reports::{Report, ReportRequest},
 };
 
@@ -69,14 +69,14 @@ pub(crate) struct Surveys {
 }
 
 impl Surveys {
-    pub(crate) fn new(stores: &NodeStores) -> Self {
-        stores.gauges.shortages.lock().clear();
-        let trends = stores.node.config.balance_after.map(Trends::new);
+    pub(crate) fn new(keeper: &CatalogKeeper) -> Self {
+        keeper.gauges.shortages.lock().clear();
+        let trends = keeper.node.config.balance_after.map(Trends::new);
         Self { began: Instant::now(), last: None, disks: BTreeMap::new(), trends }
     }
 
     /// Makes a survey if it is due. Returns whether the planner has new inputs.
-    pub(crate) async fn update(&mut self, stores: &NodeStores, catalog: &Reader) -> bool {
+    pub(crate) async fn update(&mut self, keeper: &CatalogKeeper, catalog: &Reader) -> bool {
         let version = catalog.version();
         let has_changed = self.last.is_none_or(|(_, seen)| seen != version);
         let period = if has_changed { PERIOD_AFTER_CHANGE } else { PERIOD };
@@ -87,16 +87,17 @@ impl Surveys {
         let request =
             ReportRequest { is_short: true, wants_uses: true, ..ReportRequest::default() };
         let listed = catalog.stores();
-        let mut figures = figures(catalog, &listed, &stores.ask_nodes(nodes, request).await);
+        let mut figures =
+            figures(catalog, &listed, &keeper.reporter.ask_nodes(nodes, request).await);
         self.last = Some((Instant::now(), version));
-        self.record_costs(stores, catalog, &figures).await;
+        self.record_costs(keeper, catalog, &figures).await;
         // One late answer must not make a full disk look unlimited.
         for (node, disk) in &self.disks {
             figures.disks.entry(*node).or_insert(*disk);
         }
         let nodes = catalog.nodes();
         figures.disks.retain(|id, _| nodes.iter().any(|node| node.id == *id));
-        let earlier = std::mem::replace(&mut *stores.gauges.figures.lock(), figures.clone());
+        let earlier = std::mem::replace(&mut *keeper.gauges.figures.lock(), figures.clone());
         if !has_changed
             && earlier.unmeasured == figures.unmeasured
             && !differ(&self.disks, &figures.disks)
@@ -106,15 +107,16 @@ impl Surveys {
         self.disks.clone_from(&figures.disks);
         let situation = catalog.situation(figures);
         let shortages = spawn_blocking(move || situation.shortages()).await;
-        *stores.gauges.shortages.lock() = shortages.unwrap_or_default();
+        *keeper.gauges.shortages.lock() = shortages.unwrap_or_default();
         true
     }
 
-    async fn record_costs(&mut self, stores: &NodeStores, catalog: &Reader, figures: &Figures) {
-        if stores.default.store.group.reader.feature_level() >= Feature::Pools.level()
+    async fn record_costs(&mut self, keeper: &CatalogKeeper, catalog: &Reader, figures: &Figures) {
+        if keeper.default.store.group.reader.feature_level() >= Feature::Pools.level()
             && let Some(trends) = &mut self.trends
             && let Some(change) = trends.observe(self.began.elapsed(), figures, catalog)
-            && let Err(error) = stores.propose_change(Amendment::Room(change).encode()).await
+            && let Err(error) =
+                keeper.catalog.propose_change(Amendment::Room(change).encode()).await
         {
             tracing::debug!(%error, "the costs of the stores are unchanged");
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use conclave_api::etcdserverpb::AlarmType;
-use conclave_backend::{Backend as _, Stage, Standing};
+use conclave_backend::{ReplicaProgress as _, Stage, Standing};
 use conclave_catalog::{
     CATALOG, DEFAULT, DEFAULT_NAME, Node, Store, check_pool, pool_text, safety::Redundancy,
 };
@@ -14,12 +14,12 @@ use conclave_membership::group::Group;
 use conclave_metrics::{ReplicaFacts, StoreFacts};
 use tokio::time::Instant;
 
-use super::CATALOG_NAME;
-use crate::{NodeStores, replicas::HostedReplica};
+use super::{CATALOG_NAME, Monitor};
+use crate::{replicas::HostedReplica, reports::reachable};
 
 /// What the facts of all stores have in common.
 pub(super) struct Survey<'a> {
-    stores: &'a NodeStores,
+    monitor: &'a Monitor,
     reachable: BTreeSet<u64>,
     nodes: Vec<Node>,
     disk_stall_seconds: u64,
@@ -28,30 +28,15 @@ pub(super) struct Survey<'a> {
     client_urls: Vec<Vec<String>>,
 }
 
-impl NodeStores {
-    /// This node, and the connected nodes that answer.
-    pub(crate) fn reachable(&self) -> BTreeSet<u64> {
-        let peers = self.node.transport.stats().peers;
-        let connected = peers.iter().filter(|peer| peer.consensus.connected_since.is_some());
-        let mut reachable: BTreeSet<u64> = connected.map(|peer| peer.node.0).collect();
-        // A frozen process keeps its connections.
-        for member in self.node.members.silent() {
-            reachable.remove(&member);
-        }
-        reachable.insert(self.place.node);
-        reachable
-    }
-}
-
 impl<'a> Survey<'a> {
-    pub(super) fn new(stores: &'a NodeStores) -> Self {
+    pub(super) fn new(monitor: &'a Monitor) -> Self {
         Self {
-            stores,
-            reachable: stores.reachable(),
-            nodes: stores.catalog.get().map(|catalog| catalog.reader.nodes()).unwrap_or_default(),
-            disk_stall_seconds: stores.handle.log_stalled_for().as_secs(),
-            is_ready: stores.is_ready(Instant::now()),
-            client_urls: stores
+            monitor,
+            reachable: reachable(&monitor.node),
+            nodes: monitor.catalog.get().map(|catalog| catalog.reader.nodes()).unwrap_or_default(),
+            disk_stall_seconds: monitor.handle.log_stalled_for().as_secs(),
+            is_ready: monitor.readiness.is_ready(Instant::now()),
+            client_urls: monitor
                 .node
                 .members
                 .list()
@@ -72,23 +57,23 @@ impl<'a> Survey<'a> {
     }
 
     pub(super) fn of_default(&self) -> StoreFacts {
-        let store = &self.stores.default.store;
+        let store = &self.monitor.default.store;
         let mut facts = self.of_group(DEFAULT, DEFAULT_NAME, Some(&store.group));
         let wanted = facts.voters;
-        let default = &self.stores.default;
+        let default = &self.monitor.default;
         facts.is_catching_up =
             !default.is_learner() && self.is_catching_up(Some(default.standing()));
-        add_data(&mut facts, &store.group, self.stores.node.config.quota, wanted);
+        add_data(&mut facts, &store.group, self.monitor.node.config.quota, wanted);
         facts.backup_error = store.backup_error();
         let newest = store.newest_backup();
         facts.backup_age_seconds =
             newest.as_ref().and_then(|it| age_seconds(it.saved_at.as_secs()));
         facts.backup_checked_at = newest.map(|newest| newest.checked_at.as_secs());
-        let keys = self.stores.catalog.get().map(|catalog| catalog.reader.encryption(CATALOG));
+        let keys = self.monitor.catalog.get().map(|catalog| catalog.reader.encryption(CATALOG));
         let (used, own) =
-            (keys.unwrap_or_default().recipients, &self.stores.node.config.archive_recipients);
+            (keys.unwrap_or_default().recipients, &self.monitor.node.config.archive_recipients);
         facts.has_other_recipients = !used.is_empty() && !own.is_empty() && used != *own;
-        if let Some(archive) = &self.stores.archive {
+        if let Some(archive) = &self.monitor.archive {
             let of = facts.archive.get_or_insert_default();
             archive.add_problems(of);
             of.has_other_recipients = facts.has_other_recipients;
@@ -99,17 +84,17 @@ impl<'a> Survey<'a> {
     /// `None` if the cluster has no catalog.
     pub(super) fn of_catalog(&self) -> Option<StoreFacts> {
         let (catalog, is_damaged) =
-            (self.stores.catalog.get(), self.stores.damage(CATALOG).is_some());
+            (self.monitor.catalog.get(), self.monitor.repairs.damage(CATALOG).is_some());
         let facts = || self.of_group(CATALOG, CATALOG_NAME, catalog.filter(|_| !is_damaged));
         (catalog.is_some() || is_damaged).then(facts)
     }
 
     pub(super) fn of_store(&self, store: &Store, hosted: Option<&HostedReplica>) -> StoreFacts {
-        let (id, own) = (GroupId(store.group), self.stores.place.node);
+        let (id, own) = (GroupId(store.group), self.monitor.place.node);
         let has_ended = hosted.is_some_and(|hosted| !hosted.runs());
         // A removed replica ends before the catalog learns of its removal.
         let is_leaving = store.leaving.iter().any(|replica| replica.node == own);
-        let has_failed = self.stores.damage(id).is_some() || has_ended && !is_leaving;
+        let has_failed = self.monitor.repairs.damage(id).is_some() || has_ended && !is_leaving;
         let group = hosted.filter(|_| !has_failed && !has_ended).map(|hosted| &hosted.group);
         let mut facts = self.of_group(id, &store.name, group);
         // Without a replica that knows the membership, the catalog says who votes.
@@ -124,7 +109,7 @@ impl<'a> Survey<'a> {
         }
         if let Some(group) = group {
             let quota = match store.quota_bytes {
-                0 => self.stores.node.config.quota,
+                0 => self.monitor.node.config.quota,
                 bytes => Quota::Bytes(bytes),
             };
             // A move to a silent node does not begin, so `place_count` can be too low.
@@ -133,10 +118,10 @@ impl<'a> Survey<'a> {
         }
         facts.is_catching_up = !has_failed
             && !has_ended
-            && store.voting().any(|replica| replica.place() == self.stores.place)
+            && store.voting().any(|replica| replica.place() == self.monitor.place)
             && self.is_catching_up(hosted.map(HostedReplica::standing));
         facts.awaits_snapshot = store.awaits_snapshot;
-        let settings = self.stores.catalog.get().and_then(|catalog| catalog.reader.settings(id));
+        let settings = self.monitor.catalog.get().and_then(|catalog| catalog.reader.settings(id));
         let authorities = settings.iter().flat_map(|settings| &settings.authorities);
         facts.has_outdated_credentials =
             authorities.clone().any(|authority| self.are_outdated(&authority.endpoints));
@@ -146,7 +131,7 @@ impl<'a> Survey<'a> {
     }
 
     fn add_pool(&self, facts: &mut StoreFacts, store: &Store) {
-        let Some(catalog) = self.stores.catalog.get().map(|catalog| &catalog.reader) else {
+        let Some(catalog) = self.monitor.catalog.get().map(|catalog| &catalog.reader) else {
             return;
         };
         let pool = catalog.pool_of_store(GroupId(store.group));
@@ -176,7 +161,7 @@ impl<'a> Survey<'a> {
     /// The catalog's leader deletes a store that has lost all replicas. It remains a problem until
     /// an operator replaces or purges it.
     pub(super) fn of_lost(&self, store: &Store) -> Option<StoreFacts> {
-        let (catalog, id) = (&self.stores.catalog.get()?.reader, GroupId(store.group));
+        let (catalog, id) = (&self.monitor.catalog.get()?.reader, GroupId(store.group));
         let is_replaced = catalog.settings(id).is_some_and(|settings| settings.replaced_by != 0);
         let mut facts = StoreFacts::default();
         (facts.id, facts.name, facts.is_lost) = (id.0, store.name.clone(), true);
@@ -186,23 +171,26 @@ impl<'a> Survey<'a> {
     fn of_group<R>(&self, id: GroupId, name: &str, group: Option<&Group<R>>) -> StoreFacts {
         let mut facts = StoreFacts::default();
         (facts.id, facts.name) = (id.0, name.to_owned());
-        let backups = self.stores.backups.as_ref();
+        let backups = self.monitor.backups.as_ref();
         facts.makes_backups = Some(backups.is_some());
         facts.backup_age_seconds = backups.and_then(|backups| age_seconds(backups.saved_at(id)));
         facts.backup_checked_at = backups.map(|all| all.checked_at(id)).filter(|time| *time > 0);
-        facts.damage = self.stores.damage(id);
-        facts.damage_age_seconds = self.stores.repairs.damage_age(id).map(|age| age.as_secs());
-        facts.backup_error =
-            self.stores.backups.as_ref().and_then(|all| all.counts.errors.lock().get(&id).cloned());
+        facts.damage = self.monitor.repairs.damage(id);
+        facts.damage_age_seconds = self.monitor.repairs.damage_age(id).map(|age| age.as_secs());
+        facts.backup_error = self
+            .monitor
+            .backups
+            .as_ref()
+            .and_then(|all| all.counts.errors.lock().get(&id).cloned());
         if let Some(group) = group {
-            facts.sickness = self.stores.fitness.sickness(id).map(str::to_owned);
-            let stopper = self.stores.node.members.stopper(id.0, &group.membership);
-            facts.outgrows_disk = stopper == Some(self.stores.place.node);
+            facts.sickness = self.monitor.fitness.sickness(id).map(str::to_owned);
+            let stopper = self.monitor.node.members.stopper(id.0, &group.membership);
+            facts.outgrows_disk = stopper == Some(self.monitor.place.node);
             let mut replica = ReplicaFacts::default();
             replica.leader = group.role().leader.map(|node| node.0);
             replica.disk_stall_seconds = self.disk_stall_seconds;
             facts.replica = Some(replica);
-            facts.archive = self.stores.archive.as_ref().and_then(|archive| archive.facts(id));
+            facts.archive = self.monitor.archive.as_ref().and_then(|archive| archive.facts(id));
             let membership = group.membership.borrow();
             for node in membership.voters.iter().filter_map(|voter| membership.nodes.get(voter)) {
                 facts.voters += 1;
