@@ -9,7 +9,7 @@ pub enum Grade {
     Fit = 0,
     /// The replica was unfit a short time ago.
     Recovering = 1,
-    /// The member sends no reports, because it starts or has an older version.
+    /// The member sends no reports, for example because it starts.
     Unknown = 2,
     /// The replica serves, but much more slowly than others.
     Slow = 3,

@@ -35,8 +35,8 @@ pub use self::replicas::{Replica, Replicas};
 pub use self::served::{Capacity, Coordination, Hosting, ReplicaProgress, ServedStore};
 pub use self::standing::{Stage, Standing};
 pub use self::stores::{
-    CatalogView, NewStore, NodeAdmin, NodeChange, NodeHealth, NodeList, NodeState, NodeSurvey,
-    OnlyDefault, StoreAdmin, StoreChange, StoreError, Stores, Uploads,
+    CatalogView, NewStore, NodeAdmin, NodeChange, NodeHealth, NodeList, NodeState, OnlyDefault,
+    StoreAdmin, StoreChange, StoreError, Stores, Uploads,
 };
 pub use conclave_auth::SimpleTokens;
 use conclave_datadir::identity::Identity;

@@ -251,7 +251,7 @@ pub trait NodeAdmin: Send + Sync {
     fn survey(
         &self,
         preview: Option<(u64, NodeChange)>,
-    ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>>;
+    ) -> BoxFuture<'_, Result<NodeList, StoreError>>;
 
     /// Stops or resumes the moves of replicas in the whole cluster.
     ///
@@ -328,7 +328,7 @@ pub struct StoreChange {
 }
 
 /// The nodes that can have replicas of stores.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeList {
     /// The nodes, ordered by id.
     pub nodes: Vec<NodeState>,
@@ -336,13 +336,6 @@ pub struct NodeList {
     pub moves_are_stopped: bool,
     /// The number of stores that end up with fewer replicas because nodes are draining.
     pub reduced_stores: u32,
-}
-
-/// See [`NodeAdmin::survey`].
-#[derive(Clone, Debug, Default)]
-pub struct NodeSurvey {
-    /// The nodes in the catalog.
-    pub list: NodeList,
     /// The pools and the figures of the members.
     pub rooms: Vec<NodeRoom>,
 }

@@ -88,7 +88,9 @@ pub struct RoomChange {
     pub costs: BTreeMap<u64, Cost>,
 }
 
-/// The facts about nodes. The released type [`Node`] cannot get new fields.
+/// The pools and the crowded disks. They are no fields of [`Node`], because a pool also belongs to
+/// the address of a removed member, and a [`Command::SetNode`](crate::Command::SetNode) in an old
+/// log must leave both unchanged.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Marks {
     #[prost(btree_map = "fixed64, string", tag = "1")]

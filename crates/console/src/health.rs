@@ -1,20 +1,17 @@
 //! Shows the health of the cluster: asks every member for its state.
 
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use conclave_api::conclave::v1 as pb;
-use conclave_api::etcdserverpb::Member;
+use conclave_api::{conclave::v1 as pb, etcdserverpb::Member};
 use conclave_backend::Room;
 use conclave_config::CONCLAVE_VERSION;
 use conclave_metrics::{BackupMetrics, StoresMetrics};
 use conclave_services::DISK_FULL;
 use futures::future::join_all;
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::peer_requests::Topic;
-use super::{Console, count, millis, now_ms};
+use super::{Console, count, millis, now_ms, peer_requests::Topic};
 
 /// Time for which a member caches its own state. With the cache, the member does not have to
 /// collect its state again for each open console page.
@@ -72,10 +69,12 @@ impl Console {
         let topic = (Topic::State, 0);
         let state: Result<pb::MemberState, Status> =
             self.ask(member.id, topic, pb::NowRequest {}, here).await;
-        let mut state = state.map_err(|status| match status.code() {
-            Code::Unimplemented => OLDER.to_owned(),
-            _ if self.is_connected(member.id) => format!("is connected, but {UNREPORTED}"),
-            _ => status.message().trim_start_matches("etcdserver: ").to_owned(),
+        let mut state = state.map_err(|status| {
+            if self.is_connected(member.id) {
+                format!("is connected, but {UNREPORTED}")
+            } else {
+                status.message().trim_start_matches("etcdserver: ").to_owned()
+            }
         })?;
         // In the answer, `clock_ahead_ms` holds the absolute time of the other member's clock. That
         // member read its clock about half a round trip ago. Subtract this member's time at that
@@ -171,8 +170,5 @@ impl Console {
     }
 }
 
-/// The error for a member that does not understand the request.
-pub(super) const OLDER: &str =
-    "runs an older version, or without the console, so it does not report its state";
 /// Part of the error for a member that does not answer, although it is connected to this member.
 pub(super) const UNREPORTED: &str = "does not report its state";

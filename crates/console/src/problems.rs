@@ -7,7 +7,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_runtime::utc::{CLOCK_DIFFERENCE_MAX, timestamp};
 use conclave_services::DISK_FULL;
 
-use super::health::{OLDER, UNREPORTED};
+use super::health::UNREPORTED;
 use super::millis;
 
 /// Maximum lag of a member, in log entries. A larger lag is reported as a problem. A small lag is
@@ -162,15 +162,11 @@ fn silent(name: &str, member: &pb::MemberNow, findings: &mut Findings) {
         );
     }
     if member.error.ends_with(UNREPORTED) {
-        // Do not warn about a member that runs an older version, because this is normal during an
-        // upgrade.
-        if member.error != OLDER {
-            findings.add(
-                WARNING,
-                format!("{name} {}.", member.error),
-                "If it has just started, wait a few seconds. Otherwise see its log.",
-            );
-        }
+        findings.add(
+            WARNING,
+            format!("{name} {}.", member.error),
+            "If it has just started, wait a few seconds. Otherwise see its log.",
+        );
         return;
     }
     findings.add(
@@ -404,12 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_an_older_version_is_no_problem() {
-        let found = after(|members| {
-            silence(&mut members[2]);
-            members[2].error = OLDER.to_owned();
-        });
-        assert_eq!(found, [""; 0]);
+    fn a_connected_member_without_a_report_causes_a_warning() {
         let found = after(|members| {
             silence(&mut members[2]);
             members[2].error = format!("is connected, but {UNREPORTED}");

@@ -50,7 +50,7 @@ pub struct StoreFacts {
     #[doc(hidden)]
     #[prost(string, optional, tag = "40")]
     pub sickness: Option<String>,
-    /// Whether this member makes back-ups. Older members do not say.
+    /// Whether this member makes back-ups. `None` for a lost store.
     #[doc(hidden)]
     #[prost(bool, optional, tag = "50")]
     pub makes_backups: Option<bool>,
@@ -163,7 +163,7 @@ pub struct ArchiveFacts {
     #[doc(hidden)]
     #[prost(bool, tag = "7")]
     pub is_lag_guessed: bool,
-    /// The same as [`StoreFacts::has_other_recipients`], which older members do not know.
+    /// The same as [`StoreFacts::has_other_recipients`], which `1b99059a` does not know.
     #[doc(hidden)]
     #[prost(bool, tag = "8")]
     pub has_other_recipients: bool,

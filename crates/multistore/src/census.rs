@@ -178,7 +178,7 @@ impl CensusTaker {
             for holder in holders.iter_mut().filter(|holder| holder.health != Health::Gone) {
                 let Some(report) = reports.get(&holder.node) else { continue };
                 let Some(now) = condition(reports, holder.node, *group) else {
-                    // A member of 0.1.2 sends no inventory, but its grade covers its progress.
+                    // `1b99059a` sends no inventory, but its grade covers its progress.
                     let grade = self.fitness.verdicts.borrow().of(holder.node, *group);
                     let is_fit = report.inventory.is_none() && grade <= Grade::Recovering;
                     holder.health = if is_fit { Health::Well } else { Health::Behind };

@@ -8,7 +8,6 @@ use conclave_backend::{
 };
 use conclave_catalog::{DEFAULT_NAME, Place, Store};
 use conclave_consensus::{GroupId, NodeId};
-use conclave_replica::Handle;
 use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use conclave_transport::Stream;
 use tokio::sync::watch;
@@ -24,7 +23,6 @@ use crate::{
 /// Finds the replicas of stores.
 pub(crate) struct Locator {
     pub(crate) node: Arc<NodeParts>,
-    pub(crate) handle: Handle,
     pub(crate) place: Place,
     pub(crate) default: Arc<ReplicatedBackend>,
     pub(crate) changes: Arc<Changes>,
@@ -37,11 +35,8 @@ impl Locator {
     /// The other members that may serve a store, in the order in which this node asks them.
     pub(super) fn other_servers(&self, store: &Store) -> Vec<u64> {
         let mut members = store.served_elsewhere(self.place.node);
-        // An older member has no grade, but reports a slow disk.
-        members.sort_by_cached_key(|member| {
-            let grade = self.fitness.verdicts.borrow().of(*member, store.group);
-            (grade, self.handle.is_yielding(NodeId(*member)))
-        });
+        members
+            .sort_by_cached_key(|member| self.fitness.verdicts.borrow().of(*member, store.group));
         // New replicas serve before the catalog shows this. If they are a quorum, they can be the
         // only ones that serve.
         let arriving = store.replicas.iter().filter(|replica| store.arriving.contains(&replica.id));

@@ -4,9 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_api::{conclave::v1::NodeRoom, errors::EtcdError};
-use conclave_backend::{
-    BoxFuture, NodeAdmin, NodeChange, NodeList, NodeState, NodeSurvey, StoreError,
-};
+use conclave_backend::{BoxFuture, NodeAdmin, NodeChange, NodeList, NodeState, StoreError};
 use conclave_catalog::{
     Amendment, Command, Disk, Node, Place, Refusal, RoomChange, Share, Situation,
     safety::{Census, Health, Plan},
@@ -132,7 +130,7 @@ impl Nodes {
     async fn survey_nodes(
         &self,
         preview: Option<(u64, NodeChange)>,
-    ) -> Result<NodeSurvey, StoreError> {
+    ) -> Result<NodeList, StoreError> {
         let catalog = self.catalog.current().await?.map(|catalog| &catalog.reader);
         let members = Vec::from_iter(self.node.members.list().iter().map(|member| member.id));
         let request = ReportRequest { wants_uses: true, ..ReportRequest::default() };
@@ -165,18 +163,18 @@ impl Nodes {
             leads: reports.get(&node.id).map(|report| report.leads),
             node: node.clone(),
         };
-        let list = NodeList {
-            nodes: situation.nodes.iter().map(state).collect(),
-            moves_are_stopped: catalog.is_some_and(|catalog| catalog.moves_are_stopped()),
-            reduced_stores: held_by_drains(&situation) as u32,
-        };
         let room = |id: u64| {
             let mut room = room_of(id, reports.get(&id));
             room.pool = situation.node_pools.get(&id).cloned().unwrap_or_default();
             room
         };
         let rooms = members.into_iter().chain([NodeChange::NEW_NODE]).map(room).collect();
-        Ok(NodeSurvey { list, rooms })
+        Ok(NodeList {
+            nodes: situation.nodes.iter().map(state).collect(),
+            moves_are_stopped: catalog.is_some_and(|catalog| catalog.moves_are_stopped()),
+            reduced_stores: held_by_drains(&situation) as u32,
+            rooms,
+        })
     }
 
     /// Gives a member another pool. The member need not have started.
@@ -230,7 +228,7 @@ impl NodeAdmin for Nodes {
     fn survey(
         &self,
         preview: Option<(u64, NodeChange)>,
-    ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
+    ) -> BoxFuture<'_, Result<NodeList, StoreError>> {
         Box::pin(self.survey_nodes(preview))
     }
 

@@ -43,7 +43,7 @@ struct Answer {
     /// Whether the store still takes part in transactions across stores.
     #[prost(bool, tag = "2")]
     in_transactions: bool,
-    /// The revision of the store after the seal. Older members leave it out.
+    /// The revision of the store after the seal. `None` if the seal is not written.
     #[prost(int64, optional, tag = "3")]
     revision: Option<i64>,
     #[prost(bool, optional, tag = "4")]
@@ -61,7 +61,7 @@ struct UsersRequest {
     group: u64,
 }
 
-/// A member that does not know the request answers with lower tags.
+/// A member of `1b99059a` does not know the request, and answers with lower tags.
 #[derive(Clone, PartialEq, prost::Message)]
 struct UsersAnswer {
     #[prost(message, optional, tag = "32")]
@@ -75,13 +75,13 @@ impl Call for UsersRequest {
 }
 
 /// How far a store has come.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Position {
     pub(crate) revision: i64,
-    /// Whether the store is a standby. `None` from an older member.
-    pub(crate) is_following: Option<bool>,
+    /// Whether the store is a standby.
+    pub(crate) is_following: bool,
     /// The auth revision, and whether the store requires users. Each change of the users increases
-    /// this pair. `None` from an older member.
+    /// this pair. `None` from a member of `1b99059a`.
     pub(crate) users: Option<(u64, bool)>,
 }
 
@@ -129,7 +129,7 @@ impl PeerCalls {
             false => calls::ask(&self.handle, member, &request).await?,
         };
         let users = answer.auth_revision.map(|revision| (revision, answer.auth_enabled));
-        Some(Position { revision: answer.revision?, is_following: answer.is_following, users })
+        Some(Position { revision: answer.revision?, is_following: answer.is_following?, users })
     }
 
     fn users_here(&self, group: GroupId) -> Option<Users> {

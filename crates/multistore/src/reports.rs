@@ -59,13 +59,12 @@ pub(super) struct Report {
     /// The number of the node's replicas that are still receiving their initial data.
     #[prost(uint32, tag = "15")]
     pub(super) receiving: u32,
-    /// Whether the node is not ready, or serves none of the awaited stores. An older node leaves
-    /// this out, and so counts as serving.
+    /// Whether the node is not ready, or serves none of the awaited stores.
     #[prost(bool, tag = "16")]
     pub(super) serves_none: bool,
-    /// An older node leaves this out.
     #[prost(message, optional, tag = "17")]
     pub(super) uses: Option<Use>,
+    /// A member of `1b99059a` leaves this out.
     #[prost(message, optional, tag = "18")]
     pub(super) inventory: Option<Inventory>,
 }

@@ -50,8 +50,8 @@ pub(super) enum Administrator {
 }
 
 impl Administrator {
-    /// The scheme of a forwarded call, which carries the role. Metadata cannot carry it, because an
-    /// older member passes on all unknown metadata of its clients. Every version sets the scheme.
+    /// The scheme of a forwarded call, which carries the role. Unlike metadata, the scheme
+    /// never comes from the client: the forwarding member always sets it.
     pub(super) const fn scheme(self) -> &'static str {
         match self {
             Self::Root => "conclave-root",

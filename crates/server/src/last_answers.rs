@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::early_calls::Demand;
 
-/// The metadata with that time, in microseconds. Older members ignore it.
+/// The metadata with that time, in microseconds.
 const AGE_MAX: HeaderName = HeaderName::from_static("conclave-barrier-within");
 
 /// The maximum age of the barrier that a call needs.

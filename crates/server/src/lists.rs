@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_api::errors::EtcdError;
 use conclave_fair::{Memory, Reservation};
 use conclave_runtime::answers::{Relayed, trailers};
 use conclave_services::LIST_CURSOR;
@@ -41,10 +40,6 @@ impl List {
         let answer = self.call(cursor).await?;
         if let Some(failure) = Status::from_header_map(answer.headers()) {
             return Err(failure);
-        }
-        // A member of an older version ignores the cursor, and would send the first keys again.
-        if !answer.headers().contains_key(LIST_CURSOR) {
-            return Err(EtcdError::Stopped.into());
         }
         let relayed = answer.extensions().get::<Relayed>().zip(self.all.stores.id(&self.store));
         let budget = &self.all.default.budget;

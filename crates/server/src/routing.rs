@@ -438,7 +438,7 @@ impl OtherStores {
         }
         let is_exempt = Administrator::exempts(&request);
         let check = |backend: Arc<dyn ServedStore>| match id {
-            // A member of an older version sends neither the id nor the names.
+            // A call to `default` has no id, because the catalog does not list that store.
             None => Ok(backend),
             Some(id) if id != backend.store_id() => Err(not_served(store)),
             Some(_) if is_exempt || identity.is_admitted(&*self.stores, store) => Ok(backend),

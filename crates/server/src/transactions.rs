@@ -198,11 +198,7 @@ impl Node for TransactionRouter {
             let (all, request) =
                 (self.stores().ok()?, Request::new(PeerRequest { txns: ids(&of) }));
             let Answer { undecided, decided } =
-                match member_calls::call(&all, member, RUNNING, request).await {
-                    // A member of an older version does not know this call, but it has answered.
-                    Err(status) if status.code() == Code::Unimplemented => Answer::default(),
-                    answer => answer.ok()?,
-                };
+                member_calls::call(&all, member, RUNNING, request).await.ok()?;
             Some(Running { undecided: txns(undecided), decided: txns(decided) })
         })
     }

@@ -301,8 +301,7 @@ impl ServiceContext {
         if let Some(full) = self.disk_full(&command) {
             // For a request with an id, return `Unavailable`, so that the client asks another
             // member. Such a request may be the retry of a request that was already applied.
-            // `ResourceExhausted` could then mislead the first release of `conclave-client`, which
-            // assumes that a request with this status had no effect.
+            // `ResourceExhausted` would then tell the client that the request had no effect.
             return Err(match origin.id {
                 Some(_) => Status::unavailable(full),
                 None => Status::resource_exhausted(full),
@@ -339,7 +338,7 @@ impl ServiceContext {
         if !self.backend.room().admits(|| takes_space(command)) {
             return Some(DISK_FULL);
         }
-        // Released clients know only these two texts.
+        // `conclave-client` recognizes a full disk by these two texts.
         let text = match self.backend.outgrown_member() {
             Some(member) if member == self.backend.identity().member_id => DISK_FULL,
             Some(_) => OTHERS_FULL,

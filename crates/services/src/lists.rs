@@ -169,6 +169,7 @@ impl ServiceContext {
             rest: Some(rest),
         };
         let mut response = Response::new(stream::try_unfold(list, List::next).boxed());
+        // A member of `1b99059a` ends a continued list without this confirmation.
         if earlier > 0 {
             response.metadata_mut().insert_bin(LIST_CURSOR, MetadataValue::from_bytes(&[]));
         }

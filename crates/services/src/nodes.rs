@@ -101,7 +101,7 @@ impl NodesService {
         let (member, change) = self.read(request, pool)?;
         // Read this list before the change. If the read failed after the change, the client would
         // think that the change had failed.
-        let list = self.stores.nodes().survey(Some((member.id, change.clone()))).await?.list;
+        let list = self.stores.nodes().survey(Some((member.id, change.clone()))).await?;
         let (stores, id) = (Arc::clone(&self.stores), member.id);
         let details = Details::default()
             .with("id", [format!("{id:x}")])
@@ -123,9 +123,9 @@ impl NodesService {
         let (member, change) = preview.unzip();
         let survey =
             self.stores.nodes().survey(member.as_ref().map(|of| of.id).zip(change)).await?;
-        let mut list = self.show(&survey.list);
+        let mut list = self.show(&survey);
         let new = member.filter(|member| member.id == NodeChange::NEW_NODE);
-        list.nodes.extend(new.map(|member| shown(member, &survey.list)));
+        list.nodes.extend(new.map(|member| shown(member, &survey)));
         let room = |node: &pb::Node| {
             let known = survey.rooms.iter().find(|room| room.id == node.id);
             let mut room = known.cloned().unwrap_or_default();
@@ -192,7 +192,7 @@ impl nodes_server::Nodes for NodesService {
         &self,
         _: Request<pb::ListNodesRequest>,
     ) -> Result<Response<pb::ListNodesResponse>, Status> {
-        Ok(Response::new(self.show(&self.stores.nodes().survey(None).await?.list)))
+        Ok(Response::new(self.show(&self.stores.nodes().survey(None).await?)))
     }
 
     async fn set(

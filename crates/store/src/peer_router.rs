@@ -91,7 +91,6 @@ impl PeerRouter {
         hash_checker: &Arc<HashChecker>,
     ) {
         self.route(&self.leases, |all, request: lease::PeerRequest, respond| {
-            // Older versions know only the store `default`, and name no group.
             let group = if request.group == 0 { DATA } else { GroupId(request.group) };
             // A node that does not serve the store sends no answer. The other member asks again.
             if let Some(leases) = all.read().get(&group).and_then(Weak::upgrade) {

@@ -9,7 +9,7 @@ use conclave_transport::Stream;
 use tokio::sync::watch;
 
 use crate::{
-    BoxFuture, CatalogView, NewStore, NodeAdmin, NodeChange, NodeHealth, NodeSurvey, Replicas,
+    BoxFuture, CatalogView, NewStore, NodeAdmin, NodeChange, NodeHealth, NodeList, Replicas,
     ServedStore, StoreAdmin, StoreChange, StoreError, Stores, Uploads, fitness::Verdicts,
 };
 
@@ -191,11 +191,8 @@ impl StoreAdmin for OnlyDefault {
 }
 
 impl NodeAdmin for OnlyDefault {
-    fn survey(
-        &self,
-        _: Option<(u64, NodeChange)>,
-    ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
-        Box::pin(ready(Ok(NodeSurvey::default())))
+    fn survey(&self, _: Option<(u64, NodeChange)>) -> BoxFuture<'_, Result<NodeList, StoreError>> {
+        Box::pin(ready(Ok(NodeList::default())))
     }
 
     fn stop_moves(&self, _: bool) -> BoxFuture<'_, Result<(), StoreError>> {

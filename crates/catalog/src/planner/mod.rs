@@ -34,8 +34,7 @@ use self::{
 };
 use crate::{Cost, Disk, Move, Node, Reader, Replica, Store, place::zone_limit};
 
-/// What the nodes have measured a moment ago. An older node reports nothing, and counts as having
-/// room.
+/// What the nodes have measured a moment ago. A node without a report counts as having room.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
     /// By node.

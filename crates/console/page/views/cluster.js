@@ -64,7 +64,7 @@ function part(used, all, warning) {
   return used >= warning * all ? el('span', { class: 'warn' }, `▲ ${text}`) : text;
 }
 
-/** A column with a figure that a silent or older node does not report. */
+/** A column with a figure that a silent node does not report. */
 const figure = (title, field, format) => ({
   title,
   isNumber: true,

@@ -67,7 +67,7 @@ fn each_problem_has_its_kind_cause_and_remedy() {
             "warning following-stopped",
             "create s20",
         ),
-        // Members of an older version send no report.
+        // The reports of some members are missing.
         (|all| drop(all.remove(0)), "well ", ""),
         (|all| drop(all.drain(..3)), "unknown ", "unknown_count: 1"),
         // One member is cut off.

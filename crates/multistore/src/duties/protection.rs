@@ -43,7 +43,7 @@ struct Question {}
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Answer {
-    /// An older member answers with the fields 1 to 4.
+    /// A member of `1b99059a` does not know the question, and answers with the fields 1 to 4.
     #[prost(string, tag = "10")]
     recipients: String,
 }

@@ -188,7 +188,7 @@ impl Fitness {
     /// Whether another member would be a good leader of a group.
     pub(crate) fn can_lead(&self, member: NodeId, group: GroupId) -> bool {
         let grade = self.verdicts.borrow().of(member.0, group.0);
-        // An older member reports only its disk.
+        // A member that is not ready has no grade yet, but it already reports a slow disk.
         matches!(grade, Grade::Fit | Grade::Unknown)
             && !self.handle.is_yielding(member)
             && !self.state.lock().peers.reaches_less(member.0)

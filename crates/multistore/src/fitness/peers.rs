@@ -14,7 +14,7 @@ pub(super) const SILENCE_BEATS: u32 = 5;
 const REPORT_BEATS: u32 = 12;
 
 /// What a member tells each other member about itself. The answer is empty, and shows only that
-/// the link works in both directions. An older member answers too, but sends no report.
+/// the link works in both directions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Report {
     #[prost(uint64, tag = "1")]

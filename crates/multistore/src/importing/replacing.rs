@@ -122,8 +122,7 @@ impl<'a> Replacement<'a> {
             let to_clock = revision_of_clock(utc::now_ms()).max(own).abs_diff(own);
             return Ok((to_clock + skipped, false));
         };
-        let opens_standby = present.is_following == Some(true);
-        let opens_standby = opens_standby && !node_mutant!(RestoreOpensStandby);
+        let opens_standby = present.is_following && !node_mutant!(RestoreOpensStandby);
         if opens_standby {
             return Err(unusable(format!(
                 "the store {0:?} is a standby, and the new data would open it for writes: first \
@@ -190,9 +189,9 @@ impl<'a> Replacement<'a> {
         if !pair.answers {
             return Ok(());
         }
-        let last = self.old_position(&old, is_forced).await?.unwrap_or_default();
-        let is_standby = pair.start.is_following == Some(true);
-        let why = if is_standby && last.is_following == Some(false) {
+        let Some(last) = self.old_position(&old, is_forced).await? else { return Ok(()) };
+        let is_standby = pair.start.is_following;
+        let why = if is_standby && !last.is_following {
             "is no standby"
         } else if !is_standby && pair.start.revision - MARGIN < last.revision {
             "has reached the revision of the new store"

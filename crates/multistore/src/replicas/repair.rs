@@ -373,7 +373,6 @@ struct Question {
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Answer {
-    /// A member of an older version never sets this field. The removal still needs a quorum.
     #[prost(bool, tag = "24")]
     is_unhealthy: bool,
     /// Whether some replicas of the member do not vote yet, or are being rebuilt.

@@ -18,7 +18,7 @@
 //! # Invariants
 //! 1. The leader compares only checksums of the same mark and the same format. It skips a member
 //!    that has no matching checksum. For example, the member may have received a snapshot since the
-//!    mark, or it may run an older version.
+//!    mark.
 //! 2. The leader raises an alarm only if two consecutive comparisons of the same data have the same
 //!    result.
 //! 3. After the fenced members have stopped, the others can still elect a leader and commit writes.

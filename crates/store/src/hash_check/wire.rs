@@ -1,8 +1,5 @@
 //! Defines the messages with which the leader asks the members for checksums. These messages use
 //! the same channel as other requests between members.
-//!
-//! A member with an older version does not understand these requests. Its answers have other field
-//! numbers, so this code decodes them as empty answers.
 
 use bytes::Bytes;
 use conclave_consensus::{GroupId, Slot};
@@ -21,8 +18,7 @@ pub struct PeerRequest {
     /// The part of the data begins after this key. The key is empty for the first part.
     #[prost(bytes = "bytes", tag = "3")]
     pub(super) after: Bytes,
-    /// The group of the store. Zero means the store `default`, so that members with an older
-    /// version still understand requests about that store.
+    /// The group of the store. Zero means the store `default`.
     #[prost(uint64, tag = "4")]
     pub(super) group: u64,
 }

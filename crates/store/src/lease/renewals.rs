@@ -135,8 +135,7 @@ impl Leases {
             Some(leader) if leader == self.member => self.answer_as_leader(&peer_request).await,
             Some(leader) => {
                 let asked = (peer_request.renew.len(), peer_request.left.len());
-                // For the store `default`, send 0, which means "no group". Older versions know only
-                // the store `default`, and do not expect a group.
+                // For the store `default`, send 0, which means "no group".
                 let group = Some(self.group.id()).filter(|group| *group != DATA);
                 let group = group.map_or(0, |group| group.0);
                 let request = PeerRequest { group, ..peer_request };

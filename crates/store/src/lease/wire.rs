@@ -1,9 +1,5 @@
 //! Defines the messages with which members ask the leader about leases. These messages use the same
 //! channel as other requests between members.
-//!
-//! If a member with an older version gets a lease request, the member replies with its own name and
-//! addresses. That answer uses other protobuf field numbers, so it cannot be mistaken for a
-//! `LeaseAnswer`.
 
 use conclave_membership::calls::{Call, Field};
 
@@ -16,7 +12,7 @@ pub(crate) struct PeerRequest {
     /// Leases whose remaining time is requested.
     #[prost(sfixed64, repeated, tag = "2")]
     pub(crate) left: Vec<i64>,
-    /// The group of the store. Zero means the store `default`. Older versions never set this field.
+    /// The group of the store. Zero means the store `default`.
     #[prost(uint64, tag = "3")]
     pub(crate) group: u64,
 }

@@ -24,8 +24,8 @@ use conclave_api::{
 };
 use conclave_backend::{
     BoxFuture, CatalogView, NewStore, NodeAdmin, NodeChange, NodeHealth, NodeList, NodeState,
-    NodeSurvey, OnlyDefault, Replicas, ServedStore, StoreAdmin, StoreChange, StoreError, Stores,
-    Uploads, fitness::Verdicts,
+    OnlyDefault, Replicas, ServedStore, StoreAdmin, StoreChange, StoreError, Stores, Uploads,
+    fitness::Verdicts,
 };
 use conclave_catalog::{ClusterChange, Engine, Node, Reader, Replica, Share, State, Store};
 use conclave_client::plain_channel;
@@ -302,7 +302,7 @@ impl NodeAdmin for Cluster {
     fn survey(
         &self,
         preview: Option<(u64, NodeChange)>,
-    ) -> BoxFuture<'_, Result<NodeSurvey, StoreError>> {
+    ) -> BoxFuture<'_, Result<NodeList, StoreError>> {
         let mut node = self.node.lock().unwrap().clone();
         if let Some((_, change)) = preview {
             node = change.apply(node);
@@ -310,8 +310,7 @@ impl NodeAdmin for Cluster {
         let share = Share { replicas: 2, arriving: 1, leaving: if node.draining { 2 } else { 0 } };
         let moves_are_stopped = self.moves_are_stopped.load(Ordering::Relaxed);
         let nodes = vec![NodeState { node, share, leads: Some(1) }];
-        let list = NodeList { nodes, moves_are_stopped, ..NodeList::default() };
-        ready(Ok(NodeSurvey { list, ..NodeSurvey::default() }))
+        ready(Ok(NodeList { nodes, moves_are_stopped, ..NodeList::default() }))
     }
 
     fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {
