@@ -96,7 +96,7 @@ impl Catalog {
     /// `is_revoked` is false if the store was purged.
     pub(crate) fn bury_names(&mut self, old: &Store, is_revoked: bool) {
         if self.cluster.is_none() {
-            // Older members may still apply this log, and they keep no tombstones.
+            // An old log must replay to the same state, which has no tombstones.
             return;
         }
         for name in &old.client_names {

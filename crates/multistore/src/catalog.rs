@@ -21,7 +21,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_backend::{BoxFuture, CatalogView, ReplicaProgress as _, StoreError};
 use conclave_catalog::{CATALOG, Changed, Command, Node, Reader, Refusal, read_amendment_reply};
-use conclave_membership::{calls::reply, group::Group, has_no_data};
+use conclave_membership::{group::Group, has_no_data};
 use conclave_replica::{BarrierError, ProposeError};
 use conclave_storage::LogStore as _;
 use conclave_store::replicated::{NodeParts, ReplicatedBackend};

@@ -38,7 +38,7 @@ use conclave_kv::{
 use conclave_platform::task::spawn_blocking;
 use conclave_replica::Handle;
 use conclave_runtime::utc;
-use conclave_store::replicated::{NodeParts, ReplicatedBackend};
+use conclave_store::replicated::NodeParts;
 use parking_lot::Mutex;
 use prost::Message as _;
 
@@ -142,7 +142,6 @@ pub struct Imports {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) handle: Handle,
     pub(crate) place: Place,
-    pub(crate) default: Arc<ReplicatedBackend>,
     pub(crate) changes: Arc<Changes>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) hosted: Arc<Hosted>,

@@ -213,18 +213,18 @@ impl NodeStores {
             fitness, gauges, readiness, census, hash_checks, backups, archive; usage);
 
         // What the node changes.
-        let editor = part!(Editor: node, default, catalog, backups);
+        let editor = part!(Editor: node, catalog, backups);
         let runner = part!(Runner: node, handle, place, peer_router, changes, catalog, hosted,
             repairs, archive);
         let tasks = part!(TaskHost: node, handle, place, changes, catalog, hosted, repairs, gauges,
             uploader);
         let calls = part!(PeerCalls: handle, place, tasks);
         let activation = part!(Activation: node, place, changes, hosted, editor, tasks);
-        let imports = part!(Imports: node, handle, place, default, changes, catalog, hosted, editor,
-            runner, reporter, tasks, calls, activation; adding, groups, failed);
+        let imports = part!(Imports: node, handle, place, changes, catalog, hosted, editor, runner,
+            reporter, tasks, calls, activation; adding, groups, failed);
         let administration = part!(Administration: node, catalog, editor, activation, imports,
             tasks);
-        let nodes = part!(Nodes: node, place, default, changes, catalog, reporter; shares);
+        let nodes = part!(Nodes: node, place, changes, catalog, reporter; shares);
         let turnover = part!(Turnover: node, default, changes, catalog, census);
         let keeper = part!(CatalogKeeper: node, default, catalog, gauges, reporter, tasks,
             turnover);

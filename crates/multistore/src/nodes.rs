@@ -11,7 +11,7 @@ use conclave_catalog::{
     shares,
 };
 use conclave_kv::feature::Feature;
-use conclave_store::replicated::{NodeParts, ReplicatedBackend};
+use conclave_store::replicated::NodeParts;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -73,7 +73,6 @@ fn room_of(id: u64, report: Option<&Report>) -> NodeRoom {
 pub(crate) struct Nodes {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) place: Place,
-    pub(crate) default: Arc<ReplicatedBackend>,
     pub(crate) changes: Arc<Changes>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) reporter: Arc<Reporter>,

@@ -12,7 +12,7 @@ use conclave_catalog::{
 use conclave_consensus::GroupId;
 use conclave_encryption::Secret;
 use conclave_kv::feature::Feature;
-use conclave_store::replicated::{NodeParts, ReplicatedBackend};
+use conclave_store::replicated::NodeParts;
 use tokio::time::{sleep, timeout};
 
 use crate::{PAUSE, catalog::Catalog, duties::Backups};
@@ -24,7 +24,6 @@ const _: () = assert!(NEWEST.level() == conclave_kv::feature::LEVEL);
 /// Changes the entries and the settings in the catalog, with the features that they need.
 pub(crate) struct Editor {
     pub(crate) node: Arc<NodeParts>,
-    pub(crate) default: Arc<ReplicatedBackend>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) backups: Option<Arc<Backups>>,
 }

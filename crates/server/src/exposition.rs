@@ -64,8 +64,7 @@ fn server(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetri
     out.sample("etcd_cluster_version", &[("cluster_version", &cluster)], 1);
     out.gauge(
         "conclave_feature_level",
-        "The feature level of the store. 1 until the cluster first uses a feature that the first \
-         released version does not know.",
+        "The feature level of the store, which says which commands its log can have.",
         context.backend.reader().feature_level(),
     );
     out.family(

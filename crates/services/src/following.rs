@@ -104,7 +104,6 @@ impl Following for FollowingService {
         request: Request<FollowPiece>,
     ) -> Result<Response<FollowPosition>, Status> {
         self.admit(&request).await?;
-        // These checks also keep the command away from replicas of older versions.
         let is_unused = self.0.backend.reader().revision() <= following::UNUSED_REVISION;
         let fills = self.is_default() && is_unused && !request.get_ref().data.is_empty();
         if fills {

@@ -177,8 +177,8 @@ impl CatalogStart {
     }
 
     /// Waits until this node's catalog is up to date. After that, the node knows the DNS
-    /// [domain](conclave_backend::CatalogView::domain) of the stores. The node can then also forget that
-    /// it has destroyed its replicas of removed stores.
+    /// [domain](conclave_backend::CatalogView::domain) of the stores. The node can then
+    /// also forget that it has destroyed its replicas of removed stores.
     async fn confirm_catalog(&self, catalog: &CatalogGroup) {
         if !catch_up(catalog).await {
             return;

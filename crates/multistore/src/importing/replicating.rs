@@ -68,8 +68,8 @@ pub(super) async fn add_replicas(imports: &Imports, store: &Store, size_bytes: u
     }
     let catalog = &imports.catalog.group().await.reader;
     let roomy = nodes_with_room(imports, size_bytes).await;
-    let reachable = reachable(&imports.node);
-    let is_able = |node| reachable.contains(&node) && roomy.contains(&node);
+    let answering = reachable(&imports.node);
+    let is_able = |node| answering.contains(&node) && roomy.contains(&node);
     let mut places = places(catalog, store, imports.place, is_able);
     let patience = WAIT_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
     let deadline = Instant::now() + patience;

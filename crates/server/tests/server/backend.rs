@@ -38,7 +38,7 @@ use conclave_kv::{
 };
 use conclave_metrics::{BackendMetrics, SnapshotMetrics};
 use conclave_server::{Listeners, Server};
-use conclave_storage::MemoryEngine;
+use conclave_storage::{MemoryEngine, StateEngine, StateMachine};
 use tokio::sync::watch;
 use tonic::{
     Status,

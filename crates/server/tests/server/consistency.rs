@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use conclave_api::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op, response_op};
-use conclave_backend::Backend;
+use conclave_backend::{Backend as _, Coordination as _};
 use conclave_kv::across;
 use conclave_kv::command::{self, Revision};
 use conclave_kv::feature::Feature;

@@ -13,7 +13,7 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_api::grpc::health::v1::HealthCheckRequest;
 use conclave_api::grpc::health::v1::health_client::HealthClient;
-use conclave_backend::Stores as _;
+use conclave_backend::StoreAdmin as _;
 use conclave_config::Config;
 use conclave_config::url::Url;
 use conclave_fair::{Budget, Resource};

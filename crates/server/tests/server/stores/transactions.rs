@@ -13,7 +13,9 @@ use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{self, request_op},
 };
-use conclave_backend::{Backend, BoxFuture, Hosting, ProposeError, Replica, Replicas, ServedStore};
+use conclave_backend::{
+    Backend, BoxFuture, Coordination as _, Hosting, ProposeError, Replica, Replicas, ServedStore,
+};
 use conclave_kv::{Reader, across, alarms::Alarm, command};
 use conclave_twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict};
 use expect_test::expect;
