@@ -6,7 +6,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_api::etcdserverpb::PutRequest;
 use conclave_backend::{
-    Add, Backend as _, Change, FeatureError, NewStore, StoreError, Stores as _,
+    Add, Backend as _, Change, Coordination as _, FeatureError, NewStore, StoreError, Stores as _,
 };
 use conclave_config::{ClusterState, Config, url::parse_members};
 use conclave_datadir::{DataDir, identity};
@@ -287,11 +287,11 @@ async fn a_store_of_an_upgraded_cluster_waits_for_all_members_and_gets_its_own_i
     let mut store = NewStore::default();
     store.name = "a".to_owned();
     let (config, root) = members.remove(2).stop().await;
-    let refused = members[0].running.stores.create(store.clone()).await;
+    let refused = members[0].running.stores.admin().create(store.clone()).await;
     assert!(matches!(refused, Err(StoreError::Feature(FeatureError::NoAnswer(_)))), "{refused:?}");
     members.push(Member::run(config, root).await);
     until_connected(&members).await;
-    members[0].running.stores.create(store).await.unwrap();
+    members[0].running.stores.admin().create(store).await.unwrap();
     until_level(&members, LEVEL_BASE).await;
-    assert!(members[0].running.stores.catalog_reader().unwrap().has_timelines());
+    assert!(members[0].running.stores.catalog().reader().unwrap().has_timelines());
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_backend::Backend;
+use conclave_backend::{Backend as _, ServedStore};
 use conclave_config::{ClusterState, Config, ConfigError, addresses, url};
 use conclave_consensus::NodeId;
 use conclave_datadir::{
@@ -243,7 +243,7 @@ impl Node {
         let following =
             revocations::follow(Arc::clone(&running.stores), Arc::clone(&peering.revoked));
         running.tasks.push(running.shell.handle().spawn_vital("revocations", following));
-        let backend = Arc::clone(&running.backend) as Arc<dyn Backend>;
+        let backend = Arc::clone(&running.backend) as Arc<dyn ServedStore>;
         let stores = Arc::clone(&running.stores) as _;
         let server = Server::serve_stores(listeners, config, backend, stores);
         peering.exclude(server.store_authorities());

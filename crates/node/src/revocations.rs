@@ -18,7 +18,7 @@ pub(crate) async fn follow(stores: Arc<NodeStores>, copy: Arc<RevokedKeys>) {
     copy.add(restored.revoked_keys());
     let mut saved = 0;
     loop {
-        let (version, keys) = stores.revoked_keys_after(saved).await;
+        let (version, keys) = stores.catalog.revoked_keys_after(saved).await;
         copy.add(keys);
         let copy = Arc::clone(&copy);
         if let Ok(Err(error)) = spawn_blocking(move || copy.save()).await {

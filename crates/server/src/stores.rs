@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use conclave_backend::{Backend, Stores};
+use conclave_backend::{ServedStore, Stores};
 use conclave_catalog::{DEFAULT_NAME, check_name};
 use conclave_config::Config;
 use conclave_platform::task::spawn;
@@ -127,7 +127,7 @@ impl OtherStores {
     /// Returns the store that the request chooses with its host name. Returns `None` if the host
     /// name is not a subdomain of the stores' DNS domain.
     pub(super) fn named_by_host<B>(&self, request: &Request<B>) -> Option<NamedByHost> {
-        let domain = self.stores.domain()?;
+        let domain = self.stores.catalog().domain()?;
         let authority = authority(request)?;
         let store = store_below(&domain, authority.host())?.to_ascii_lowercase();
         Some(NamedByHost { host: format!("{store}.{domain}"), store })
@@ -145,7 +145,7 @@ impl OtherStores {
         request: &Request<B>,
         client: Option<&Client>,
     ) -> Option<Needed> {
-        if self.stores.knows_domain() {
+        if self.stores.catalog().knows_domain() {
             return None;
         }
         if self.may_name_store(request) {
@@ -172,10 +172,10 @@ impl OtherStores {
     }
 
     fn has_catalog(&self, needed: Needed) -> bool {
-        self.stores.knows_domain()
+        self.stores.catalog().knows_domain()
             || (needed == Needed::Newest
                 && self.default.backend.standing().is_alone
-                && !self.stores.is_catalog_undecided())
+                && !self.stores.catalog().is_undecided())
     }
 
     /// Whether the request's host name might select a store once this member has learnt the DNS
@@ -204,7 +204,7 @@ impl OtherStores {
         let known = async {
             while !self.has_catalog(needed)
                 && !self.is_stopping()
-                && !self.stores.is_catalog_damaged()
+                && !self.stores.catalog().is_damaged()
             {
                 sleep(PAUSE).await;
             }
@@ -218,7 +218,7 @@ impl OtherStores {
 
     /// A repair can take long, so a client should not wait for it.
     pub(super) fn refuse_damaged_catalog(&self) -> Result<(), Status> {
-        if self.stores.is_catalog_damaged() {
+        if self.stores.catalog().is_damaged() {
             Err(Status::unavailable(DAMAGED_CATALOG))
         } else {
             Ok(())
@@ -235,7 +235,7 @@ impl OtherStores {
     }
 
     /// Returns the servers for this backend. The first call starts them.
-    pub(super) fn servers(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Arc<Servers> {
+    pub(super) fn servers(self: &Arc<Self>, backend: Arc<dyn ServedStore>) -> Arc<Servers> {
         self.started.find_or_start(&backend, || {
             let (end, ended) = watch::channel(false);
             let context = self.default.of_store(&self.config, Arc::clone(&backend), ended);
@@ -251,7 +251,7 @@ impl OtherStores {
 /// drops the servers if they are not used for some time.
 async fn end_with(
     all: Weak<OtherStores>,
-    backend: Arc<dyn Backend>,
+    backend: Arc<dyn ServedStore>,
     context: Weak<ServiceContext>,
     end: watch::Sender<bool>,
     mut stopping: watch::Receiver<bool>,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{RangeRequest, ResponseHeader};
 use conclave_auth::{Authenticator, Credentials};
-use conclave_backend::{Backend, BarrierError, ProposeError};
+use conclave_backend::{BarrierError, ProposeError, ServedStore};
 use conclave_config::{Config, Quota};
 use conclave_fair::{Account, Budget, Limit, Resource};
 use conclave_kv::alarms::takes_space;
@@ -91,7 +91,7 @@ const ROLLBACKS_MAX: usize = 64;
 /// The state that all services of a store share.
 pub struct ServiceContext {
     /// Replicates the commands of the store, and holds its data.
-    pub backend: Arc<dyn Backend>,
+    pub backend: Arc<dyn ServedStore>,
     /// The memory budget of the node.
     pub budget: Budget,
     /// What the store uses of the node.
@@ -138,7 +138,7 @@ impl ServiceContext {
     /// Creates the state for the store `default`. Streams end when `stopping` becomes true.
     pub fn new(
         config: &Config,
-        backend: Arc<dyn Backend>,
+        backend: Arc<dyn ServedStore>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let lease_ttl_min = config.election_timeout * 3 / 2;
@@ -183,7 +183,7 @@ impl ServiceContext {
     pub fn of_store(
         &self,
         config: &Config,
-        backend: Arc<dyn Backend>,
+        backend: Arc<dyn ServedStore>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let account = self.budget.account(backend.store_id());
@@ -301,8 +301,7 @@ impl ServiceContext {
         if let Some(full) = self.disk_full(&command) {
             // For a request with an id, return `Unavailable`, so that the client asks another
             // member. Such a request may be the retry of a request that was already applied.
-            // `ResourceExhausted` could then mislead the first release of `conclave-client`, which
-            // assumes that a request with this status had no effect.
+            // `ResourceExhausted` would then tell the client that the request had no effect.
             return Err(match origin.id {
                 Some(_) => Status::unavailable(full),
                 None => Status::resource_exhausted(full),
@@ -339,7 +338,7 @@ impl ServiceContext {
         if !self.backend.room().admits(|| takes_space(command)) {
             return Some(DISK_FULL);
         }
-        // Released clients know only these two texts.
+        // `conclave-client` recognizes a full disk by these two texts.
         let text = match self.backend.outgrown_member() {
             Some(member) if member == self.backend.identity().member_id => DISK_FULL,
             Some(_) => OTHERS_FULL,

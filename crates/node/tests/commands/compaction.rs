@@ -1,7 +1,7 @@
 //! Tests the request of `etcdctl compact --physical`.
 
 use conclave_api::etcdserverpb::{CompactionRequest, kv_client::KvClient};
-use conclave_backend::Replicas as _;
+use conclave_backend::Stores as _;
 use conclave_catalog::FIRST;
 use tonic::Request;
 
@@ -15,7 +15,8 @@ async fn only_a_physical_compaction_waits_for_the_removal() {
     for value in 0..4 {
         works(&format!("put key {value} --store=shop {at}")).await;
     }
-    let backend = cluster.node(0).stores().replica(FIRST.0).unwrap().backend().unwrap();
+    let backend =
+        cluster.node(0).stores().replicas().unwrap().replica(FIRST.0).unwrap().backend().unwrap();
     for (revision, physical) in [(3, false), (5, true)] {
         let mut request = Request::new(CompactionRequest { revision, physical });
         request.metadata_mut().insert("conclave-store", "shop".parse().unwrap());

@@ -3,7 +3,7 @@
 use super::*;
 
 async fn purge(cluster: &Cluster, name: &str) -> GroupId {
-    let group = GroupId(cluster.stores(0).delete(name).await.unwrap().group);
+    let group = GroupId(cluster.stores(0).admin().delete(name).await.unwrap().group);
     cluster.purge(0, group).await;
     group
 }
@@ -57,7 +57,7 @@ async fn a_member_that_was_down_for_a_month_has_the_stores_of_today() {
 async fn a_store_without_replicas_is_deleted_after_the_loss_of_the_quorum() {
     let mut cluster = Cluster::start(4).await;
     cluster.create(0, "a").await;
-    let serving = cluster.stores(0).catalog().await.reader.named("a").unwrap();
+    let serving = cluster.stores(0).catalog.group().await.reader.named("a").unwrap();
     let is_other = |at: &usize| {
         let node = cluster.stores(*at).place.node;
         serving.replicas.iter().all(|replica| replica.node != node)
@@ -65,7 +65,7 @@ async fn a_store_without_replicas_is_deleted_after_the_loss_of_the_quorum() {
     let other = (0..4).find(is_other).unwrap();
     // Only the member `other` will survive. `list` waits until this member's catalog has the new
     // store.
-    cluster.stores(other).list().await.unwrap();
+    cluster.stores(other).admin().list().await.unwrap();
     for at in 0..4 {
         cluster.stop(at).await;
     }
@@ -78,8 +78,10 @@ async fn a_store_without_replicas_is_deleted_after_the_loss_of_the_quorum() {
     let not_found = Some(StoreError::NotFound("a".to_owned()));
     until("the store is deleted", async || stores.open("a").await.err() == not_found).await;
     cluster.create(0, "a").await;
-    until("the member does not wait for the lost data", async || stores.is_ready(Instant::now()))
-        .await;
+    until("the member does not wait for the lost data", async || {
+        stores.readiness.is_ready(Instant::now())
+    })
+    .await;
 }
 
 /// Without a quorum of the catalog, a member cannot know whether a store was just created. So the
@@ -90,11 +92,11 @@ async fn a_store_serves_while_the_catalog_has_no_quorum() {
     let mut single = NewStore::default();
     single.name = "a".to_owned();
     single.replica_count = 1;
-    let node = cluster.stores(0).create(single).await.unwrap().replicas[0].node;
+    let node = cluster.stores(0).admin().create(single).await.unwrap().replicas[0].node;
     let holder = cluster.index_of(node);
     let forwarder = (holder + 1) % 4;
     for at in [holder, forwarder] {
-        within("the member knows the store", cluster.stores(at).list()).await.unwrap();
+        within("the member knows the store", cluster.stores(at).admin().list()).await.unwrap();
     }
     for at in [holder + 2, holder + 3] {
         cluster.stop(at % 4).await;
@@ -102,7 +104,7 @@ async fn a_store_serves_while_the_catalog_has_no_quorum() {
     let stores = cluster.stores(forwarder);
     let mut other = NewStore::default();
     other.name = "b".to_owned();
-    let (created, unknown) = tokio::join!(stores.create(other), stores.open("c"));
+    let (created, unknown) = tokio::join!(stores.admin().create(other), stores.open("c"));
     assert!(created.is_err());
     assert!(unknown.is_err_and(|error| !matches!(error, StoreError::NotFound(_))));
     for at in [holder, forwarder] {

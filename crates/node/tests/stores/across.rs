@@ -12,7 +12,7 @@ use conclave_api::{
         compare, lease_client::LeaseClient, request_op::Request,
     },
 };
-use conclave_backend::{Replica, Replicas as _};
+use conclave_backend::Replica;
 use conclave_catalog::{DEFAULT, Engine};
 use conclave_client::Client;
 use conclave_commit::twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict, Vote};
@@ -66,7 +66,7 @@ impl Cluster {
         request.name = name;
         request.engine = engine;
         request.replica_count = replica_count;
-        within("a store", self.stores(0).create(request)).await.unwrap();
+        within("a store", self.stores(0).admin().create(request)).await.unwrap();
     }
 
     /// Creates the stores `a` and `b`. `b` has the higher id, so it is the *anchor*: its log
@@ -84,14 +84,14 @@ impl Cluster {
 
     async fn replica(&self, at: usize, name: &str) -> Arc<dyn Replica> {
         let store = self.open(at, name).await.store_id();
-        self.stores(at).replica(store).unwrap()
+        self.stores(at).replicas().unwrap().replica(store).unwrap()
     }
 
     /// Waits until no running node has a prepared part or an unfinished commit.
     async fn settled(&self) {
         let running = || (0..self.nodes.len()).filter(|at| self.nodes[*at].is_some());
         until("all transactions end", async || {
-            running().all(|at| self.stores(at).in_transactions().is_empty())
+            running().all(|at| self.stores(at).replicas().unwrap().in_transactions().is_empty())
         })
         .await;
     }
@@ -101,7 +101,7 @@ impl Cluster {
         let answered = async {
             let mut is_uncertain = false;
             loop {
-                match self.stores(at).purge(name, force).await {
+                match self.stores(at).admin().purge(name, force).await {
                     Err(StoreError::Etcd(_)) => is_uncertain = true,
                     // An earlier attempt has purged the store.
                     Err(StoreError::NotFound(_)) if is_uncertain => return Ok(()),
@@ -333,12 +333,12 @@ async fn a_deleted_store_still_settles_its_transactions() {
     Lost::commit(&cluster, 0, &[]).await;
     // `b` has decided the outcome, and `a` does not know it yet.
     for store in BOTH {
-        cluster.stores(0).delete(store).await.unwrap();
+        cluster.stores(0).admin().delete(store).await.unwrap();
     }
     let refused = run(cluster.transactions(0), BOTH.map(|store| write(store, "k", "new"))).await;
     assert_eq!(refused.unwrap_err().code(), Code::NotFound);
     cluster.settled().await;
-    cluster.stores(0).undelete("a", None).await.unwrap();
+    cluster.stores(0).admin().undelete("a", None).await.unwrap();
     assert_eq!(cluster.value(0, "a", "k").await.as_deref(), Some("committed"));
 }
 
@@ -349,10 +349,11 @@ async fn a_deleted_store_stays_until_it_confirms_that_no_store_needs_its_decisio
     let mut cluster = Cluster::start(3).await;
     cluster.create_on("a", Engine::Raft, 0).await;
     cluster.create_on("b", Engine::Paxos, 1).await;
-    let replica = cluster.stores(0).catalog().await.reader.named("b").unwrap().replicas[0].node;
+    let replica =
+        cluster.stores(0).catalog.group().await.reader.named("b").unwrap().replicas[0].node;
     let at = cluster.index_of(replica);
     Lost::commit(&cluster, at, &[]).await;
-    within("the deletion", cluster.stores(at).delete("b")).await.unwrap();
+    within("the deletion", cluster.stores(at).admin().delete("b")).await.unwrap();
     let other = (at + 1) % 3;
     cluster.stop(at).await;
     let refused = cluster.try_purge(other, "b", true).await;
@@ -379,7 +380,7 @@ impl Stuck {
         let mut cluster = Cluster::start_with(size, |config| config.bcrypt_cost = 4).await;
         cluster.create_on("a", Engine::Raft, size as u32).await;
         cluster.create_on("b", Engine::Paxos, 1).await;
-        let b = cluster.stores(0).catalog().await.reader.named("b").unwrap();
+        let b = cluster.stores(0).catalog.group().await.reader.named("b").unwrap();
         let stopped = b.replicas[0].node;
         let down = cluster.index_of(stopped);
         let (at, parts) = ((down + 1) % size, BOTH.map(|store| write(store, "first", "1")));
@@ -398,7 +399,7 @@ async fn a_part_is_aborted_when_its_lost_anchor_is_removed() {
     cluster.remove_stopped(stopped).await;
     cluster.wait_for_catalog(at).await;
     // The cluster deletes the anchor by itself, unless the removal has begun to move the anchor.
-    let deleted = within("the deletion", cluster.stores(at).delete("b")).await;
+    let deleted = within("the deletion", cluster.stores(at).admin().delete("b")).await;
     assert!(
         matches!(deleted, Err(StoreError::Unconfirmed { .. } | StoreError::NotFound(_))),
         "{deleted:?}"
@@ -415,7 +416,7 @@ async fn a_part_is_aborted_when_its_lost_anchor_is_removed() {
 async fn a_store_with_a_prepared_part_is_not_purged() {
     let Stuck { cluster, at, .. } = Stuck::start(3).await;
     cluster.wait_for_catalog(at).await;
-    cluster.stores(at).delete("a").await.unwrap();
+    cluster.stores(at).admin().delete("a").await.unwrap();
     let refused = cluster.try_purge(at, "a", true).await;
     assert_eq!(refused, Err(StoreError::InTransactions("a".to_owned())));
 }
@@ -426,7 +427,7 @@ async fn an_anchor_is_not_purged_while_another_store_needs_its_decision() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_on("c", Engine::Raft, 1).await;
     cluster.create_both().await;
-    let c = cluster.stores(0).catalog().await.reader.named("c").unwrap();
+    let c = cluster.stores(0).catalog.group().await.reader.named("c").unwrap();
     let down = cluster.index_of(c.replicas[0].node);
     let at = (down + 1) % 3;
     // The first transaction raises the feature levels, which needs all members.
@@ -437,7 +438,7 @@ async fn an_anchor_is_not_purged_while_another_store_needs_its_decision() {
         put(&cluster.open(at, store).await, "has", "a leader").await;
     }
     Lost::commit(&cluster, at, &[c.group]).await;
-    cluster.stores(at).delete("b").await.unwrap();
+    cluster.stores(at).admin().delete("b").await.unwrap();
     let refused = cluster.try_purge(at, "b", true).await;
     assert_eq!(refused, Err(StoreError::InTransactions("b".to_owned())));
 }
@@ -549,7 +550,7 @@ async fn a_client_learns_that_a_store_was_deleted_during_its_transaction() {
     let mut running =
         std::pin::pin!(run(cluster.transactions(0), BOTH.map(|store| write(store, "k", "new"))));
     assert!(timeout(10 * PAUSE, &mut running).await.is_err(), "the transaction does not wait");
-    within("the deletion", cluster.stores(0).delete("b")).await.unwrap();
+    within("the deletion", cluster.stores(0).admin().delete("b")).await.unwrap();
     lost.abort().await;
     let refused = within("an answer", running).await.unwrap_err();
     assert_eq!(refused.code(), Code::NotFound, "{refused}");

@@ -16,9 +16,11 @@ fn archive_to(directory: &Path, config: &mut Config) {
 }
 
 async fn history(cluster: &Cluster) -> HistoryId {
-    until("the cluster has a history", async || cluster.stores(0).archive_history().is_some())
-        .await;
-    HistoryId(cluster.stores(0).archive_history().unwrap())
+    until("the cluster has a history", async || {
+        cluster.stores(0).uploader.as_ref().unwrap().history().is_some()
+    })
+    .await;
+    HistoryId(cluster.stores(0).uploader.as_ref().unwrap().history().unwrap())
 }
 
 async fn open(directory: &Path, history: HistoryId) -> Option<Archive> {
@@ -52,7 +54,7 @@ async fn a_broken_bucket_stops_only_purges_and_then_gets_everything() {
     // The other groups use Raft.
     let mut request = NewStore::default();
     (request.name, request.engine) = ("a".to_owned(), Some(Engine::Paxos));
-    cluster.stores(0).create(request).await.unwrap();
+    cluster.stores(0).admin().create(request).await.unwrap();
     let has =
         async |group, revision| last_revision(&directory, history, group).await == Some(revision);
     let first = put(&cluster.open(0, "a").await, "k", "first").await;
@@ -68,8 +70,8 @@ async fn a_broken_bucket_stops_only_purges_and_then_gets_everything() {
     cluster.start_all().await;
     get(&cluster.open(0, "a").await, "k").await;
     cluster.wait_for_catalog(0).await;
-    cluster.stores(0).delete("a").await.unwrap();
-    let is_refused = async || match cluster.stores(0).purge("a", false).await {
+    cluster.stores(0).admin().delete("a").await.unwrap();
+    let is_refused = async || match cluster.stores(0).admin().purge("a", false).await {
         Err(StoreError::NotArchived(_)) => true,
         // The store has no leader yet.
         Err(StoreError::Silent(_)) => false,
@@ -78,7 +80,10 @@ async fn a_broken_bucket_stops_only_purges_and_then_gets_everything() {
     until("the purge is refused", is_refused).await;
 
     point_to(&directory);
-    until("the store is purged", async || cluster.stores(0).purge("a", false).await.is_ok()).await;
+    until("the store is purged", async || {
+        cluster.stores(0).admin().purge("a", false).await.is_ok()
+    })
+    .await;
     assert!(has(FIRST, revision).await);
     cluster.wait_until_destroyed(FIRST).await;
     until("default is archived", async || has(DEFAULT, of_default).await).await;

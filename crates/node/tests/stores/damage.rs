@@ -153,10 +153,10 @@ impl Cluster {
     async fn wait_until_rebuilt(&self, at: usize, group: GroupId) {
         let stores = self.stores(at);
         until("the replica is rebuilt", async || {
-            let entry = stores.catalog().await.reader.store(group).unwrap();
+            let entry = stores.catalog.group().await.reader.store(group).unwrap();
             let own = entry.voting().find(|replica| replica.place() == stores.place);
             let is_new = own.is_some_and(|own| !entry.first_replicas().contains(own));
-            is_new && stores.damage(group).is_none()
+            is_new && stores.repairs.damage(group).is_none()
         })
         .await;
         self.open(at, "a").await;
@@ -194,9 +194,8 @@ async fn the_last_copy_stays_and_its_node_is_ready() {
     let intact = std::fs::read(&pointer).unwrap();
     std::fs::remove_file(&pointer).unwrap();
     cluster.start_all().await;
-    until("the node is ready", async || NodeStores::is_ready(cluster.stores(0), Instant::now()))
-        .await;
-    assert!(cluster.stores(0).damage(group).unwrap().contains("current is missing"));
+    until("the node is ready", async || cluster.stores(0).readiness.is_ready(Instant::now())).await;
+    assert!(cluster.stores(0).repairs.damage(group).unwrap().contains("current is missing"));
 
     cluster.stop(0).await;
     std::fs::write(pointer, intact).unwrap();
@@ -205,6 +204,6 @@ async fn the_last_copy_stays_and_its_node_is_ready() {
     get(&cluster.open(0, "a").await, "other").await;
     let refused = cluster.first_value(0, "a").await.unwrap_err();
     assert!(refused.message().contains("damaged"), "{refused}");
-    assert!(cluster.stores(0).damage(group).is_some());
+    assert!(cluster.stores(0).repairs.damage(group).is_some());
     assert_eq!(get(&cluster.open(0, "a").await, "k").await.unwrap(), "new");
 }

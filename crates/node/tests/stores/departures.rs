@@ -36,7 +36,7 @@ async fn learners_and_members_that_never_started_can_be_removed() {
     let default = cluster.open(0, "default").await;
     for learner in [true, false] {
         let (id, _silent) = cluster.add_silent(learner).await;
-        let mut catalog = cluster.stores(0).catalog().await.membership.clone();
+        let mut catalog = cluster.stores(0).catalog.group().await.membership.clone();
         let is_there = |members: &conclave_consensus::Membership| {
             members.nodes.values().any(|node| node.0 == id)
         };
@@ -81,7 +81,7 @@ async fn a_member_that_cannot_leave_a_store_keeps_its_place() {
     let node = cluster.stores(2).place.node;
     let default = cluster.open(0, "default").await;
     assert!(default.change_members(Change::Remove(node)).await.is_err());
-    let catalog = cluster.stores(0).catalog().await;
+    let catalog = cluster.stores(0).catalog.group().await;
     let entry = || catalog.reader.nodes().into_iter().find(|entry| entry.id == node).unwrap();
     assert!(entry().draining && !entry().leaving);
     assert!(catalog.membership.borrow().nodes.values().any(|at| at.0 == node));
@@ -89,12 +89,17 @@ async fn a_member_that_cannot_leave_a_store_keeps_its_place() {
     let (mut began, now) = (Default::default(), Instant::now());
     for now in [now, now + conclave_multistore::DEPARTURE_MAX] {
         assert!(entry().draining);
-        cluster.stores(0).end_departures(catalog, &mut began, now).await;
+        cluster.stores(0).keeper.end_departures(catalog, &mut began, now).await;
     }
     assert!(!entry().draining);
     // No client needs the data of a deleted store. So the removal must succeed now, although the
     // store has no quorum.
-    cluster.stores(0).change(Command::Delete { group: group.0, purge_at: u64::MAX }).await.unwrap();
+    cluster
+        .stores(0)
+        .catalog
+        .change(Command::Delete { group: group.0, purge_at: u64::MAX })
+        .await
+        .unwrap();
     cluster.remove(2).await;
 }
 
@@ -104,12 +109,12 @@ async fn the_cluster_deletes_a_store_whose_only_replica_is_lost() {
     let mut request = NewStore::default();
     request.name = "a".to_owned();
     request.replica_count = 1;
-    let store = cluster.stores(0).create(request).await.unwrap();
+    let store = cluster.stores(0).admin().create(request).await.unwrap();
     let node = store.replicas[0].node;
     let lost = cluster.index_of(node);
     // Prevent a move of the store. The removal of a member begins moves even if they are stopped,
     // unless an operator already drains the member.
-    cluster.stores(0).stop_moves(true).await.unwrap();
+    cluster.stores(0).nodes().stop_moves(true).await.unwrap();
     cluster.set_draining(node, true).await;
     cluster.lose(lost).await;
     let stores = cluster.stores((lost + 1) % 3);

@@ -10,7 +10,7 @@ use super::*;
 async fn a_member_that_starts_sends_no_request_for_a_store_to_default() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "t1").await;
-    cluster.stores(0).set_domain("stores.example").await.unwrap();
+    cluster.stores(0).admin().set_domain("stores.example").await.unwrap();
     for at in 0..3 {
         cluster.stop(at).await;
     }

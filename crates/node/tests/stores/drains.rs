@@ -28,14 +28,14 @@ impl Cluster {
     pub(super) async fn set_draining(&self, node: u64, draining: bool) {
         let mut change = NodeChange::default();
         change.draining = Some(draining);
-        let changed = self.stores(0).set_node(node, change).await.unwrap();
+        let changed = self.stores(0).nodes().set_node(node, change).await.unwrap();
         assert_eq!(changed.draining, draining);
     }
 
     /// Whether this node still has a replica of any store. A replica also counts while its removal
     /// is in progress.
     async fn has_replicas(&self, node: u64) -> bool {
-        let stores = self.stores(0).list().await.unwrap();
+        let stores = self.stores(0).admin().list().await.unwrap();
         let mut replicas =
             stores.iter().flat_map(|store| store.replicas.iter().chain(&store.leaving));
         replicas.any(|replica| replica.node == node)
@@ -55,7 +55,10 @@ async fn a_node_can_be_drained_before_the_first_store() {
     for draining in [true, false] {
         let mut change = NodeChange::default();
         change.draining = Some(draining);
-        assert_eq!(stores.set_node(stores.place.node, change).await.unwrap().draining, draining);
+        assert_eq!(
+            stores.nodes().set_node(stores.place.node, change).await.unwrap().draining,
+            draining
+        );
     }
 }
 
@@ -86,10 +89,10 @@ async fn a_drained_node_loses_its_replicas_and_no_write() {
     // The removal of a member starts a *drain*, which moves all replicas away from the member. If
     // the removal fails, this drain ends after `DEPARTURE_MAX`. A drain that an operator has
     // started does not end.
-    let catalog = cluster.stores(0).catalog().await;
+    let catalog = cluster.stores(0).catalog.group().await;
     let (mut began, now) = (Default::default(), Instant::now());
     for now in [now, now + conclave_multistore::DEPARTURE_MAX] {
-        cluster.stores(0).end_departures(catalog, &mut began, now).await;
+        cluster.stores(0).keeper.end_departures(catalog, &mut began, now).await;
     }
     cluster.create(0, "e").await;
     assert!(!cluster.has_replicas(node).await, "the node is still draining");
@@ -110,7 +113,7 @@ async fn a_drained_node_loses_its_replicas_and_no_write() {
 async fn a_member_takes_its_first_zone_once_the_cluster_has_stores() {
     let mut cluster = Cluster::start_with(2, |config| config.zone = Some("east".to_owned())).await;
     sleep(Duration::from_secs(5)).await;
-    assert!(cluster.stores(0).catalog_reader().is_none());
+    assert!(cluster.stores(0).catalog().reader().is_none());
     cluster.create(0, "a").await;
     for flag in [None, Some("west")] {
         sleep(Duration::from_secs(5)).await;
@@ -118,7 +121,7 @@ async fn a_member_takes_its_first_zone_once_the_cluster_has_stores() {
         cluster.configs[1].zone = flag.map(str::to_owned);
         cluster.start_all().await;
         sleep(Duration::from_secs(10)).await;
-        let mut nodes = cluster.stores(0).catalog().await.reader.nodes();
+        let mut nodes = cluster.stores(0).catalog.group().await.reader.nodes();
         nodes.sort_by_key(|node| cluster.index_of(node.id));
         assert_eq!(nodes.iter().map(|node| &node.zone).collect::<Vec<_>>(), ["east", "east"]);
     }

@@ -35,7 +35,7 @@ fn copies(keys: usize) -> TxnRequest {
 
 impl Cluster {
     /// Creates a store with values of 1 MiB.
-    async fn filled(&self, name: &str, keys: usize) -> Arc<dyn Backend> {
+    async fn filled(&self, name: &str, keys: usize) -> Arc<dyn ServedStore> {
         self.create(0, name).await;
         let store = self.open(0, name).await;
         for key in 0..keys {

@@ -98,7 +98,7 @@ async fn a_failed_replica_does_not_get_all_forwarded_calls() {
     let client_names = Some(vec!["tenant-1".to_owned()]);
     let mut change = StoreChange::default();
     change.client_names = client_names;
-    cluster.stores(0).set("t1", change).await.unwrap();
+    cluster.stores(0).admin().set("t1", change).await.unwrap();
     let refused = within("an answer", client.get("k")).await.unwrap_err();
     let is_denied = matches!(refused, Error::Answered { code: Code::PermissionDenied, .. });
     assert!(is_denied, "{refused}");
@@ -113,12 +113,12 @@ async fn a_member_with_an_old_catalog_leads_no_client_into_a_store_of_others() {
     }
     cluster.freeze_catalog(2).await;
     cluster.stop_serving(2);
-    cluster.stores(0).delete("reused").await.unwrap();
+    cluster.stores(0).admin().delete("reused").await.unwrap();
     cluster.create(0, "reused").await;
     let client_names = Some(vec!["tenant-1".to_owned()]);
     let mut change = StoreChange::default();
     change.client_names = client_names;
-    cluster.stores(0).set("closed", change).await.unwrap();
+    cluster.stores(0).admin().set("closed", change).await.unwrap();
     cluster.wait_for_catalog(1).await;
 
     // A client cannot supply the metadata that members add.
@@ -136,8 +136,8 @@ async fn a_forwarded_call_of_the_gateway_keeps_the_host_name_of_its_store() {
     let mut request = NewStore::default();
     request.name = "a".to_owned();
     request.replica_count = 1;
-    cluster.stores(0).create(request).await.unwrap();
-    cluster.stores(0).set_domain("stores.example").await.unwrap();
+    cluster.stores(0).admin().create(request).await.unwrap();
+    cluster.stores(0).admin().set_domain("stores.example").await.unwrap();
     cluster.wait_for_catalog(1).await;
     let node = cluster.nodes[cluster.without_replica("a").await].as_ref().unwrap();
     let mut http = TcpStream::connect(node.client_addr()).await.unwrap();

@@ -15,14 +15,14 @@ async fn start() -> Cluster {
 }
 
 /// Waits until no member has the keys of the store in memory.
-async fn until_unloaded(backends: &[Arc<dyn Backend>]) {
+async fn until_unloaded(backends: &[Arc<dyn ServedStore>]) {
     until("the store is unloaded", async || {
         !backends.iter().any(|backend| backend.reader().is_loaded())
     })
     .await;
 }
 
-async fn backends(cluster: &Cluster, name: &str) -> Vec<Arc<dyn Backend>> {
+async fn backends(cluster: &Cluster, name: &str) -> Vec<Arc<dyn ServedStore>> {
     join_all((0..3).map(|at| cluster.open(at, name))).await
 }
 
@@ -45,10 +45,10 @@ async fn an_unloaded_store_serves_restarts_and_is_deleted_like_any_other() {
     assert_eq!(get(&all[2], "k").await, Some("2".to_owned()));
 
     until_unloaded(&all).await;
-    cluster.stores(1).delete("a").await.unwrap();
+    cluster.stores(1).admin().delete("a").await.unwrap();
     join_all(all.iter().map(|store| within("the server is told", store.stopped()))).await;
     assert!(all[0].read_barrier(Duration::ZERO).await.is_err());
-    cluster.stores(0).undelete("a", None).await.unwrap();
+    cluster.stores(0).admin().undelete("a", None).await.unwrap();
     assert_eq!(get(&cluster.open(2, "a").await, "k").await, Some("2".to_owned()));
     assert!(cluster.open(0, "default").await.reader().is_loaded());
 }

@@ -14,7 +14,7 @@ use super::*;
 
 impl Cluster {
     /// Saves a store to a file.
-    fn save(&self, store: &Arc<dyn Backend>) -> File {
+    fn save(&self, store: &Arc<dyn ServedStore>) -> File {
         let (directory, log) = (self.root.path(), LogPosition::default());
         let path = directory.join("snapshot.db");
         let save = |out: &mut dyn io::Write| {
@@ -55,13 +55,13 @@ async fn a_store_from_a_snapshot_has_the_same_revisions_on_all_members() {
     let a = cluster.open(1, "a").await;
     put(&a, "k", "1").await;
     assert_eq!(put(&a, "k", "2").await, 3);
-    cluster.stores(1).stop_moves(true).await.unwrap();
-    let refused = cluster.stores(1).create_from(named("b"), cluster.save(&a), 0).await;
+    cluster.stores(1).nodes().stop_moves(true).await.unwrap();
+    let refused = cluster.stores(1).admin().create_from(named("b"), cluster.save(&a), 0).await;
     let refused = refused.map(|store| store.name).unwrap_err().to_string();
     assert!(refused.contains("resume-moves"), "it would have only one replica: {refused}");
-    cluster.stores(1).stop_moves(false).await.unwrap();
+    cluster.stores(1).nodes().stop_moves(false).await.unwrap();
     let snapshot = cluster.save(&a);
-    let creating = cluster.stores(1).create_from(named("b"), snapshot, 0);
+    let creating = cluster.stores(1).admin().create_from(named("b"), snapshot, 0);
     let created = within("a store from a snapshot", creating).await.unwrap();
     assert_eq!((created.state(), created.awaits_snapshot), (State::Active, false));
     let b = cluster.open(1, "b").await;
@@ -76,7 +76,7 @@ async fn a_store_from_a_snapshot_has_the_same_revisions_on_all_members() {
     until("the store gets three replicas", async || has_all_votes()).await;
     cluster.stop(1).await;
     assert_eq!(get(&cluster.open(0, "b").await, "k").await, Some("3".to_owned()));
-    cluster.stores(0).delete("b").await.unwrap();
+    cluster.stores(0).admin().delete("b").await.unwrap();
     assert!(cluster.stores(2).open("b").await.is_err(), "the store can be sealed");
 }
 
@@ -87,10 +87,11 @@ async fn a_file_that_is_no_snapshot_leaves_no_store() {
         (cluster.other_database(), "bucket"),
         (File::open(std::env::current_exe().unwrap()).unwrap(), "the snapshot"),
     ] {
-        let refused = within("an answer", cluster.stores(0).create_from(named("a"), file, 0)).await;
+        let refused =
+            within("an answer", cluster.stores(0).admin().create_from(named("a"), file, 0)).await;
         let Err(StoreError::Snapshot(text)) = refused else { panic!("{refused:?}") };
         assert!(text.contains(why), "{text}");
-        assert_eq!(cluster.stores(0).list().await.unwrap(), []);
+        assert_eq!(cluster.stores(0).admin().list().await.unwrap(), []);
     }
     cluster.create(0, "a").await;
 }
@@ -100,7 +101,7 @@ async fn run_until_listed(
     stores: &NodeStores,
     creating: &mut BoxFuture<'_, Result<Store, StoreError>>,
 ) -> u64 {
-    let catalog = &stores.catalog().await.reader;
+    let catalog = &stores.catalog.group().await.reader;
     let listed = poll_fn(|context| match catalog.stores().get(1) {
         Some(store) => Poll::Ready(store.group),
         None => creating.as_mut().poll(context).map(|ended| panic!("too early: {ended:?}")),
@@ -114,10 +115,10 @@ async fn a_member_keeps_the_store_of_an_import_that_does_not_know_its_group_yet(
     cluster.create(0, "a").await;
     let (stores, a) = (cluster.stores(0), cluster.open(0, "a").await);
     put(&a, "k", "1").await;
-    let mut creating = stores.create_from(named("b"), cluster.save(&a), 0);
+    let mut creating = stores.admin().create_from(named("b"), cluster.save(&a), 0);
     let group = GroupId(run_until_listed(stores, &mut creating).await);
     // `biased` lets the member look at the store before the import continues.
-    let both = async { tokio::join!(biased; stores.discard_interrupted(group), creating) };
+    let both = async { tokio::join!(biased; stores.imports.discard_interrupted(group), creating) };
     within("an answer", both).await.1.unwrap();
     assert_eq!(get(&cluster.open(0, "b").await, "k").await.as_deref(), Some("1"));
 }
@@ -128,9 +129,9 @@ async fn an_import_fails_and_leaves_no_data_if_its_store_is_purged() {
     cluster.create(0, "a").await;
     let (stores, a) = (cluster.stores(0), cluster.open(0, "a").await);
     put(&a, "k", "1").await;
-    let mut creating = stores.create_from(named("b"), cluster.save(&a), 0);
+    let mut creating = stores.admin().create_from(named("b"), cluster.save(&a), 0);
     let group = run_until_listed(stores, &mut creating).await;
-    stores.purge(&group.to_string(), false).await.unwrap();
+    stores.admin().purge(&group.to_string(), false).await.unwrap();
     let error = within("an answer", creating).await.unwrap_err().to_string();
     assert!(error.ends_with("it was purged during the import"), "{error}");
     cluster.wait_until_destroyed(GroupId(group)).await;
@@ -147,7 +148,7 @@ async fn the_old_store_serves_until_its_successor_is_complete_and_takes_over() {
     successor.settings.origin.get_or_insert_default().replaces = old;
     successor.is_held = true;
     let hold = async |cluster: &Cluster, at: usize, file| {
-        let holding = cluster.stores(at).create_from(successor.clone(), file, 0);
+        let holding = cluster.stores(at).admin().create_from(successor.clone(), file, 0);
         within("a held store", holding).await.unwrap()
     };
 
@@ -157,13 +158,16 @@ async fn the_old_store_serves_until_its_successor_is_complete_and_takes_over() {
     cluster.stop(1).await;
     cluster.start_member(1).await;
     cluster.wait_until_destroyed(GroupId(lost.group)).await;
-    assert!(cluster.stores(2).replace(vec![lost.group], false).await.is_err());
+    assert!(cluster.stores(2).admin().replace(vec![lost.group], false).await.is_err());
 
     let new = hold(&cluster, 0, cluster.save(&a)).await.group;
     let last = put(&a, "k", "2").await;
-    assert!(cluster.stores(2).replace(vec![new, old], false).await.is_err(), "one is no successor");
+    assert!(
+        cluster.stores(2).admin().replace(vec![new, old], false).await.is_err(),
+        "one is no successor"
+    );
     assert_eq!(get(&a, "k").await.as_deref(), Some("2"));
-    within("the new store", cluster.stores(2).replace(vec![new], false)).await.unwrap();
+    within("the new store", cluster.stores(2).admin().replace(vec![new], false)).await.unwrap();
     let replaced = cluster.open(0, "a").await;
     assert_eq!(get(&replaced, "k").await.as_deref(), Some("1"));
     assert!(put(&replaced, "k", "3").await > last + 1_000_000);

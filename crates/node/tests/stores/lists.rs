@@ -37,7 +37,7 @@ async fn merged(mut parts: Streaming<RangeStreamResponse>) -> Result<RangeRespon
 async fn large_store(cluster: &Cluster) -> u64 {
     let mut request = NewStore::default();
     (request.name, request.replica_count) = ("a".to_owned(), 1);
-    let node = cluster.stores(0).create(request).await.unwrap().replicas[0].node;
+    let node = cluster.stores(0).admin().create(request).await.unwrap().replicas[0].node;
     let store = cluster.open(cluster.index_of(node), "a").await;
     for key in 0..KEYS {
         put(&store, &format!("k{key:02}"), &"v".repeat(400_000)).await;
@@ -73,7 +73,7 @@ async fn a_list_does_not_continue_in_another_store_of_the_same_name() {
     let old = large_store(&cluster).await;
     let list = cluster.plain_client(0, "a").list(all_keys()).await;
     cluster.drain(old).await;
-    cluster.stores(0).delete("a").await.unwrap();
+    cluster.stores(0).admin().delete("a").await.unwrap();
     large_store(&cluster).await;
     let count = merged(list).await.map(|list| list.count);
     assert_eq!(count.unwrap_err().message(), EtcdError::Compacted.text());

@@ -42,7 +42,7 @@ use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest},
 };
-use conclave_backend::{Add, Backend, Change, NewStore, StoreError, Stores as _};
+use conclave_backend::{Add, Change, NewStore, ServedStore, StoreError, Stores as _};
 use conclave_catalog::Command;
 use conclave_config::{ClusterState, Config, url::Url};
 use conclave_consensus::GroupId;
@@ -92,19 +92,19 @@ impl Cluster {
 
     /// Waits until the catalog has a leader. Call this after a member has stopped.
     async fn wait_for_catalog(&self, at: usize) {
-        let answers = async { while self.stores(at).list().await.is_err() {} };
+        let answers = async { while self.stores(at).admin().list().await.is_err() {} };
         within("the catalog has a leader", answers).await;
     }
 
     async fn create(&self, at: usize, name: &str) {
         let mut request = NewStore::default();
         request.name = name.to_owned();
-        let created = within(name, self.stores(at).create(request)).await;
+        let created = within(name, self.stores(at).admin().create(request)).await;
         assert_eq!(created.unwrap().name, name);
     }
 
     /// Returns a member's backend of a store, as soon as the member serves the store.
-    async fn open(&self, at: usize, name: &str) -> Arc<dyn Backend> {
+    async fn open(&self, at: usize, name: &str) -> Arc<dyn ServedStore> {
         until(name, async || match self.stores(at).open(name).await {
             // A new member may have no replicas yet.
             Err(StoreError::NotServed(_)) => None,
@@ -143,8 +143,8 @@ impl Cluster {
         let stores = self.stores(at);
         let purged = async {
             loop {
-                let version = stores.catalog().await.reader.store(group).unwrap().version;
-                if stores.change(Command::Purge { group: group.0, version }).await.is_ok() {
+                let version = stores.catalog.group().await.reader.store(group).unwrap().version;
+                if stores.catalog.change(Command::Purge { group: group.0, version }).await.is_ok() {
                     return;
                 }
             }
@@ -185,7 +185,7 @@ impl Cluster {
     }
 }
 
-async fn put(store: &Arc<dyn Backend>, key: &str, value: &str) -> i64 {
+async fn put(store: &Arc<dyn ServedStore>, key: &str, value: &str) -> i64 {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
     let command = command::put(Revision::Next, &PutRequest { key, value, ..PutRequest::default() });
     match propose(store, command).await {
@@ -195,12 +195,12 @@ async fn put(store: &Arc<dyn Backend>, key: &str, value: &str) -> i64 {
 }
 
 /// Proposes a command until the store answers.
-async fn propose(store: &Arc<dyn Backend>, command: bytes::Bytes) -> Reply {
+async fn propose(store: &Arc<dyn ServedStore>, command: bytes::Bytes) -> Reply {
     Reply::decode(retry("a write", async || store.propose(command.clone()).await).await).unwrap()
 }
 
 /// Returns the value of a key, after the store has applied all acknowledged writes.
-async fn get(store: &Arc<dyn Backend>, key: &str) -> Option<String> {
+async fn get(store: &Arc<dyn ServedStore>, key: &str) -> Option<String> {
     retry("a read barrier", async || store.read_barrier(Duration::ZERO).await).await;
     let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
     let found = store.reader().range(&request).unwrap().kvs.pop()?;
@@ -211,7 +211,7 @@ async fn get(store: &Arc<dyn Backend>, key: &str) -> Option<String> {
 async fn every_member_serves_each_store_with_its_own_keys_revisions_and_leases() {
     let cluster = Cluster::start(3).await;
     for at in 0..3 {
-        assert_eq!(cluster.stores(at).list().await.unwrap(), []);
+        assert_eq!(cluster.stores(at).admin().list().await.unwrap(), []);
         let missing = cluster.stores(at).open("a").await.err();
         assert_eq!(missing, Some(StoreError::NotFound("a".to_owned())));
     }
@@ -246,7 +246,7 @@ async fn a_deleted_store_takes_no_write_even_at_a_member_that_still_serves_it() 
     for store in &before {
         put(store, "k", "1").await;
     }
-    cluster.stores(1).delete("a").await.unwrap();
+    cluster.stores(1).admin().delete("a").await.unwrap();
     let late = PutRequest { key: "k".into(), value: "late".into(), ..PutRequest::default() };
     for store in &before {
         // A server that has not noticed the deletion yet may still use this backend. So the store
@@ -265,7 +265,7 @@ async fn a_deleted_store_takes_no_write_even_at_a_member_that_still_serves_it() 
     // The name is free again, so a new store can have it.
     cluster.create(2, "a").await;
     assert_eq!(get(&cluster.open(0, "a").await, "k").await, None);
-    let restored = cluster.stores(0).undelete("a", Some("b")).await.unwrap();
+    let restored = cluster.stores(0).admin().undelete("a", Some("b")).await.unwrap();
     assert_eq!(restored.name, "b");
     for at in 0..3 {
         assert_eq!(get(&cluster.open(at, "b").await, "k").await, Some("1".to_owned()));
@@ -344,17 +344,17 @@ async fn purged_stores_leave_nothing_on_any_disk() {
     for at in 0..3 {
         assert_eq!(get(&cluster.open(at, "a").await, "k").await, Some("1".to_owned()));
     }
-    let store = cluster.stores(0).delete("a").await.unwrap();
+    let store = cluster.stores(0).admin().delete("a").await.unwrap();
     let (group, version) = (store.group, store.version);
     let is_in_log =
         |at: usize| cluster.stores(at).node.storage.wal.groups().contains(&GroupId(group));
     until("all logs have the store", async || (0..3).all(is_in_log)).await;
-    cluster.stores(0).change(Command::Purge { group, version }).await.unwrap();
+    cluster.stores(0).catalog.change(Command::Purge { group, version }).await.unwrap();
     // A member marks the log as destroyed, but the test could miss this mark, so do not wait for
     // it. The member removes the mark after its next checkpoint of the catalog, which can follow
     // within milliseconds.
     cluster.wait_until_destroyed(GroupId(group)).await;
-    assert!(cluster.stores(0).undelete("a", None).await.is_err());
+    assert!(cluster.stores(0).admin().undelete("a", None).await.is_err());
     put(&cluster.open(1, "b").await, "k", "1").await;
 }
 
@@ -381,7 +381,7 @@ async fn a_store_has_three_replicas_and_moves_away_from_a_member_that_leaves() {
     let fourth = (1..4).find(|at| !serving.contains(&id(*at)));
     let fourth = fourth.unwrap_or(0);
     // `list` waits until this member's catalog has the new store.
-    cluster.stores(fourth).list().await.unwrap();
+    cluster.stores(fourth).admin().list().await.unwrap();
     assert_eq!(cluster.stores(fourth).elsewhere("a").len(), 3);
     let first = (fourth + 1) % 4;
     put(&cluster.open(first, "a").await, "k", "1").await;
@@ -419,7 +419,7 @@ async fn a_member_that_lost_its_disk_gets_new_replicas() {
     let stores = cluster.stores(1);
     let hosted = Arc::clone(&stores.hosted.read()[&GroupId(store.store_id())]);
     let default = stores.default.store.group.membership.clone();
-    let catalog = stores.catalog().await.membership.clone();
+    let catalog = stores.catalog.group().await.membership.clone();
     for mut membership in [default, catalog, hosted.group.membership.clone()] {
         let is_replaced = |membership: &conclave_consensus::Membership| {
             let votes =

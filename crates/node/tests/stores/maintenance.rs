@@ -29,7 +29,7 @@ async fn file_in(directory: &Path, ending: &str) -> PathBuf {
 }
 
 async fn metrics_of(cluster: &Cluster, name: &str) -> StoreMetrics {
-    let named = cluster.stores(0).metrics().await.named;
+    let named = cluster.stores(0).health().metrics().await.named;
     named.into_iter().find(|store| store.name == name).unwrap()
 }
 
@@ -52,7 +52,7 @@ async fn a_full_store_refuses_data_and_all_others_accept_it() {
     let mut small = NewStore::default();
     small.name = "a".to_owned();
     small.quota_bytes = 64 << 10;
-    cluster.stores(0).create(small).await.unwrap();
+    cluster.stores(0).admin().create(small).await.unwrap();
     cluster.create(0, "b").await;
     let (a, b) = (cluster.open(0, "a").await, cluster.open(0, "b").await);
     let filled = async {
@@ -193,7 +193,7 @@ async fn the_settings_of_a_store_override_the_flags_and_only_they_raise_the_leve
         let mut change = conclave_backend::StoreChange::default();
         change.quota_bytes = Some(1 << 30);
         edit(&mut change.settings);
-        stores.set(name, change).await
+        stores.admin().set(name, change).await
     };
     let until = async |what: &'static str, holds: &dyn Fn() -> bool| {
         within(what, async {
@@ -210,7 +210,7 @@ async fn the_settings_of_a_store_override_the_flags_and_only_they_raise_the_leve
     new.name = "off".to_owned();
     new.settings.retention.get_or_insert_default();
     (new.settings.weight, new.settings.watches_max) = (Some(7), Some(3));
-    let account = stores.node.budget.account(stores.create(new).await.unwrap().group);
+    let account = stores.node.budget.account(stores.admin().create(new).await.unwrap().group);
     until("the account", &|| (account.weight().get(), account.watches_max()) == (7, Some(3))).await;
 
     set("timed", |settings| settings.retention.get_or_insert_default().seconds = 1).await.unwrap();

@@ -20,7 +20,7 @@ impl Cluster {
     async fn wait_until_calm(&self, what: &str, is_right: impl Fn(&NodeState) -> bool) {
         let other = self.nodes.iter().position(Option::is_some).unwrap();
         until(what, async || {
-            let list = self.stores(other).nodes(None).await.unwrap();
+            let list = self.stores(other).nodes().survey(None).await.unwrap();
             let is_calm = |node: &NodeState| node.share.arriving == 0 && node.share.leaving == 0;
             list.nodes.iter().all(|node| is_calm(node) && is_right(node))
         })
@@ -30,7 +30,7 @@ impl Cluster {
     async fn set_replicas(&self, name: &str, count: u32) -> Result<Store, StoreError> {
         let mut change = StoreChange::default();
         change.replica_count = Some(count);
-        within("an answer", self.stores(0).set(name, change)).await
+        within("an answer", self.stores(0).admin().set(name, change)).await
     }
 
     /// Sets a store's number of replicas to `count`, and waits until the store has that many. The
@@ -38,7 +38,7 @@ impl Cluster {
     async fn change_replicas(&self, name: &str, count: u32) {
         self.set_replicas(name, count).await.unwrap();
         until("the store has the new number of replicas", async || {
-            let nodes = self.stores(0).nodes(None).await.unwrap().nodes;
+            let nodes = self.stores(0).nodes().survey(None).await.unwrap().nodes;
             nodes.iter().map(|node| node.share.replicas).sum::<u32>() == count
         })
         .await;
@@ -57,12 +57,12 @@ impl Cluster {
 async fn a_new_member_gets_replicas_and_each_member_leads_again_after_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_with_data().await;
-    cluster.stores(0).stop_moves(true).await.unwrap();
+    cluster.stores(0).nodes().stop_moves(true).await.unwrap();
     cluster.add().await;
     let new = cluster.stores(3).place.node;
     let preview = async {
         loop {
-            let list = cluster.stores(1).nodes(None).await.unwrap();
+            let list = cluster.stores(1).nodes().survey(None).await.unwrap();
             assert!(list.moves_are_stopped);
             if let Some(state) = list.nodes.iter().find(|state| state.node.id == new) {
                 return state.share;
@@ -72,7 +72,7 @@ async fn a_new_member_gets_replicas_and_each_member_leads_again_after_a_restart(
     };
     let preview = within("the catalog lists the new member", preview).await;
     assert!(preview.replicas == 0 && preview.arriving >= 2, "{preview:?}");
-    cluster.stores(0).stop_moves(false).await.unwrap();
+    cluster.stores(0).nodes().stop_moves(false).await.unwrap();
     cluster.wait_until_calm("each member leads one store", |node| node.leads == Some(1)).await;
     cluster.check_data(3).await;
     cluster.stop(0).await;
@@ -103,7 +103,7 @@ async fn a_store_with_five_replicas_tolerates_the_failure_of_two() {
     cluster.create(0, "a").await;
     cluster.change_replicas("a", 5).await;
     // Stop two of the three replicas with which the store was created.
-    let store = cluster.stores(0).list().await.unwrap().remove(0);
+    let store = cluster.stores(0).admin().list().await.unwrap().remove(0);
     let founders: Vec<u64> = store.first_replicas().iter().map(|replica| replica.node).collect();
     assert_eq!(founders.len(), 3);
     for node in &founders[..2] {
@@ -127,14 +127,14 @@ async fn a_store_stays_available_while_its_only_replica_moves() {
     let mut request = NewStore::default();
     request.name = "a".to_owned();
     request.replica_count = 1;
-    let store = within("a store", cluster.stores(0).create(request)).await.unwrap();
+    let store = within("a store", cluster.stores(0).admin().create(request)).await.unwrap();
     let (group, version, node) = (store.group, store.version, store.replicas[0].node);
     let at = cluster.index_of(node);
     let (other, silent) = ((at + 1) % 3, (at + 2) % 3);
     // The new replica cannot start, so the move does not end.
     let places = vec![cluster.stores(silent).place];
     cluster.stop(silent).await;
-    cluster.stores(at).change(Command::Move { group, version, places }).await.unwrap();
+    cluster.stores(at).catalog.change(Command::Move { group, version, places }).await.unwrap();
     let moving = || {
         let store = cluster.stores(other).catalog.get()?.reader.named("a")?;
         store.is_moving().then_some(())
@@ -142,14 +142,14 @@ async fn a_store_stays_available_while_its_only_replica_moves() {
     within("the other member knows the move", cluster.stores(other).changes.wait_for(moving)).await;
     let a = cluster.client(other).in_store("a").unwrap();
     within("a put", a.put("k", "v")).await.unwrap();
-    within("the store is deleted", cluster.stores(other).delete("a")).await.unwrap();
+    within("the store is deleted", cluster.stores(other).admin().delete("a")).await.unwrap();
 }
 
 #[testbed::test]
 async fn leaving_replicas_get_calls_while_the_replica_that_stays_is_down() {
     let mut cluster = Cluster::start(4).await;
     cluster.create(0, "a").await;
-    let store = cluster.stores(0).catalog().await.reader.named("a").unwrap();
+    let store = cluster.stores(0).catalog.group().await.reader.named("a").unwrap();
     let (other, staying) = (cluster.without_replica("a").await, store.replicas[2]);
     let leaving = cluster.open(cluster.index_of(store.replicas[0].node), "a").await;
     // The new membership would have no quorum, so the move does not end.
@@ -157,7 +157,7 @@ async fn leaving_replicas_get_calls_while_the_replica_that_stays_is_down() {
     cluster.wait_for_catalog(other).await;
     get(&leaving, "k").await;
     let (group, version, places) = (store.group, store.version, vec![staying.place()]);
-    cluster.stores(other).change(Command::Move { group, version, places }).await.unwrap();
+    cluster.stores(other).catalog.change(Command::Move { group, version, places }).await.unwrap();
     cluster.plain_client(other, "a").put("k").await.unwrap();
 }
 
@@ -184,7 +184,7 @@ async fn replicas_move_until_each_store_is_in_three_zones() {
     for (at, zone) in ["east", "east", "north", "west"].into_iter().enumerate() {
         let mut change = NodeChange::default();
         change.zone = Some(zone.to_owned());
-        cluster.stores(0).set_node(cluster.stores(at).place.node, change).await.unwrap();
+        cluster.stores(0).nodes().set_node(cluster.stores(at).place.node, change).await.unwrap();
     }
     // The two nodes in the east share the four stores. Each other node needs all of them.
     let is_right = |node: &NodeState| node.node.zone == "east" || node.share.replicas == 4;

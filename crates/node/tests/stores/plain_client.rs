@@ -30,13 +30,18 @@ impl Cluster {
     pub(super) async fn without_replica(&self, name: &str) -> usize {
         let entry = self
             .stores(0)
+            .admin()
             .list()
             .await
             .unwrap()
             .into_iter()
             .find(|store| store.name == name)
             .unwrap();
-        (0..self.nodes.len()).find(|at| !self.stores(*at).has_replica(&entry)).unwrap()
+        (0..self.nodes.len())
+            .find(|at| {
+                entry.replicas.iter().all(|replica| replica.place() != self.stores(*at).place)
+            })
+            .unwrap()
     }
 }
 

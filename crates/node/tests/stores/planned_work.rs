@@ -68,7 +68,7 @@ async fn drains_fail_no_write_and_end_no_watch() {
         request.name = name;
         request.engine = engine;
         request.replica_count = replica_count;
-        let node = cluster.stores(0).create(request).await.unwrap().replicas[0].node;
+        let node = cluster.stores(0).admin().create(request).await.unwrap().replicas[0].node;
         let at = cluster.index_of(node);
         get(&cluster.open(at, store).await, "k").await;
         let token = cluster.plain_client(at, store).require_users().await;
@@ -76,7 +76,7 @@ async fn drains_fail_no_write_and_end_no_watch() {
         users.push(tokio::spawn(use_store(clients.collect(), Arc::clone(&stop))));
     }
     for (store, ..) in stores {
-        let entry = cluster.stores(0).catalog().await.reader.named(store).unwrap();
+        let entry = cluster.stores(0).catalog.group().await.reader.named(store).unwrap();
         cluster.drain(entry.replicas[0].node).await;
         cluster.set_draining(entry.replicas[0].node, false).await;
     }
@@ -92,7 +92,7 @@ async fn a_wait_for_a_lock_and_an_idle_watch_continue_after_a_move() {
     let mut request = NewStore::default();
     request.name = "a".to_owned();
     request.replica_count = 1;
-    let node = cluster.stores(0).create(request).await.unwrap().replicas[0].node;
+    let node = cluster.stores(0).admin().create(request).await.unwrap().replicas[0].node;
     let at = cluster.index_of(node);
     let (store, client) = (cluster.open(at, "a").await, cluster.plain_client(at, "a"));
     put(&store, "k", "1").await;

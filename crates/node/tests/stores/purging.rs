@@ -27,14 +27,23 @@ fn new_entry(name: &str, place: Place, snapshot_until: u64) -> Command {
 
 impl Cluster {
     async fn add_entry(&self, name: &str, place: Place, snapshot_until: u64) -> Store {
-        self.stores(0).change(new_entry(name, place, snapshot_until)).await.unwrap().unwrap()
+        self.stores(0)
+            .catalog
+            .change(new_entry(name, place, snapshot_until))
+            .await
+            .unwrap()
+            .unwrap()
     }
 
     /// Adds a store that waits for its snapshot at the member `at`.
     pub(super) async fn begin_import(&self, at: usize, name: &str) -> Store {
         let stores = self.stores(at);
         stores
-            .begin_import(new_entry(name, stores.place, (utc::now() + RETENTION).as_secs()))
+            .imports
+            .begin(
+                new_entry(name, stores.place, (utc::now() + RETENTION).as_secs()),
+                Default::default(),
+            )
             .await
             .unwrap()
     }
@@ -42,13 +51,13 @@ impl Cluster {
     /// Waits until the catalog of the first member no longer lists a store that it has listed.
     async fn wait_until_removed(&self, group: GroupId) {
         until("the incomplete store is removed", async || {
-            self.stores(0).catalog().await.reader.store(group).is_none()
+            self.stores(0).catalog.group().await.reader.store(group).is_none()
         })
         .await;
     }
 
     async fn names(&self) -> Vec<String> {
-        self.stores(0).list().await.unwrap().into_iter().map(|store| store.name).collect()
+        self.stores(0).admin().list().await.unwrap().into_iter().map(|store| store.name).collect()
     }
 }
 
@@ -60,22 +69,22 @@ async fn an_incomplete_store_can_only_be_purged_by_its_id() {
     let incomplete = cluster.begin_import(0, "a").await;
     let id = incomplete.group.to_string();
     let refused = Err(StoreError::Incomplete { store: "a".to_owned(), id: incomplete.group });
-    assert_eq!(stores.delete("a").await, refused);
+    assert_eq!(stores.admin().delete("a").await, refused);
     let mut change = StoreChange::default();
     change.quota_bytes = Some(1 << 20);
-    assert_eq!(stores.set("a", change).await, refused);
-    assert_eq!(stores.undelete("a", None).await, refused);
-    assert_eq!(stores.undelete(&id, None).await, refused);
-    assert_eq!(stores.purge("a", true).await, refused);
+    assert_eq!(stores.admin().set("a", change).await, refused);
+    assert_eq!(stores.admin().undelete("a", None).await, refused);
+    assert_eq!(stores.admin().undelete(&id, None).await, refused);
+    assert_eq!(stores.admin().purge("a", true).await, refused);
 
     // The operator creates the store again, and later deletes it by mistake.
     cluster.create(0, "a").await;
     put(&cluster.open(0, "a").await, "k", "1").await;
-    stores.delete("a").await.unwrap();
-    assert_eq!(stores.purge("a", true).await, Err(StoreError::Ambiguous("a".to_owned())));
-    stores.undelete("a", None).await.unwrap();
+    stores.admin().delete("a").await.unwrap();
+    assert_eq!(stores.admin().purge("a", true).await, Err(StoreError::Ambiguous("a".to_owned())));
+    stores.admin().undelete("a", None).await.unwrap();
 
-    assert_eq!(stores.purge(&id, false).await.unwrap().group, incomplete.group);
+    assert_eq!(stores.admin().purge(&id, false).await.unwrap().group, incomplete.group);
     assert_eq!(cluster.names().await, ["b", "a"]);
     assert_eq!(get(&cluster.open(0, "a").await, "k").await.as_deref(), Some("1"));
 }
@@ -84,7 +93,7 @@ async fn an_incomplete_store_can_only_be_purged_by_its_id() {
 async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "deleted").await;
-    cluster.stores(0).delete("deleted").await.unwrap();
+    cluster.stores(0).admin().delete("deleted").await.unwrap();
     let running = cluster.begin_import(0, "running").await;
     let interrupted = cluster.begin_import(1, "interrupted").await;
     let (group, config) = (GroupId(interrupted.group), interrupted.first_membership());
@@ -96,7 +105,7 @@ async fn a_member_removes_its_own_interrupted_import_after_a_restart() {
     cluster.wait_for_catalog(0).await;
     cluster.wait_until_removed(group).await;
     for at in 0..3 {
-        assert!(cluster.stores(at).visit(GroupId(running.group)).await);
+        assert!(cluster.stores(at).reconciliation.reconcile(GroupId(running.group)).await);
     }
     assert_eq!(cluster.names().await, ["deleted", "running"]);
     cluster.wait_until_destroyed(group).await;
@@ -121,10 +130,13 @@ async fn a_member_removes_a_failed_import_when_the_catalog_has_a_quorum_again() 
     let group = GroupId(cluster.begin_import(0, "failed").await.group);
     cluster.stop(1).await;
     cluster.stop(2).await;
-    let mut role = cluster.stores(0).catalog().await.role.clone();
+    let mut role = cluster.stores(0).catalog.group().await.role.clone();
     within("no leader", role.wait_for(|role| role.leader.is_none())).await.unwrap();
-    cluster.stores(0).end_import(group);
-    assert!(!cluster.stores(0).visit(group).await, "a failed visit must be repeated");
+    cluster.stores(0).imports.end(group);
+    assert!(
+        !cluster.stores(0).reconciliation.reconcile(group).await,
+        "a failed visit must be repeated"
+    );
     cluster.start_all().await;
     cluster.wait_until_removed(group).await;
 }
@@ -136,10 +148,10 @@ async fn a_failed_import_removes_only_a_store_that_has_never_been_active() {
     let cluster = Cluster::start(1).await;
     let stores = cluster.stores(0);
     cluster.create(0, "deleted").await;
-    stores.delete("deleted").await.unwrap();
+    stores.admin().delete("deleted").await.unwrap();
     cluster.begin_import(0, "incomplete").await;
-    for store in stores.list().await.unwrap() {
-        stores.discard(GroupId(store.group)).await.unwrap();
+    for store in stores.admin().list().await.unwrap() {
+        stores.imports.discard(GroupId(store.group)).await.unwrap();
     }
     assert_eq!(cluster.names().await, ["deleted"]);
 }
@@ -149,15 +161,15 @@ async fn silent_stores_keep_their_data_and_do_not_hold_up_the_leader_of_the_cata
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "active").await;
     // The catalog's leader moves no replica away from the member that stops.
-    cluster.stores(0).stop_moves(true).await.unwrap();
+    cluster.stores(0).nodes().stop_moves(true).await.unwrap();
     for (name, at) in [("silent-1", 2), ("silent-2", 2), ("due", 0)] {
         let group = cluster.add_entry(name, cluster.stores(at).place, 0).await.group;
         put(&cluster.open(at, name).await, "k", "1").await;
-        cluster.stores(0).change(Command::Delete { group, purge_at: 1 }).await.unwrap();
+        cluster.stores(0).catalog.change(Command::Delete { group, purge_at: 1 }).await.unwrap();
     }
     cluster.stop(2).await;
     cluster.wait_for_catalog(0).await;
-    let (stores, catalog) = (cluster.stores(0), cluster.stores(0).catalog().await);
+    let (stores, catalog) = (cluster.stores(0), cluster.stores(0).catalog.group().await);
     let mut deletions = Deletions::default();
     deletions.update(&catalog.reader.stores(), Instant::now() - RETENTION);
     let due = |deletions: &Deletions| {
@@ -168,7 +180,7 @@ async fn silent_stores_keep_their_data_and_do_not_hold_up_the_leader_of_the_cata
 
     // Each silent store uses up the time of one call.
     for left in [2, 1] {
-        stores.keep_entries(catalog, &mut deletions).await.unwrap();
+        stores.keeper.keep_entries(catalog, &mut deletions).await.unwrap();
         assert_eq!(due(&deletions), left);
     }
     // An attempt fails if a leader changes at the same time. The catalog's leader then tries again.
@@ -176,7 +188,7 @@ async fn silent_stores_keep_their_data_and_do_not_hold_up_the_leader_of_the_cata
         while let [_, _, _, last] = &catalog.reader.stores()[..] {
             let mut deletions = Deletions::default();
             deletions.update(&[Arc::clone(last)], Instant::now() - RETENTION);
-            let _ = stores.keep_entries(catalog, &mut deletions).await;
+            let _ = stores.keeper.keep_entries(catalog, &mut deletions).await;
         }
     };
     within("the store that answers is purged", purged).await;

@@ -64,7 +64,7 @@ async fn a_member_that_does_not_know_the_domain_never_becomes_ready() {
     cluster.start_all().await;
     let now = Instant::now();
     for now in [now, now + PATIENCE] {
-        assert!(!cluster.stores(0).is_ready(now));
+        assert!(!cluster.stores(0).readiness.is_ready(now));
     }
     // Without the catalog, no replica can leave the member. So the removal of the member must fail.
     let stores = cluster.stores(0);

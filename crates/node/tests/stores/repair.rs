@@ -37,7 +37,7 @@ impl Cluster {
             self.put(at, "k", value).await;
             let mut change = StoreChange::default();
             change.quota_bytes = Some(quota_bytes(value) + round);
-            self.stores(at).set("a", change).await.unwrap();
+            self.stores(at).admin().set("a", change).await.unwrap();
             sleep(SECOND / 10).await;
         }
     }
@@ -46,8 +46,14 @@ impl Cluster {
         for at in 0..self.nodes.len() {
             self.wait_until_ready(at).await;
             assert_eq!(get(&self.open(at, "default").await, "k").await.unwrap(), value);
-            assert_eq!(self.stores(at).list().await.unwrap()[0].quota_bytes, quota_bytes(value));
-            assert_eq!([DEFAULT, CATALOG].map(|group| self.stores(at).damage(group)), [None, None]);
+            assert_eq!(
+                self.stores(at).admin().list().await.unwrap()[0].quota_bytes,
+                quota_bytes(value)
+            );
+            assert_eq!(
+                [DEFAULT, CATALOG].map(|group| self.stores(at).repairs.damage(group)),
+                [None, None]
+            );
             self.plain_client(at, "a").put("k").await.unwrap();
         }
     }
@@ -129,7 +135,7 @@ async fn a_fetched_catalog_starts_no_replica_before_a_quorum_confirms_it() {
     cluster.start_member(source).await;
     for _ in 0..2 {
         cluster.start_member(damaged).await;
-        within("the catalog is fetched", cluster.stores(damaged).catalog()).await;
+        within("the catalog is fetched", cluster.stores(damaged).catalog.group()).await;
         sleep(5 * SECOND).await;
         assert!(cluster.stores(damaged).hosted.read().is_empty());
         cluster.stop(damaged).await;

@@ -20,11 +20,11 @@ enum Delay {
     Renewals,
 }
 
-async fn grant(store: &Arc<dyn Backend>, id: i64, ttl: i64) {
+async fn grant(store: &Arc<dyn ServedStore>, id: i64, ttl: i64) {
     store.propose(command::lease_grant(&LeaseGrantRequest { id, ttl })).await.unwrap();
 }
 
-async fn until_ended(store: &Arc<dyn Backend>, id: i64) {
+async fn until_ended(store: &Arc<dyn ServedStore>, id: i64) {
     until("the lease ends", async || store.lease_left(id).await == Ok(None)).await;
 }
 

@@ -93,7 +93,7 @@ async fn a_lone_member_of_a_cluster_without_stores_has_no_catalog_and_serves_wea
         cluster.open(0, "default").await.reader().feature_level(),
         conclave_kv::feature::LEVEL
     );
-    assert!(cluster.stores(0).catalog_reader().is_none());
+    assert!(cluster.stores(0).catalog().reader().is_none());
     for at in [2, 1, 0] {
         cluster.stop(at).await;
     }
@@ -109,7 +109,7 @@ async fn a_member_that_has_missed_the_first_store_does_not_serve_the_closed_defa
     cluster.plain_client(0, "default").put("k").await.unwrap();
     let mut change = conclave_catalog::ClusterChange::default();
     change.default_closed = Some(true);
-    cluster.stores(0).change_cluster(change).await.unwrap();
+    cluster.stores(0).admin().change_cluster(change).await.unwrap();
     cluster.start_member(2).await;
     let put = PutRequest { key: "k".into(), ..PutRequest::default() };
     let refused = KvClient::new(cluster.channel(2)).put(put).await.unwrap_err();

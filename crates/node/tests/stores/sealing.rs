@@ -10,7 +10,7 @@ use super::*;
 async fn a_member_without_a_replica_seals_a_deleted_store() {
     let cluster = Cluster::start(4).await;
     cluster.create(0, "a").await;
-    let entry = cluster.stores(0).catalog().await.reader.named("a").unwrap();
+    let entry = cluster.stores(0).catalog.group().await.reader.named("a").unwrap();
     let (with, without): (Vec<usize>, Vec<usize>) =
         (0..4).partition(|at| entry.replica_at(cluster.stores(*at).place).is_some());
     cluster.open(with[0], "a").await;
@@ -32,7 +32,7 @@ async fn the_error_says_that_a_store_without_a_leader_is_deleted_or_restored() {
     let mut request = NewStore::default();
     request.name = "a".to_owned();
     request.replica_count = 1;
-    let node = cluster.stores(0).create(request).await.unwrap().replicas[0].node;
+    let node = cluster.stores(0).admin().create(request).await.unwrap().replicas[0].node;
     let down = cluster.index_of(node);
     put(&cluster.open(down, "a").await, "k", "1").await;
     cluster.stop(down).await;
@@ -46,9 +46,9 @@ async fn the_error_says_that_a_store_without_a_leader_is_deleted_or_restored() {
         Err(Error::AnswerLost(why)) if why.contains(r#"the store "a" is deleted, but"#) => {}
         other => panic!("{other:?}"),
     }
-    assert_eq!(stores.list().await.unwrap()[0].state(), State::Deleted);
+    assert_eq!(stores.admin().list().await.unwrap()[0].state(), State::Deleted);
 
-    let restored = stores.undelete("a", Some("b")).await.unwrap_err().to_string();
+    let restored = stores.admin().undelete("a", Some("b")).await.unwrap_err().to_string();
     assert!(restored.contains(r#"the store "b" is restored, but"#), "{restored}");
     cluster.start_all().await;
     assert_eq!(get(&cluster.open(down, "b").await, "k").await.as_deref(), Some("1"));

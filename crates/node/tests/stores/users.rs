@@ -19,9 +19,9 @@ async fn a_deleted_store_with_users_takes_no_write_at_a_member_with_an_old_catal
     let client = cluster.plain_client(2, "a");
     let client = client.clone().with("token", &client.require_users().await);
     cluster.freeze_catalog(2).await;
-    cluster.stores(0).delete("a").await.unwrap();
+    cluster.stores(0).admin().delete("a").await.unwrap();
     client.put("k").await.unwrap_err();
-    cluster.stores(0).undelete("a", None).await.unwrap();
+    cluster.stores(0).admin().undelete("a", None).await.unwrap();
     get(&cluster.open(0, "a").await, "k").await;
     cluster.plain_client(0, "a").log_in().await.unwrap();
 }

@@ -37,7 +37,7 @@ async fn a_panic_in_a_background_task_halts_the_node() {
         request.name = "a".to_owned();
         let create = async {
             loop {
-                let _ = cluster.stores(0).create(request.clone()).await;
+                let _ = cluster.stores(0).admin().create(request.clone()).await;
                 sleep(PAUSE).await;
             }
         };

@@ -15,7 +15,7 @@ async fn a_closed_default_serves_only_administrators() {
     let mut watch = connect("patroni").await.watch().await;
     let mut change = pb::ClusterChange::default();
     change.default_closed = Some(true);
-    fleet.stores().change_cluster(change).await.unwrap();
+    fleet.stores().admin().change_cluster(change).await.unwrap();
     assert_eq!(next(&mut watch).await, None);
 
     let (stray, root) = (connect("patroni").await, connect("root").await);
@@ -119,7 +119,7 @@ async fn without_users_only_the_certificate_of_root_administers_a_protected_stor
         stray.call("/etcdserverpb.Auth/Authenticate", &[], login).await.unwrap();
     assert_denied(stray.call(DISABLE, &[("token", &token)], ()).await, REMEDY);
     root.call::<()>(DISABLE, &[], ()).await.unwrap();
-    fleet.stores().delete("a").await.unwrap();
+    fleet.stores().admin().delete("a").await.unwrap();
     assert_only_root_administers(&fleet, SERVES).await;
 }
 

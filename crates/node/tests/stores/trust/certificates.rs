@@ -14,7 +14,7 @@ async fn equal_names_of_different_authorities_choose_different_stores() {
         let status = fleet.create("d", &[taken]).await.unwrap_err();
         assert!(status.message().contains("authority"), "{status}");
     }
-    fleet.stores().set_domain("stores.example").await.unwrap();
+    fleet.stores().admin().set_domain("stores.example").await.unwrap();
     let all = ["a", "b", "c", "default"];
     fleet.settle(&all).await;
     let secure =
@@ -52,7 +52,7 @@ async fn metadata_neither_burdens_the_members_connection_nor_avoids_a_limit() {
     let fleet = Fleet::start().await;
     fleet.create_listing("a", &[CLIENT]).await;
     fleet.create_listing("b", &[CLIENT]).await;
-    fleet.stores().set_domain("stores.example").await.unwrap();
+    fleet.stores().admin().set_domain("stores.example").await.unwrap();
     fleet.settle(&["a", "b"]).await;
     let connect = |at| fleet.connect(at, &fleet.authority, CLIENT);
     let (forwarded, long) = (connect(FORWARDS).await, "a".repeat(300_000));
@@ -106,7 +106,7 @@ async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release()
     let connect = |name| fleet.connect(SERVES, &fleet.authority, name);
     connect(CLIENT).await.put("k", &[(STORE, "a")]).await.unwrap();
     assert_denied(connect("shared").await.put("k", &[]).await, "several stores");
-    let catalog = fleet.stores().catalog_reader().unwrap();
+    let catalog = fleet.stores().catalog().reader().unwrap();
     assert!(!catalog.keeps_tombstones(), "the cluster has used no new feature");
     connect(CLIENT).await.put("chosen", &[]).await.unwrap();
     assert_eq!(fleet.holders("chosen", &["a", "default"]).await, ["a"]);
@@ -116,7 +116,7 @@ async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release()
     assert_denied(connect(CLIENT).await.put("k", &[(STORE, "default")]).await, "not for");
     let mut change = pb::ClusterChange::default();
     change.release = catalog.tombstones();
-    fleet.stores().change_cluster(change).await.unwrap();
+    fleet.stores().admin().change_cluster(change).await.unwrap();
     connect(CLIENT).await.put("free", &[]).await.unwrap();
     assert_eq!(fleet.holders("free", &["b", "default"]).await, ["default"]);
 }
@@ -146,7 +146,7 @@ async fn a_second_store_is_chosen_by_its_host_and_its_watches_end_with_the_acces
     fleet.create("a", &[&a]).await.unwrap();
     fleet.create_listing("b", &[CLIENT]).await;
     fleet.create_listing("events", &[]).await;
-    fleet.stores().set_domain("stores.example").await.unwrap();
+    fleet.stores().admin().set_domain("stores.example").await.unwrap();
     let (all, host) = (["a", "b", "events", "default"], "events.stores.example");
     fleet.settle(&all).await;
     for (home, authority) in [("a", &a), ("b", &fleet.authority)] {

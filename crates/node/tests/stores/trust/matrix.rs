@@ -189,7 +189,7 @@ async fn a_viewer_sees_all_stores_but_no_key_and_changes_nothing() {
     for is_closed in [false, true] {
         let mut change = pb::ClusterChange::default();
         change.default_closed = Some(is_closed);
-        fleet.stores().change_cluster(change).await.unwrap();
+        fleet.stores().admin().change_cluster(change).await.unwrap();
         for method in METHODS.iter().filter(|method| method.need != Need::Nothing) {
             let path = method.path;
             let is_allowed = ALLOWED.split(' ').any(|end| path.ends_with(end));

@@ -120,24 +120,24 @@ impl Fleet {
         let mut store = NewStore::default();
         (store.name, store.replica_count) = (name.to_owned(), self.replica_count);
         store.client_names = clients.iter().map(|name| (*name).to_owned()).collect();
-        self.stores().create(store).await.unwrap();
+        self.stores().admin().create(store).await.unwrap();
     }
 
     /// Lets a store serve the clients of `home`.
     async fn share(&self, store: &str, home: &str) {
         let mut change = StoreChange::default();
         change.settings.clients_of = Some(home.to_owned());
-        self.stores().set(store, change).await.unwrap();
+        self.stores().admin().set(store, change).await.unwrap();
     }
 
     async fn revoke(&self, store: &str, authority: &Authority) {
         let mut change = StoreChange::default();
         change.settings.revoke_keys = vec![key_of(authority)];
-        self.stores().set(store, change).await.unwrap();
+        self.stores().admin().set(store, change).await.unwrap();
     }
 
     async fn remove(&self, store: &str) {
-        let group = self.stores().delete(store).await.unwrap().group;
+        let group = self.stores().admin().delete(store).await.unwrap().group;
         self.cluster.purge(SERVES, GroupId(group)).await;
     }
 
