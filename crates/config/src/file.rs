@@ -266,8 +266,3 @@ impl<M: Fn(String) -> ConfigError> Reader<'_, M> {
         Ok(())
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-}

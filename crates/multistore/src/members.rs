@@ -72,8 +72,8 @@ pub struct CatalogKeeper {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) gauges: Arc<Gauges>,
     pub(crate) reporter: Arc<Reporter>,
-    pub(crate) tasks: Arc<TaskHost>,
-    pub(crate) turnover: Arc<Turnover>,
+    pub tasks: Arc<TaskHost>,
+    pub turnover: Arc<Turnover>,
 }
 
 impl CatalogKeeper {

@@ -42,7 +42,7 @@ pub(super) fn unstarted_if_new(entry: Node) -> Node {
 }
 
 /// Looks after the stores when a member leaves, or another one takes its place.
-pub(crate) struct Turnover {
+pub struct Turnover {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) default: Arc<ReplicatedBackend>,
     pub(crate) changes: Arc<Changes>,

@@ -44,7 +44,7 @@ pub(super) async fn plan_moves(situation: Arc<Situation>) -> Vec<Move> {
 }
 
 /// This node, as the tasks see it.
-pub(crate) struct TaskHost {
+pub struct TaskHost {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) handle: Handle,
     pub(crate) place: Place,

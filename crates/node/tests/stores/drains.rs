@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 
 use conclave_backend::NodeChange;
 use conclave_client::Client;
-use conclave_kv::feature::Feature;
 
 use super::*;
 

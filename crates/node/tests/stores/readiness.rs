@@ -68,7 +68,7 @@ async fn a_member_that_does_not_know_the_domain_never_becomes_ready() {
     }
     // Without the catalog, no replica can leave the member. So the removal of the member must fail.
     let stores = cluster.stores(0);
-    let prepared = within("an answer", stores.prepare(stores.place.node)).await;
+    let prepared = within("an answer", stores.keeper.turnover.prepare(stores.place.node)).await;
     assert_eq!(prepared, Err(EtcdError::Timeout));
 }
 

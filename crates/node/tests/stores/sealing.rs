@@ -20,7 +20,7 @@ async fn a_member_without_a_replica_seals_a_deleted_store() {
     deleted.set_state(State::Deleted);
     // At the end of a move, the catalog can show the only running replicas as arriving.
     deleted.arriving = deleted.replicas.iter().map(|replica| replica.id).collect();
-    conclave_tasks::seal(&**cluster.stores(without[0]), &deleted).await.unwrap();
+    conclave_tasks::seal(&*cluster.stores(without[0]).keeper.tasks, &deleted).await.unwrap();
     let hosted = cluster.stores(with[0]).hosted.read().values().next().cloned().unwrap();
     hosted.group.read_barrier().await.unwrap();
     assert!(hosted.group.reader.is_sealed());
