@@ -120,7 +120,8 @@ impl Greetings {
         let mut state = self.state.lock();
         packets.retain(|packet| {
             let Packet::Notice {
-                topic: topic @ (Topic::Greeting | Topic::GreetingConfirmed | Topic::GreetingRefused),
+                topic:
+                    topic @ (Topic::Greeting | Topic::GreetingConfirmed | Topic::GreetingRefused),
                 body,
             } = packet
             else {
