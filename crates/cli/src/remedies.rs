@@ -55,7 +55,10 @@ fn collect(directory: &Path, found: &mut Vec<(String, String)>) {
 fn each_recommended_command_has_its_operands_and_values() {
     let mut found = Vec::new();
     for package in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).unwrap() {
-        collect(&package.unwrap().path().join("src"), &mut found);
+        let sources = package.unwrap().path().join("src");
+        if sources.is_dir() {
+            collect(&sources, &mut found);
+        }
     }
     assert!(found.len() > 50, "the search misses commands");
     found.retain(|(path, line)| !NAMES.iter().any(|(at, name)| path.contains(at) && line == name));

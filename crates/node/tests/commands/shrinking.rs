@@ -29,7 +29,7 @@ async fn five_members_shrink_to_one_and_keep_all_stores() {
     for config in cluster.configs[1..].iter().rev() {
         let id = members.iter().find(|member| member.name == config.name).unwrap().id;
         let remove = |way, request| async { ClusterClient::new(way).member_remove(request).await };
-        client.ask(MemberRemoveRequest { id }, remove).await.unwrap();
+        client.ask_once(MemberRemoveRequest { id }, remove).await.unwrap();
     }
 
     let well = async {

@@ -101,13 +101,32 @@ async fn a_revocation_holds_even_through_a_member_with_an_old_catalog() {
 #[testbed::test]
 async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release() {
     let fleet = Fleet::start().await;
-    fleet.create_listing("a", &[CLIENT, "shared"]).await;
-    fleet.create_listing("b", &["shared"]).await;
+    // An earlier release has created these stores, so the catalog keeps no tombstones yet.
+    let stores = fleet.stores();
+    stores.node.features.require_catalog(conclave_kv::feature::Feature::Stores).await.unwrap();
+    let reader = &stores.catalog.group().await.reader;
+    until("the catalog knows the nodes", async || {
+        reader.nodes().len() == fleet.cluster.nodes.len()
+    })
+    .await;
+    for (name, clients) in [("a", &[CLIENT, "shared"][..]), ("b", &["shared"])] {
+        let create = conclave_catalog::Command::Create {
+            name: name.to_owned(),
+            engine: conclave_catalog::Engine::Raft,
+            places: vec![stores.place],
+            quota_bytes: 0,
+            client_names: clients.iter().map(|name| (*name).to_owned()).collect(),
+            replica_count: 1,
+            snapshot_until: 0,
+        };
+        stores.catalog.change(create).await.unwrap();
+        fleet.cluster.open(SERVES, name).await;
+    }
     let connect = |name| fleet.connect(SERVES, &fleet.authority, name);
     connect(CLIENT).await.put("k", &[(STORE, "a")]).await.unwrap();
     assert_denied(connect("shared").await.put("k", &[]).await, "several stores");
     let catalog = fleet.stores().catalog().reader().unwrap();
-    assert!(!catalog.keeps_tombstones(), "the cluster has used no new feature");
+    assert!(!catalog.keeps_tombstones());
     connect(CLIENT).await.put("chosen", &[]).await.unwrap();
     assert_eq!(fleet.holders("chosen", &["a", "default"]).await, ["a"]);
 

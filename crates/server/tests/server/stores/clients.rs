@@ -127,8 +127,11 @@ async fn a_client_with_a_certificate_waits_until_the_catalog_is_current() {
         }
     };
     let _ = timeout(Duration::from_secs(5), waits).await;
-    let other = told(running.kv().range(get()).await);
-    assert_eq!(other, "ok", "a client without a certificate does not wait");
+    let mut members =
+        conclave_api::etcdserverpb::cluster_client::ClusterClient::new(running.channel());
+    let other =
+        told(members.member_list(conclave_api::etcdserverpb::MemberListRequest::default()).await);
+    assert_eq!(other, "ok", "without a certificate, only calls for keys wait");
     cluster.list_clients("t1", &["tenant-1"]);
     cluster.is_starting.store(false, Ordering::Release);
     let answer = waiting.await.unwrap();

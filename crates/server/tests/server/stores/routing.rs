@@ -82,8 +82,9 @@ async fn a_host_that_may_name_a_store_waits_until_the_domain_is_known() {
     cluster.set_domain("").await.unwrap();
     cluster.is_starting.store(true, Ordering::Release);
     for host in ["127.0.0.1", "[::1]", "localhost", "DB.example"] {
-        let found = KvClient::new(running.channel_to(host)).range(get()).await;
-        assert_eq!(value(found), "default", "{host}");
+        // A call for keys would wait at each host, because `default` may be closed.
+        let mut members = ClusterClient::new(running.channel_to(host));
+        assert_eq!(told(members.member_list(MemberListRequest::default()).await), "ok", "{host}");
     }
     let asked = || cluster.asked.load(Ordering::Relaxed);
     let before = asked();
