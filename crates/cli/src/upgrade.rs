@@ -16,7 +16,7 @@ use conclave_client::Client;
 pub(super) const FINISH: Command = Command {
     name: "upgrade finish",
     operands: &[],
-    summary: "Turn on all features of this version. Older versions can then no longer run.",
+    summary: "Turn on all features of this version. Versions without them can then no longer run.",
     connects: true,
     flags: &[],
     run: Run::Plain(run),
@@ -26,7 +26,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
     let level = block_on(async { finish(&client(arguments).await?).await })?;
     format.print(&serde_json::json!({ "feature_level": level }), || {
-        format!("The cluster has the feature level {level}, and refuses older versions.\n")
+        format!("The cluster has the feature level {level}, and refuses versions without it.\n")
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -568,7 +568,8 @@ pub trait Consensus: Send + fmt::Debug {
         None
     }
 
-    /// Passes the hint [`Input::Suspect`] to [`step`](Self::step).
+    /// Passes the hint [`Input::Suspect`] to [`step`](Self::step). A host calls only `step`, so an
+    /// engine must handle the hint there.
     fn suspect(&mut self, now: Time, node: NodeId) {
         // A hint causes no error.
         let _ = self.step(now, Input::Suspect(node));

@@ -11,7 +11,7 @@ use conclave_consensus::Quorums;
 pub(super) struct PeerRequest {
     #[prost(oneof = "Change", tags = "1, 2, 3, 4, 6")]
     pub(super) change: Option<Change>,
-    /// The sender's own name and addresses. Older versions neither send nor read this field.
+    /// The sender's own name and addresses.
     #[prost(message, optional, tag = "10")]
     pub(super) introduction: Option<Introduction>,
     /// Whether a member that rejoins gives up the stores that need its old data.
@@ -66,18 +66,17 @@ pub(super) struct Introduction {
     #[prost(string, repeated, tag = "2")]
     pub(super) client_urls: Vec<String>,
     /// The time on the member's clock when it answered, in milliseconds since 1970. Zero in
-    /// requests, and in answers of older versions.
+    /// requests.
     #[prost(uint64, tag = "3")]
     pub(super) unix_milliseconds: u64,
-    /// Whether the member's disk is almost full. Older versions do not send this field.
+    /// Whether the member's disk is almost full.
     #[prost(bool, tag = "4")]
     pub(super) disk_full: bool,
     /// Set while keys almost fill the member's memory. A store whose keys need this much memory
-    /// must not grow. Older versions do not send this field.
+    /// must not grow.
     #[prost(uint64, optional, tag = "5")]
     pub(super) keys_bytes_max: Option<u64>,
-    /// The stores that must not grow, because they would fill the member's disk. Older versions do
-    /// not send this field.
+    /// The stores that must not grow, because they would fill the member's disk.
     #[prost(uint64, repeated, tag = "32")]
     pub(super) stopped_stores: Vec<u64>,
     /// Whether these stores stop even if the other replicas would be a quorum.
@@ -108,7 +107,7 @@ pub(super) struct ClusterInfo {
     pub(super) elect_quorum: u32,
     #[prost(uint32, tag = "6")]
     pub(super) commit_quorum: u32,
-    /// Whether the member that answers knows a leader. Older versions do not send this field.
+    /// Whether the member that answers knows a leader.
     #[prost(bool, tag = "7")]
     pub(super) has_leader: bool,
 }

@@ -159,7 +159,7 @@ impl Departures for Turnover {
     fn prepare(&self, node: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
         Box::pin(async move {
             // This node needs the catalog to move replicas away from the member. So the removal
-            // must fail if a catalog exists but this node runs no replica of it. `current_catalog`
+            // must fail if a catalog exists but this node runs no replica of it. `current`
             // times out with an error in this case.
             let Some(catalog) = self.catalog.current().await? else { return Ok(()) };
             let has_node = |members: &Membership, replicas: &BTreeSet<ReplicaId>| {

@@ -4207,7 +4207,7 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("etcdserverpb.Maintenance", "MoveLeader"));
             self.inner.unary(req, path, codec).await
         }
-        /// Prepares the cluster for members of an older version.
+        /// Conclave always refuses this call: the way back needs no preparation.
         pub async fn downgrade(
             &mut self,
             request: impl tonic::IntoRequest<super::DowngradeRequest>,
@@ -4307,7 +4307,7 @@ pub mod maintenance_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Prepares the cluster for members of an older version.
+        /// Conclave always refuses this call: the way back needs no preparation.
         async fn downgrade(
             &self,
             request: tonic::Request<super::DowngradeRequest>,
