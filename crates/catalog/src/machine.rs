@@ -113,10 +113,7 @@ impl StateMachine for Machine {
     }
 
     fn needs_checkpoint(&self) -> bool {
-        // The first checkpoint creates a directory. If the log is later damaged, only this directory
-        // shows that the node has had a catalog.
-        let shared = self.shared.read();
-        shared.catalog.has_traces || (shared.durable == 0 && shared.catalog.version > 0)
+        self.shared.read().catalog.has_traces
     }
 
     fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>> {

@@ -92,6 +92,7 @@ impl Members {
         if !status.serving || membership.is_joint() {
             return;
         }
+        self.found_catalog(&status).await;
         let registered = self.group.reader.nodes();
         let founders = self.bootstrap_addresses();
         for (replica, NodeId(node)) in &membership.nodes {

@@ -90,14 +90,6 @@ impl Catalog {
         self.is_outdated.load(Ordering::Acquire)
     }
 
-    /// Whether this node has never had a catalog, and has found no quorum since its start. It then
-    /// serves `default` as a member of etcd would, and as it did before it stopped.
-    fn is_alone_without_catalog(&self) -> bool {
-        self.default.standing().is_alone
-            && self.default.store.group.reader.catalog_founders().is_empty()
-            && has_no_data(&self.node.storage.wal.state(CATALOG))
-    }
-
     /// Waits until this node runs its replica of the catalog, and returns the catalog's group.
     pub async fn group(&self) -> &CatalogGroup {
         self.changes.wait_for(|| self.get()).await
@@ -203,7 +195,7 @@ impl CatalogView for Catalog {
     }
 
     fn knows_domain(&self) -> bool {
-        self.is_confirmed() || self.is_alone_without_catalog()
+        self.is_confirmed()
     }
 
     fn admits(&self, store: &str, client: &[String]) -> bool {

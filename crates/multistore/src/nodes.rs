@@ -179,12 +179,12 @@ impl Nodes {
     /// Gives a member another pool. The member need not have started.
     async fn change_pool(&self, id: u64, pool: String) -> Result<(), StoreError> {
         let catalog = self.catalog.current().await?.map(|catalog| &catalog.reader);
-        // A request without an effect must not create the catalog.
+        // A request without an effect must not raise the feature level.
         if catalog.map(|catalog| catalog.pool_of_node(id)).unwrap_or_default() == pool {
             return Ok(());
         }
         catalog.map_or(Ok(()), |catalog| catalog.check_pool_of_node(id, &pool))?;
-        self.node.features.require_catalog(Feature::Pools).await?;
+        self.node.features.require(Feature::Pools).await?;
         let change = RoomChange { pools: [(id, pool)].into(), ..RoomChange::default() };
         self.catalog.propose_change(Amendment::Room(change).encode()).await.map(drop)
     }
@@ -200,7 +200,7 @@ impl Nodes {
                 return Ok(known.unwrap_or(Node { id, ..Node::default() }));
             }
         }
-        self.node.features.require_catalog(Feature::Stores).await?;
+        self.node.features.require(Feature::Stores).await?;
         let catalog = self.catalog.barrier().await?;
         self.enter_unstarted(id).await?;
         let find = || catalog.reader.nodes().into_iter().find(|node| node.id == id);
@@ -233,7 +233,7 @@ impl NodeAdmin for Nodes {
 
     fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
-            self.node.features.require_catalog(Feature::Stores).await?;
+            self.node.features.require(Feature::Stores).await?;
             self.catalog.change(Command::StopMoves { is_stopped }).await.map(drop)
         })
     }

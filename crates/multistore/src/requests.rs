@@ -177,7 +177,7 @@ impl StoreAdmin for Administration {
     fn set_domain(&self, domain: &str) -> BoxFuture<'_, Result<(), StoreError>> {
         let domain = domain.to_owned();
         Box::pin(async move {
-            self.node.features.require_catalog(Feature::Stores).await?;
+            self.node.features.require(Feature::Stores).await?;
             self.catalog.change(Command::SetDomain { domain }).await.map(drop)
         })
     }

@@ -30,7 +30,7 @@ pub(crate) struct Editor {
 
 impl Editor {
     async fn amend(&self, amendment: Amendment) -> Result<Changed, StoreError> {
-        self.node.features.require_catalog(Feature::Tenants).await?;
+        self.node.features.require(Feature::Tenants).await?;
         let recipients = match &amendment {
             Amendment::Create { settings, .. } | Amendment::Store { settings, .. } => {
                 settings.archive_recipients()
@@ -58,7 +58,7 @@ impl Editor {
         if self.catalog.get().is_some_and(|catalog| catalog.reader.has_timelines()) {
             return Ok(());
         }
-        self.node.features.require_catalog(Feature::Timelines).await?;
+        self.node.features.require(Feature::Timelines).await?;
         if !self.catalog.barrier().await?.reader.has_timelines() {
             let salt = conclave_datadir::identity::new_incarnation();
             self.catalog.propose_change(Amendment::Timelines { salt }.encode()).await?;
@@ -100,7 +100,7 @@ impl Editor {
             // Below the level of pools, the log must not contain this field.
             change.pool = None;
         } else {
-            self.node.features.require_catalog(Feature::Pools).await?;
+            self.node.features.require(Feature::Pools).await?;
         }
         Ok(pool)
     }
@@ -195,7 +195,7 @@ impl Editor {
         if !change.replace_recipients && !change.archive_recipients.is_empty() && !own.is_empty() {
             change.archive_recipients.clone_from(own);
         }
-        // A request that cannot have an effect must not create the catalog.
+        // A request that cannot have an effect must not raise the feature level.
         if !self.catalog.current().await?.is_some_and(|catalog| catalog.reader.keeps_tombstones()) {
             if !change.release.is_empty() {
                 return Err(AmendError::NoTombstone.into());

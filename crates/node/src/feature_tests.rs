@@ -241,6 +241,31 @@ async fn a_level_that_the_members_do_not_support_is_refused_without_a_promise() 
 }
 
 #[testbed::test]
+async fn a_store_gets_a_feature_of_its_cluster_while_a_member_is_down() {
+    let mut members = cluster(3).await;
+    let level = Feature::Transactions.level();
+    members[0].backend().node().features.raise_level(level).await.unwrap();
+    let stores = Arc::clone(&members[0].running.stores);
+    let catalog = &stores.catalog.group().await.reader;
+    until("the catalog knows the nodes", async || catalog.nodes().len() == 3).await;
+    // An earlier release has created the store without a higher level.
+    let create = conclave_catalog::Command::Create {
+        name: "a".to_owned(),
+        engine: conclave_catalog::Engine::Raft,
+        places: vec![stores.place],
+        quota_bytes: 0,
+        client_names: Vec::new(),
+        replica_count: 1,
+        snapshot_until: 0,
+    };
+    stores.catalog.change(create).await.unwrap();
+    let store = retry("the store runs", async || stores.open("a").await).await;
+    members.remove(2).crash();
+    store.require(Feature::Transactions).await.unwrap();
+    assert_eq!((store.reader().feature_level(), members[0].levels()), (level, (level, level)));
+}
+
+#[testbed::test]
 async fn a_first_use_at_any_member_raises_the_level_of_all() {
     let members = cluster(3).await;
     let used = members.iter().map(|member| member.backend().require(Feature::Users));

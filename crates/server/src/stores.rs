@@ -22,7 +22,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use conclave_backend::{ServedStore, Stores};
-use conclave_catalog::{DEFAULT_NAME, check_name};
+use conclave_catalog::{DEFAULT_NAME, Reader, check_name};
 use conclave_config::Config;
 use conclave_platform::task::spawn;
 use conclave_services::methods::{self, METHODS};
@@ -91,6 +91,9 @@ pub(super) struct NamedByHost {
 pub(super) enum Needed {
     /// A quorum has confirmed the catalog since the start of this member.
     Current,
+    /// Like `Newest` while the cluster has only `default`, and like `Current` afterwards. A plain
+    /// cluster with certificates then serves what etcd would serve.
+    WithoutStores,
     /// If the member finds no quorum, the catalog that it had before its start is enough.
     Newest,
 }
@@ -163,19 +166,32 @@ impl OtherStores {
         let names_other = request.headers().get(STORE).is_some_and(|store| store != DEFAULT_NAME)
             || self.named_by_host(request).is_some()
             || TXN_PATHS.contains(&path);
-        if has_certificate || (knows_others && names_other) {
-            return Some(Needed::Current);
-        }
-        // The cluster might have closed `default`.
-        let may_be_closed = methods::find(path).is_none_or(|method| uses_data(&METHODS[method]));
-        (may_be_closed && !self.has_catalog(Needed::Newest)).then_some(Needed::Newest)
+        let needed = if knows_others && names_other {
+            Needed::Current
+        } else if has_certificate {
+            Needed::WithoutStores
+        } else if methods::find(path).is_none_or(|method| uses_data(&METHODS[method])) {
+            // The cluster might have closed `default`.
+            Needed::Newest
+        } else {
+            return None;
+        };
+        (!self.has_catalog(needed)).then_some(needed)
     }
 
     fn has_catalog(&self, needed: Needed) -> bool {
-        self.stores.catalog().knows_domain()
-            || (needed == Needed::Newest
-                && self.default.backend.standing().is_alone
-                && !self.stores.catalog().is_undecided())
+        let (catalog, default) = (self.stores.catalog(), &self.default.backend);
+        if catalog.knows_domain() {
+            return true;
+        }
+        let has_newest = default.standing().is_alone
+            && (!catalog.is_undecided() || default.reader().catalog_founders().is_empty());
+        let is_used = |reader: &Reader| reader.keeps_tombstones() || !reader.stores().is_empty();
+        match needed {
+            Needed::Current => false,
+            Needed::WithoutStores => has_newest && !catalog.reader().is_some_and(is_used),
+            Needed::Newest => has_newest,
+        }
     }
 
     /// Whether the request's host name might select a store once this member has learnt the DNS

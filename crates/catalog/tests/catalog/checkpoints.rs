@@ -99,8 +99,6 @@ fn only_a_checkpoint_makes_a_listing_durable() {
 #[test]
 fn a_new_replica_needs_a_checkpoint() {
     let mut copy = Catalog::with_nodes(2);
-    assert!(copy.machine.needs_checkpoint(), "the catalog has no directory yet");
-    copy.checkpoint();
     let store = copy.store(create("a", on([1])));
     let (group, version) = (store.group, store.version);
     assert!(!copy.machine.needs_checkpoint());

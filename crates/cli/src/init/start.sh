@@ -6,5 +6,7 @@ program=$(realpath "$program")
 cd "$(dirname "$0")"
 set -a
 CONCLAVE_DATA_DIR=${CONCLAVE_DATA_DIR:-data}
-. ./conclave.env
+# An editor may have added a byte order mark and carriage returns.
+settings=$(sed -e "1s/^$(printf '\357\273\277')//" -e "s/$(printf '\r')\$//" conclave.env)
+eval "$settings"
 exec "$program" "$@"

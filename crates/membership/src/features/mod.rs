@@ -168,14 +168,12 @@ impl Features {
 
     /// Answers the request of another member.
     pub async fn answer(self: Arc<Self>, peer_request: PeerRequest, respond: Responder) {
-        let answer = match peer_request.request {
-            Some(request @ (Request::RaiseLevel(_) | Request::FoundCatalog(_))) => {
-                Answer { outcome: Some(Outcome::of(self.lead(request).await)), status: None }
-            }
-            request => {
-                let Some(status) = self.carry_out(request).await else { return };
-                Answer { outcome: None, status: Some(status) }
-            }
+        let answer = if let Some(Request::RaiseLevel(level)) = peer_request.request {
+            let outcome = Outcome::of(self.raise_as_leader(level).await);
+            Answer { outcome: Some(outcome), status: None }
+        } else {
+            let Some(status) = self.carry_out(peer_request.request).await else { return };
+            Answer { outcome: None, status: Some(status) }
         };
         calls::reply(respond, &answer);
     }

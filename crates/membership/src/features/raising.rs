@@ -66,7 +66,11 @@ impl Features {
         if group.reader.feature_level() >= feature.level() {
             return Ok(());
         }
-        let level = feature.level().max(LEVEL_BASE);
+        // If the cluster has the feature, a store gets it without an answer from every member.
+        let level = match self.group.reader.feature_level() {
+            of_cluster if of_cluster >= feature.level() => of_cluster,
+            _ => feature.level().max(LEVEL_BASE),
+        };
         within_limit(group, async {
             self.raise_level(level).await?;
             while group.reader.feature_level() < level {
@@ -76,27 +80,6 @@ impl Features {
                         return Err(error.into());
                     }
                     Err(_) => sleep(PAUSE).await,
-                }
-            }
-            Ok(())
-        })
-        .await
-    }
-
-    /// Like [`require`](Self::require), for a feature of the catalog. Also waits until the cluster
-    /// has a catalog.
-    ///
-    /// # Errors
-    /// See [`FeatureError`].
-    pub async fn require_catalog(self: &Arc<Self>, feature: Feature) -> Result<(), FeatureError> {
-        self.require(feature).await?;
-        let is_founded = || !self.group.reader.catalog_founders().is_empty();
-        within_limit(&self.group, async {
-            while !is_founded() {
-                // The next round follows each error, because a later leader can do the work.
-                let _ = timeout(SILENCE_MAX, self.ask_leader(Request::FoundCatalog(true))).await;
-                if !is_founded() {
-                    sleep(PAUSE).await;
                 }
             }
             Ok(())
@@ -153,7 +136,7 @@ impl Features {
         let attempt = async move {
             let raised = timeout(
                 ATTEMPT_MAX + features.group.handle.time_for_writes(4),
-                features.ask_leader(Request::RaiseLevel(level)),
+                features.raise_at_leader(level),
             )
             .await;
             raised.unwrap_or(Err(EtcdError::Timeout.into()))
@@ -163,15 +146,15 @@ impl Features {
         attempt
     }
 
-    /// Sends a request to the leader. This member can be the leader itself.
-    async fn ask_leader(&self, request: Request) -> Raised {
+    /// Asks the leader to raise the level. This member can be the leader itself.
+    async fn raise_at_leader(&self, level: u32) -> Raised {
         let mut role = self.group.role.clone();
         let asked = *role.borrow();
         let leader = asked.leader.ok_or(EtcdError::NoLeader)?;
         if leader == self.own {
-            return self.lead(request).await;
+            return self.raise_as_leader(level).await;
         }
-        let peer_request = PeerRequest { request: Some(request) };
+        let peer_request = PeerRequest { request: Some(Request::RaiseLevel(level)) };
         let answer = tokio::select! {
             biased;
             answer = calls::ask(&self.group.handle, leader, &peer_request) => answer,
@@ -184,16 +167,8 @@ impl Features {
         answer.and_then(|answer| answer.outcome).ok_or(EtcdError::TooManyRequests)?.result()
     }
 
-    /// Carries out a request that only the leader can carry out.
-    pub(super) async fn lead(&self, request: Request) -> Raised {
-        match request {
-            Request::RaiseLevel(level) => self.raise_as_leader(level).await,
-            _ => Ok(self.members.found_catalog().await?),
-        }
-    }
-
     /// Raises the level if this member is the leader. Concurrent calls are safe.
-    async fn raise_as_leader(&self, level: u32) -> Raised {
+    pub(super) async fn raise_as_leader(&self, level: u32) -> Raised {
         let until = Instant::now() + SILENCE_MAX;
         let mut promised = BTreeSet::new();
         while self.group.reader.feature_level() < level {

@@ -10,7 +10,7 @@ use crate::calls::{Call, Field};
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct PeerRequest {
     /// Without a request, the member only reports its status.
-    #[prost(oneof = "Request", tags = "1, 2, 4, 5")]
+    #[prost(oneof = "Request", tags = "1, 2, 4")]
     pub(super) request: Option<Request>,
 }
 
@@ -27,10 +27,6 @@ pub(super) enum Request {
     /// always true.
     #[prost(bool, tag = "4")]
     ApplyDefaultQuota(bool),
-    /// Create the catalog. Only the leader gets this request. The value is always true. A leader of
-    /// `1b99059a` ignores the request, and creates the catalog by itself.
-    #[prost(bool, tag = "5")]
-    FoundCatalog(bool),
 }
 
 impl Call for PeerRequest {
@@ -44,7 +40,7 @@ pub struct Answer {
     /// The member's status after it has carried out the request.
     #[prost(message, optional, tag = "8")]
     pub(super) status: Option<MemberStatus>,
-    /// The outcome of a request to the leader.
+    /// The outcome of [`Request::RaiseLevel`].
     #[prost(message, optional, tag = "9")]
     pub(super) outcome: Option<Outcome>,
 }
@@ -64,7 +60,7 @@ pub(super) struct MemberStatus {
     pub(super) default_quota: bool,
 }
 
-/// The outcome of a request to the leader. All fields are empty after a success.
+/// The outcome of an attempt to raise the feature level. All fields are empty after a success.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Outcome {
     /// The number of the [`EtcdError`], or zero if there is none.

@@ -151,7 +151,7 @@ impl Recipients {
     /// Adds the first recipients and the restored revocations to the catalog, if it lacks them.
     pub(crate) async fn record_protection(&self) -> Result<(), StoreError> {
         let restored = restored(&self.node).await;
-        self.node.features.require_catalog(Feature::Tenants).await?;
+        self.node.features.require(Feature::Tenants).await?;
         let catalog = &self.catalog.barrier().await?.reader;
         if catalog.encryption(DEFAULT).recipients.is_empty() {
             let mut change = ClusterChange::default();

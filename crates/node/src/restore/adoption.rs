@@ -16,7 +16,7 @@ use std::{
     sync::Arc,
 };
 
-use conclave_catalog::{CATALOG, DEFAULT, Machine, catalog_replica};
+use conclave_catalog::{CATALOG, FIRST, Machine, catalog_replica};
 use conclave_config::{
     Config,
     layout::{
@@ -137,17 +137,14 @@ fn used_by_etcd(chosen: &Config, source: &Source) -> String {
 /// replica on this node count too.
 fn named_store(data_dir: &mut DataDir) -> Result<Option<String>, NodeError> {
     first_in_catalog(data_dir).or_else(|error| {
-        // Damaged data is the usual reason for a restore, so refuse only if it has a catalog. A node
-        // of `1b99059a` can have the directory of a store before that of its catalog.
-        let is_of_other_group = |entry: fs::DirEntry| {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            name.strip_prefix("group-")
-                .and_then(|id| id.parse().ok())
-                .is_some_and(|id: u64| id != DEFAULT.0)
+        // Damaged data is the usual reason for a restore, so refuse only if it shows a named store.
+        let is_of_store = |entry: fs::DirEntry| {
+            let name = entry.file_name();
+            let id = name.to_str().and_then(|name| name.strip_prefix("group-")?.parse().ok());
+            id.is_some_and(|id: u64| id >= FIRST.0)
         };
         let state = fs::read_dir(data_dir.path().join(STATE));
-        let has_catalog = state.into_iter().flatten().flatten().any(is_of_other_group);
-        if has_catalog { Err(error) } else { Ok(None) }
+        if state.into_iter().flatten().flatten().any(is_of_store) { Err(error) } else { Ok(None) }
     })
 }
 

@@ -109,10 +109,8 @@ async fn a_drained_node_loses_its_replicas_and_no_write() {
 }
 
 #[testbed::test]
-async fn a_member_takes_its_first_zone_once_the_cluster_has_stores() {
+async fn a_member_takes_its_first_zone_from_its_flag() {
     let mut cluster = Cluster::start_with(2, |config| config.zone = Some("east".to_owned())).await;
-    sleep(Duration::from_secs(5)).await;
-    assert!(cluster.stores(0).catalog().reader().is_none());
     cluster.create(0, "a").await;
     for flag in [None, Some("west")] {
         sleep(Duration::from_secs(5)).await;

@@ -5,7 +5,7 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_config::engine::Engine;
 use testbed::{Speed, Work, set_speed};
-use tonic::Code;
+use tonic::{Code, transport::Channel};
 
 use super::{plain_client::PlainClient, *};
 
@@ -85,7 +85,7 @@ async fn after_a_clean_stop_a_lone_member_shows_all_that_it_had() {
 }
 
 #[testbed::test]
-async fn a_lone_member_of_a_cluster_without_stores_has_no_catalog_and_serves_weak_reads() {
+async fn a_lone_member_of_a_cluster_without_stores_serves_weak_reads() {
     let mut cluster = Cluster::start(3).await;
     assert_eq!(cluster.plain_client(0, "default").put("k").await.unwrap(), 2);
     sleep(10 * SECOND).await;
@@ -93,7 +93,6 @@ async fn a_lone_member_of_a_cluster_without_stores_has_no_catalog_and_serves_wea
         cluster.open(0, "default").await.reader().feature_level(),
         conclave_kv::feature::LEVEL
     );
-    assert!(cluster.stores(0).catalog().reader().is_none());
     for at in [2, 1, 0] {
         cluster.stop(at).await;
     }
@@ -102,7 +101,28 @@ async fn a_lone_member_of_a_cluster_without_stores_has_no_catalog_and_serves_wea
 }
 
 #[testbed::test]
-async fn a_member_that_has_missed_the_first_store_does_not_serve_the_closed_default() {
+async fn a_lone_member_that_has_missed_the_domain_leads_no_host_name_to_default() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.plain_client(0, "default").put("k").await.unwrap();
+    sleep(SECOND).await;
+    cluster.stop(2).await;
+    cluster.wait_for_catalog(0).await;
+    cluster.stores(0).admin().set_domain("stores.example").await.unwrap();
+    cluster.stop(1).await;
+    cluster.stop(0).await;
+    cluster.start_member(2).await;
+    sleep(10 * SECOND).await;
+    let address = format!("http://{}", cluster.node(2).client_addr());
+    let host = "http://t1.stores.example".parse().unwrap();
+    let channel =
+        conclave_client::plain_channel(Channel::from_shared(address).unwrap().origin(host));
+    let range = RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+    let refused = KvClient::new(channel).range(range).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+}
+
+#[testbed::test]
+async fn a_member_that_has_missed_the_closing_of_default_does_not_serve_it() {
     let mut cluster = Cluster::start(3).await;
     sleep(SECOND).await;
     cluster.stop(2).await;

@@ -103,7 +103,7 @@ async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release()
     let fleet = Fleet::start().await;
     // An earlier release has created these stores, so the catalog keeps no tombstones yet.
     let stores = fleet.stores();
-    stores.node.features.require_catalog(conclave_kv::feature::Feature::Stores).await.unwrap();
+    stores.node.features.require(conclave_kv::feature::Feature::Stores).await.unwrap();
     let reader = &stores.catalog.group().await.reader;
     until("the catalog knows the nodes", async || {
         reader.nodes().len() == fleet.cluster.nodes.len()
@@ -203,5 +203,24 @@ async fn the_gateway_leads_no_host_name_of_a_store_to_default() {
         caller.host = host;
         let answer = caller.send("/v3/kv/put", &[], r#"{"key":"aw=="}"#.into()).await.unwrap();
         assert_eq!(answer.status(), status, "{host}");
+    }
+}
+
+#[testbed::test]
+async fn a_lone_member_serves_a_certificate_only_if_the_cluster_has_no_stores() {
+    for (has_store, expected) in [(false, Ok(())), (true, Err(tonic::Code::Unavailable))] {
+        let mut fleet = Fleet::start().await;
+        if has_store {
+            fleet.create_listing("a", &["tenant"]).await;
+        }
+        sleep(Duration::from_secs(5)).await;
+        for at in [2, 1, 0] {
+            fleet.cluster.stop(at).await;
+        }
+        fleet.cluster.start_member(0).await;
+        let range = RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+        let caller = fleet.connect(0, &fleet.authority, CLIENT).await;
+        let read = caller.call::<()>("/etcdserverpb.KV/Range", &[], range).await;
+        assert_eq!(read.map_err(|status| status.code()), expected);
     }
 }
