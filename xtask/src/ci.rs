@@ -100,6 +100,7 @@ fn background() -> Vec<Stage> {
         lint("clippy of the gate's tests", &clippy("--keep-going --test *")),
         lint("docs", "doc --locked --no-deps --workspace --keep-going"),
         Stage::cargo("package", PACKAGE),
+        Stage::cargo("programs of the kept release", "xtask prove released-programs"),
         Stage::cargo("tier search", "xtask test --tier=search"),
     ];
     let threads = thread::available_parallelism().map_or(1, |count| count.get());

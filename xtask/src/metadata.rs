@@ -23,7 +23,7 @@ pub(crate) struct Package {
     pub(crate) categories: usize,
     /// Whether docs.rs shows the items of all features.
     pub(crate) documents_all_features: bool,
-    /// See [`is_shipped`].
+    /// Whether the package is for users. These packages are in the folder `crates`.
     pub(crate) shipped: bool,
     /// The kind and the root file of each library, binary, test, example and bench.
     pub(crate) targets: Vec<(String, PathBuf)>,
@@ -81,8 +81,7 @@ fn parse_package(json: &Value) -> Result<Package> {
     })
 }
 
-/// Whether a package is for users. These packages are in the folder `crates`.
-pub(crate) fn is_shipped(package: &Value) -> bool {
+fn is_shipped(package: &Value) -> bool {
     let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
     manifest.ancestors().nth(2).is_some_and(|folder| folder.ends_with("crates"))
 }

@@ -168,8 +168,8 @@ pub(crate) enum Proof {
     /// Check the permissions for a million random nested transactions. A very simple authorizer
     /// must give the same results.
     Users,
-    /// Upgrade a cluster of each released version under load, and downgrade it again, on each
-    /// engine. The first run builds these versions.
+    /// Upgrade a cluster of the kept release under load, and go back, on each engine. A member of
+    /// the release before it must be refused. The first run builds these two releases.
     Upgrade,
     /// Run five nodes with the archive, 50 tenants and transfers through all kinds of faults. Check
     /// that their resources stop growing, and restore the archive at the end.
@@ -201,14 +201,13 @@ pub(crate) enum Proof {
     /// Install the Helm chart under a real Kubernetes, and change the release while a tenant works.
     /// The kubelet runs in a virtual machine (needs Debian and qemu).
     Kubernetes,
-    /// Compile the examples and the public paths of the released versions with the current crates.
+    /// Compile the examples and the documented programs of the kept release with the current
+    /// crates. The gate does this too.
     ReleasedPrograms,
-    /// Compare the API of all crates with the released versions (needs cargo-semver-checks).
-    Semver,
     /// Compile each published crate with the oldest compiler that its manifest allows. Installs
     /// these compilers with rustup.
     RustVersions,
-    /// Run all proofs: the released API, old compilers, crash points, a full disk, power cuts,
+    /// Run all proofs: released programs, old compilers, crash points, a full disk, power cuts,
     /// exploration, placement, users, two-phase commit, transactions across stores, transfers (if
     /// PostgreSQL is installed), an upgrade, the soak, real programs, mutants, stores and locks.
     /// Then run five hundred simulated hours and ten rounds of all scenarios on each engine.
@@ -239,12 +238,10 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Whole { minutes, seeds } => whole(*minutes, *seeds),
         Proof::Real { test, engine } => real::run(test.as_deref(), *engine),
         Proof::Kubernetes => real::kubernetes(),
-        Proof::ReleasedPrograms => released::programs::run(),
-        Proof::Semver => released::semver(),
+        Proof::ReleasedPrograms => released::programs(),
         Proof::RustVersions => rust_versions::run(),
         Proof::All(seeds) => {
-            released::programs::run()?;
-            released::semver()?;
+            released::programs()?;
             rust_versions::run()?;
             tests("crash-points", &[])?;
             full_disk()?;

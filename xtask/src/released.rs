@@ -1,136 +1,183 @@
-//! Checks that programs for the released versions still compile.
+//! `cargo xtask prove released-programs`: compiles the programs of the kept release, unchanged,
+//! against the current crates.
+//!
+//! The programs are the examples, the ledger, the Rust blocks of all Markdown files, and the
+//! examples in doc comments. `rustc` checks them against the libraries that cargo has built for the
+//! tests, so no crate is compiled again. These libraries have all features that the tests use. The
+//! check therefore does not notice that an item has moved behind a feature.
 
-mod api;
-pub(crate) mod programs;
-
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use xtask::{command, workspace};
+use xtask::{command, skipped, workspace};
 
-use self::api::Features;
 use crate::metadata::list;
 
-/// The commits of the released versions, oldest first.
-pub(crate) const COMMITS: [&str; 4] = ["c0fe8cc", "522afc4c", "1df066be", "1d915abc"];
+/// The commit of the release whose programs, commands and members must keep working.
+pub(crate) const KEPT: &str = "1b99059a";
+/// The root files of the programs, as patterns of git.
+const PROGRAMS: [&str; 2] = [":(glob)crates/*/examples/*.rs", "examples/ledger/src/main.rs"];
+/// The files whose text can have examples, as patterns of git.
+const DOCUMENTS: [&str; 2] = ["*.md", ":(glob)crates/*/src/**/*.rs"];
 
-/// `cargo xtask prove semver`: compares the API of all crates with each released version. The
-/// module [`api`] ensures that an item which has moved to another crate is compared too.
-pub(crate) fn semver() -> Result<()> {
-    ensure!(command::cargo_has("semver-checks"), "run `cargo install cargo-semver-checks` first");
-    let count = count_breaks(Features::All)? + count_breaks(Features::None)?;
-    ensure!(count == 0, "the API has {count} breaks");
+pub(crate) fn programs() -> Result<()> {
+    if !has_commit(KEPT) {
+        skipped::record(&format!(
+            "the programs of the release {KEPT} were not compiled, because this clone lacks that \
+             commit; `git fetch --unshallow` gets it"
+        ));
+        return Ok(());
+    }
+    let source = source(KEPT)?;
+    let mut programs = tracked(&source, PROGRAMS)?;
+    programs.push(write_documented(&source)?);
+    let libraries = libraries()?;
+    let mut broken = Vec::new();
+    for program in &programs {
+        if !compiles(program, &libraries)? {
+            broken.push(program.display().to_string());
+        }
+    }
+    ensure!(broken.is_empty(), "these programs of {KEPT} no longer compile: {}", broken.join(", "));
+    println!("{} programs of {KEPT} compile", programs.len());
     Ok(())
 }
 
-/// Prints and counts the breaks for programs that use these features.
-fn count_breaks(features: Features) -> Result<usize> {
-    println!("= features: {features:?}");
-    let current = folder().join("current.json");
-    api::describe(&workspace::root(), &current, features)?;
-    let [.., newest] = COMMITS;
-    let mut count = 0;
-    for commit in COMMITS {
-        // Where two released versions differ, the current one can follow only the newer.
-        // An item that has only moved behind a feature has no such excuse.
-        let with_all = |commit| described(commit, Features::All);
-        let released = breaks(&with_all(commit)?, &with_all(newest)?)?;
-        let all = breaks(&described(commit, features)?, &current)?;
-        let (allowed, new): (Vec<_>, Vec<_>) =
-            all.difference(&released).partition(|found| is_allowed(found));
-        println!("== {commit}: {} breaks, besides {} in {newest}", new.len(), released.len());
-        new.iter().for_each(|line| println!("{line}"));
-        allowed.iter().for_each(|line| println!("allowed: {line}"));
-        count += new.len();
-    }
-    Ok(count)
+fn git(folder: &Path) -> Command {
+    let mut git = Command::new("git");
+    git.arg("-C").arg(folder);
+    git
 }
 
-/// Whether a break is a new field in one of the structs for which `CONTRIBUTING.md` allows this.
-fn is_allowed(found: &str) -> bool {
-    let field = found.strip_prefix("constructible_struct_adds_field: field ");
-    matches!(field.and_then(|field| field.split_once('.')), Some(("Config" | "Counters", _)))
-}
-
-/// The failures that cargo-semver-checks reports, without their places in the source.
-fn breaks(old: &Path, new: &Path) -> Result<BTreeSet<String>> {
-    let mut check = command::cargo(["semver-checks", "--release-type=minor", "--color=never"]);
-    let output =
-        check.arg("--baseline-rustdoc").arg(old).arg("--current-rustdoc").arg(new).output()?;
-    let (mut found, mut lint) = (BTreeSet::new(), None);
-    for line in str::from_utf8(&output.stdout)?.lines() {
-        if let Some(heading) = line.strip_prefix("--- ") {
-            lint = heading.strip_prefix("failure ").and_then(|rest| rest.split(':').next());
-        } else if let Some(lint) = lint
-            && line.starts_with("  ")
-            && !line.starts_with("   ")
-        {
-            let words: Vec<&str> =
-                line.split_whitespace().filter(|it| !it.contains(".rs:")).collect();
-            found.insert(format!("{lint}: {}", words.join(" ").trim_end_matches(" in")));
-        }
-    }
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success() || !found.is_empty(), "cargo-semver-checks failed: {errors}");
-    Ok(found)
-}
-
-/// A folder with the source code of a released version.
-pub(crate) fn source(commit: &str) -> Result<PathBuf> {
-    let source = folder().join(commit);
-    if !source.exists() {
-        let mut clone = Command::new("git");
-        clone.args(["clone", "--quiet", "--shared", "--no-checkout"]);
-        command::run(clone.arg(workspace::root()).arg(&source))?;
-    }
-    command::run(Command::new("git").arg("-C").arg(&source).args(["checkout", "-q", commit]))?;
-    Ok(source)
-}
-
-/// The file with the API of a released version. The first call writes it.
-fn described(commit: &str, features: Features) -> Result<PathBuf> {
-    let file = folder().join(match features {
-        Features::All => format!("{commit}.json"),
-        Features::None => format!("{commit}-no-features.json"),
-    });
-    if !file.exists() {
-        let (source, draft) = (source(commit)?, file.with_extension("draft"));
-        api::describe(&source, &draft, features)?;
-        fs::rename(draft, &file)?;
-    }
-    Ok(file)
+fn has_commit(commit: &str) -> bool {
+    let mut find = git(&workspace::root());
+    find.args(["cat-file", "-e", &format!("{commit}^{{commit}}")]).stderr(Stdio::null());
+    find.status().is_ok_and(|status| status.success())
 }
 
 fn folder() -> PathBuf {
     workspace::target().join("releases")
 }
 
-/// A cargo command for the workspace in `source`. All these commands share one target folder.
-fn cargo(source: &Path, args: &[&str]) -> Command {
-    let mut cargo = command::cargo(args);
-    cargo.arg("--manifest-path").arg(source.join("Cargo.toml"));
-    // Rustdoc's JSON needs `RUSTC_BOOTSTRAP`. Each change of this variable would rebuild crates.
-    cargo.env("CARGO_TARGET_DIR", folder().join("target")).env("RUSTC_BOOTSTRAP", "1");
-    cargo
+/// A folder with the source code of a release.
+pub(crate) fn source(commit: &str) -> Result<PathBuf> {
+    let source = folder().join(commit);
+    if !source.exists() {
+        let clone = ["clone", "--quiet", "--shared", "--no-checkout", "."];
+        command::run(git(&workspace::root()).args(clone).arg(&source))?;
+    }
+    command::run(git(&source).args(["checkout", "--quiet", "--force", commit]))?;
+    Ok(source)
 }
 
-/// The packages of a workspace, as `cargo metadata` describes them.
-fn packages(source: &Path) -> Result<Vec<Value>> {
-    let mut read = cargo(source, &["metadata", "--no-deps", "--format-version=1"]);
-    let json: Value = serde_json::from_str(&command::output(&mut read)?)?;
-    Ok(list(&json["packages"]).to_vec())
+/// The files that match the patterns. Each pattern must match a file.
+fn tracked(source: &Path, patterns: [&str; 2]) -> Result<Vec<PathBuf>> {
+    let listed = command::output(git(source).args(["ls-files", "--error-unmatch"]).args(patterns))?;
+    Ok(listed.lines().map(|file| source.join(file)).collect())
 }
 
-/// The features of a package.
-fn features(package: &Value) -> impl Iterator<Item = &str> {
-    let features = package["features"].as_object().into_iter().flatten();
-    features.map(|(name, _)| &**name)
+/// Builds the libraries of the workspace. Returns their files and those of their dependencies, by
+/// the names of the crates.
+fn libraries() -> Result<BTreeMap<String, String>> {
+    let mut build = workspace::build_command("--lib --message-format=json-render-diagnostics");
+    let mut libraries = Vec::new();
+    for line in command::output(&mut build)?.lines() {
+        let message: Value = serde_json::from_str(line)?;
+        let mut files = list(&message["filenames"]).iter().filter_map(Value::as_str);
+        if let Some(file) = files.find(|file| file.ends_with(".rmeta")) {
+            let name = message["target"]["name"].as_str().context("a library has a name")?;
+            libraries.push((list(&message["features"]).len(), name.to_owned(), file.to_owned()));
+        }
+    }
+    // Cargo builds `serde` a second time for macros, with fewer features. The map keeps the last
+    // file of each name.
+    libraries.sort();
+    Ok(libraries.into_iter().map(|(_, name, file)| (name, file)).collect())
 }
 
-fn text(json: &Value) -> &str {
-    json.as_str().unwrap_or_default()
+/// Checks a program as `cargo check` does, and prints its errors.
+fn compiles(program: &Path, libraries: &BTreeMap<String, String>) -> Result<bool> {
+    let mut rustc = Command::new("rustc");
+    rustc.current_dir(workspace::root()).env("CARGO_MANIFEST_DIR", folder());
+    rustc.args(["--edition=2024", "--emit=metadata", "--cap-lints=allow"]).arg(program);
+    rustc.arg("-o").arg(folder().join("checked.rmeta"));
+    rustc.arg(format!("-Ldependency={}", workspace::target().join("debug/deps").display()));
+    rustc.args(libraries.iter().map(|(name, file)| format!("--extern={name}={file}")));
+    Ok(rustc.status().context("starting rustc")?.success())
+}
+
+/// Writes one program with the examples of all documents, and returns its path. Each example is a
+/// module that has the name of its document.
+fn write_documented(source: &Path) -> Result<PathBuf> {
+    let (mut program, mut count) = ("fn main() {}\n".to_owned(), 0);
+    for document in tracked(source, DOCUMENTS)? {
+        let text = fs::read_to_string(&document)?;
+        let found = if document.extension().is_some_and(|extension| extension == "md") {
+            examples(text.lines())
+        } else {
+            let lines = text.lines().map(str::trim_start);
+            examples(lines.filter_map(|line| line.strip_prefix("//!").or(line.strip_prefix("///"))))
+        };
+        let name = document.strip_prefix(source)?.display().to_string();
+        let name = name.replace(['/', '.', '-'], "_");
+        for (number, example) in (1..).zip(found) {
+            writeln!(program, "\nmod {name}_{number} {{\n{example}}}")?;
+            count += 1;
+        }
+    }
+    ensure!(count > 0, "the documents of {KEPT} have no examples");
+    println!("the documents of {KEPT} have {count} examples");
+    let path = folder().join("documented.rs");
+    fs::write(&path, program)?;
+    Ok(path)
+}
+
+/// Extracts the Rust examples from Markdown, by rustdoc's rules. An example without `main` becomes
+/// the body of `main`. A line that starts with `# ` is hidden in the docs, but is still compiled.
+fn examples<'a>(markdown: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut block: Option<(bool, String)> = None;
+    for line in markdown {
+        let text = line.trim_start();
+        match (text.strip_prefix("```"), &mut block) {
+            (Some(words), None) => {
+                let is_rust = words.split(',').all(|word| ["", "rust", "no_run"].contains(&word));
+                block = Some((is_rust, String::new()));
+            }
+            (Some(_), Some(_)) => {
+                let code = block.take().filter(|(is_rust, _)| *is_rust).map(|(_, code)| code);
+                found.extend(code.map(|code| match code.contains("fn main(") {
+                    true => code,
+                    false => format!("fn main() {{\nlet _ = (|| {{\n{code}}})();\n}}\n"),
+                }));
+            }
+            (None, Some((_, code))) => {
+                *code += if text == "#" { "" } else { text.strip_prefix("# ").unwrap_or(text) };
+                *code += "\n";
+            }
+            (None, None) => {}
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn examples_are_found_as_rustdoc_finds_them() {
+        let markdown = "Text.\n```\n# use a;\n#[b]\n```\n```text\nno\n```\n- ```rust,no_run\n  fn \
+                        main() {}\n  ```\n";
+        let found = examples(markdown.lines().map(|line| line.trim_start_matches("- ")));
+        assert_eq!(
+            found,
+            ["fn main() {\nlet _ = (|| {\nuse a;\n#[b]\n})();\n}\n", "fn main() {}\n"]
+        );
+    }
 }
