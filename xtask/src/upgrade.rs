@@ -1,5 +1,9 @@
-//! `cargo xtask prove upgrade`: tests mixed clusters on real processes. Some members run a
-//! released version, and the others run this version.
+//! `cargo xtask prove upgrade`: tests mixed clusters on real processes. Some members run a release,
+//! and the others run this version.
+//!
+//! Three variables name programs that are already built: `CONCLAVE_BIN` this version,
+//! `CONCLAVE_TEST_KEPT_BIN` the kept release, and `CONCLAVE_TEST_REFUSED_BIN` the release before
+//! it.
 
 use std::path::PathBuf;
 
@@ -8,21 +12,18 @@ use xtask::{command, engine::Engine};
 
 use crate::{cluster, released, test::proofs};
 
-/// The variables that name the programs of the releases, oldest first.
-const VARIABLES: [&str; released::COMMITS.len()] = [
-    "CONCLAVE_RELEASED_BIN",
-    "CONCLAVE_SECOND_RELEASED_BIN",
-    "CONCLAVE_THIRD_RELEASED_BIN",
-    "CONCLAVE_FOURTH_RELEASED_BIN",
-];
+/// The commit of the newest release whose members this version refuses.
+const REFUSED: &str = "1d915abc";
 
 pub(crate) fn run() -> Result<()> {
-    let programs = VARIABLES.into_iter().zip(released::COMMITS);
-    let programs = programs.map(|(variable, commit)| Ok((variable, released(variable, commit)?)));
-    let programs = programs.collect::<Result<Vec<_>>>()?;
-    let node = cluster::optimised_node()?;
-    for mut test in proofs::tests("upgrade", "")? {
-        test.env("CONCLAVE_BIN", &node).envs(programs.clone());
+    let programs = [
+        release("CONCLAVE_TEST_KEPT_BIN", released::KEPT)?,
+        release("CONCLAVE_TEST_REFUSED_BIN", REFUSED)?,
+        ("CONCLAVE_BIN", cluster::optimised_node()?),
+    ];
+    // The tests mostly wait for the nodes, so they use the build of `cargo xtask cluster`.
+    for mut test in proofs::tests_in("test", "upgrade", "")? {
+        test.envs(programs.clone());
         for engine in Engine::ALL {
             command::run_within(test.env("CONCLAVE_TEST_ENGINE", engine.name()), cluster::LIMIT)?;
         }
@@ -30,16 +31,16 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// The program of a released version. Without the variable, the first run builds the program in the
-/// target folder.
-fn released(variable: &str, commit: &str) -> Result<PathBuf> {
+/// A variable with the program of a release. If the variable is not set, the first run builds the
+/// program in the target folder.
+fn release(variable: &'static str, commit: &str) -> Result<(&'static str, PathBuf)> {
     if let Some(program) = std::env::var_os(variable) {
-        return Ok(program.into());
+        return Ok((variable, std::path::absolute(program)?));
     }
     let source = released::source(commit)?;
     let built = source.join("target");
     let mut build = command::cargo(["build", "--locked", "--bin", "conclave", "--manifest-path"]);
     build.arg(source.join("Cargo.toml")).arg("--target-dir").arg(&built);
     command::run(&mut build)?;
-    Ok(built.join("debug").join("conclave"))
+    Ok((variable, built.join("debug").join("conclave")))
 }

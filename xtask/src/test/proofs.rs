@@ -12,7 +12,7 @@ use crate::metadata::Metadata;
 /// The program with the scenarios on real processes.
 pub(super) const SCENARIOS: &str = "conclave-tests/cluster";
 /// The programs in which each proof looks for its tests.
-const PROGRAMS: [(&str, &str); 12] = [
+const PROGRAMS: [(&str, &str); 11] = [
     ("crash-points", "conclave-sim/crash_points"),
     ("explore", "conclave-sim/explore"),
     ("full-disk", "conclave-storage/lib"),
@@ -24,7 +24,6 @@ const PROGRAMS: [(&str, &str); 12] = [
     ("stores", "conclave-catalog/catalog"),
     ("transactions-across", "conclave-sim/sim"),
     ("upgrade", SCENARIOS),
-    ("upgrade", "conclave-node/lib"),
 ];
 
 /// The programs with tests of the tier `search`. Each one makes the build of the gate longer.
@@ -59,6 +58,11 @@ pub(super) fn runs(proof: &str, program: &str) -> bool {
 /// Builds the tests of a proof with optimisation. Returns commands that run those whose names
 /// contain `wanted`, one after the other.
 pub(crate) fn tests(proof: &str, wanted: &str) -> Result<Vec<Command>> {
+    tests_in("optimised", proof, wanted)
+}
+
+/// Like [`tests`], with this profile of cargo.
+pub(crate) fn tests_in(profile: &str, proof: &str, wanted: &str) -> Result<Vec<Command>> {
     let (metadata, tier) = (Metadata::read()?, Tier::Prove(proof.to_owned()));
     let mut commands = Vec::new();
     for (_, program) in PROGRAMS.iter().filter(|(name, _)| *name == proof) {
@@ -69,7 +73,7 @@ pub(crate) fn tests(proof: &str, wanted: &str) -> Result<Vec<Command>> {
             (_, "lib") => format!("--package {package} --all-features --lib"),
             _ => format!("--package {package} --all-features --test {target}"),
         };
-        programs::build(&format!("--profile=optimised {selection}"), |program| {
+        programs::build(&format!("--profile={profile} {selection}"), |program| {
             let mut tests = tiers::select(&program, &metadata, &tier)?;
             tests.retain(|name| name.contains(wanted));
             let mut command = program.command();
