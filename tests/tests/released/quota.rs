@@ -1,5 +1,5 @@
-//! Checks that a store above the default quota keeps serving after an upgrade. The released version
-//! had no quota, so its stores can be larger than the default quota.
+//! Checks that a store above the default quota keeps serving after an upgrade. The release
+//! `c0fe8cc` had no quota, so its stores can be larger than the default quota.
 
 use std::{
     fs,
@@ -10,13 +10,11 @@ use anyhow::{Result, ensure};
 use conclave_api::etcdserverpb::{PutRequest, RangeRequest};
 use conclave_tests::load::{Client, connect};
 use tokio::time::sleep;
-use xtask::{engine::Engine, server::Launch};
 
-use super::{PEER, unpack};
+use crate::{levels::Sample, samples::unpack};
 
-/// The default quota of the node in this test. The data of the released version has more than 10
-/// KiB, so it exceeds this quota.
-const QUOTA_BYTES: usize = 1 << 10;
+/// The default quota of the node in this test. The data of the sample exceeds it.
+const QUOTA_BYTES: usize = 512;
 const WARNING: &str = "the store is larger than the default quota, so it has no quota";
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -28,14 +26,9 @@ async fn put(kv: &mut Client, value_bytes: usize) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_above_the_default_quota_keeps_serving_with_a_warning() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    unpack(Engine::Raft, directory.path())?;
-    let flags = [
-        Engine::Raft.flag(),
-        format!("--initial-cluster=n1={PEER}"),
-        format!("--initial-advertise-peer-urls={PEER}"),
-    ];
-    let launch = Launch::nodes(1).dir(directory.path()).flags(flags);
+    let sample = Sample::of(1);
+    let directory = unpack(&sample.name())?;
+    let launch = sample.launch(directory.path());
     let mut cluster = launch.env("CONCLAVE_TEST_QUOTA_BYTES", QUOTA_BYTES).start()?;
     let mut kv = connect(&cluster.servers()[0].endpoint())?;
 
