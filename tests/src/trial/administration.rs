@@ -51,9 +51,6 @@ impl Trial {
         if let Some(folder) = &setup.folder {
             init(setup, folder, &["finish".to_owned()])?;
             set_domain()?;
-        } else if setup.stores_first {
-            set_domain()?;
-            self.require_users(DEFAULT).await?;
         } else {
             self.require_users(DEFAULT).await?;
             set_domain()?;

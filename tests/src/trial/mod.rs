@@ -60,9 +60,6 @@ pub struct Setup {
     /// Whether the node keeps unsynced writes in its own memory. If true, `kill -9` loses these
     /// writes, as a power failure would.
     pub volatile: bool,
-    /// Whether the cluster begins to use stores before it requires users. The release `522afc4c`
-    /// needs this order.
-    pub stores_first: bool,
     /// A new path. If it is set, the nodes' program writes their certificates and settings there
     /// with `conclave init`. The store `default` then is closed, and has no user but [`ROOT`].
     pub folder: Option<PathBuf>,
@@ -161,13 +158,9 @@ impl Trial {
             flags.extend(secure.map(str::to_owned));
         }
         flags.extend_from_slice(&setup.flags);
-        // Make the members compare their data every second, except in two cases:
-        //
-        // - The setup names another program. That program may be an old version without
-        //   `--corrupt-check-time`.
-        // - The setup switches on a mutant. The comparison could stop a member before this test's
-        //   own checks find the wrong data.
-        if setup.program.is_none() && setup.mutant.is_none() {
+        // Make the members compare their data every second. With a mutant, the comparison could stop
+        // a member before this test's own checks find the wrong data.
+        if setup.mutant.is_none() {
             flags.push("--corrupt-check-time=1s".to_owned());
         }
         let mut cluster = launch.flags(&flags).spawn()?;

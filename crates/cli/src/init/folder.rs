@@ -234,6 +234,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_script_reads_settings_with_a_byte_order_mark_and_carriage_returns() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = include_str!("start.sh").replace("command -v conclave", "command -v printenv");
+        fs::write(dir.path().join("start"), script).unwrap();
+        fs::write(dir.path().join("conclave.env"), "\u{feff}# Text\r\n\r\nA=b\r\n").unwrap();
+        let mut start = std::process::Command::new("sh");
+        let output = start.arg(dir.path().join("start")).arg("A").output().unwrap();
+        assert_eq!(output.stdout, b"b\n", "{output:?}");
+    }
+
+    #[test]
     fn the_files_of_a_folder_are_read_however_they_were_saved() {
         let plan = serde_json::to_string_pretty(&Plan::default()).unwrap();
         let forms: [(&str, fn(String) -> Vec<u8>); 4] = [
