@@ -106,7 +106,6 @@ impl Archive {
     }
 
     /// Sets the private keys for encrypted objects.
-    #[doc(hidden)]
     pub fn decrypt_with(&mut self, identities: Arc<Identities>) {
         self.identities = identities;
     }
@@ -157,7 +156,6 @@ impl Archive {
     }
 
     /// Whether the newest base shows that a store has had recipients.
-    #[doc(hidden)]
     pub async fn is_encrypted(&self, group: GroupId) -> bool {
         let Ok(timeline) = self.timeline(group).await else { return false };
         let Some(base) = timeline.bases.last() else { return false };

@@ -82,7 +82,6 @@ impl Archive {
     ///
     /// # Errors
     /// Fails if the objects with these slots cannot be read.
-    #[doc(hidden)]
     pub async fn is_unchanged(&self, group: GroupId, from: Slot, to: Slot) -> Result<bool, Error> {
         self.avoiding_damage(group, |timeline| async move {
             let first = self.revision_at(&timeline, from).await?;
@@ -96,7 +95,6 @@ impl Archive {
     ///
     /// # Errors
     /// Fails if the segment with this change cannot be read.
-    #[doc(hidden)]
     pub async fn setback(&self, cut: &Cut, tolerance: Duration) -> Result<Option<Duration>, Error> {
         let timeline = self.timeline(cut.group).await?;
         let chain = timeline.chain_before(cut.slot).ok_or(Error::NotArchived)?;

@@ -14,7 +14,6 @@ impl Archive {
     ///
     /// # Errors
     /// Fails if an object after the cut cannot be read.
-    #[doc(hidden)]
     pub async fn partners(
         &self,
         group: GroupId,
@@ -32,7 +31,6 @@ impl Archive {
 
     /// Whether the last segment of a store shows that the store has never had a partner. This needs
     /// no private key.
-    #[doc(hidden)]
     pub async fn has_no_partners(&self, group: GroupId) -> bool {
         let Ok(timeline) = self.timeline(group).await else { return false };
         let Some(last) = timeline.segments.iter().max_by_key(|segment| segment.last) else {

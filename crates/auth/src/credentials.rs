@@ -69,7 +69,6 @@ impl Credentials {
     }
 
     /// What the certificate of the connection says about the user, whatever token the request has.
-    #[doc(hidden)]
     pub fn of_certificate(metadata: &HeaderMap, extensions: &Extensions) -> Self {
         let secured = extensions.get::<Secured>().filter(|_| !metadata.contains_key(GATEWAY));
         let name = secured.and_then(|secured| secured.common_name.clone());
@@ -77,7 +76,6 @@ impl Credentials {
     }
 
     /// Whether this is a certificate with the common name `root`.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_certificate_of_root(&self) -> bool {
         matches!(self, Self::Certificate(name) if &**name == ROOT)

@@ -298,17 +298,13 @@ pub struct NewStore {
     /// The encoded source that a store from a snapshot follows. Empty if it follows none.
     pub source: bytes::Bytes,
     /// Whether a store that replaces another one stays incomplete until [`StoreAdmin::replace`].
-    #[doc(hidden)]
     pub is_held: bool,
     /// Whether a store from a snapshot begins above all earlier revisions of its name. With `None`,
     /// the member decides.
-    #[doc(hidden)]
     pub continues: Option<bool>,
     /// Whether a store that replaces another one gets the users of its snapshot.
-    #[doc(hidden)]
     pub old_users: bool,
     /// Whether the snapshot has the users that the replaced store has archived last.
-    #[doc(hidden)]
     pub has_newest_users: bool,
 }
 
@@ -362,7 +358,6 @@ pub struct NodeChange {
     /// Whether to move all replicas away from the node. See [`Node::draining`].
     pub draining: Option<bool>,
     /// The new pool of the node. The empty text means the default pool.
-    #[doc(hidden)]
     pub pool: Option<String>,
 }
 

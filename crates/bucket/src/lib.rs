@@ -41,7 +41,6 @@ pub fn open(url: &str) -> Result<Arc<dyn Bucket>, OpenError> {
 }
 
 /// How a command waits for a cloud that fails.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
     /// A request is repeated for this long. It must be below 15 minutes, when signatures expire.
@@ -54,7 +53,6 @@ pub struct Patience {
 ///
 /// # Errors
 /// If the URL or a variable is invalid.
-#[doc(hidden)]
 pub fn open_patiently(url: &str, patience: Patience) -> Result<Arc<dyn Bucket>, OpenError> {
     open_any(url, &environment(), Some(patience))
 }

@@ -44,19 +44,16 @@ pub enum Amendment {
     },
     /// Gives each later store a timeline, and lets an active store have a successor. This amendment
     /// needs the feature level 7.
-    #[doc(hidden)]
     Timelines {
         /// A random number.
         salt: u64,
     },
     /// Lets the cluster and its stores have recipients. It must follow [`Self::Timelines`].
-    #[doc(hidden)]
     Encryption {
         /// Random numbers.
         secret: [u64; 4],
     },
     /// Changes the pools of nodes, or the costs of stores. It needs the feature level 8.
-    #[doc(hidden)]
     Room(RoomChange),
 }
 

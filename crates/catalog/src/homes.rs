@@ -14,7 +14,6 @@ use crate::{
 };
 
 /// Whether a change concerns homes. The catalog accepts it only if it has timelines.
-#[doc(hidden)]
 #[must_use]
 pub fn concerns_homes(change: &SettingsChange) -> bool {
     change.clients_of.is_some() || change.mark != 0 || change.home_mark != 0
@@ -84,7 +83,6 @@ impl Catalog {
 
 impl Reader {
     /// The home of a store, unless the home is deleted.
-    #[doc(hidden)]
     #[must_use]
     pub fn home(&self, GroupId(group): GroupId) -> Option<Arc<Store>> {
         let catalog = &self.shared.read().catalog;
@@ -92,7 +90,6 @@ impl Reader {
     }
 
     /// Whether the store with this name serves the clients of `home`.
-    #[doc(hidden)]
     #[must_use]
     pub fn serves_clients_of(&self, name: &str, home: &Store) -> bool {
         let catalog = &self.shared.read().catalog;

@@ -20,7 +20,6 @@ mod replacing;
 mod reply;
 mod revocations;
 mod room;
-#[doc(hidden)]
 pub mod safety;
 mod settings;
 pub mod steward;
@@ -34,22 +33,17 @@ pub use amendment::{AmendError, Amendment};
 pub use catalog::{NODES_MAX, STORES_MAX};
 pub use clients::Choice;
 pub use command::{Changed, Command, Refusal};
-#[doc(hidden)]
 pub use homes::concerns_homes;
 pub use machine::Machine;
 pub use moves::{Move, Share, due, plan, shares};
 pub use name::{NameError, check_domain, check_name};
 pub use node::{Node, WEIGHT_MAX, ZONE_BYTES_MAX};
 pub use place::{PlaceError, check_replicas};
-#[doc(hidden)]
 pub use planner::{Figures, Situation};
 pub use reader::{CatalogObserver, Listing, Reader};
-#[doc(hidden)]
 pub use recipients::Encryption;
 pub use reply::{read_amendment_reply, read_reply};
-#[doc(hidden)]
 pub use revocations::{revocation, revoked_key};
-#[doc(hidden)]
 pub use room::{Cost, DEFAULT_POOL, Disk, PoolError, RoomChange, check_pool, pool_text, read_pool};
 pub use settings::{AUTHORITIES_MAX, STORE_WEIGHT_MAX, check_settings};
 #[doc(inline)]
@@ -57,7 +51,6 @@ pub use steward::{Action, Here, Step, Steward, member_step, must_change, next_st
 #[doc(inline)]
 pub use store::{Engine, Place, Replica, Stage, State, Store};
 pub use tombstones::TOMBSTONES_MAX;
-#[doc(hidden)]
 pub use trends::Trends;
 
 pub use conclave_api::conclave::v1::{
@@ -72,7 +65,6 @@ pub const DEFAULT: GroupId = GroupId(1);
 pub const DEFAULT_NAME: &str = "default";
 /// The role in `default` that shows the state of the cluster, but no keys. A certificate of the
 /// cluster's authority with this name can use no other store.
-#[doc(hidden)]
 pub const VIEWER: &str = "conclave-viewer";
 /// The group of the catalog itself.
 pub const CATALOG: GroupId = GroupId(2);

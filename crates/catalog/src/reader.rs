@@ -69,7 +69,6 @@ pub enum Listing {
 
 impl Reader {
     /// The version of the catalog after the last purge, or 0.
-    #[doc(hidden)]
     #[must_use]
     pub fn purge_version(&self) -> u64 {
         self.shared.read().catalog.purged
@@ -89,7 +88,6 @@ impl Reader {
     }
 
     /// The version of the last checkpoint.
-    #[doc(hidden)]
     #[must_use]
     pub fn durable_version(&self) -> u64 {
         self.shared.read().durable
@@ -108,7 +106,6 @@ impl Reader {
     }
 
     /// Whether no store has this name now, but a restored store is about to get it.
-    #[doc(hidden)]
     #[must_use]
     pub fn awaits_successor(&self, name: &str) -> bool {
         let catalog = &self.shared.read().catalog;
@@ -180,7 +177,6 @@ impl Reader {
     }
 
     /// Whether a store serves only its own clients. Deleted stores count, because they can return.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_protected_store(&self) -> bool {
         let catalog = &self.shared.read().catalog;
@@ -189,7 +185,6 @@ impl Reader {
     }
 
     /// Whether a store has this name, even a deleted one. The call looks at all stores.
-    #[doc(hidden)]
     #[must_use]
     pub fn knows_name(&self, name: &str) -> bool {
         self.shared.read().catalog.stores.values().any(|store| store.name == name)
@@ -258,7 +253,6 @@ impl Reader {
     }
 
     /// Like [`place`](Self::place), for a store of this pool.
-    #[doc(hidden)]
     pub fn place_in(
         &self,
         name: &str,

@@ -56,7 +56,6 @@ impl Catalog {
 
 impl Reader {
     /// How a group is encrypted. The catalog and `default` always have the keys of the cluster.
-    #[doc(hidden)]
     #[must_use]
     pub fn encryption(&self, GroupId(group): GroupId) -> Encryption {
         let catalog = &self.shared.read().catalog;

@@ -25,7 +25,6 @@ pub fn revoked_key(tombstone: &Tombstone) -> Option<[u8; 32]> {
 
 impl Reader {
     /// The keys that no port accepts. A new one raises [`Self::authorities_version`].
-    #[doc(hidden)]
     #[must_use]
     pub fn revoked_keys(&self) -> Vec<[u8; 32]> {
         if node_mutant!(RevokedKeysAdmitted) {

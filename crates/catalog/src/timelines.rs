@@ -38,14 +38,12 @@ impl Catalog {
 
 impl Reader {
     /// Whether new stores get a timeline.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_timelines(&self) -> bool {
         self.shared.read().catalog.timelines.is_some()
     }
 
     /// The timeline of a store, or 0 if the store has none. It never changes.
-    #[doc(hidden)]
     #[must_use]
     pub fn timeline(&self, GroupId(group): GroupId) -> u64 {
         if node_mutant!(TimelineKeepsId) {

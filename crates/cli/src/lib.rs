@@ -173,7 +173,6 @@ fn find(words: &[&str]) -> Option<&'static Command> {
     COMMANDS.iter().filter(fits).max_by_key(|command| command.name.len())
 }
 
-#[doc(hidden)]
 pub use store::apply::names_in_file;
 
 /// The list of commands, as `conclave help` shows it.

@@ -9,7 +9,6 @@ pub(super) use super::flag::variable;
 pub use super::flag::{Flag, Group, Kind, Served};
 pub use super::table::FLAGS;
 use super::table::RENAMED;
-#[doc(hidden)]
 pub use super::values::yaml_bool;
 pub use super::values::{clean, items};
 pub use super::values::{parse_bool, parse_duration};
@@ -36,7 +35,6 @@ pub fn nearest(name: &str) -> Option<&'static str> {
 }
 
 /// The one of `names` that the user probably meant.
-#[doc(hidden)]
 pub fn nearest_of<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let distance_max = |known: &str| 1 + known.len() / 5;
     names

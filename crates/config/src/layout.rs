@@ -19,13 +19,10 @@ pub const PEERS: &str = "PEERS";
 /// The next version of [`PEERS`], while the node writes it.
 pub const PEERS_NEW: &str = "PEERS.new";
 /// A copy of the cluster's revoked keys, for the time before the catalog has started.
-#[doc(hidden)]
 pub const REVOKED: &str = "REVOKED";
 /// The next version of [`REVOKED`], while the node writes it.
-#[doc(hidden)]
 pub const REVOKED_NEW: &str = "REVOKED.new";
 /// The recipients and the revoked keys of a restored snapshot, until the catalog has them.
-#[doc(hidden)]
 pub const PROTECTION: &str = "PROTECTION";
 /// The directory of the certificate that the node made for its client port.
 pub const FIXTURES: &str = "fixtures";
@@ -98,7 +95,6 @@ pub fn replace_text(temporary: &Path, file: &Path, text: &[u8], mode: u32) -> io
 }
 
 /// Creates a directory and its parents, which only the owner can enter.
-#[doc(hidden)]
 pub fn create_private(directory: &Path) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     #[cfg(unix)]
@@ -112,7 +108,6 @@ pub fn create_private(directory: &Path) -> io::Result<()> {
 /// The choices of an operator stay: access for the group alone, and a directory to which other
 /// users can write. Errors are ignored, because the files of other users and those of some file
 /// systems cannot be changed.
-#[doc(hidden)]
 pub fn make_private(path: &Path) {
     let Ok(metadata) = path.symlink_metadata() else { return };
     #[cfg(unix)]

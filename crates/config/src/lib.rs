@@ -18,12 +18,10 @@ mod flag;
 pub mod flags;
 mod gates;
 mod help;
-#[doc(hidden)]
 pub mod home;
 pub mod layout;
 mod maintenance;
 mod rotation;
-#[doc(hidden)]
 pub mod secrets;
 mod settings;
 pub mod sizes;
@@ -57,7 +55,6 @@ use sources::Line;
 pub use table::CHECKPOINT_BYTES;
 pub use tls::Tls;
 pub use tokens::{AuthTokenError, AuthTokens};
-#[doc(hidden)]
 pub use unknown::check_variable;
 use url::{Members, Url, UrlError};
 
@@ -300,7 +297,6 @@ pub struct Config {
     pub archive_recipients: String,
     /// Time after which the node can unload an unused store from memory. Only tests change this
     /// time. Default: 1 min.
-    #[doc(hidden)]
     pub unload_after: Duration,
     /// If a request takes longer than this time, the node logs a warning. Default: 300 ms.
     pub warning_unary_request_duration: Duration,
@@ -330,7 +326,6 @@ pub fn parse(
 
 /// Like [`parse`]. Before it fails, it passes each notice to `explain`, because an ignored setting
 /// is often the cause of the error.
-#[doc(hidden)]
 pub fn parse_explained(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,

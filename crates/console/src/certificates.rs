@@ -9,11 +9,13 @@ use conclave_tls::{Client, Server, in_use::InUse};
 use parking_lot::Mutex;
 
 /// The parts of a node that have certificates. The node sets them at its start.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct Certificates {
+    /// Of the port for clients.
     pub client: OnceLock<Arc<Server>>,
+    /// Of the port for peers.
     pub peer: OnceLock<Arc<Server>>,
+    /// What this member shows when it connects to a peer.
     pub peer_client: OnceLock<Arc<Client>>,
     last: Mutex<Vec<pb::PortSetup>>,
 }

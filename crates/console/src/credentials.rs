@@ -15,7 +15,6 @@ use super::{Console, now_ms};
 pub(super) type Uses = Arc<Mutex<BTreeMap<KeyId, pb::CredentialUse>>>;
 
 /// Counts one connection until it is dropped.
-#[doc(hidden)]
 pub struct InUse(Uses, KeyId);
 
 impl Drop for InUse {
@@ -29,7 +28,6 @@ impl Drop for InUse {
 
 impl Console {
     /// Records that a client of this authority has connected.
-    #[doc(hidden)]
     pub fn begin_use(&self, authority: KeyId) -> InUse {
         self.uses.lock().entry(authority).or_default().connections += 1;
         InUse(Arc::clone(&self.uses), authority)

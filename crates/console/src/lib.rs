@@ -42,9 +42,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-#[doc(hidden)]
 pub use self::certificates::Certificates;
-#[doc(hidden)]
 pub use self::credentials::InUse;
 use self::fleet::{Collected, Meters};
 use self::health::Cached;

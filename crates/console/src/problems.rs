@@ -19,7 +19,6 @@ const QUOTA_USED_PERCENT_MAX: u64 = 80;
 /// delays all writes, and can even cause elections.
 const SYNC_US_MAX: u32 = 512_000;
 /// A certificate that expires within this time is a problem.
-#[doc(hidden)]
 pub const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// Maximum time that a part of a transaction should stay prepared. A longer time is reported as a
 /// problem. Usually the members finish a part within a few seconds.

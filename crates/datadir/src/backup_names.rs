@@ -19,7 +19,6 @@ use conclave_runtime::utc;
 pub const STORES: &str = "stores";
 
 /// The file beside the back-ups of a standby. A snapshot in etcd's format has no source.
-#[doc(hidden)]
 pub const STANDBY: &str = "standby";
 
 /// A kind of file: the text before `MEMBER-TIME` in its name, and the text after it.

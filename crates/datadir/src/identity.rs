@@ -128,7 +128,6 @@ pub fn new_member_id(peer_urls: &[String], token: &str) -> u64 {
 }
 
 /// An id that stands for the next member at these peer addresses. No member has it.
-#[doc(hidden)]
 pub fn address_id(peer_urls: &[String]) -> u64 {
     let urls = Vec::from_iter(peer_urls.iter().filter_map(|url| Url::parse(url).ok()));
     // No flag can give a token this character.

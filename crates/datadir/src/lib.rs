@@ -24,7 +24,6 @@ mod contents;
 mod default_quota;
 mod error;
 pub mod identity;
-#[doc(hidden)]
 pub mod large_file;
 pub mod log_dir;
 mod record;
@@ -211,7 +210,6 @@ impl DataDir {
     /// Locks the directory of a stopped member, or a copy of it, and returns the member and its
     /// engine. A log inside the directory comes first: in a copy, the recorded `--wal-dir` can be
     /// the path of another member's log.
-    #[doc(hidden)]
     pub fn open_stopped(path: &Path) -> Result<(Self, Bootstrap, Engine), DataDirError> {
         let missing = || failed("find the identity in", path)(io::ErrorKind::NotFound.into());
         record::read(path)?.ok_or_else(missing)?;
@@ -321,13 +319,11 @@ impl DataDir {
     }
 
     /// Whether [`fence`](Self::fence) has marked the directory.
-    #[doc(hidden)]
     pub fn is_fenced(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.lock().fenced)
     }
 
     /// The id of the cluster that this member has begun to leave, if a crash has interrupted that.
-    #[doc(hidden)]
     pub fn leaves_cluster(&self) -> Option<u64> {
         let record = self.record.as_ref()?.lock();
         if record.forced == Some(Forced::Begun) { record.former_clusters().pop() } else { None }

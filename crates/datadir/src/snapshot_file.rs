@@ -19,7 +19,6 @@ use ring::digest::{Context, SHA256};
 use thiserror::Error;
 
 use self::early_hash::{EarlyHash, Prefix};
-#[doc(hidden)]
 pub use self::protection::Protection;
 use crate::large_file::{LastHandle, Pace, Temporary, paced};
 
@@ -76,7 +75,6 @@ impl Bounded {
     /// Like [`scratch`](Self::scratch), but dropping the file does not wait until its space is
     /// free. A task that shares its thread with clients needs this. Only
     /// [`into_file`](Self::into_file) keeps the contents.
-    #[doc(hidden)]
     pub fn scratch_freed_later(directory: &Path) -> io::Result<Self> {
         let mut new = Self::scratch(directory)?;
         new.last.0.replace(new.file.try_clone()?);
@@ -84,7 +82,6 @@ impl Bounded {
     }
 
     /// The file with its contents.
-    #[doc(hidden)]
     #[must_use]
     pub fn into_file(mut self) -> File {
         self.last.0 = None;
@@ -175,7 +172,6 @@ pub fn save<E: From<SnapshotFileError>>(
 ///
 /// # Errors
 /// The errors of [`save`].
-#[doc(hidden)]
 pub fn save_large<E: From<SnapshotFileError>>(
     file: &Path,
     write: impl FnOnce(&mut dyn Write) -> Result<(), E>,

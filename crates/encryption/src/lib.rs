@@ -8,7 +8,6 @@ mod secret;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
 pub use self::{
     identities::{Identities, is_encrypted, new_key_pair},
     recipients::{InvalidRecipients, Recipients, shortened},

@@ -81,7 +81,6 @@ pub fn serves(path: &str) -> bool {
 
 /// Answers one JSON request outside of a node. `call` gets the path of the gRPC method and the
 /// request in protobuf form. The method must not have streams.
-#[doc(hidden)]
 pub async fn translate<A: Future<Output = Result<bytes::Bytes, Status>>>(
     path: &str,
     text: &[u8],
@@ -96,7 +95,6 @@ pub async fn translate<A: Future<Output = Result<bytes::Bytes, Status>>>(
 }
 
 /// The gateway's response for an error.
-#[doc(hidden)]
 pub fn refusal(status: &Status) -> Response<Body> {
     failure::response(status)
 }

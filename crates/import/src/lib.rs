@@ -67,7 +67,6 @@ use tokio::time::sleep;
 
 use self::leases::Leases;
 use self::progress::Progress;
-#[doc(hidden)]
 pub use self::standby::{NEW_TIMELINE, PROMOTE, create_store};
 use self::start::Start;
 use self::stop::{SOURCE, Stop, TARGET};

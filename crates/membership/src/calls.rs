@@ -37,7 +37,6 @@ pub trait Call: Message + Default {
     const FIELD: Field;
     /// The number of that field. [`Field`] is released and cannot grow, so a newer kind of request
     /// sets its own number: 31 is the report about fitness.
-    #[doc(hidden)]
     const NUMBER: u32 = Self::FIELD as u32;
     /// False if the request declares this field itself, because the field is not a message.
     const IS_NESTED: bool = true;

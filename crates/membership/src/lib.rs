@@ -73,7 +73,6 @@ pub use self::{
     recognition::{Promises, Recognised, find_duplicate, has_no_data, wait_until_recognised},
     rejoining::rejoin,
 };
-#[doc(hidden)]
 pub use self::{rejoining::RejoinError, succession::Succession};
 use conclave_backend::BoxFuture;
 use conclave_config::{Config, url::Url};
@@ -443,13 +442,11 @@ impl Members {
     /// Asks all members to refuse new data for these stores, and no longer for the earlier ones.
     /// The most important stores come first, because the number is limited. Without `is_alone`, a
     /// store continues while its other replicas are a quorum.
-    #[doc(hidden)]
     pub fn stop_stores(&self, stores: Vec<u64>, is_alone: bool) {
         self.introductions.stop_stores(stores, is_alone);
     }
 
     /// A member that has [stopped](Self::stop_stores) this store, if possible this member.
-    #[doc(hidden)]
     pub fn stopper(&self, store: u64, membership: &watch::Receiver<Membership>) -> Option<u64> {
         let stoppers = self.introductions.stoppers(store);
         let stopper = stoppers.keys().copied().min_by_key(|id| *id != self.own().0)?;

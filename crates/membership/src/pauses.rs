@@ -58,7 +58,6 @@ impl Trust {
 
 impl Members {
     /// Whether the cluster may have removed this member without its knowledge. The call is cheap.
-    #[doc(hidden)]
     pub fn may_be_removed(&self) -> bool {
         self.trust.has_ended(uptime())
             || !self.trust.is_accepted.load(Relaxed) && self.group.role().leader.is_none()

@@ -47,11 +47,12 @@ const REFUSED_ELECTIONS: u32 = 10;
 const ATTEMPT_TIMEOUT_ELECTIONS: u32 = 2;
 
 /// Why a member cannot rejoin.
-#[doc(hidden)]
 #[derive(Debug, Error)]
 pub enum RejoinError {
+    /// The cluster does not accept the new replica.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// These stores would lose their last replica or their quorum.
     #[error(
         "these stores need the old data of this member: {}; mount its volume, or, if the data is \
          lost, add --give-up-stores={}",

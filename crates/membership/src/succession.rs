@@ -8,7 +8,6 @@ use conclave_backend::BoxFuture;
 use super::Members;
 
 /// The catalog's part in the replacement of a member.
-#[doc(hidden)]
 pub trait Succession: Send + Sync {
     /// The stores that cannot go on without the data of `node`, as `--give-up-stores` names them.
     fn endangered_without(&self, node: u64) -> BoxFuture<'_, Vec<String>>;

@@ -39,47 +39,36 @@ pub struct StoreFacts {
     #[prost(message, optional, tag = "20")]
     pub archive: Option<ArchiveFacts>,
     /// Whether the store has lost all its replicas, and no other store has replaced it.
-    #[doc(hidden)]
     #[prost(bool, tag = "30")]
     pub is_lost: bool,
     /// Whether the replica on this member votes, but has not caught up since the member's start.
-    #[doc(hidden)]
     #[prost(bool, tag = "31")]
     pub is_catching_up: bool,
     /// Why the replica on this member has been unfit for some seconds.
-    #[doc(hidden)]
     #[prost(string, optional, tag = "40")]
     pub sickness: Option<String>,
     /// Whether this member makes back-ups. `None` for a lost store.
-    #[doc(hidden)]
     #[prost(bool, optional, tag = "50")]
     pub makes_backups: Option<bool>,
     /// The age of this member's newest back-up of the store.
-    #[doc(hidden)]
     #[prost(uint64, optional, tag = "51")]
     pub backup_age_seconds: Option<u64>,
     /// Whether credentials of the store have lost all their addresses, or all but one.
-    #[doc(hidden)]
     #[prost(bool, tag = "52")]
     pub has_outdated_credentials: bool,
     /// Whether this member refuses new data for the store, to keep its disk for the other stores.
-    #[doc(hidden)]
     #[prost(bool, tag = "53")]
     pub outgrows_disk: bool,
     /// The name of the store's pool, if a node outside this pool has a replica.
-    #[doc(hidden)]
     #[prost(string, optional, tag = "54")]
     pub outside_pool: Option<String>,
     /// Whether that pool has too few usable nodes.
-    #[doc(hidden)]
     #[prost(bool, tag = "55")]
     pub pool_lacks_nodes: bool,
     /// When this member has last read its newest back-up of the store, in seconds since 1970.
-    #[doc(hidden)]
     #[prost(uint64, optional, tag = "70")]
     pub backup_checked_at: Option<u64>,
     /// Whether the member's flag names other recipients than the cluster has. Only for `default`.
-    #[doc(hidden)]
     #[prost(bool, tag = "71")]
     pub has_other_recipients: bool,
 }
@@ -132,7 +121,6 @@ pub struct ReplicaFacts {
     #[prost(uint64, tag = "9")]
     pub disk_stall_seconds: u64,
     /// Whether the store follows a source that now has another past.
-    #[doc(hidden)]
     #[prost(bool, tag = "10")]
     pub has_diverged: bool,
 }
@@ -160,15 +148,12 @@ pub struct ArchiveFacts {
     #[prost(string, optional, tag = "6")]
     pub probe_error: Option<String>,
     /// Whether `lag_seconds` is only the time since the replica has started.
-    #[doc(hidden)]
     #[prost(bool, tag = "7")]
     pub is_lag_guessed: bool,
     /// The same as [`StoreFacts::has_other_recipients`], which `1b99059a` does not know.
-    #[doc(hidden)]
     #[prost(bool, tag = "8")]
     pub has_other_recipients: bool,
     /// When this member has last read the objects that a restore needs, in seconds since 1970.
-    #[doc(hidden)]
     #[prost(uint64, optional, tag = "50")]
     pub checked_at: Option<u64>,
 }

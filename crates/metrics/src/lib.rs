@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 pub use self::exposition::Exposition;
-#[doc(hidden)]
 pub use self::facts::DiskFacts;
 pub use self::facts::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts};
 
@@ -278,7 +277,6 @@ pub struct StoresMetrics {
     /// The work for the archive, or `None` if this member has no archive.
     pub archive: Option<ArchiveMetrics>,
     /// The disk of this member.
-    #[doc(hidden)]
     pub disk: DiskFacts,
 }
 

@@ -133,7 +133,6 @@ impl Archive {
 }
 
 /// Uploads the changes of the groups that this node leads.
-#[doc(hidden)]
 pub struct Uploader {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) handle: Handle,

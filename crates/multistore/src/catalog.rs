@@ -19,11 +19,10 @@ use std::sync::{
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
-use conclave_backend::{BoxFuture, CatalogView, ReplicaProgress as _, StoreError};
+use conclave_backend::{BoxFuture, CatalogView, StoreError};
 use conclave_catalog::{CATALOG, Changed, Command, Node, Reader, Refusal, read_amendment_reply};
-use conclave_membership::{group::Group, has_no_data};
+use conclave_membership::group::Group;
 use conclave_replica::{BarrierError, ProposeError};
-use conclave_storage::LogStore as _;
 use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -47,7 +46,6 @@ pub(crate) async fn catch_up<R>(group: &Group<R>) -> bool {
 }
 
 /// This node's replica of the catalog, from the start of the node on.
-#[doc(hidden)]
 pub struct Catalog {
     node: Arc<NodeParts>,
     default: Arc<ReplicatedBackend>,

@@ -23,7 +23,6 @@ pub(super) struct Pending {
 /// Collects all changes that can cause work for this node. Most of them come from the thread that
 /// applies log entries.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Changes {
     pending: Mutex<Pending>,
     wake_up: Notify,
@@ -56,7 +55,6 @@ impl Changes {
     }
 
     /// Calls `find` after each change until it returns a value.
-    #[doc(hidden)]
     pub async fn wait_for<T>(&self, mut find: impl FnMut() -> Option<T>) -> T {
         let mut changes = self.count.subscribe();
         loop {

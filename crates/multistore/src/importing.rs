@@ -137,7 +137,6 @@ impl Start {
 }
 
 /// The imports that run on this node.
-#[doc(hidden)]
 pub struct Imports {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) handle: Handle,

@@ -110,7 +110,6 @@ use self::{
 
 // The tests of `conclave-node` run whole clusters. They need the hidden items of this crate.
 pub use self::{across::DefaultObserver, archive::Archive};
-#[doc(hidden)]
 pub use self::{
     members::DEPARTURE_MAX,
     readiness::PATIENCE,
@@ -119,7 +118,6 @@ pub use self::{
 };
 
 /// Pause before the node repeats a request that a group has refused, or that has failed.
-#[doc(hidden)]
 pub const PAUSE: Duration = Duration::from_millis(20);
 
 /// Manages this node's replicas of the cluster's stores.
@@ -303,7 +301,6 @@ impl NodeStores {
     }
 
     /// Adds the hash checks of `default` to the duties.
-    #[doc(hidden)]
     pub fn compare_default_with(&self, checker: Arc<HashChecker>) {
         assert!(
             self.monitor.hash_checks.of_default.set(checker).is_ok(),

@@ -27,7 +27,6 @@ use crate::{
 const TICK: Duration = Duration::from_millis(500);
 /// Maximum time for the removal of a member. Within this time, the operator can retry a failed
 /// removal. After this time, `end_departures` cancels or completes the removal.
-#[doc(hidden)]
 pub const DEPARTURE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Returns the next change to the catalog's list of nodes, or `None` if the list matches the
@@ -65,7 +64,6 @@ fn is_in_use(catalog: &CatalogGroup, node: u64) -> bool {
 }
 
 /// Does the work of the catalog's leader, each time that this node becomes that leader.
-#[doc(hidden)]
 pub struct CatalogKeeper {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) default: Arc<ReplicatedBackend>,

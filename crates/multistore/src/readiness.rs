@@ -25,7 +25,6 @@ use crate::{
 
 /// Maximum time that the node waits without progress before it reports ready anyway. Progress means
 /// that the number of pending stores falls, or that a replica is receiving data.
-#[doc(hidden)]
 pub const PATIENCE: Duration = Duration::from_secs(10 * 60);
 
 /// Maximum time that a node waits for replica data or for the DNS domain of the stores, counted
@@ -76,7 +75,6 @@ impl Progress {
 }
 
 /// Decides whether this node is ready.
-#[doc(hidden)]
 pub struct Readiness {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) place: Place,

@@ -36,21 +36,26 @@ use self::{replica::StoppedReplica, survivor::Wanted};
 const OWN: usize = 0;
 
 /// Why a member cannot continue alone.
-#[doc(hidden)]
 #[derive(Debug, Error)]
 pub enum ForcedStartError {
+    /// The data of a survivor cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// No survivor has these stores.
     #[error(
         "these stores would be lost: {names}; add --rescue-from=DIR,DIR with copies of the data \
          directories of the other remaining members, or, if none has them, \
          --give-up-stores={words}"
     )]
-    Lacks { names: String, words: String },
+    Lacks {
+        /// The stores, for the operator to read.
+        names: String,
+        /// The stores, as the value of `--give-up-stores`.
+        words: String,
+    },
 }
 
 /// A forced start that has passed the check, and has changed no log yet.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct ForcedStart {
     /// False if the member is the only one already.

@@ -94,7 +94,6 @@ impl From<tokio::task::JoinError> for ReplicaError {
 }
 
 /// A replica that this node has started, and the store to which the replica belongs.
-#[doc(hidden)]
 pub struct HostedReplica {
     #[doc(hidden)]
     pub group: Group,
@@ -125,7 +124,6 @@ impl Drop for Service {
 
 impl HostedReplica {
     /// The backend, or `None` if this node does not serve the store now.
-    #[doc(hidden)]
     pub fn backend(&self) -> Option<Arc<ReplicatedBackend>> {
         let backend = Arc::clone(&self.service.lock().as_ref()?.backend);
         (!backend.has_left()).then_some(backend)
@@ -144,7 +142,6 @@ impl HostedReplica {
 
     /// Records that the replica has ended, and stops serving clients. The replica never serves
     /// again.
-    #[doc(hidden)]
     pub fn close(&self) {
         self.has_ended.store(true, Ordering::Release);
         if let Some(service) = self.service.lock().take() {
@@ -222,7 +219,6 @@ async fn watch(
 }
 
 /// The replicas that this node has started.
-#[doc(hidden)]
 pub struct Hosted {
     repairs: Arc<Repairs>,
     all: RwLock<HashMap<GroupId, Arc<HostedReplica>>>,

@@ -28,7 +28,6 @@ use crate::{
 
 /// Minimum time between the deletion of a store and the removal of its data. An operator who
 /// notices a mistake on the next day can still restore the store.
-#[doc(hidden)]
 pub const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// Plans the moves on a separate thread, because this takes some milliseconds if there are

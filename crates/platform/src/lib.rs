@@ -2,20 +2,13 @@
 #![forbid(unsafe_code)]
 
 mod backoff;
-#[doc(hidden)]
 pub mod clock;
-#[doc(hidden)]
 pub mod disk;
-#[doc(hidden)]
 pub mod net;
-#[doc(hidden)]
 pub mod process;
-#[doc(hidden)]
 pub mod task;
 #[cfg(feature = "text")]
-#[doc(hidden)]
 pub mod text;
-#[doc(hidden)]
 pub mod thread;
 
 use std::{
@@ -35,14 +28,12 @@ use std::{
 use futures::future::BoxFuture;
 use tokio::{sync::watch, task::AbortHandle};
 
-#[doc(hidden)]
 pub use crate::backoff::Backoff;
 
 /// Replaces the operating system for one process.
 ///
 /// All tasks of the process run on the tokio runtime of the platform. The timers and the `Instant`
 /// of tokio follow the clock of this runtime, so code uses them directly.
-#[doc(hidden)]
 pub trait Platform: Send + Sync + fmt::Debug {
     /// See [`clock::uptime`].
     fn uptime(&self) -> Duration;
@@ -103,27 +94,23 @@ thread_local! {
 }
 
 /// The platform of the caller. `None` means the operating system.
-#[doc(hidden)]
 #[inline]
 pub fn current() -> Option<Arc<dyn Platform>> {
     CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
 }
 
 /// Whether the caller runs directly on the operating system, and so has a real process to itself.
-#[doc(hidden)]
 pub fn is_system() -> bool {
     current().is_none()
 }
 
 /// 64 random bits that no other process is likely to get. They are no secret. In the testbed, they
 /// follow from the seed, because the testbed answers `getrandom`.
-#[doc(hidden)]
 pub fn random_bits() -> u64 {
     RandomState::new().hash_one(())
 }
 
 /// Makes `platform` the platform of the caller, until the result is dropped.
-#[doc(hidden)]
 #[must_use]
 pub fn enter(platform: Arc<dyn Platform>) -> impl Drop {
     struct Previous(Option<Arc<dyn Platform>>);

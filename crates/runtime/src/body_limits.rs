@@ -90,7 +90,6 @@ impl MessageEnds {
     }
 
     /// Like [`pass`](Self::pass). Returns the number of messages that end in `data`.
-    #[doc(hidden)]
     pub fn count(&mut self, data: &[u8]) -> u64 {
         let mut ends = 0;
         self.received_bytes = after(data, &mut self.prefix, self.received_bytes, &mut ends);

@@ -29,7 +29,6 @@ struct Lines {
 impl Refusals {
     /// Decides about a line that the caller writes. Returns `None` if the line must be left out,
     /// and otherwise the number of lines that were left out before it.
-    #[doc(hidden)]
     pub fn admit(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
         // Only the IP address identifies the other side, because the port changes with each
         // attempt.

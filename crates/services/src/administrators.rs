@@ -18,7 +18,6 @@ use super::{ServiceContext, viewers};
 
 impl Method {
     /// Whether a call in `default` can change a store or the members, or make an administrator.
-    #[doc(hidden)]
     pub fn administers(&self) -> bool {
         match self.need {
             Need::Admin => !viewers::PATHS.contains(&self.path),
@@ -73,7 +72,6 @@ impl ServiceContext {
     /// # Errors
     /// `PermissionDenied` with the remedy, or an error if this member cannot find out whether a
     /// store is protected.
-    #[doc(hidden)]
     pub async fn guard_protected_stores(
         &self,
         stores: &dyn Stores,

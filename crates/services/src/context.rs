@@ -99,7 +99,6 @@ pub struct ServiceContext {
     /// Counts the requests to the store.
     pub metrics: Metrics,
     /// Counts the operations of all stores of this member, including those inside transactions.
-    #[doc(hidden)]
     pub totals: Arc<Metrics>,
     pub(crate) limits: Limits,
     pub(crate) quota: Quota,

@@ -11,7 +11,6 @@ use tonic::Status;
 use crate::ServiceContext;
 
 /// Says which replicas do not count, such as "the replica on n2 is sick".
-#[doc(hidden)]
 pub fn describe_flaws(flaws: &[(u64, Health)], members: &[Member]) -> String {
     let describe = |(node, health): &(u64, Health)| match members
         .iter()

@@ -42,14 +42,12 @@ pub(crate) use alarms::text as alarm_text;
 pub use auth::AuthService;
 pub use cluster::{ClusterService, StoreCertificate, StoreHost};
 pub use context::{DISK_FULL, ServiceContext, check_read};
-#[doc(hidden)]
 pub use dangers::describe_flaws;
 pub use election::ElectionService;
 pub use following::FollowingService;
 pub use health::HealthService;
 pub use kv::KvService;
 pub use lease::LeaseService;
-#[doc(hidden)]
 pub use lists::LIST_CURSOR;
 pub use lock::LockService;
 pub use maintenance::MaintenanceService;

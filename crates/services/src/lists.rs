@@ -23,7 +23,6 @@ use crate::reading::{ATTEMPTS_MAX, ReadRequest as _, SHORT_RANGE_KEYS, access};
 
 /// The metadata with the position in a list. In a request, an empty value says that the sender can
 /// continue the list elsewhere. In the headers of an answer, it confirms a continuation.
-#[doc(hidden)]
 pub const LIST_CURSOR: &str = "conclave-cursor-bin";
 /// Maximum length of the key in a cursor. After a longer key, the old replica reads one more part.
 const KEY_BYTES_MAX: usize = 4 << 10;

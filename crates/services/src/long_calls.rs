@@ -68,7 +68,6 @@ impl ServiceContext {
     /// Runs the call of an encoded transaction. `payer` is set for a transaction across stores.
     /// With many operations, the call reserves their memory first, and each of its steps runs on a
     /// separate thread.
-    #[doc(hidden)]
     pub async fn run_txn<T: Send + 'static>(
         &self,
         request: &[u8],

@@ -92,7 +92,6 @@ impl Method {
     }
 
     /// Whether this is `RangeStream`. It has no effect, but etcd's Go client never repeats it.
-    #[doc(hidden)]
     pub fn is_list(&self) -> bool {
         self.server == Kv && self.is_stream()
     }

@@ -83,7 +83,6 @@ pub(crate) struct Snapshots {
 
 impl ServiceContext {
     /// Lets the snapshots of all stores use the catalog. Call this for the context of `default`.
-    #[doc(hidden)]
     pub fn describe_snapshots_with(&self, stores: &Arc<dyn Stores>) {
         self.snapshots.stores.get_or_init(|| Arc::downgrade(stores));
     }

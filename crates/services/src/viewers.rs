@@ -28,7 +28,6 @@ pub(crate) const PATHS: [&str; 15] = [
 
 impl ServiceContext {
     /// Whether the caller is a viewer. In another store, a role of the same name means nothing.
-    #[doc(hidden)]
     pub fn is_viewer(&self, caller: Option<&Caller>) -> bool {
         let roles = || self.backend.reader().roles_of(caller, &caller?.user).ok();
         self.backend.store_id() == DEFAULT.0
@@ -36,7 +35,6 @@ impl ServiceContext {
     }
 
     /// Whether the caller sees all clients of this store. In `default`, it also sees all stores.
-    #[doc(hidden)]
     pub fn may_oversee(&self, caller: Option<&Caller>) -> bool {
         self.may_read_all(caller) || self.is_viewer(caller)
     }
@@ -46,7 +44,6 @@ impl ServiceContext {
     }
 
     /// Admits a viewer if the role allows the method at `path`. Otherwise, `check` decides.
-    #[doc(hidden)]
     pub async fn admit_viewer_or<E>(
         &self,
         credentials: &Credentials,

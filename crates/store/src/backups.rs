@@ -67,7 +67,6 @@ pub(crate) struct Backups {
 }
 
 /// A back-up that can be read.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Found {
     /// When the file was saved or renewed, as the time since 1970.
@@ -92,7 +91,6 @@ pub struct BackupCounts {
 
 impl crate::Store {
     /// Saves the store `default` if its back-up is due. Returns the time of the next one.
-    #[doc(hidden)]
     pub async fn save_if_due(
         &self,
         keys: impl Future<Output = Result<Keys, BackupError>>,
@@ -123,7 +121,6 @@ impl crate::Store {
 
     /// Makes the next call of [`save_if_due`](Self::save_if_due) save the store, unless the newest
     /// file names this protection. A restore of an older file would admit revoked keys.
-    #[doc(hidden)]
     pub fn require_in_backup(&self, protection: Protection) {
         if let Some(backups) = &self.backups {
             *backups.wanted.lock() = Some(protection);
@@ -131,7 +128,6 @@ impl crate::Store {
     }
 
     /// The newest back-up of a store that saves itself.
-    #[doc(hidden)]
     pub fn newest_backup(&self) -> Option<Found> {
         self.backups.as_ref()?.found.lock().clone()
     }
@@ -149,7 +145,6 @@ impl BackupCounts {
     }
 
     /// Reads the newest file, and reports damage. `None` if the store needs a new file.
-    #[doc(hidden)]
     pub async fn check(&self, files: Files) -> Option<Found> {
         spawn_blocking(move || files.check()).await.ok()?.unwrap_or_else(|error| {
             self.failed.increment();
@@ -287,7 +282,6 @@ pub async fn save(files: Files, group: &Group) -> Result<(PathBuf, u64), BackupE
 }
 
 /// How new files are encrypted.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
     /// Without recipients, nothing is encrypted.
@@ -326,7 +320,6 @@ pub struct Files {
     #[doc(hidden)]
     pub keys: Keys,
     /// The id of the member's data directory.
-    #[doc(hidden)]
     pub incarnation: u64,
 }
 
@@ -409,7 +402,6 @@ impl Files {
     }
 
     /// Records whether the store is a standby, so that a restore keeps it closed.
-    #[doc(hidden)]
     pub fn mark_standby(&self, reader: &Reader) -> Result<(), BackupError> {
         let path = self.directory.join(backup_names::STANDBY);
         let source = reader.following().and_then(|following| following.source);

@@ -4,7 +4,6 @@
 
 pub mod backups;
 pub mod boot;
-#[doc(hidden)]
 pub mod catch_up;
 pub mod compaction;
 pub mod hash_check;
@@ -69,7 +68,6 @@ pub struct OpenStore {
     pub state: Arc<dyn StateStore>,
     pub(crate) reader: Reader,
     /// Without this value, the replica counts as up to date from its start.
-    #[doc(hidden)]
     pub catch_up: Option<Arc<CatchUp>>,
     tokens: Arc<SimpleTokens>,
     deadlines: Arc<Deadlines>,
@@ -138,7 +136,6 @@ impl OpenStore {
     }
 
     /// Like [`serve`](Self::serve), for a caller that compacts and saves `default` itself.
-    #[doc(hidden)]
     pub fn serve_without_duties(
         &self,
         node: &Arc<NodeParts>,

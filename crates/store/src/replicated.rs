@@ -147,7 +147,6 @@ impl ReplicatedBackend {
     }
 
     /// Gives the store a `cluster_id` of its own. Call this before the store serves a client.
-    #[doc(hidden)]
     pub fn set_timeline(&self, timeline: u64) {
         self.timeline.store(timeline, Ordering::Relaxed);
     }

@@ -185,7 +185,6 @@ impl NodeStorage {
     }
 
     /// Opens an empty state that can only receive a new generation. The present files stay.
-    #[doc(hidden)]
     pub fn state_for_repair(&self, id: GroupId) -> Result<Arc<dyn StateStore>, StateError> {
         self.engine.store_for_repair(id)
     }

@@ -57,7 +57,6 @@ impl Moves {
     }
 
     /// Lets the next call plan again, although the catalog has not changed.
-    #[doc(hidden)]
     pub fn forget_plan(&mut self) {
         self.version = 0;
     }

@@ -87,7 +87,6 @@ impl Archiver {
     }
 
     /// Asks the other members for their times. Call this before the first upload.
-    #[doc(hidden)]
     pub async fn compare_clocks(&self, node: &dyn Node) {
         let read = |member: NodeId| async move {
             let asked = Instant::now();
@@ -119,7 +118,6 @@ impl Archiver {
     }
 
     /// Compares the clocks regularly, until the future is dropped.
-    #[doc(hidden)]
     pub async fn watch_clocks(&self, node: &dyn Node) {
         let is_settled = || {
             let count = node.members().len();

@@ -55,7 +55,6 @@ impl Archiver {
     /// Lets the leaders of groups upload all changes from before this call, and their manifests.
     /// Returns the groups for which no leader has confirmed this within `limit`, with the reasons.
     /// With `awaits_keys`, the newest bases must also have the present recipients.
-    #[doc(hidden)]
     pub async fn upload_now(
         &self,
         node: &dyn Node,

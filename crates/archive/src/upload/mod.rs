@@ -57,7 +57,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-#[doc(hidden)]
 pub use self::check::Checker;
 use self::tail::{Replica, Tail};
 pub use self::{
@@ -101,7 +100,6 @@ pub struct Progress {
     /// The time since the archive was last complete, or since the replica has started.
     pub lag: Duration,
     /// Whether the replica has learned of no upload since its start.
-    #[doc(hidden)]
     pub is_lag_guessed: bool,
     /// The time between two uploads.
     pub interval: Duration,
@@ -228,7 +226,6 @@ impl Archiver {
     }
 
     /// The time that the archive gives to a change of this moment.
-    #[doc(hidden)]
     #[must_use]
     pub fn now(&self) -> Time {
         self.clocks.read().median(self.own_time())

@@ -53,20 +53,17 @@ pub trait Node: Send + Sync {
     fn work(&self, group: GroupId, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()>;
 
     /// How a group is encrypted. `None` if the group is purged. The default has no recipients.
-    #[doc(hidden)]
     fn encryption(&self, _group: GroupId) -> Option<Encryption> {
         Some(Encryption::default())
     }
 
     /// The last slot that this node knows to be chosen. The default suits a node that applies each
     /// entry at once.
-    #[doc(hidden)]
     fn chosen(&self, _group: GroupId) -> Slot {
         Slot(0)
     }
 
     /// Tries to commit a command without an effect.
-    #[doc(hidden)]
     fn advance(&self, _group: GroupId) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -83,7 +80,6 @@ pub struct Policy {
     /// How far back the group can be restored.
     pub keep: Duration,
     /// The version of [`Node::encryption`].
-    #[doc(hidden)]
     pub keys_version: u64,
 }
 

@@ -32,7 +32,6 @@ pub trait Archived: StateMachine {
     fn take_effects(&mut self) -> (About, Check);
 
     /// A number that changes whenever this group may have changed who has access.
-    #[doc(hidden)]
     fn access_version(&self, _group: GroupId) -> u64 {
         0
     }
@@ -144,7 +143,6 @@ impl<M: Archived> Tap<M> {
 
     /// Says that the times of all entries are unknown until `has_caught_up` returns true. Before
     /// that, the replica fetches entries that were chosen while it was away.
-    #[doc(hidden)]
     #[must_use]
     pub fn catching_up(mut self, has_caught_up: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         self.has_caught_up = Some(Box::new(has_caught_up));

@@ -122,7 +122,6 @@ pub enum StoreError {
     #[error(transparent)]
     Etcd(#[from] EtcdError),
     /// A pool cannot take a store, or cannot spare a node.
-    #[doc(hidden)]
     #[error("etcdserver: {0}")]
     Pool(PoolError),
 }

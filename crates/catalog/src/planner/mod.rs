@@ -75,7 +75,6 @@ pub struct Situation {
 
 impl Reader {
     /// The inputs of the planner, from one version of the catalog.
-    #[doc(hidden)]
     #[must_use]
     pub fn situation(&self, figures: Figures) -> Situation {
         let catalog = &self.shared.read().catalog;

@@ -68,7 +68,6 @@ struct Standby {
 
 /// Runs `conclave store create --from` until the store is promoted. Calls `create` unless the store
 /// exists already.
-#[doc(hidden)]
 pub fn create_store(arguments: &Arguments, create: &Create<'_>) -> Result<ExitCode, Failure> {
     let runtime = runtime()?;
     let (standby, existed) = runtime.block_on(async {

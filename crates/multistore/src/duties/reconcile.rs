@@ -30,7 +30,6 @@ const FALLBACK: Duration = Duration::from_secs(300);
 const DUTY_TICK: Duration = Duration::from_millis(250);
 
 /// Keeps this node's replicas equal to the catalog.
-#[doc(hidden)]
 pub struct Reconciliation {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) catalog: Arc<Catalog>,

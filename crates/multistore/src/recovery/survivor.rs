@@ -31,8 +31,8 @@ impl Wanted<'_> {
 }
 
 /// The open data of a member that does not run.
-#[doc(hidden)]
 pub struct Survivor {
+    /// The log and the states in the directory.
     pub storage: NodeStorage,
     pub(super) bootstrap: Bootstrap,
     /// Whether the other members have proved that its data of `default` is wrong.

@@ -56,7 +56,6 @@ const DELAY: Duration = Duration::from_secs(5);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// The damaged replicas of this node.
-#[doc(hidden)]
 pub struct Repairs {
     node: Arc<NodeParts>,
     /// The last case of each group. A case stays until its store is purged.

@@ -44,7 +44,6 @@ use tokio::time::timeout;
 
 use self::listeners::{Accepts, PeerListeners};
 use self::names::Origins;
-#[doc(hidden)]
 pub use self::revoked::RevokedKeys;
 
 /// The first byte of a TLS connection: the type of a handshake message.
@@ -187,7 +186,6 @@ impl Peering {
     }
 
     /// The listening and the dialing side, if each has a certificate file of its own.
-    #[doc(hidden)]
     pub fn with_files(&self, config: &Config) -> (Option<Arc<Server>>, Option<Arc<Client>>) {
         let tls = &config.peer_tls;
         let listening = tls.cert_file.as_ref().and(self.server.clone());

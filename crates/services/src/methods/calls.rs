@@ -65,13 +65,11 @@ impl Calls {
     }
 
     /// Counts messages of a client.
-    #[doc(hidden)]
     pub fn received(&self, method: usize, messages: u64) {
         self.methods[method].received.fetch_add(messages, Relaxed);
     }
 
     /// Counts messages to a client.
-    #[doc(hidden)]
     pub fn sent(&self, method: usize, messages: u64) {
         self.methods[method].sent.fetch_add(messages, Relaxed);
     }

@@ -31,7 +31,6 @@ pub async fn compact(group: &Group, revision: i64, patience: Duration) -> Result
 }
 
 /// Compacts with the log lines of etcd. For thousands of named stores, they would flood the log.
-#[doc(hidden)]
 pub async fn compact_as_etcd(
     group: &Group,
     revision: i64,

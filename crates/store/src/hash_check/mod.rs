@@ -146,7 +146,6 @@ impl HashChecker {
 
     /// Like [`run`](Self::run), but does only what is due, and returns the time of the next step.
     /// Also call it when this member becomes the leader.
-    #[doc(hidden)]
     pub async fn step(&self) -> Option<Instant> {
         let (mut role, ballot) = (self.group.role.clone(), self.group.role().ballot);
         tokio::select! {

@@ -13,7 +13,6 @@ use conclave_storage::{StateError, StateStore};
 use tokio::sync::watch;
 
 /// A fact about the state of a group. An empty file beside the state records it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum Mark {
     /// The next start must try to replace the state, even if the state opens.
@@ -23,10 +22,10 @@ pub enum Mark {
 }
 
 /// The marks of a node, and the damage that it has found since its start.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Damage {
     directory: PathBuf,
+    /// The damage that this process has found, for each group.
     pub found: watch::Sender<BTreeMap<GroupId, StateError>>,
 }
 
@@ -52,6 +51,7 @@ impl Damage {
         self.directory.join(format!("{name}-{}", group.0))
     }
 
+    /// Whether the group has this mark.
     pub fn has(&self, group: GroupId, mark: Mark) -> bool {
         self.path(group, mark).try_exists().unwrap_or(true)
     }

@@ -110,7 +110,7 @@ async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release()
     })
     .await;
     for (name, clients) in [("a", &[CLIENT, "shared"][..]), ("b", &["shared"])] {
-        let create = conclave_catalog::Command::Create {
+        let create = Command::Create {
             name: name.to_owned(),
             engine: conclave_catalog::Engine::Raft,
             places: vec![stores.place],
@@ -208,7 +208,7 @@ async fn the_gateway_leads_no_host_name_of_a_store_to_default() {
 
 #[testbed::test]
 async fn a_lone_member_serves_a_certificate_only_if_the_cluster_has_no_stores() {
-    for (has_store, expected) in [(false, Ok(())), (true, Err(tonic::Code::Unavailable))] {
+    for (has_store, expected) in [(false, Ok(())), (true, Err(Code::Unavailable))] {
         let mut fleet = Fleet::start().await;
         if has_store {
             fleet.create_listing("a", &["tenant"]).await;
