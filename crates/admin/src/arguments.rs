@@ -254,7 +254,7 @@ impl Arguments {
     }
 
     /// The value of a flag for the connection, if it is given.
-    pub fn of_connection(&self, flag: &str) -> Option<&str> {
+    pub(crate) fn of_connection(&self, flag: &str) -> Option<&str> {
         self.text(flag).filter(|_| flag != "store" || !self.has_own_store)
     }
 

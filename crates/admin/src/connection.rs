@@ -17,7 +17,7 @@ use crate::{
 
 /// The flags of all commands that connect to a cluster. Such a command must not use these names for
 /// its own flags.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     Flag::new(
         "endpoints",
         "URLS",
@@ -41,7 +41,7 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// The flags of commands that work with the data of one store.
-pub const STORE_FLAGS: &[Flag] =
+pub(crate) const STORE_FLAGS: &[Flag] =
     &[Flag::new("store", "NAME", "The store of the cluster. Default: default.")];
 
 /// The flags for the connection to the source. Environment variables can also set these flags, so

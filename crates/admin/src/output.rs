@@ -12,7 +12,7 @@ use crate::arguments::{Arguments, Flag, UsageError};
 pub use conclave_console::problems::bytes;
 
 /// The flags that select the output format. All commands have these flags.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     Flag::new("write-out", "FORMAT", "The form of the output: table or json. Default: table."),
     Flag::switch("json", "The same as --write-out json."),
 ];

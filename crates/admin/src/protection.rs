@@ -31,7 +31,7 @@ pub fn with_key_of(mut protection: Protection, path: &Path, keys: &Identities) -
 /// Adds the recipients of a snapshot to the request for its new store, unless the operator has
 /// chosen some. A replaced store keeps its settings, and gets them only if it would be in clear
 /// text.
-pub async fn keep(
+pub(crate) async fn keep(
     protection: &Protection,
     client: &Client,
     request: &mut pb::CreateTenantRequest,
@@ -118,7 +118,7 @@ fn own_keys(listed: &pb::ListTenantsResponse, is_meant: impl Fn(&pb::Store) -> b
 }
 
 /// Refuses to put the data of a protected store into a store that serves all clients.
-pub async fn check_replaced(
+pub(crate) async fn check_replaced(
     protection: &Protection,
     client: &Client,
     id: u64,

@@ -22,7 +22,7 @@ use crate::{
 
 /// Maximum time to wait for the answer to a change. Creating the first store of a cluster takes
 /// longest, because it needs an answer from every member.
-pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub const DRY_RUN: Flag = Flag::switch("dry-run", "Show what would happen, and change nothing.");
 pub const BUMP: &str = "bump-revision";

@@ -34,7 +34,7 @@ pub(crate) struct Head {
 
 /// Encodes a base, one piece at a time. The base of a new store has slot 0 and no parts.
 #[derive(Clone, Debug)]
-pub struct BaseWriter {
+pub(crate) struct BaseWriter {
     stream: Stream,
     slot: Slot,
     time: Time,
@@ -46,13 +46,13 @@ pub struct BaseWriter {
 impl BaseWriter {
     /// Begins a base. `time` is the earliest time at which `slot` is known to have been applied.
     #[must_use]
-    pub fn new(stream: Stream, slot: Slot, time: Time) -> Self {
+    pub(crate) fn new(stream: Stream, slot: Slot, time: Time) -> Self {
         Self { stream, slot, time, parts: Vec::new(), revision: 1, keys: Encryption::default() }
     }
 
     /// Encodes the next piece of a [`SnapshotSource`](conclave_storage::SnapshotSource).
     #[must_use]
-    pub fn part(&mut self, piece: &Bytes) -> Object {
+    pub(crate) fn part(&mut self, piece: &Bytes) -> Object {
         if self.parts.is_empty()
             && self.stream.group != CATALOG
             && let Ok(SnapshotPiece { header: Some(header), .. }) = Message::decode(piece.clone())
@@ -77,7 +77,7 @@ impl BaseWriter {
     /// earlier bases and segments are known to reach, or 0. With it, a reader can tell a lost
     /// object from entries that were never uploaded.
     #[must_use]
-    pub fn finish(self, about: About, first_level: u32, archived: Slot) -> Object {
+    pub(crate) fn finish(self, about: About, first_level: u32, archived: Slot) -> Object {
         let Self { stream, slot, time, parts, revision, keys } = self;
         let name = stream.name(Name::Base(BaseName { slot, time, parts: parts.len() as u64 }));
         let head = Head {

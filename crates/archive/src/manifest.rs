@@ -13,28 +13,26 @@ const USED_MAX: usize = 8;
 /// What one node knows about the archives of its stores. Each manifest must repeat the claims that
 /// have not changed, because readers use only the newest manifests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Manifest {
+pub(crate) struct Manifest {
     /// The writer.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// When the manifest was written.
-    pub time: Time,
+    pub(crate) time: Time,
     /// One claim for each store.
-    pub claims: Vec<Claim>,
+    pub(crate) claims: Vec<Claim>,
 }
 
 /// Says that the archive of a store is complete up to a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Claim {
+pub(crate) struct Claim {
     /// The store.
-    pub group: GroupId,
+    pub(crate) group: GroupId,
     /// A slot that the objects in the bucket reach.
-    pub slot: Slot,
+    pub(crate) slot: Slot,
     /// The store had no command after `slot` until this time.
-    pub time: Time,
+    pub(crate) time: Time,
     /// Whether the store was purged.
-    pub is_final: bool,
+    pub(crate) is_final: bool,
 }
 
 #[derive(Message)]
@@ -58,7 +56,7 @@ struct StoredClaim {
 impl Manifest {
     /// Encodes the manifest.
     #[must_use]
-    pub fn encode(&self, history: HistoryId) -> Object {
+    pub(crate) fn encode(&self, history: HistoryId) -> Object {
         let claims = self.claims.iter().map(|&Claim { group, slot, time, is_final }| StoredClaim {
             group: group.0,
             slot: slot.0,

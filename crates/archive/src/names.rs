@@ -26,12 +26,11 @@ impl FromStr for HistoryId {
 
 /// The archive of one store, or of the catalog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub struct Stream {
+pub(crate) struct Stream {
     /// The history of the cluster.
-    pub history: HistoryId,
+    pub(crate) history: HistoryId,
     /// The id of the store.
-    pub group: GroupId,
+    pub(crate) group: GroupId,
 }
 
 /// What the name of a base's head says.
@@ -68,13 +67,13 @@ pub(crate) enum Name {
 impl Stream {
     /// The archive of `group` in `history`.
     #[must_use]
-    pub fn new(history: HistoryId, group: GroupId) -> Self {
+    pub(crate) fn new(history: HistoryId, group: GroupId) -> Self {
         Self { history, group }
     }
 
     /// The common start of the names of all objects. It ends with `/`.
     #[must_use]
-    pub fn prefix(self) -> String {
+    pub(crate) fn prefix(self) -> String {
         format!("{}/stores/{}/", self.history, self.group.0)
     }
 

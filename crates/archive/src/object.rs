@@ -17,12 +17,11 @@ pub(crate) const MALFORMED: &str = "is malformed";
 
 /// An object that is ready for [`Bucket::create`](crate::Bucket::create).
 #[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Object {
+pub(crate) struct Object {
     /// The full name.
-    pub name: String,
+    pub(crate) name: String,
     /// The content.
-    pub bytes: Bytes,
+    pub(crate) bytes: Bytes,
 }
 
 impl Object {
@@ -100,7 +99,7 @@ pub struct About {
 impl About {
     /// Describes a store as it is now. Does not load an idle store.
     #[must_use]
-    pub fn of_store(name: impl Into<String>, reader: &conclave_kv::Reader) -> Self {
+    pub(crate) fn of_store(name: impl Into<String>, reader: &conclave_kv::Reader) -> Self {
         Self {
             name: name.into(),
             feature_level: reader.feature_level(),
@@ -112,7 +111,7 @@ impl About {
     ///
     /// [`Feature::Tenants`]: feature::Feature::Tenants
     #[must_use]
-    pub fn of_catalog() -> Self {
+    pub(crate) fn of_catalog() -> Self {
         Self { feature_level: feature::Feature::Tenants.level(), ..Self::default() }
     }
 

@@ -31,7 +31,7 @@ pub(crate) const FULL_AFTER: u32 = 40;
 ///
 /// # Errors
 /// Errors of the bucket. The next call continues the work.
-pub async fn prune(
+pub(crate) async fn prune(
     bucket: &dyn Bucket,
     stream: Stream,
     oldest: Time,
@@ -121,7 +121,7 @@ fn plan(timeline: &Timeline, oldest: Time, now: Time, young: &[Name]) -> (Slot, 
 ///
 /// # Errors
 /// Errors of the bucket.
-pub async fn prune_manifests(
+pub(crate) async fn prune_manifests(
     bucket: &dyn Bucket,
     history: HistoryId,
     oldest: Time,

@@ -14,16 +14,15 @@ use crate::{
 
 /// Consecutive entries of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Segment {
+pub(crate) struct Segment {
     /// The store.
-    pub about: About,
+    pub(crate) about: About,
     /// At least one entry. The archive does not keep ballots.
-    pub entries: Vec<Entry>,
+    pub(crate) entries: Vec<Entry>,
     /// The marks by ascending slot. The last mark is at the last entry.
-    pub marks: Vec<Mark>,
+    pub(crate) marks: Vec<Mark>,
     /// Whether the store was purged after these entries.
-    pub is_final: bool,
+    pub(crate) is_final: bool,
 }
 
 /// Dates the entries after the previous mark, or from the start of the segment.
@@ -105,7 +104,7 @@ impl Segment {
     /// # Panics
     /// If the entries or the marks are not as their documentation demands.
     #[must_use]
-    pub fn encode(&self, stream: Stream) -> Object {
+    pub(crate) fn encode(&self, stream: Stream) -> Object {
         let name = self.name().expect("a segment has consecutive entries, and ends at a mark");
         let entries = self.entries.iter().map(|entry| StoredEntry {
             kind: entry.kind.code().into(),

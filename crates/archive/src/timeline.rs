@@ -12,7 +12,7 @@ use crate::{
 
 /// The objects of one stream.
 #[derive(Clone, Debug)]
-pub struct Timeline {
+pub(crate) struct Timeline {
     pub(crate) stream: Stream,
     /// All objects with their sizes.
     pub(crate) objects: BTreeMap<Name, u64>,
@@ -52,13 +52,13 @@ impl Timeline {
     ///
     /// # Errors
     /// Errors of the bucket.
-    pub async fn list(bucket: &dyn Bucket, stream: Stream) -> Result<Self, BucketError> {
+    pub(crate) async fn list(bucket: &dyn Bucket, stream: Stream) -> Result<Self, BucketError> {
         Ok(Self::of(stream, bucket.list(&stream.prefix()).await?))
     }
 
     /// Arranges a listing. Ignores foreign objects.
     #[must_use]
-    pub fn of(stream: Stream, listing: Vec<Listed>) -> Self {
+    pub(crate) fn of(stream: Stream, listing: Vec<Listed>) -> Self {
         let parse = |listed: Listed| Some((stream.parse(&listed.name)?, listed.size_bytes));
         let objects: BTreeMap<_, _> = listing.into_iter().filter_map(parse).collect();
         let (mut floor, mut bases, mut segments) = (Slot(0), Vec::new(), Vec::new());
@@ -78,27 +78,27 @@ impl Timeline {
     /// The last slot that the newest base and its segments reach. `None` if there is no base, or if
     /// the newest base lacks a part.
     #[must_use]
-    pub fn end(&self) -> Option<Slot> {
+    pub(crate) fn end(&self) -> Option<Slot> {
         self.newest_base().map(|(slot, ..)| self.reach(slot))
     }
 
     /// The slot, time and size in bytes of the newest base. `None` in the same cases as for
     /// [`end`](Self::end).
     #[must_use]
-    pub fn newest_base(&self) -> Option<(Slot, Time, u64)> {
+    pub(crate) fn newest_base(&self) -> Option<(Slot, Time, u64)> {
         let base = *self.bases.last().filter(|base| self.has_parts(**base))?;
         Some((base.slot, base.time, self.parts(base).sum()))
     }
 
     /// The size of the segments that follow the newest base.
     #[must_use]
-    pub fn bytes_after_base(&self) -> u64 {
+    pub(crate) fn bytes_after_base(&self) -> u64 {
         self.bases.last().map_or(0, |base| self.path_bytes(base.slot, Slot(u64::MAX)))
     }
 
     /// The size of all objects.
     #[must_use]
-    pub fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.objects.values().sum()
     }
 

@@ -66,7 +66,10 @@ fn environment() -> Vec<(String, String)> {
 ///
 /// # Errors
 /// If the URL or a variable is invalid.
-pub fn open_with(url: &str, variables: &[(String, String)]) -> Result<Arc<dyn Bucket>, OpenError> {
+pub(crate) fn open_with(
+    url: &str,
+    variables: &[(String, String)],
+) -> Result<Arc<dyn Bucket>, OpenError> {
     open_any(url, variables, None)
 }
 

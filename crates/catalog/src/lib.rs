@@ -36,7 +36,8 @@ pub use command::{Changed, Command, Refusal};
 pub use homes::concerns_homes;
 pub use machine::Machine;
 pub use moves::{Move, Share, due, plan, shares};
-pub use name::{NameError, check_domain, check_name};
+pub(crate) use name::check_domain;
+pub use name::{NameError, check_name};
 pub use node::{Node, WEIGHT_MAX, ZONE_BYTES_MAX};
 pub use place::{PlaceError, check_replicas};
 pub use planner::{Figures, Situation};
@@ -50,7 +51,7 @@ pub use settings::{AUTHORITIES_MAX, STORE_WEIGHT_MAX, check_settings};
 pub use steward::{Action, Here, Step, Steward, member_step, must_change, next_step};
 #[doc(inline)]
 pub use store::{Engine, Place, Replica, Stage, State, Store};
-pub use tombstones::TOMBSTONES_MAX;
+pub(crate) use tombstones::TOMBSTONES_MAX;
 pub use trends::Trends;
 
 pub use conclave_api::conclave::v1::{

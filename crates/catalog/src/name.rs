@@ -54,7 +54,7 @@ pub fn check_name(name: &str) -> Result<(), NameError> {
 ///
 /// # Errors
 /// [`NameError::Domain`].
-pub fn check_domain(domain: &str) -> Result<(), NameError> {
+pub(crate) fn check_domain(domain: &str) -> Result<(), NameError> {
     let is_valid = domain.len() <= DOMAIN_BYTES_MAX
         && domain.split('.').all(|label| label.len() <= BYTES_MAX && is_label(label));
     if domain.is_empty() || is_valid { Ok(()) } else { Err(NameError::Domain) }

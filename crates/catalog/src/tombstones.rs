@@ -17,7 +17,7 @@ use crate::{
 
 /// With this many tombstones, the catalog refuses new authorities. Revocations and purges still add
 /// tombstones.
-pub const TOMBSTONES_MAX: usize = 100_000;
+pub(crate) const TOMBSTONES_MAX: usize = 100_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Tombstones {

@@ -28,7 +28,7 @@ pub enum Group {
 
 impl Group {
     /// All sections, in the order of the help text.
-    pub const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Member,
         Self::Clustering,
         Self::Security,
@@ -187,7 +187,7 @@ impl Flag {
     /// The environment variable for this flag, for example `CONCLAVE_DATA_DIR`. The variable's name
     /// starts with `prefix`.
     #[must_use]
-    pub fn variable(&self, prefix: &str) -> String {
+    pub(crate) fn variable(&self, prefix: &str) -> String {
         variable(self.name, prefix)
     }
 }

@@ -30,7 +30,7 @@ pub fn find(name: &str) -> Option<&'static Flag> {
 
 /// The known flag that the user probably meant. `None` if no flag has a similar name.
 #[must_use]
-pub fn nearest(name: &str) -> Option<&'static str> {
+pub(crate) fn nearest(name: &str) -> Option<&'static str> {
     nearest_of(name, FLAGS.iter().map(|flag| flag.name).chain(["help", "version"]))
 }
 

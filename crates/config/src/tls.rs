@@ -43,7 +43,7 @@ pub struct Tls {
 impl Tls {
     /// Whether this port can serve TLS, because it has a certificate or will make one.
     #[must_use]
-    pub fn is_served(&self) -> bool {
+    pub(crate) fn is_served(&self) -> bool {
         self.cert_file.is_some() || self.auto
     }
 

@@ -64,9 +64,9 @@ use crate::identity::Bootstrap;
 
 /// The oldest format that this version reads. A new directory has this format until its member
 /// promises a feature level.
-pub const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 2;
 /// The newest format that this version reads.
-pub const FORMAT_MAX: u32 = format_at(feature::LEVEL);
+pub(crate) const FORMAT_MAX: u32 = format_at(feature::LEVEL);
 
 /// Returns the directory format for `feature_level`. If a version of Conclave does not support this
 /// level, the format is unknown to that version. So that version refuses the directory.

@@ -58,7 +58,7 @@ pub fn refuse_with(account: &Account, limit: Limit, mut status: Status) -> Statu
 
 /// What an operator can do if a store reaches a limit.
 #[must_use]
-pub fn remedy(limit: Limit) -> &'static str {
+pub(crate) fn remedy(limit: Limit) -> &'static str {
     match limit {
         Limit::Memory => "raise --memory-limit, or let the store's clients ask for less at once",
         Limit::Keys => "delete keys, users or roles, raise --memory-limit, or add nodes",

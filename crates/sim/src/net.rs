@@ -9,17 +9,17 @@ use crate::{clock::SimTime, options::NetworkOptions, rng::Rng};
 
 /// Counters of all links. Packets that are sent together are counted as one packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct NetworkCounters {
+pub(crate) struct NetworkCounters {
     /// Number of packets that were sent.
-    pub sent: u64,
+    pub(crate) sent: u64,
     /// Number of packets that were lost, at random or because of a cut link.
-    pub lost: u64,
+    pub(crate) lost: u64,
     /// Number of packets that were duplicated.
-    pub duplicated: u64,
+    pub(crate) duplicated: u64,
     /// Number of packets that overtook an earlier packet on the same lane.
-    pub reordered: u64,
+    pub(crate) reordered: u64,
     /// Number of partitions that were started.
-    pub partitions: u64,
+    pub(crate) partitions: u64,
 }
 
 /// The shape of a partition.
@@ -62,7 +62,7 @@ pub struct Network {
 
 /// The arrival times of a packet's copies. A lost packet has no copy, and a duplicated packet has
 /// two.
-pub type Arrivals = [Option<SimTime>; 2];
+pub(crate) type Arrivals = [Option<SimTime>; 2];
 
 impl Network {
     /// Links with the properties in `options`.
@@ -78,7 +78,7 @@ impl Network {
     }
 
     /// Gives the links new properties and ends all partitions.
-    pub fn heal(&mut self, options: NetworkOptions) {
+    pub(crate) fn heal(&mut self, options: NetworkOptions) {
         self.options = options;
         self.partitions.clear();
     }
@@ -115,26 +115,26 @@ impl Network {
     }
 
     /// Cuts these links until a given time. Each link is a pair of sender and receiver.
-    pub fn cut_links(&mut self, links: Vec<(u64, u64)>, until: SimTime) {
+    pub(crate) fn cut_links(&mut self, links: Vec<(u64, u64)>, until: SimTime) {
         self.counters.partitions += 1;
         self.partitions.push(Partition { links, until, clogs: false });
     }
 
     /// Whether packets pass through the transport's encoder and decoder.
     #[must_use]
-    pub fn is_wire(&self) -> bool {
+    pub(crate) fn is_wire(&self) -> bool {
         self.options.wire
     }
 
     /// Probability, in parts per million, that the decoder is tested with a damaged copy of a
     /// packet. The copy has one flipped bit.
     #[must_use]
-    pub fn garbled_ppm(&self) -> u64 {
+    pub(crate) fn garbled_ppm(&self) -> u64 {
         self.options.garbled_ppm
     }
 
     /// Selects a random shape for the next partition.
-    pub fn draw_cut(&mut self) -> Cut {
+    pub(crate) fn draw_cut(&mut self) -> Cut {
         *self.rng.pick(&[
             Cut::Isolate,
             Cut::Isolate,
@@ -148,7 +148,7 @@ impl Network {
     }
 
     /// Sends a packet, and returns the arrival times of its copies.
-    pub fn route(&mut self, now: SimTime, from: u64, to: u64, lane: Lane) -> Arrivals {
+    pub(crate) fn route(&mut self, now: SimTime, from: u64, to: u64, lane: Lane) -> Arrivals {
         self.counters.sent += 1;
         self.partitions.retain(|partition| partition.until > now);
         let mut held = now;
@@ -191,7 +191,7 @@ impl Network {
 
     /// The counters so far.
     #[must_use]
-    pub fn counters(&self) -> NetworkCounters {
+    pub(crate) fn counters(&self) -> NetworkCounters {
         self.counters
     }
 }

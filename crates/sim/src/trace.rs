@@ -4,7 +4,7 @@ use crate::clock::{MS, SimTime};
 
 /// A running hash over all events of a run. A trace can also print the events.
 #[derive(Debug, Default)]
-pub struct Trace {
+pub(crate) struct Trace {
     hash: u64,
     events: u64,
     print: bool,
@@ -13,13 +13,13 @@ pub struct Trace {
 impl Trace {
     /// An empty trace. With `print`, each event is also written to standard error.
     #[must_use]
-    pub fn new(print: bool) -> Self {
+    pub(crate) fn new(print: bool) -> Self {
         Self { hash: 0xcbf2_9ce4_8422_2325, events: 0, print }
     }
 
     /// Adds an event to the hash: its time, its node (0 if the event concerns no single node), its
     /// name, and two numbers whose meaning depends on the name.
-    pub fn note(&mut self, at: SimTime, node: u64, what: &'static str, a: u64, b: u64) {
+    pub(crate) fn note(&mut self, at: SimTime, node: u64, what: &'static str, a: u64, b: u64) {
         for number in [at, node, a, b] {
             self.mix(number);
         }
@@ -33,7 +33,7 @@ impl Trace {
     }
 
     /// Prints details of the last event, if this trace prints its events. The hash does not change.
-    pub fn say(&self, what: impl FnOnce() -> String) {
+    pub(crate) fn say(&self, what: impl FnOnce() -> String) {
         if self.print {
             eprintln!("{:>18} {}", "", what());
         }
@@ -45,13 +45,13 @@ impl Trace {
 
     /// The hash over all events so far.
     #[must_use]
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 
     /// The number of events so far.
     #[must_use]
-    pub fn events(&self) -> u64 {
+    pub(crate) fn events(&self) -> u64 {
         self.events
     }
 }
@@ -59,7 +59,7 @@ impl Trace {
 /// A hash of bytes for traces and checkers. The hash is the same on every machine and in every
 /// version.
 #[must_use]
-pub fn hash_bytes(bytes: &[u8]) -> u64 {
+pub(crate) fn hash_bytes(bytes: &[u8]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64 ^ (bytes.len() as u64);
     let mut words = bytes.chunks_exact(8);
     for word in &mut words {

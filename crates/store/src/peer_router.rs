@@ -113,7 +113,7 @@ impl PeerRouter {
 
     /// Begins to answer requests about the leases of this store. Also forgets the stores that this
     /// node no longer serves.
-    pub fn add_leases(&self, group: GroupId, leases: &Arc<Leases>) {
+    pub(crate) fn add_leases(&self, group: GroupId, leases: &Arc<Leases>) {
         let mut all = self.leases.write();
         if all.len() == all.capacity() {
             all.retain(|_, leases| leases.strong_count() > 0);

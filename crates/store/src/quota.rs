@@ -50,17 +50,17 @@ impl RevisionObserver for Advances {
 }
 
 /// The task that enforces the quota of a store.
-pub struct QuotaEnforcer {
+pub(crate) struct QuotaEnforcer {
     /// The id of this member.
-    pub own: NodeId,
+    pub(crate) own: NodeId,
     /// The maximum size of the store.
-    pub quota: Quota,
+    pub(crate) quota: Quota,
     /// The group of the store.
-    pub group: Group,
+    pub(crate) group: Group,
     /// Raises the feature level that alarms need.
-    pub features: Arc<Features>,
+    pub(crate) features: Arc<Features>,
     /// Names the store in the log.
-    pub account: Account,
+    pub(crate) account: Account,
 }
 
 impl QuotaEnforcer {

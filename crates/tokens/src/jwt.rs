@@ -24,7 +24,7 @@ use super::keys;
 use super::signatures::{ALL, Family, Method, SigningKey, VerifyingKey};
 
 /// The names of the signing methods.
-pub const METHODS: &str =
+pub(crate) const METHODS: &str =
     "RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, ES512, EdDSA, HS256, HS384 or HS512";
 
 /// Maximum number of bytes that are read from a key file.

@@ -13,7 +13,8 @@ mod keys;
 mod signatures;
 mod simple;
 
-pub use jwt::{Claims, Jwt, JwtError, JwtSettings, METHODS};
+pub(crate) use jwt::METHODS;
+pub use jwt::{Claims, Jwt, JwtError, JwtSettings};
 pub use simple::SimpleToken;
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub(crate) fn is_older(error: &Error) -> bool {
     matches!(error, Error::Answered { code: Code::Unimplemented, .. })
 }
 
-pub fn explained(error: Error) -> Failure {
+pub(crate) fn explained(error: Error) -> Failure {
     match is_older(&error) {
         true => TOO_OLD.into(),
         false => error.into(),

@@ -100,7 +100,7 @@ impl Upload {
     ///
     /// # Errors
     /// Fails if the record beside the back-up cannot be read.
-    pub fn keep_standby(&mut self, file: &Path) -> Result<bool, Failure> {
+    pub(crate) fn keep_standby(&mut self, file: &Path) -> Result<bool, Failure> {
         let record = file.with_file_name(STANDBY);
         if !record.try_exists()? {
             return Ok(false);

@@ -38,7 +38,7 @@ impl Bank {
 /// each reader reads a whole group of keys. Each key is written only once, and each write is a
 /// separate transaction.
 #[derive(Clone, Debug, Default)]
-pub struct LongFork {
+pub(crate) struct LongFork {
     seen: BTreeMap<u32, Vec<u8>>,
 }
 
@@ -48,7 +48,7 @@ impl LongFork {
     ///
     /// # Errors
     /// If this reader and an earlier one each saw a write that the other did not see.
-    pub fn read(&mut self, group: u32, written: u8) -> Result<(), Violation> {
+    pub(crate) fn read(&mut self, group: u32, written: u8) -> Result<(), Violation> {
         let seen = self.seen.entry(group).or_default();
         if let Some(other) =
             seen.iter().find(|other| ![written, **other].contains(&(written & **other)))
@@ -67,7 +67,7 @@ impl LongFork {
 /// Detects *write skew* (Adya's G2-item). Two transactions read both keys of a pair. A transaction
 /// that finds both keys empty writes one of them. If both transactions write, this is write skew.
 #[derive(Clone, Debug, Default)]
-pub struct WriteSkew {
+pub(crate) struct WriteSkew {
     written: BTreeMap<u32, u8>,
 }
 
@@ -76,7 +76,7 @@ impl WriteSkew {
     ///
     /// # Errors
     /// If another transaction did the same with the other key.
-    pub fn wrote(&mut self, pair: u32, side: u8) -> Result<(), Violation> {
+    pub(crate) fn wrote(&mut self, pair: u32, side: u8) -> Result<(), Violation> {
         match self.written.insert(pair, side) {
             Some(other) if other != side => {
                 let what = format!(
@@ -92,7 +92,7 @@ impl WriteSkew {
 /// A history for the library `adya`, which detects Adya's anomalies. The transactions read lists
 /// and append to them.
 #[derive(Debug, Default)]
-pub struct Appends {
+pub(crate) struct Appends {
     history: History,
 }
 
@@ -125,7 +125,7 @@ impl Appends {
 
     /// Records the start of a transaction that first reads keys and then appends to keys. Returns
     /// the index of the new record in the history.
-    pub fn begins(&mut self, process: i64, reads: &[u32], appends: &[(u32, i64)]) -> usize {
+    pub(crate) fn begins(&mut self, process: i64, reads: &[u32], appends: &[(u32, i64)]) -> usize {
         let mut value = Vec::with_capacity(reads.len() + appends.len());
         for key in reads {
             let key = self.id(i64::from(*key));
@@ -139,7 +139,7 @@ impl Appends {
     }
 
     /// Records the end of a transaction.
-    pub fn ends(&mut self, began: usize, ending: Ending) {
+    pub(crate) fn ends(&mut self, began: usize, ending: Ending) {
         let Op { process, mut value, .. } = self.history.ops[began].clone();
         let kind = match ending {
             Ending::Read(lists) => {
@@ -166,7 +166,7 @@ impl Appends {
     /// # Errors
     /// If there is no such order, or if `adya` cannot check the history. The message names the
     /// anomalies.
-    pub fn check(&self) -> Result<(), Violation> {
+    pub(crate) fn check(&self) -> Result<(), Violation> {
         if self.history.ops.is_empty() {
             return Ok(());
         }

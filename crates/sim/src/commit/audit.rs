@@ -25,10 +25,10 @@ pub enum Answered {
 /// The bit of the decision log in a [`ParticipantSet`]. Ordinary participants use bits 0 to 62. The
 /// decision log takes part in a transaction only as its *last agent*: a single write both executes
 /// the log's own part and records the decision.
-pub const OWN: usize = 63;
+pub(crate) const OWN: usize = 63;
 
 /// A set of participants, with one bit for each participant.
-pub type ParticipantSet = u64;
+pub(crate) type ParticipantSet = u64;
 
 /// The recorded facts about a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -52,7 +52,7 @@ pub struct Fate {
 
 /// All transactions of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Audit {
+pub(crate) struct Audit {
     fates: BTreeMap<TxnId, Fate>,
 }
 
@@ -62,12 +62,12 @@ fn broken(invariant: &'static str, txn: TxnId, what: &str) -> Result<(), Violati
 
 impl Audit {
     /// Records the start of a transaction.
-    pub fn begun(&mut self, txn: TxnId, members: ParticipantSet, writers: ParticipantSet) {
+    pub(crate) fn begun(&mut self, txn: TxnId, members: ParticipantSet, writers: ParticipantSet) {
         self.fates.insert(txn, Fate { members, writers, ..Fate::default() });
     }
 
     /// Records that a participant has durably promised to commit.
-    pub fn promised(&mut self, txn: TxnId, participant: usize) {
+    pub(crate) fn promised(&mut self, txn: TxnId, participant: usize) {
         if let Some(fate) = self.fates.get_mut(&txn) {
             fate.promised |= 1 << participant;
         }
@@ -83,7 +83,7 @@ impl Audit {
     /// * The transaction has several participants, and one of them has not promised to commit. The
     ///   decision log needs no promise.
     /// * The client was told that the transaction was aborted.
-    pub fn committed(
+    pub(crate) fn committed(
         &mut self,
         txn: TxnId,
         participant: usize,
@@ -123,7 +123,7 @@ impl Audit {
     ///
     /// # Errors
     /// If the client already had an answer, or if the answer contradicts the recorded facts.
-    pub fn answered(&mut self, txn: TxnId, answer: Answered) -> Result<(), Violation> {
+    pub(crate) fn answered(&mut self, txn: TxnId, answer: Answered) -> Result<(), Violation> {
         let Some(fate) = self.fates.get_mut(&txn) else {
             return broken("answers", txn, "answered, but never begun");
         };
@@ -153,7 +153,7 @@ impl Audit {
     ///
     /// # Errors
     /// If a transaction violates one of these rules. The message names the transaction.
-    pub fn check_end(&self) -> Result<(), Violation> {
+    pub(crate) fn check_end(&self) -> Result<(), Violation> {
         for (txn, fate) in &self.fates {
             if fate.committed != 0 && fate.committed != fate.writers {
                 let what = format!("{:b} committed of {:b}", fate.committed, fate.writers);
@@ -169,7 +169,7 @@ impl Audit {
     /// The number of transactions that started, and the number that committed on at least one
     /// participant.
     #[must_use]
-    pub fn counts(&self) -> (u64, u64) {
+    pub(crate) fn counts(&self) -> (u64, u64) {
         let committed = self.fates.values().filter(|fate| fate.committed != 0).count();
         (self.fates.len() as u64, committed as u64)
     }

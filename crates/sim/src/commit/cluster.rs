@@ -336,7 +336,7 @@ impl Cluster {
 
     /// The number of writes that are not durable yet.
     #[must_use]
-    pub fn unsynced(&self, place: Endpoint) -> usize {
+    pub(crate) fn unsynced(&self, place: Endpoint) -> usize {
         match place {
             Endpoint::Shard(number) => self.sites[usize::from(number)].shard.unsynced(),
             Endpoint::Log => self.log.unsynced(),
@@ -373,7 +373,7 @@ impl Cluster {
 
     /// Makes a coordinator ask the decision log for unfinished commits, but only for transactions
     /// whose ids are higher than `after`.
-    pub fn sweep(&self, number: u8, after: TxnId, happened: &mut Happened) {
+    pub(crate) fn sweep(&self, number: u8, after: TxnId, happened: &mut Happened) {
         let process = &self.processes[usize::from(number)];
         let epoch = process.machine.status().epoch.unwrap_or(Epoch(0));
         happened.sent.push(Packet {
@@ -386,7 +386,7 @@ impl Cluster {
     /// Starts a second process of a coordinator while the first process still runs. The second
     /// process requests a new *epoch* (the permission to record decisions), and stops before the
     /// answer arrives. The request ends the epoch of the first process.
-    pub fn start_second_process(number: u8, happened: &mut Happened) {
+    pub(crate) fn start_second_process(number: u8, happened: &mut Happened) {
         let second = Endpoint::Coordinator(number, 0);
         let body = Body::Question(Question::Open(number));
         happened.sent.push(Packet { from: second, to: Endpoint::Log, body });
@@ -422,7 +422,7 @@ impl Cluster {
 
     /// The recorded facts about the transactions.
     #[must_use]
-    pub fn audit(&self) -> &Audit {
+    pub(crate) fn audit(&self) -> &Audit {
         &self.audit
     }
 
@@ -431,7 +431,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If a process still has work or records, or if a transaction committed only partly.
-    pub fn at_rest(&self) -> Result<(), Violation> {
+    pub(crate) fn at_rest(&self) -> Result<(), Violation> {
         let leak = |what: String| Err(Violation::new("nothing leaks", what));
         if let Some(shard) = self.sites.iter().position(|site| !site.shard.is_at_rest()) {
             return leak(format!(

@@ -142,7 +142,7 @@ impl<A: Clone> Ledger<A> {
     /// Appends all waiting answers to `answered`, although their records are not durable yet. Only
     /// a mutant (a deliberate bug) calls this.
     #[cfg(feature = "mutants")]
-    pub fn answer_early(&mut self, answered: &mut Vec<Answered<A>>) {
+    pub(crate) fn answer_early(&mut self, answered: &mut Vec<Answered<A>>) {
         answered.extend(
             self.unsynced.iter().map(|(_, answer)| Answered { committed: None, ..answer.clone() }),
         );
@@ -163,7 +163,7 @@ impl<A: Clone> Ledger<A> {
 
     /// The number of answers that wait for the disk.
     #[must_use]
-    pub fn unsynced(&self) -> usize {
+    pub(crate) fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 

@@ -48,7 +48,7 @@ const NO: &[u8] = &[0];
 /// The rule that combines the votes into an outcome: the transaction changes data only if all
 /// conditions hold.
 #[derive(Clone, Copy, Debug)]
-pub struct Branches;
+pub(crate) struct Branches;
 
 impl Rule for Branches {
     fn outcome(&self, _terms: &Bytes, votes: &[Bytes]) -> Outcome {
@@ -59,7 +59,7 @@ impl Rule for Branches {
 
 /// Whether a transaction that commits with this `path` changes any data.
 #[must_use]
-pub fn takes_effect(path: &Bytes) -> bool {
+pub(crate) fn takes_effect(path: &Bytes) -> bool {
     path == YES
 }
 
@@ -116,7 +116,7 @@ pub fn reads(vote: &Bytes) -> Vec<Vec<i64>> {
 
 /// The vote for a transaction's part, based on the current data.
 #[must_use]
-pub fn judge(data: &Data, part: &Bytes) -> Vote {
+pub(crate) fn judge(data: &Data, part: &Bytes) -> Vote {
     let (mut holds, mut read_only) = (true, true);
     let mut value = YES.to_vec();
     let mut read = |list: &[i64]| {
@@ -298,7 +298,7 @@ impl Shard {
 
     /// The number of writes that are not durable yet.
     #[must_use]
-    pub fn unsynced(&self) -> usize {
+    pub(crate) fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 
@@ -317,7 +317,7 @@ impl Shard {
     /// Whether the participant is idle: no transaction holds a lock, waits for a lock, or waits for
     /// its outcome.
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         let status = self.manager.status();
         status.working + status.prepared == 0 && self.locks.is_empty() && self.parts.is_empty()
     }
