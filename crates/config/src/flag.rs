@@ -183,13 +183,6 @@ impl Flag {
         }
         Ok(())
     }
-
-    /// The environment variable for this flag, for example `CONCLAVE_DATA_DIR`. The variable's name
-    /// starts with `prefix`.
-    #[must_use]
-    pub(crate) fn variable(&self, prefix: &str) -> String {
-        variable(self.name, prefix)
-    }
 }
 
 /// The environment variable for `flag`. The variable's name starts with `prefix`.

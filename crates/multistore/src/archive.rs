@@ -22,6 +22,7 @@ use conclave_datadir::identity::new_incarnation;
 use conclave_fair::{Budget, Resource};
 use conclave_membership::calls::{self, Call, Field};
 use conclave_metrics::{ArchiveFacts, ArchiveMetrics, StoreFacts};
+use conclave_platform::Backoff;
 use conclave_platform::task::spawn;
 use conclave_replica::Handle;
 use conclave_runtime::{limiter::Limiter, utc};
@@ -164,7 +165,7 @@ impl Uploader {
         let replicas = Arc::new(self.handle.clone());
         *self.archive.replicas.lock() = Arc::downgrade(&replicas);
         let begin = async {
-            let mut pause = crate::PAUSE;
+            let mut backoff = Backoff::centered(crate::PAUSE, PAUSE_MAX);
             while let Err(error) = self.begin_history(&recipients).await {
                 if self.archive.start_error.lock().replace(error.to_string()).is_none() {
                     tracing::warn!(
@@ -172,8 +173,7 @@ impl Uploader {
                         "the archive cannot begin yet: start and upgrade all members"
                     );
                 }
-                sleep(pause).await;
-                pause = PAUSE_MAX.min(2 * pause);
+                sleep(backoff.pause()).await;
             }
             *self.archive.start_error.lock() = None;
             self.archive.archiver.compare_clocks(&*self).await;

@@ -15,6 +15,7 @@ use bytes::{Bytes, BytesMut};
 use conclave_api::errors::EtcdError;
 use conclave_backend::{ServedStore, StoreError, fitness::Route};
 use conclave_catalog::DEFAULT_NAME;
+use conclave_platform::Backoff;
 use conclave_runtime::body_limits::PREFIX_BYTES;
 use conclave_services::StoreCertificate;
 use conclave_services::methods::{METHODS, Need, Server};
@@ -160,7 +161,8 @@ impl OtherStores {
         }
         let (mut head, body) = request.into_parts();
         let message = read_message(body, self.config.message_bytes_max()).await?;
-        let (mut pause, mut waited) = (PAUSE_MIN, Duration::ZERO);
+        let mut backoff = Backoff::centered(PAUSE_MIN, PAUSE_MAX);
+        let mut waited = Duration::ZERO;
         let is_list = METHODS[method].is_list();
         let can_wait = awaits_turn(&METHODS[method]);
         if can_wait && store != DEFAULT_NAME && !head.headers.contains_key(REQUEST_ID) {
@@ -188,6 +190,7 @@ impl OtherStores {
             };
             // No client repeats a list.
             let answer = if is_list { answer } else { self.unless_outdated(answer)? };
+            let pause = backoff.pause();
             // A wait for a lock can be long, and can outlast several moves. An attempt that no
             // replica has served is shorter.
             waited = match began.elapsed() {
@@ -201,7 +204,6 @@ impl OtherStores {
                 return Ok(answer);
             }
             sleep(pause).await;
-            pause = PAUSE_MAX.min(2 * pause);
             if waited >= LAST_RESORT_AFTER
                 && choice == Choice::Fittest
                 && began.elapsed() < LAST_RESORT_AFTER

@@ -6,7 +6,6 @@ use crate::clock::{MS, SimTime};
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hash: u64,
-    events: u64,
     print: bool,
 }
 
@@ -14,7 +13,7 @@ impl Trace {
     /// An empty trace. With `print`, each event is also written to standard error.
     #[must_use]
     pub(crate) fn new(print: bool) -> Self {
-        Self { hash: 0xcbf2_9ce4_8422_2325, events: 0, print }
+        Self { hash: 0xcbf2_9ce4_8422_2325, print }
     }
 
     /// Adds an event to the hash: its time, its node (0 if the event concerns no single node), its
@@ -26,7 +25,6 @@ impl Trace {
         for byte in what.bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
         }
-        self.events += 1;
         if self.print {
             eprintln!("{:>10}.{:06} n{node} {what} {a} {b}", at / MS, at % MS);
         }
@@ -47,12 +45,6 @@ impl Trace {
     #[must_use]
     pub(crate) fn hash(&self) -> u64 {
         self.hash
-    }
-
-    /// The number of events so far.
-    #[must_use]
-    pub(crate) fn events(&self) -> u64 {
-        self.events
     }
 }
 

@@ -24,7 +24,7 @@ use super::keys;
 use super::signatures::{ALL, Family, Method, SigningKey, VerifyingKey};
 
 /// The names of the signing methods.
-pub(crate) const METHODS: &str =
+const METHODS: &str =
     "RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, ES512, EdDSA, HS256, HS384 or HS512";
 
 /// Maximum number of bytes that are read from a key file.
@@ -33,7 +33,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The settings of JSON web tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtSettings {
-    /// The signing method: one of [`METHODS`].
+    /// The signing method: as in etcd, such as `RS256`.
     pub method: String,
     /// The PEM file of the private key, which signs and verifies. For HMAC, the whole file is the
     /// secret.

@@ -13,7 +13,6 @@ mod keys;
 mod signatures;
 mod simple;
 
-pub(crate) use jwt::METHODS;
 pub use jwt::{Claims, Jwt, JwtError, JwtSettings};
 pub use simple::SimpleToken;
 

@@ -15,6 +15,7 @@ use conclave_membership::{
     calls::{self, Call, Field},
     group::Group,
 };
+use conclave_platform::Backoff;
 use conclave_platform::task::spawn_blocking;
 use conclave_store::{
     backups::{BackupError, Keys},
@@ -137,11 +138,10 @@ impl Recipients {
         {
             return;
         }
-        let mut pause = crate::PAUSE;
+        let mut backoff = Backoff::centered(crate::PAUSE, PAUSE_MAX);
         while let Err(error) = self.record_protection().await {
             tracing::debug!(%error, "the catalog cannot take the recipients yet");
-            sleep(pause).await;
-            pause = PAUSE_MAX.min(2 * pause);
+            sleep(backoff.pause()).await;
         }
         let data_dir = self.node.config.data_dir.clone();
         // A file that stays has no effect at the next start.
