@@ -45,7 +45,7 @@ impl Flag {
         SHORT.iter().find(|(_, name)| *name == self.name)?.0.chars().next()
     }
 
-    pub fn usage(&self) -> String {
+    pub(crate) fn usage(&self) -> String {
         let short = self.short().map_or(String::new(), |short| format!("-{short}, "));
         let value = if self.value.is_empty() { "" } else { " " };
         format!("{short}--{}{value}{}", self.name, self.value)

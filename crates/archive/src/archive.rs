@@ -110,12 +110,6 @@ impl Archive {
         self.identities = identities;
     }
 
-    /// The id of the history.
-    #[must_use]
-    pub fn history(&self) -> HistoryId {
-        self.history
-    }
-
     /// The time of the newest manifest.
     #[must_use]
     pub fn time(&self) -> Option<Time> {

@@ -75,7 +75,7 @@ pub(super) fn recipients(text: &str) -> Result<String, ConfigError> {
     }
     let invalid =
         |why| ConfigError::Archive(format!("invalid value for --archive-recipient: {why}"));
-    Ok(Recipients::normalize(text).map_err(invalid)?)
+    Recipients::normalize(text).map_err(invalid)
 }
 
 /// The errors never repeat the URL of a bucket, because a wrong URL can contain a secret.

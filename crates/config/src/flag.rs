@@ -41,7 +41,7 @@ impl Group {
 
     /// The title of the section.
     #[must_use]
-    pub fn title(self) -> &'static str {
+    pub(crate) fn title(self) -> &'static str {
         match self {
             Self::Member => "Member",
             Self::Clustering => "Cluster",
@@ -72,7 +72,7 @@ pub enum Kind {
 impl Kind {
     /// Whether the text is a valid value of this kind.
     #[must_use]
-    pub fn accepts(self, value: &str) -> bool {
+    pub(crate) fn accepts(self, value: &str) -> bool {
         match self {
             Self::Text => true,
             Self::Bool => parse_bool(value).is_some(),
@@ -137,7 +137,7 @@ impl Flag {
     /// If `value` needs a feature that conclave lacks, returns the name of this feature. Returns
     /// `None` if conclave accepts the value.
     #[must_use]
-    pub fn refuses(&self, value: &str) -> Option<&'static str> {
+    pub(crate) fn refuses(&self, value: &str) -> Option<&'static str> {
         let what = match self.served {
             Served::Yes | Served::NotYet("") => return None,
             Served::NotYet(what) => what,

@@ -24,7 +24,7 @@ pub(super) fn find_any(name: &str) -> Option<(&'static Flag, &'static str)> {
 
 /// Finds a flag by its current name.
 #[must_use]
-pub fn find(name: &str) -> Option<&'static Flag> {
+pub(crate) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 

@@ -393,7 +393,7 @@ impl Runner {
             (None, Some(entry)) if can_serve || votes && !hosted.condition.allows_clients() => {
                 let (group, quota) = (hosted.group.clone(), entry.quota_bytes);
                 let (backend, tasks) =
-                    hosted.open.serve_without_duties(&self.node, &self.peer_router, group, quota);
+                    hosted.open.serve(&self.node, &self.peer_router, group, quota);
                 backend.set_timeline(timeline);
                 *hosted.condition.backend.lock() = Arc::downgrade(&backend);
                 *service = Some(Service { backend, tasks });

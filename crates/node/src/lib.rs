@@ -9,15 +9,14 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-pub mod commands;
 mod error;
 mod export;
 #[cfg(test)]
 mod feature_tests;
 mod journal;
-pub mod logging;
+mod logging;
 mod node;
-pub mod notify;
+mod notify;
 mod program;
 mod recovery;
 mod repair;
@@ -29,6 +28,7 @@ mod start;
 pub use conclave_config::{self as config, Config, engine::Engine};
 pub use conclave_membership::JoinError;
 pub use error::NodeError;
+pub use logging::LoggingError;
 pub use node::Node;
 pub use program::program;
 pub use run::{RunError, run};

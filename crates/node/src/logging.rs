@@ -47,23 +47,12 @@ impl From<TryInitError> for LoggingError {
     }
 }
 
-/// Starts to send the log lines of this process to the configured targets. Call this function only
-/// once per process. Programs that embed a node install their own `tracing` subscriber instead.
+/// Starts to send the log lines of this process to the configured targets. With `rotation`, the
+/// size of each log file is limited.
 ///
 /// # Errors
 /// Fails if a log file cannot be opened, or if the process already has a `tracing` subscriber.
-pub fn init(config: &LogConfig) -> Result<(), LoggingError> {
-    init_with_rotation(config, None)
-}
-
-/// Like [`init`]. With `rotation`, the size of each log file is limited.
-///
-/// # Errors
-/// The same as for [`init`].
-pub fn init_with_rotation(
-    config: &LogConfig,
-    rotation: Option<&LogRotation>,
-) -> Result<(), LoggingError> {
+pub(crate) fn init(config: &LogConfig, rotation: Option<&LogRotation>) -> Result<(), LoggingError> {
     let (targets, lost_journal) = open(&config.outputs, rotation, Journal::open)?;
     let rotates = targets.iter().any(|target| matches!(target, Target::Rotating(_)));
     let level = match config.level {

@@ -9,7 +9,7 @@ use std::io;
 /// # Errors
 /// Fails if the variable is set but the message cannot be sent.
 #[cfg(target_os = "linux")]
-pub fn notify(state: &str) -> io::Result<()> {
+pub(crate) fn notify(state: &str) -> io::Result<()> {
     match std::env::var_os("NOTIFY_SOCKET") {
         Some(path) => send(std::os::unix::ffi::OsStrExt::as_bytes(path.as_os_str()), state),
         None => Ok(()),
@@ -21,7 +21,7 @@ pub fn notify(state: &str) -> io::Result<()> {
 /// # Errors
 /// Never.
 #[cfg(not(target_os = "linux"))]
-pub fn notify(_state: &str) -> io::Result<()> {
+pub(crate) fn notify(_state: &str) -> io::Result<()> {
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use conclave_config::{self as config, Invocation};
 use conclave_platform::process::Output;
 
-use crate::commands;
+use crate::restore::NodeRestorer;
 
 /// Runs the program on the platform of the caller.
 #[doc(hidden)]
@@ -19,7 +19,7 @@ pub fn program(arguments: &[OsString], variables: &[(OsString, OsString)]) -> Ex
     {
         mutant.choose_everywhere();
     }
-    if let Some(code) = commands::run(arguments, variables.iter().cloned()) {
+    if let Some(code) = conclave_cli::run(arguments, variables.iter().cloned(), &NodeRestorer) {
         return code;
     }
     let warn = |notice| print_error(&format_args!("warning: {notice}"));
@@ -27,7 +27,7 @@ pub fn program(arguments: &[OsString], variables: &[(OsString, OsString)]) -> Ex
         Ok(Invocation::Print(mut text)) => {
             // The text is either the help or the version.
             if text == config::help() {
-                let commands = commands::list();
+                let commands = conclave_cli::list();
                 text = format!("{commands}\n{text}\n`conclave help` shows only the commands.\n");
             } else {
                 text = version(&text);

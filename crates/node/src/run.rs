@@ -100,7 +100,7 @@ pub fn run(config: Config, notices: &[String]) -> Result<(), RunError> {
     if conclave_platform::is_system() {
         conclave_storage::scheduling::limit_allocator();
         hide_new_files();
-        logging::init_with_rotation(&config.log, config.log_rotation.as_ref())?;
+        logging::init(&config.log, config.log_rotation.as_ref())?;
     }
     for notice in notices {
         tracing::warn!("{notice}");

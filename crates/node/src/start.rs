@@ -266,7 +266,7 @@ fn begin_tasks(
         tokens,
         budget,
     });
-    let (backend, store_tasks) = store.serve_without_duties(&node, &peer_router, group, 0);
+    let (backend, store_tasks) = store.serve(&node, &peer_router, group, 0);
     accept_packets();
     let mut tasks = node.members.begin();
     tasks.extend(store_tasks);

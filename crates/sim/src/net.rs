@@ -24,7 +24,7 @@ pub(crate) struct NetworkCounters {
 
 /// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub(crate) enum Cut {
     /// One node is cut off from all others in both directions.
     Isolate,
     /// One node still receives messages, but the messages that it sends are lost.
@@ -50,7 +50,7 @@ struct Partition {
 
 /// All links.
 #[derive(Debug)]
-pub struct Network {
+pub(crate) struct Network {
     rng: Rng,
     options: NetworkOptions,
     partitions: Vec<Partition>,
@@ -67,7 +67,7 @@ pub(crate) type Arrivals = [Option<SimTime>; 2];
 impl Network {
     /// Links with the properties in `options`.
     #[must_use]
-    pub fn new(rng: Rng, options: NetworkOptions) -> Self {
+    pub(crate) fn new(rng: Rng, options: NetworkOptions) -> Self {
         Self {
             rng,
             options,
@@ -85,7 +85,7 @@ impl Network {
 
     /// Starts a partition among the nodes `1..=nodes`. The partition has the shape `how`, and ends
     /// at the time `until`.
-    pub fn cut(&mut self, how: Cut, nodes: u64, until: SimTime) {
+    pub(crate) fn cut(&mut self, how: Cut, nodes: u64, until: SimTime) {
         let one = self.rng.between(1, nodes);
         let mut sides = self.rng.bits();
         let mut links = Vec::new();

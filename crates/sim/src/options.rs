@@ -289,7 +289,7 @@ pub struct Options {
 
 impl Options {
     /// Removes all faults.
-    pub(crate) fn remove_faults(&mut self) {
+    pub fn remove_faults(&mut self) {
         self.watch = WatchOptions::steady();
         if let Some(sessions) = &mut self.sessions {
             sessions.stand_ppm = 0;
@@ -307,7 +307,7 @@ impl Options {
 
     /// The options of a healthy cluster on fast machines. None of these options is random.
     #[must_use]
-    pub(crate) fn steady(voters: u64) -> Self {
+    pub fn steady(voters: u64) -> Self {
         Self {
             nodes: voters,
             members: voters,
@@ -330,27 +330,27 @@ impl Options {
     /// Switches leader leases on, and makes leaders assume a clock drift of at most `bound_ppm`.
     /// The simulated clocks drift by up to 10 %, whatever `bound_ppm` is. With a bound below 10 %,
     /// a leader can trust its lease for too long and serve stale reads.
-    pub(crate) fn rely_on(&mut self, bound_ppm: u32) {
+    pub fn rely_on(&mut self, bound_ppm: u32) {
         self.keep_leases(DRIFT_PPM_MAX);
         self.lease_drift_ppm = Some(bound_ppm);
     }
 
     /// Whether there are spare nodes, so that the membership can change.
     #[must_use]
-    pub(crate) fn has_spares(&self) -> bool {
+    pub fn has_spares(&self) -> bool {
         self.nodes > self.members
     }
 
     /// The number of *suspects*, the nodes whose disks may lose or damage data. The remaining nodes
     /// are enough for a quorum.
     #[must_use]
-    pub(crate) fn suspects(&self) -> u64 {
+    pub fn suspects(&self) -> u64 {
         (self.voters - 1) / 2
     }
 
     /// Selects random options for a run whose phase with faults lasts for `duration`.
     #[must_use]
-    pub(crate) fn draw(rng: &mut Rng, duration: SimTime) -> Self {
+    pub fn draw(rng: &mut Rng, duration: SimTime) -> Self {
         let faults = FaultOptions::draw(rng);
         let voters =
             if rng.chance(if faults.is_hectic() { 500_000 } else { 200_000 }) { 5 } else { 3 };
@@ -395,7 +395,7 @@ impl Options {
     ///
     /// * `None`: the seed decides the number.
     /// * `Some(n)`: the run has `n` locks, and its disks and links are made fast.
-    pub(crate) fn add_sessions(&mut self, rng: &mut Rng, locks: Option<u32>) {
+    pub fn add_sessions(&mut self, rng: &mut Rng, locks: Option<u32>) {
         let drawn = rng.between(1, 10) as u32;
         if locks.is_some() {
             self.hurry();
@@ -507,7 +507,7 @@ impl WatchOptions {
 
     /// Clients that read their responses quickly and never move to another member.
     #[must_use]
-    pub(crate) fn steady() -> Self {
+    pub fn steady() -> Self {
         Self {
             watchers: 2,
             restless: 0,
@@ -545,7 +545,7 @@ impl NetworkOptions {
 
     /// A healthy network.
     #[must_use]
-    pub(crate) fn healthy() -> Self {
+    pub fn healthy() -> Self {
         Self {
             loss_ppm: 0,
             duplication_ppm: 0,
@@ -615,7 +615,7 @@ impl FaultOptions {
 
     /// No faults at all.
     #[must_use]
-    pub(crate) fn none() -> Self {
+    pub fn none() -> Self {
         Self {
             crash_every: 0,
             disk_crash_every: 0,

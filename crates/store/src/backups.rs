@@ -292,16 +292,6 @@ pub struct Keys {
     pub data_dir: PathBuf,
 }
 
-impl Keys {
-    /// The keys of a member's flags.
-    #[must_use]
-    pub fn of(config: &conclave_config::Config) -> Self {
-        let mut protection = Protection::default();
-        protection.cluster_recipients.clone_from(&config.archive_recipients);
-        Self { protection, is_unconfirmed: false, data_dir: config.data_dir.clone() }
-    }
-}
-
 /// The back-up files that one member has written for one store.
 #[derive(Clone, Debug)]
 pub struct Files {
@@ -349,12 +339,6 @@ impl Files {
     /// This member's back-ups of the catalog. Each file contains a list of all stores.
     pub fn of_list(settings: &Backup, member_id: u64) -> Self {
         Self::new(settings, member_id, settings.dir.join(STORES), LIST)
-    }
-
-    /// The time at which the newest file was saved or [renewed](Self::renew). `None` if there is no
-    /// file.
-    pub fn newest(&self) -> Result<Option<SystemTime>, BackupError> {
-        Ok(self.find(self.ending)?.pop().map(|(saved_at, _)| saved_at))
     }
 
     /// Reads the newest file that was saved from this data directory. `None` if there is none, or

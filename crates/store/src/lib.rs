@@ -114,35 +114,6 @@ impl OpenStore {
         group: Group,
         quota_bytes: u64,
     ) -> (Arc<ReplicatedBackend>, Vec<JoinHandle<()>>) {
-        let (backend, mut tasks) =
-            self.serve_without_duties(node, peer_router, group.clone(), quota_bytes);
-        if let Some(retention) = node.config.auto_compaction.filter(|_| group.id() == DATA) {
-            tasks.push(group.handle.spawn_vital(
-                "compaction",
-                compaction::compact_regularly(
-                    group.clone(),
-                    retention,
-                    node.config.request_timeout(),
-                ),
-            ));
-        }
-        let (saved, keys) = (Arc::clone(&backend), backups::Keys::of(&node.config));
-        tasks.push(group.handle.spawn_vital("backups", async move {
-            while let Some(due) = saved.store.save_if_due(async { Ok(keys.clone()) }).await {
-                tokio::time::sleep_until(due).await;
-            }
-        }));
-        (backend, tasks)
-    }
-
-    /// Like [`serve`](Self::serve), for a caller that compacts and saves `default` itself.
-    pub fn serve_without_duties(
-        &self,
-        node: &Arc<NodeParts>,
-        peer_router: &PeerRouter,
-        group: Group,
-        quota_bytes: u64,
-    ) -> (Arc<ReplicatedBackend>, Vec<JoinHandle<()>>) {
         let (config, member) = (&node.config, NodeId(node.members.identity().member_id));
         let deadlines = Arc::clone(&self.deadlines);
         let (leases, tasks) = Leases::begin(config, member, group.clone(), deadlines);

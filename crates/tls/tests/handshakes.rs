@@ -343,7 +343,8 @@ async fn an_unfinished_handshake_times_out() {
 #[tokio::test]
 async fn files_are_read_however_they_were_saved() {
     let wide = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
-    let forms: [(&str, &dyn Fn(&str) -> Vec<u8>); 6] = [
+    type Save<'a> = &'a dyn Fn(&str) -> Vec<u8>;
+    let forms: [(&str, Save<'_>); 6] = [
         ("CRLF", &|text| text.replace('\n', "\r\n").into()),
         ("UTF-8 with a mark", &|text| format!("\u{feff}{text}").into()),
         ("UTF-16LE", &|text| wide(&format!("\u{feff}{text}"), u16::to_le_bytes)),

@@ -158,8 +158,8 @@ impl Trial {
             flags.extend(secure.map(str::to_owned));
         }
         flags.extend_from_slice(&setup.flags);
-        // Make the members compare their data every second. With a mutant, the comparison could stop
-        // a member before this test's own checks find the wrong data.
+        // Make the members compare their data every second. With a mutant, the comparison could
+        // stop a member before this test's own checks find the wrong data.
         if setup.mutant.is_none() {
             flags.push("--corrupt-check-time=1s".to_owned());
         }

@@ -247,7 +247,8 @@ mod tests {
     #[test]
     fn the_files_of_a_folder_are_read_however_they_were_saved() {
         let plan = serde_json::to_string_pretty(&Plan::default()).unwrap();
-        let forms: [(&str, fn(String) -> Vec<u8>); 4] = [
+        type Save = fn(String) -> Vec<u8>;
+        let forms: [(&str, Save); 4] = [
             ("CRLF", |text| text.replace('\n', "\r\n").into()),
             ("UTF-8 with a mark", |text| format!("\u{feff}{text}").into()),
             ("UTF-16LE", |text| {

@@ -14,9 +14,9 @@ use crate::check::Violation;
 /// Checks that the sum of all accounts never changes. Transactions only move money from one account
 /// to another.
 #[derive(Clone, Copy, Debug)]
-pub struct Bank {
+pub(crate) struct Bank {
     /// The sum of all accounts.
-    pub total: i64,
+    pub(crate) total: i64,
 }
 
 impl Bank {
@@ -24,7 +24,7 @@ impl Bank {
     ///
     /// # Errors
     /// If the sum of the balances is wrong.
-    pub fn read(self, balances: &[i64]) -> Result<(), Violation> {
+    pub(crate) fn read(self, balances: &[i64]) -> Result<(), Violation> {
         let sum: i64 = balances.iter().sum();
         if sum == self.total {
             return Ok(());

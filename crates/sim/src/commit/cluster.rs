@@ -20,7 +20,7 @@ use crate::check::Violation;
 
 /// A sender or receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Endpoint {
+pub(crate) enum Endpoint {
     /// A coordinator: its number, and the number of its process. Process numbers start at 1 and
     /// increase with each restart. The coordinator drops any answer from the log that is not
     /// addressed to its current process. No real process has the number 0, so an answer to process
@@ -34,13 +34,13 @@ pub enum Endpoint {
 
 /// A packet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Packet {
+pub(crate) struct Packet {
     /// The sender.
-    pub from: Endpoint,
+    pub(crate) from: Endpoint,
     /// The receiver.
-    pub to: Endpoint,
+    pub(crate) to: Endpoint,
     /// The content.
-    pub body: Body,
+    pub(crate) body: Body,
 }
 
 impl Packet {
@@ -51,7 +51,7 @@ impl Packet {
     /// not mistake that refusal for the answer to its own call of
     /// [`DecisionLog::decide`](conclave_twopc::DecisionLog::decide).
     #[must_use]
-    pub fn again(&self) -> Self {
+    pub(crate) fn again(&self) -> Self {
         let mut copy = self.clone();
         if let (Endpoint::Coordinator(_, life), Body::Question(Question::Decide(_))) =
             (&mut copy.from, &self.body)
@@ -64,7 +64,7 @@ impl Packet {
 
 /// The content of a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Body {
+pub(crate) enum Body {
     /// A coordinator's request to a participant.
     Request(TxnId, Request),
     /// The participant's reply.
@@ -88,13 +88,13 @@ pub struct Plan {
 
 /// The settings of all processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The settings of the coordinators.
-    pub coordinator: CoordinatorConfig,
+    pub(crate) coordinator: CoordinatorConfig,
     /// The settings of the participants.
-    pub resource: ResourceManagerConfig,
+    pub(crate) resource: ResourceManagerConfig,
     /// The settings of the decision log.
-    pub decisions: DecisionsConfig,
+    pub(crate) decisions: DecisionsConfig,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -112,17 +112,17 @@ struct Site {
 
 /// The results of a step.
 #[derive(Clone, Debug, Default)]
-pub struct Happened {
+pub(crate) struct Happened {
     /// Packets that were sent.
-    pub sent: Vec<Packet>,
+    pub(crate) sent: Vec<Packet>,
     /// The answers to clients, each with the id of its transaction.
-    pub answers: Vec<(TxnId, Answer)>,
+    pub(crate) answers: Vec<(TxnId, Answer)>,
 }
 
 /// The state of all processes, without the network and the clock. The state of each process is
 /// copied on write, so clones are cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     settings: Rc<Settings>,
     processes: Vec<Rc<Process>>,
     sites: Vec<Rc<Site>>,
@@ -134,7 +134,7 @@ impl Cluster {
     /// Creates the coordinators, one participant for each element of `data`, and a decision log.
     /// `own` is the initial data of the decision log's own store.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         settings: Settings,
         coordinators: u8,
         data: Vec<Data>,
@@ -169,7 +169,7 @@ impl Cluster {
     /// # Errors
     /// `Ok(Err(_))` if the coordinator refuses the transaction, and `Err(_)` if an invariant is
     /// violated.
-    pub fn begin(
+    pub(crate) fn begin(
         &mut self,
         now: Duration,
         number: u8,
@@ -207,7 +207,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If an invariant is violated.
-    pub fn deliver(
+    pub(crate) fn deliver(
         &mut self,
         now: Duration,
         packet: Packet,
@@ -268,7 +268,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If an invariant is violated.
-    pub fn tick(
+    pub(crate) fn tick(
         &mut self,
         now: Duration,
         place: Endpoint,
@@ -287,7 +287,7 @@ impl Cluster {
 
     /// The time at which a process needs the next call of [`tick`](Self::tick).
     #[must_use]
-    pub fn next_deadline(&self, place: Endpoint) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self, place: Endpoint) -> Option<Duration> {
         match place {
             Endpoint::Coordinator(number, _) => {
                 self.processes[usize::from(number)].machine.next_deadline()
@@ -302,7 +302,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If an invariant is violated.
-    pub fn sync(
+    pub(crate) fn sync(
         &mut self,
         now: Duration,
         place: Endpoint,
@@ -348,7 +348,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If an invariant is violated.
-    pub fn crash(
+    pub(crate) fn crash(
         &mut self,
         now: Duration,
         place: Endpoint,
@@ -394,7 +394,7 @@ impl Cluster {
 
     /// The endpoints of all processes. The endpoint of a coordinator contains the number of its
     /// current process.
-    pub fn places(&self) -> impl Iterator<Item = Endpoint> + '_ {
+    pub(crate) fn places(&self) -> impl Iterator<Item = Endpoint> + '_ {
         let processes = self
             .processes
             .iter()
@@ -403,20 +403,14 @@ impl Cluster {
         processes.chain((0..self.sites.len() as u8).map(Endpoint::Shard)).chain([Endpoint::Log])
     }
 
-    /// The coordinator with this number.
-    #[must_use]
-    pub fn machine(&self, number: u8) -> &Coordinator {
-        &self.processes[usize::from(number)].machine
-    }
-
     /// The participants.
-    pub fn shards(&self) -> impl Iterator<Item = &Shard> {
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
         self.sites.iter().map(|site| &site.shard)
     }
 
     /// The decision log.
     #[must_use]
-    pub fn log(&self) -> &Ledger<Endpoint> {
+    pub(crate) fn log(&self) -> &Ledger<Endpoint> {
         &self.log
     }
 

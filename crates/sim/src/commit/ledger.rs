@@ -14,7 +14,7 @@ use super::shard::{Branches, Data, carry_out, judge};
 
 /// A request to the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Question {
+pub(crate) enum Question {
     /// Opens an *epoch* for the coordinator with this number. A coordinator can record decisions
     /// only in its current epoch.
     Open(u8),
@@ -63,7 +63,7 @@ pub struct Answered<A> {
 
 /// A decision log with its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Ledger<A> {
+pub(crate) struct Ledger<A> {
     config: DecisionsConfig,
     decisions: Decisions,
     data: Data,
@@ -81,7 +81,7 @@ const PAGE: usize = 64;
 impl<A: Clone> Ledger<A> {
     /// A log whose disk holds only this data.
     #[must_use]
-    pub fn new(config: DecisionsConfig, data: Data) -> Self {
+    pub(crate) fn new(config: DecisionsConfig, data: Data) -> Self {
         let decisions = Decisions::new(config.clone());
         Self {
             config,
@@ -93,7 +93,7 @@ impl<A: Clone> Ledger<A> {
     }
 
     /// Restarts the log without its unsynced writes.
-    pub fn crash(&mut self) {
+    pub(crate) fn crash(&mut self) {
         self.unsynced.clear();
         self.decisions = Decisions::new(self.config.clone());
         self.data = self.disk.0.clone();
@@ -104,7 +104,7 @@ impl<A: Clone> Ledger<A> {
     }
 
     /// Handles a request. A later call of [`sync`](Self::sync) returns the answer.
-    pub fn ask(&mut self, asker: A, question: Question) {
+    pub(crate) fn ask(&mut self, asker: A, question: Question) {
         let mut own = None;
         let (record, told) = match question {
             Question::Open(owner) => match self.decisions.open(&[owner]) {
@@ -150,7 +150,7 @@ impl<A: Clone> Ledger<A> {
 
     /// Syncs the oldest pending writes. `writes` is the maximum number of writes to sync. Appends
     /// the answers that waited for these writes to `answered`.
-    pub fn sync(&mut self, writes: usize, answered: &mut Vec<Answered<A>>) {
+    pub(crate) fn sync(&mut self, writes: usize, answered: &mut Vec<Answered<A>>) {
         for (written, answer) in self.unsynced.drain(..writes.min(self.unsynced.len())) {
             self.disk.1.extend(written);
             answered.push(answer);
@@ -169,13 +169,13 @@ impl<A: Clone> Ledger<A> {
 
     /// The data of the log's own store, which changes together with the decisions.
     #[must_use]
-    pub fn data(&self) -> &Data {
+    pub(crate) fn data(&self) -> &Data {
         &self.data
     }
 
     /// The decisions.
     #[must_use]
-    pub fn decisions(&self) -> &Decisions {
+    pub(crate) fn decisions(&self) -> &Decisions {
         &self.decisions
     }
 

@@ -38,7 +38,7 @@ pub enum Op {
 }
 
 /// The keys of a store, each with its list of numbers.
-pub type Data = BTreeMap<u32, Vec<i64>>;
+pub(crate) type Data = BTreeMap<u32, Vec<i64>>;
 
 /// A vote starts with this byte if all conditions of its part hold. If all votes start with `YES`,
 /// the transaction commits with its changes, and [`Outcome::Commit`] also contains `YES`.
@@ -67,7 +67,7 @@ const OP_BYTES: usize = 13;
 
 /// Encodes a part.
 #[must_use]
-pub fn encode(ops: &[Op]) -> Bytes {
+pub(crate) fn encode(ops: &[Op]) -> Bytes {
     let mut part = Vec::with_capacity(ops.len() * OP_BYTES);
     for op in ops {
         let (kind, key, value) = match *op {
@@ -101,7 +101,7 @@ fn decode(part: &Bytes) -> impl Iterator<Item = Op> + '_ {
 /// The data that a vote contains, in order: one list for each [`Op::Read`], and one for each key of
 /// an [`Op::Scan`].
 #[must_use]
-pub fn reads(vote: &Bytes) -> Vec<Vec<i64>> {
+pub(crate) fn reads(vote: &Bytes) -> Vec<Vec<i64>> {
     let mut numbers = vote.get(1..).unwrap_or_default().chunks_exact(8).map(|number| {
         let mut bytes = [0; 8];
         bytes.copy_from_slice(number);
@@ -145,7 +145,7 @@ pub(crate) fn judge(data: &Data, part: &Bytes) -> Vote {
 }
 
 /// Applies a transaction's part to the data, if the transaction commits with its changes.
-pub fn carry_out(data: &mut Data, part: &Bytes, path: &Bytes) {
+pub(crate) fn carry_out(data: &mut Data, part: &Bytes, path: &Bytes) {
     if !takes_effect(path) {
         return;
     }
@@ -175,7 +175,7 @@ fn locks(part: &Bytes) -> Vec<Lock> {
 
 /// An output of a participant, for other processes or for the checkers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Said {
+pub(crate) enum Said {
     /// A reply to the coordinator of the transaction.
     Reply(TxnId, Reply),
     /// A request to the decision log.
@@ -201,7 +201,7 @@ const CHECKPOINT_RECORDS: usize = 2_000;
 
 /// A participant with its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Shard {
+pub(crate) struct Shard {
     config: ResourceManagerConfig,
     manager: ResourceManager,
     locks: LockTable,
@@ -215,7 +215,7 @@ pub struct Shard {
 impl Shard {
     /// A participant whose disk holds only this data.
     #[must_use]
-    pub fn new(now: Duration, config: ResourceManagerConfig, data: Data) -> Self {
+    pub(crate) fn new(now: Duration, config: ResourceManagerConfig, data: Data) -> Self {
         Self::boot(now, config, Disk { data, ..Disk::default() })
     }
 
@@ -257,13 +257,13 @@ impl Shard {
     }
 
     /// Restarts the participant without its unsynced writes.
-    pub fn crash(&mut self, now: Duration) {
+    pub(crate) fn crash(&mut self, now: Duration) {
         let disk = std::mem::take(&mut self.disk);
         *self = Self::boot(now, self.config.clone(), disk);
     }
 
     /// Handles an input. An input that the participant refuses has no effect.
-    pub fn step(&mut self, now: Duration, input: Input, said: &mut Vec<Said>) {
+    pub(crate) fn step(&mut self, now: Duration, input: Input, said: &mut Vec<Said>) {
         if self.manager.step(now, input).is_ok() {
             self.carry(now, said);
         }
@@ -271,7 +271,7 @@ impl Shard {
 
     /// Syncs the oldest pending writes, and executes the actions that waited for them. `writes` is
     /// the maximum number of writes to sync.
-    pub fn sync(&mut self, now: Duration, writes: usize, said: &mut Vec<Said>) {
+    pub(crate) fn sync(&mut self, now: Duration, writes: usize, said: &mut Vec<Said>) {
         for (record, then) in
             self.unsynced.drain(..writes.min(self.unsynced.len())).collect::<Vec<_>>()
         {
@@ -304,13 +304,13 @@ impl Shard {
 
     /// The time at which the participant needs the next tick, or `None` if it needs none.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.manager.next_deadline()
     }
 
     /// The store.
     #[must_use]
-    pub fn data(&self) -> &Data {
+    pub(crate) fn data(&self) -> &Data {
         &self.data
     }
 

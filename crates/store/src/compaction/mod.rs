@@ -10,7 +10,7 @@ use std::time::Duration;
 use conclave_api::{errors::EtcdError, etcdserverpb::CompactionRequest};
 use conclave_config::AutoCompaction;
 use conclave_kv::{KvError, command};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 pub use self::schedule::Schedule;
 use conclave_membership::group::{CommandError, Group};
@@ -57,17 +57,4 @@ pub async fn compact_as_etcd(
     let took = began.elapsed();
     tracing::info!(revision, ?retention, ?took, "completed auto {mode} compaction");
     Some(())
-}
-
-/// Compacts a group whenever a compaction is due. Runs until the task is aborted.
-pub(crate) async fn compact_regularly(group: Group, retention: AutoCompaction, patience: Duration) {
-    let mut schedule = Schedule::new(retention, group.reader.revision());
-    loop {
-        sleep(schedule.interval()).await;
-        if let Some(revision) = schedule.tick(group.reader.revision(), group.role().serving)
-            && compact_as_etcd(&group, revision, retention, patience).await.is_some()
-        {
-            schedule.completed(revision);
-        }
-    }
 }

@@ -31,7 +31,7 @@ mod round;
 mod verdict;
 mod wire;
 
-use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use conclave_consensus::{Ballot, Membership, NodeId, Slot, Status};
@@ -41,7 +41,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 pub use self::wire::PeerRequest;
@@ -132,20 +132,8 @@ impl HashChecker {
         Self { own, interval, group, members, features, checksums, last, leading: Mutex::default() }
     }
 
-    /// Compares the data of the members whenever this member leads. Runs until the task is aborted.
-    pub async fn run(self: Arc<Self>) {
-        let this = &*self;
-        let lead = |ballot| async move {
-            while let Some(due) = this.step_in(ballot).await {
-                sleep_until(due).await;
-            }
-            pending().await
-        };
-        while self.group.lead_once(lead).await {}
-    }
-
-    /// Like [`run`](Self::run), but does only what is due, and returns the time of the next step.
-    /// Also call it when this member becomes the leader.
+    /// Compares the data of the members if this member leads and a check is due. Returns the time of
+    /// the next step. Also call it when this member becomes the leader.
     pub async fn step(&self) -> Option<Instant> {
         let (mut role, ballot) = (self.group.role.clone(), self.group.role().ballot);
         tokio::select! {
