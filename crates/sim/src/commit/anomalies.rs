@@ -14,9 +14,9 @@ use crate::check::Violation;
 /// Checks that the sum of all accounts never changes. Transactions only move money from one account
 /// to another.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bank {
+pub struct Bank {
     /// The sum of all accounts.
-    pub(crate) total: i64,
+    pub total: i64,
 }
 
 impl Bank {
@@ -24,7 +24,7 @@ impl Bank {
     ///
     /// # Errors
     /// If the sum of the balances is wrong.
-    pub(crate) fn read(self, balances: &[i64]) -> Result<(), Violation> {
+    pub fn read(self, balances: &[i64]) -> Result<(), Violation> {
         let sum: i64 = balances.iter().sum();
         if sum == self.total {
             return Ok(());
@@ -38,7 +38,7 @@ impl Bank {
 /// each reader reads a whole group of keys. Each key is written only once, and each write is a
 /// separate transaction.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LongFork {
+pub struct LongFork {
     seen: BTreeMap<u32, Vec<u8>>,
 }
 
@@ -48,7 +48,7 @@ impl LongFork {
     ///
     /// # Errors
     /// If this reader and an earlier one each saw a write that the other did not see.
-    pub(crate) fn read(&mut self, group: u32, written: u8) -> Result<(), Violation> {
+    pub fn read(&mut self, group: u32, written: u8) -> Result<(), Violation> {
         let seen = self.seen.entry(group).or_default();
         if let Some(other) =
             seen.iter().find(|other| ![written, **other].contains(&(written & **other)))
@@ -67,7 +67,7 @@ impl LongFork {
 /// Detects *write skew* (Adya's G2-item). Two transactions read both keys of a pair. A transaction
 /// that finds both keys empty writes one of them. If both transactions write, this is write skew.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WriteSkew {
+pub struct WriteSkew {
     written: BTreeMap<u32, u8>,
 }
 
@@ -76,7 +76,7 @@ impl WriteSkew {
     ///
     /// # Errors
     /// If another transaction did the same with the other key.
-    pub(crate) fn wrote(&mut self, pair: u32, side: u8) -> Result<(), Violation> {
+    pub fn wrote(&mut self, pair: u32, side: u8) -> Result<(), Violation> {
         match self.written.insert(pair, side) {
             Some(other) if other != side => {
                 let what = format!(
@@ -92,7 +92,7 @@ impl WriteSkew {
 /// A history for the library `adya`, which detects Adya's anomalies. The transactions read lists
 /// and append to them.
 #[derive(Debug, Default)]
-pub(crate) struct Appends {
+pub struct Appends {
     history: History,
 }
 
@@ -125,7 +125,7 @@ impl Appends {
 
     /// Records the start of a transaction that first reads keys and then appends to keys. Returns
     /// the index of the new record in the history.
-    pub(crate) fn begins(&mut self, process: i64, reads: &[u32], appends: &[(u32, i64)]) -> usize {
+    pub fn begins(&mut self, process: i64, reads: &[u32], appends: &[(u32, i64)]) -> usize {
         let mut value = Vec::with_capacity(reads.len() + appends.len());
         for key in reads {
             let key = self.id(i64::from(*key));
@@ -139,7 +139,7 @@ impl Appends {
     }
 
     /// Records the end of a transaction.
-    pub(crate) fn ends(&mut self, began: usize, ending: Ending) {
+    pub fn ends(&mut self, began: usize, ending: Ending) {
         let Op { process, mut value, .. } = self.history.ops[began].clone();
         let kind = match ending {
             Ending::Read(lists) => {
@@ -166,7 +166,7 @@ impl Appends {
     /// # Errors
     /// If there is no such order, or if `adya` cannot check the history. The message names the
     /// anomalies.
-    pub(crate) fn check(&self) -> Result<(), Violation> {
+    pub fn check(&self) -> Result<(), Violation> {
         if self.history.ops.is_empty() {
             return Ok(());
         }
