@@ -67,10 +67,10 @@ const REQUEST_OVERHEAD_BYTES: u32 = 512 * 1024;
 
 /// Minimum `snapshot_serve_bytes_per_second`: one piece of a snapshot per second. At a much lower
 /// rate, the receiver would assume that the sender has failed.
-pub(crate) const SNAPSHOT_SERVE_MIN: u64 = 1024 * 1024;
+pub const SNAPSHOT_SERVE_MIN: u64 = 1024 * 1024;
 
 /// Minimum `memory_limit`. The program and its fixed buffers would fill a lower limit.
-pub(crate) const MEMORY_LIMIT_MIN: u64 = 128 << 20;
+pub const MEMORY_LIMIT_MIN: u64 = 128 << 20;
 
 /// What the command line asks the process to do.
 #[derive(Debug)]

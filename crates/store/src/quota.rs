@@ -1,5 +1,5 @@
 //! Enforces the quota of a store (`--quota-backend-bytes`) while this member leads it. The
-//! [`QuotaKeeper`] decides what must be done, and the task [`QuotaEnforcer`] does it.
+//! [`QuotaKeeper`] decides what must be done, and the task `QuotaEnforcer` does it.
 
 use std::{sync::Arc, time::Duration};
 
