@@ -160,7 +160,7 @@ pub enum CallError {
 impl CallError {
     /// Whether the command may have taken effect, or can take effect later.
     #[must_use]
-    pub(crate) fn is_open(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         matches!(self, Self::Lost | Self::Timeout | Self::Open(_))
     }
 }

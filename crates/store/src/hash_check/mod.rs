@@ -132,8 +132,8 @@ impl HashChecker {
         Self { own, interval, group, members, features, checksums, last, leading: Mutex::default() }
     }
 
-    /// Compares the data of the members if this member leads and a check is due. Returns the time of
-    /// the next step. Also call it when this member becomes the leader.
+    /// Compares the data of the members if this member leads and a check is due. Returns the time
+    /// of the next step. Also call it when this member becomes the leader.
     pub async fn step(&self) -> Option<Instant> {
         let (mut role, ballot) = (self.group.role.clone(), self.group.role().ballot);
         tokio::select! {
