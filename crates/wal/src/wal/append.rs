@@ -171,6 +171,12 @@ impl Shared {
             self.encode_element(state, buffer, *group, ops)?;
             appended += 1;
         }
+        // Copies need space too. So they are the last resort, and never delay an element.
+        let is_pinned = !state.has_reserve() && state.usage.oldest_needed() == state.floor;
+        if is_pinned && appended == batch.len() && !state.lacks_groups && state.unwritten.is_empty()
+        {
+            self.empty_oldest(state, buffer)?;
+        }
         // If the log no longer needs its oldest segments, record the new *floor*: the number of the
         // oldest segment that is still needed. After the next sync, the log can release the
         // segments below the floor. If a part of the batch did not fit, the log can then reuse one

@@ -91,6 +91,12 @@ impl Usage {
         self.live.iter().map(|live| live.bytes).sum()
     }
 
+    /// The number and the size of the live entries in a segment.
+    pub(super) fn live_in(&self, segment: u32) -> (u64, u64) {
+        let live = self.live[(segment - self.oldest) as usize];
+        (live.entries, live.bytes)
+    }
+
     fn used(&mut self, place: RecordLocation) {
         let live = self.of(place);
         live.entries += 1;

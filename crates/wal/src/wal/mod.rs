@@ -65,7 +65,8 @@
 //! *rotation*, which is the switch to the next segment (module `rotation`). A rotation always
 //! copies the state records of all groups. It copies the oldest live entries only if more than
 //! [`WalOptions::pinned_segments_max`] segments are in use and at most half of their bytes are
-//! live. The copied entries take at most a quarter of the new segment.
+//! live. The copied entries take at most a quarter of the new segment. A full disk stops the
+//! rotations, so the log then copies the rest of an almost empty segment into the active one.
 //!
 //! Groups keep old entries for followers that lag behind. But the full segments should take at most
 //! a quarter of the usable space. The usable space is the size of the log plus the free space of

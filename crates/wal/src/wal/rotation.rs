@@ -51,6 +51,17 @@ enum Job {
     Retire(Arc<Segment>),
 }
 
+impl State {
+    /// The live entries of all groups in a segment.
+    fn entries_in(&self, segment: u32) -> Vec<(GroupId, Slot, RecordLocation)> {
+        let all = self
+            .groups
+            .iter()
+            .flat_map(|(group, log)| log.places().map(move |(slot, place)| (*group, slot, place)));
+        all.filter(|(.., place)| place.segment == segment).collect()
+    }
+}
+
 impl Shared {
     /// Switches to the next segment. The buffer must be empty before the call. After the call, the
     /// buffer has the first frames of the new segment. Returns false if the disk has no space for
@@ -170,23 +181,37 @@ impl Shared {
             {
                 return Ok(());
             }
-            let pinning: Vec<(GroupId, Vec<(Slot, RecordLocation)>)> = state
-                .groups
-                .iter()
-                .map(|(group, log)| {
-                    (*group, log.places().filter(|(_, place)| place.segment == oldest).collect())
-                })
-                .filter(|(_, places): &(_, Vec<_>)| !places.is_empty())
-                .collect();
-            for (group, places) in pinning {
-                for (slot, place) in places {
-                    let cost_bytes = (place.len as usize + frame::OVERHEAD_BYTES_MAX) as u64;
-                    if cost_bytes > left_bytes {
-                        return Ok(());
-                    }
-                    left_bytes -= cost_bytes;
-                    self.copy_entry(state, buffer, group, slot, place)?;
+            for (group, slot, place) in state.entries_in(oldest) {
+                let cost_bytes = (place.len as usize + frame::OVERHEAD_BYTES_MAX) as u64;
+                if cost_bytes > left_bytes {
+                    return Ok(());
                 }
+                left_bytes -= cost_bytes;
+                self.copy_entry(state, buffer, group, slot, place)?;
+            }
+        }
+    }
+
+    /// Empties the oldest segments into the active one. A full disk needs this: it stops the
+    /// writes, so no rotation copies the entries of an idle group. A segment is emptied completely
+    /// or not at all, so that each copy gives space back.
+    pub(super) fn empty_oldest(
+        &self,
+        state: &mut State,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), LogError> {
+        loop {
+            let oldest = state.usage.oldest_needed();
+            let (entries, bytes) = state.usage.live_in(oldest);
+            let cost_bytes = bytes + entries * frame::OVERHEAD_BYTES_MAX as u64;
+            if oldest == state.active().number
+                || cost_bytes > state.active().size_bytes / COPIED_SHARE
+                || !state.has_room(buffer, cost_bytes as usize + FLOOR_FRAME_BYTES)
+            {
+                return Ok(());
+            }
+            for (group, slot, place) in state.entries_in(oldest) {
+                self.copy_entry(state, buffer, group, slot, place)?;
             }
         }
     }

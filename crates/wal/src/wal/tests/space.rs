@@ -129,6 +129,26 @@ fn a_log_of_live_entries_is_not_copied() {
 }
 
 #[test]
+fn an_idle_group_does_not_keep_a_full_disk_full() {
+    let disk = FaultDisk::default();
+    let log = open(&disk).unwrap();
+    log.append(&[(IDLE, vec![put(1, 1, 40)])]).unwrap();
+    let before = log_contents(&log)[&IDLE].clone();
+    let mut next = 1;
+    while log.stats().rotations < 2 {
+        write(&log, next..next + 1, 1000);
+        next += 1;
+    }
+    disk.report_used(1 << 30);
+    disk.report_free(0);
+    log.try_append(&[(BUSY, vec![LogOp::CutBelow(Slot(next - 1))])]).unwrap();
+    assert_eq!(log.stats().segments_freed, 2, "{:?}", disk.files().keys());
+    drop(log);
+    let log = open(&disk.after_power_cut(Outcome::Lost)).unwrap();
+    assert_eq!(log_contents(&log)[&IDLE], before);
+}
+
+#[test]
 fn old_entries_may_take_a_quarter_of_the_space() {
     let disk = FaultDisk::default();
     let log = open(&disk).unwrap();
