@@ -216,11 +216,10 @@ async fn a_standby_of_another_cluster_opens_far_above_its_lost_source() -> Resul
     // The source gets another history under the same name, with the same revisions.
     trial.conclave(&["store", "delete", STORE])?;
     trial.add_store(STORE).await?;
-    run(&create)?.ends(1, "the source has revision 1").await?;
     source.put("k", "first").await?;
     source.put("k", "other").await?;
-    run(&create)?.ends(1, "the key \"k\" differs").await?;
-    run("promote spare")?.ends(1, "the key \"k\" differs").await?;
+    run(&create)?.ends(1, "the store follows the cluster").await?;
+    run("promote spare")?.ends(1, "the store follows the cluster").await?;
 
     drop(trial);
     run("promote spare --force")?.ends(0, "at revision 1000000003").await?;
@@ -232,6 +231,35 @@ async fn a_standby_of_another_cluster_opens_far_above_its_lost_source() -> Resul
     ensure!(matches!(ended, Err(WatchError::Compacted { .. })), "{ended:?}");
     ensure!(store.get("k").await?.context("no key")?.value == "second");
     Ok(store.put("k", "third").await.map(drop)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_notices_another_history_under_the_same_cluster_id() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let mut old = Solo::start(directories[0].path())?;
+    let target = Solo::start(directories[1].path())?;
+    let [from, to] =
+        [&old, &target].map(|solo| format!("http://127.0.0.1:{}", solo.ports().client));
+    let source = Client::connect([from.as_str()])?.with_timeout(PATIENCE);
+    let run =
+        |words: &str| Running::start(&format!("store {words} --from={from} --endpoints={to}"), &[]);
+    source.put("k", "first").await?;
+    let mut following = run("create spare")?;
+    following.catches_up(&source).await?;
+    source.put("k", "second").await?;
+    following.catches_up(&source).await?;
+    drop(following);
+
+    // The same flags give the same id.
+    old.kill()?;
+    std::fs::remove_dir_all(old.data_dir())?;
+    Server::restart(&mut old)?;
+    old.0.wait_ready(PATIENCE)?;
+    run("create spare")?.ends(1, "the source has revision 1").await?;
+    source.put("k", "first").await?;
+    source.put("k", "other").await?;
+    run("create spare")?.ends(1, "the key \"k\" differs").await?;
+    run("promote spare")?.ends(1, "the key \"k\" differs").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -88,7 +88,7 @@ async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -
     let shop = trial.client_of(trial.endpoints(), SHOP)?.with_timeout(PATIENCE);
     operator.archived(&trial, "shop,tenant,bank").await?;
     let of_cluster = cluster_id(&trial, DEFAULT, &all).await?;
-    ensure!(cluster_id(&trial, "bank", &all).await? == of_cluster);
+    let of_old_bank = cluster_id(&trial, "bank", &all).await?;
 
     // No regular upload has the good write.
     run("store set bank --archive-interval=24h")?;
@@ -108,7 +108,8 @@ async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -
     for store in [DEFAULT, STORE, "bank", "later"] {
         ids.push(cluster_id(&trial, store, &all).await?);
     }
-    ensure!(ids[..2] == [of_cluster; 2] && BTreeSet::from_iter(&ids).len() == 3, "{ids:x?}");
+    ensure!(ids[0] == of_cluster && BTreeSet::from_iter(&ids).len() == 4, "{ids:x?}");
+    ensure!(!ids.contains(&of_old_bank), "{ids:x?}");
     let part = |store: &str| pb::Part { store: store.to_owned(), ..Default::default() };
     let request = pb::TxnRequest { parts: [DEFAULT, STORE, "bank", "later"].map(part).into() };
     let mut transactions = TransactionsClient::new(trial.target(3, DEFAULT).channel(PATIENCE)?);
@@ -184,20 +185,16 @@ async fn a_rewind_goes_on_while_a_member_is_down_and_says_what_is_missing() -> R
     bank.put("n", "1").await?;
     let time = operator.archived(&trial, "bank").await?;
     bank.put("n", "2").await?;
+    let old_id = cluster_id(&trial, "bank", &[0]).await?;
     trial.cluster.servers_mut()[1].kill()?;
     ensure!(number(&bank).await? == 2);
     // If the drained fourth node received the snapshot, it would be a third replica.
     let endpoints = trial.endpoints()[..3].join(",");
     let words = format!("archive rewind URL --store=bank --at={time} --endpoints={endpoints}");
     let said = operator.run(&trial, &words)?;
-    ensure!(
-        said.contains("restart the earlier clients") && said.contains("without 1 of"),
-        "{said}"
-    );
+    ensure!(!said.contains("restart") && said.contains("without 1 of"), "{said}");
     ensure!(number(&bank).await? == 1 && replicas(&trial, "bank").await?.0 >= 2);
-    let ids =
-        [cluster_id(&trial, "bank", &[0, 2]).await?, cluster_id(&trial, DEFAULT, &[0]).await?];
-    ensure!(ids[0] == ids[1]);
+    ensure!(cluster_id(&trial, "bank", &[0, 2]).await? != old_id);
     Ok(())
 }
 
