@@ -252,7 +252,7 @@ async fn a_standby_notices_another_history_under_the_same_cluster_id() -> Result
 
     // The same flags give the same id.
     old.kill()?;
-    std::fs::remove_dir_all(old.data_dir())?;
+    fs::remove_dir_all(old.data_dir())?;
     Server::restart(&mut old)?;
     old.0.wait_ready(PATIENCE)?;
     run("create spare")?.ends(1, "the source has revision 1").await?;
