@@ -97,7 +97,7 @@ async fn a_full_store_accepts_data_by_itself_after_a_compaction() -> Result<()> 
 
 /// A store refuses data only after the leader has raised an alarm. Alarms need a higher feature
 /// level, and raising the level needs an answer from every member. A member may be down by the time
-/// the store is full. So the leader raises the level earlier, when the store is almost full.
+/// the store is full, so the level must rise earlier.
 #[testbed::test]
 async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -> Result<()> {
     let mut servers = Servers::with_flags(3, &quota())?;
@@ -108,13 +108,7 @@ async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -
     for put in 0..14 {
         client.put("k", vec![put; VALUE_BYTES]).await?;
     }
-    eventually(async || {
-        let mut maintenance = MaintenanceClient::new(servers.way(0)?);
-        let status = maintenance.status(StatusRequest::default()).await?;
-        let level = status.metadata().get("conclave-feature-level").context("no level")?;
-        Ok(level.to_str()?.parse::<u32>()? >= Feature::Alarms.level())
-    })
-    .await?;
+    until_alarms_are_allowed(&servers).await?;
     let active = alarms(&servers, 0, AlarmAction::Get, AlarmMember::default()).await?;
     ensure!(active.is_empty(), "the store is not full yet: {active:?}");
 
@@ -125,7 +119,7 @@ async fn a_store_that_was_almost_full_refuses_data_although_a_member_is_down() -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "gate: much data"]
-async fn the_default_quota_has_an_effect_as_soon_as_a_missing_follower_returns() -> Result<()> {
+async fn the_default_quota_has_an_effect_while_a_follower_is_down() -> Result<()> {
     outgrow_the_default_quota_without(Missing::Follower).await
 }
 
@@ -133,7 +127,7 @@ async fn the_default_quota_has_an_effect_as_soon_as_a_missing_follower_returns()
 /// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "gate: much data"]
-async fn the_default_quota_has_an_effect_as_soon_as_a_missing_leader_returns() -> Result<()> {
+async fn the_default_quota_has_an_effect_while_the_old_leader_is_down() -> Result<()> {
     outgrow_the_default_quota_without(Missing::Leader).await
 }
 
@@ -186,6 +180,17 @@ async fn another_store_is_never_exempt_from_the_default_quota() -> Result<()> {
     eventually(async || Ok(servers.cluster.servers()[0].log_text().lines().any(names_store))).await
 }
 
+/// Waits until the cluster has the feature level of alarms.
+async fn until_alarms_are_allowed(servers: &Servers) -> Result<()> {
+    eventually(async || {
+        let mut maintenance = MaintenanceClient::new(servers.way(0)?);
+        let status = maintenance.status(StatusRequest::default()).await?;
+        let level = status.metadata().get("conclave-feature-level").context("no level")?;
+        Ok(level.to_str()?.parse::<u32>()? >= Feature::Alarms.level())
+    })
+    .await
+}
+
 async fn until_full(client: &Client) -> Result<()> {
     eventually(async || match client.put("small", "1").await {
         Ok(_) => Ok(false),
@@ -221,29 +226,32 @@ async fn kill(servers: &mut Servers, missing: Missing) -> Result<usize> {
 /// A large store from a version without quotas is exempt from the default quota. This function
 /// checks that a new store is not mistaken for such an old store:
 ///
-/// 1. One member is down, so the leader cannot raise the alarm.
-/// 2. The store grows far above the default quota.
-/// 3. The other members restart.
-/// 4. The missing member returns, and the quota must take effect.
+/// 1. One member is down.
+/// 2. The store grows until the default quota refuses its data.
+/// 3. The other members restart, and the missing member returns. The quota must still apply.
 async fn outgrow_the_default_quota_without(missing: Missing) -> Result<()> {
     let mut servers = Servers::with_default_quota(3, QUOTA_BYTES)?;
     if !servers.is_conclave {
         return Ok(());
     }
+    until_alarms_are_allowed(&servers).await?;
     let missing = kill(&mut servers, missing).await?;
     let others = || (0..3).filter(|&server| server != missing);
-    let client = servers.client()?;
+    let client = servers.client()?.with_timeout(PATIENCE);
     for put in 0..28 {
-        client.put("k", vec![put; VALUE_BYTES]).await?;
+        match client.put("k", vec![put; VALUE_BYTES]).await {
+            Err(error) if error.is(EtcdError::NoSpace) => break,
+            outcome => drop(outcome?),
+        }
     }
-    eventually(async || Ok(servers.count_logged("the quota has no effect yet") > 0)).await?;
+    until_full(&client).await?;
     for server in others() {
         servers.cluster.servers_mut()[server].kill()?;
     }
     for server in others() {
         servers.cluster.servers_mut()[server].restart()?;
     }
-    client.with_timeout(PATIENCE).put("small", "1").await?;
+    client.get("small").await?;
     servers.cluster.servers_mut()[missing].restart()?;
     until_full(&client).await
 }
