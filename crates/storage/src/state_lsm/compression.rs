@@ -15,6 +15,10 @@ use lsm_tree::{
 use crate::descriptors;
 
 /// The compression of new tables. The default of `lsm_tree` depends on its Cargo features.
+///
+/// The index of a table needs the same compression as its data. `lsm_tree` keeps the index in
+/// memory until the compressed data fills the table. With long keys that compress well, an
+/// uncompressed index would grow to hundreds of megabytes by then.
 pub(super) fn policy(compresses: bool) -> CompressionPolicy {
     CompressionPolicy::all(if compresses { CompressionType::Lz4 } else { CompressionType::None })
 }
@@ -63,6 +67,7 @@ mod tests {
     use std::{
         fs,
         ops::Bound::Unbounded,
+        path::Path,
         sync::{
             Arc,
             atomic::{AtomicBool, Ordering},
@@ -88,6 +93,11 @@ mod tests {
         }
     }
 
+    fn disk_bytes(root: &Path) -> u64 {
+        let tables = fs::read_dir(root.join("group-1/generation-0/tables")).unwrap();
+        tables.filter_map(|table| Some(table.ok()?.metadata().ok()?.len())).sum()
+    }
+
     #[test]
     fn an_unreadable_table_does_not_lower_the_size() {
         let root = tempfile::tempdir().unwrap();
@@ -108,12 +118,22 @@ mod tests {
     }
 
     #[test]
+    fn long_keys_do_not_make_the_index_larger_than_the_data() {
+        let root = tempfile::tempdir().unwrap();
+        let engine = LsmEngine::open(root.path(), &LsmOptions::default()).unwrap();
+        engine.compress_when(|| true);
+        let store = engine.store(GroupId(1), 0).unwrap();
+        let key = |number: u32| Bytes::from(format!("{number:/<1000}"));
+        let checkpoint = Checkpoint { meta: SnapshotMeta::default(), record: Bytes::new() };
+        let mut run = (1000..3000).map(|number| (key(number), Some(Bytes::new())));
+        store.ingest(checkpoint, &mut run).unwrap();
+        assert!(disk_bytes(root.path()) < 200_000, "{}", disk_bytes(root.path()));
+        assert_eq!(store.get(&key(2000)).unwrap(), Some(Bytes::new()));
+    }
+
+    #[test]
     fn compression_waits_for_permission_and_does_not_change_the_reported_size() {
         let root = tempfile::tempdir().unwrap();
-        let disk_bytes = || -> u64 {
-            let tables = fs::read_dir(root.path().join("group-1/generation-0/tables")).unwrap();
-            tables.filter_map(|table| Some(table.ok()?.metadata().ok()?.len())).sum()
-        };
         let open = || LsmEngine::open(root.path(), &LsmOptions::default()).unwrap();
         let (engine, is_allowed) = (open(), Arc::new(AtomicBool::new(false)));
         let permission = Arc::clone(&is_allowed);
@@ -121,7 +141,7 @@ mod tests {
         let store = engine.store(GroupId(1), 0).unwrap();
         rewrite(&*store);
         let size_bytes = store.size_bytes();
-        assert!(disk_bytes() >= size_bytes && size_bytes > 300_000);
+        assert!(disk_bytes(root.path()) >= size_bytes && size_bytes > 300_000);
 
         let view = store.view();
         is_allowed.store(true, Ordering::SeqCst);
@@ -130,7 +150,7 @@ mod tests {
         drop(view);
         engine.shared.compactor.await_idle();
         rewrite(&*store);
-        assert!(disk_bytes() < size_bytes / 10, "{}", disk_bytes());
+        assert!(disk_bytes(root.path()) < size_bytes / 10, "{}", disk_bytes(root.path()));
         assert_eq!(store.size_bytes(), size_bytes);
 
         drop((store, engine));

@@ -132,6 +132,7 @@ impl Generation {
         let tree = Config::new(path, next.clone(), visible.clone())
             .use_cache(shared.cache(group.id))
             .data_block_compression_policy(compression::policy(compresses))
+            .index_block_compression_policy(compression::policy(compresses))
             .with_compaction_filter_factory(Some(Arc::new(Watching(effort.clone()))))
             .use_descriptor_table(Some(shared.files.clone()))
             .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
