@@ -1,6 +1,6 @@
 //! Says how well each replica can serve, and where a call therefore goes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How well a replica can serve, from best to worst. Members send these numbers to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
@@ -53,6 +53,9 @@ pub struct Verdicts {
     pub own: Grades,
     /// The grades of the other members, by id.
     pub others: BTreeMap<u64, Grades>,
+    /// The other members that are silent, and whose peer port refused the last attempt to connect.
+    /// A member that only times out may still run behind a cut link, and is not listed.
+    pub down: BTreeSet<u64>,
 }
 
 impl Verdicts {

@@ -184,8 +184,7 @@ impl NodeStores {
 
         // What the node has. Each part below holds only parts that come before it.
         let changes = Arc::new(Changes::new(in_transactions));
-        let fitness =
-            Fitness::new(place.node, handle.clone(), &peer_router, node.config.election_timeout);
+        let fitness = Fitness::new(place.node, handle.clone(), &peer_router, Arc::clone(&node));
         let repairs = Repairs::new(&node);
         let hosted = Hosted::new(&repairs);
         let catalog = Catalog::new(&node, &default, &changes, &repairs);

@@ -7,7 +7,7 @@ use conclave_api::v3lockpb::{LockRequest, lock_client::LockClient};
 use conclave_client::{Client, MultiTxn, Put, Txn};
 use conclave_tests::access::{DEFAULT, PASSWORD, ROOT};
 use serde_json::json;
-use testbed::{Process, Speed, Work, cut, elapsed, fill_disk, set_speed};
+use testbed::{Process, Speed, Work, cut, elapsed, fill_disk, has_logged, set_speed};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -342,6 +342,25 @@ async fn two_sick_nodes_of_five_are_invisible_with_only_default() -> Result<()> 
         cluster.nodes.iter().for_each(Process::kill);
         testbed::heal();
     }
+    Ok(())
+}
+
+#[testbed::test]
+async fn a_killed_member_is_down_but_one_behind_a_cut_link_is_not() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start('c', 3, "raft", 30 * SECOND, directory.path()).await?;
+    let observer = format!(" {} ", cluster.nodes[0].machine());
+    let has_counted =
+        |count: u32| has_logged(&[&observer, "that are down", &format!(r#""count":"{count}""#)]);
+    CutOff.begin(&cluster, 1, 0, &Process::new("sickness"));
+    sleep(30 * SECOND).await;
+    ensure!(!has_counted(1), "a member behind a cut link is down");
+    cluster.nodes[2].kill();
+    sleep(2 * SECOND).await;
+    ensure!(has_counted(1) && !has_counted(0), "a killed member is not down");
+    cut(cluster.nodes[0].machine(), cluster.nodes[2].machine());
+    sleep(10 * SECOND).await;
+    ensure!(has_counted(0) && !has_counted(2), "an old refusal still counts");
     Ok(())
 }
 

@@ -32,7 +32,7 @@ use conclave_membership::calls;
 use conclave_platform::task::spawn_in_on;
 use conclave_replica::{Handle, Room};
 use conclave_runtime::thread::Thread;
-use conclave_store::peer_router::PeerRouter;
+use conclave_store::{peer_router::PeerRouter, replicated::NodeParts};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::{
@@ -61,6 +61,7 @@ const HANG_BEATS: u32 = 20;
 pub(crate) struct Fitness {
     own: u64,
     handle: Handle,
+    parts: Arc<NodeParts>,
     beat: Duration,
     state: Mutex<State>,
     pulse: Mutex<Pulse>,
@@ -94,14 +95,15 @@ impl Fitness {
         own: u64,
         handle: Handle,
         router: &PeerRouter,
-        election_timeout: Duration,
+        parts: Arc<NodeParts>,
     ) -> Arc<Self> {
-        let beat = BEAT_MIN.max(election_timeout / 4);
+        let beat = BEAT_MIN.max(parts.config.election_timeout / 4);
         let verdicts = watch::Sender::default();
         let pulse = Mutex::new(Pulse { at: Instant::now(), late: Duration::ZERO, is_ready: false });
         let fitness = Arc::new(Self {
             own,
             handle,
+            parts,
             beat,
             state: Mutex::default(),
             pulse,
@@ -232,7 +234,14 @@ impl Fitness {
         }
         replicas.update(handle, peers, &mut report, resigns, beat);
 
-        let verdicts = Verdicts { own: report.grades(), others: peers.grades() };
+        let is_down = |member: &u64| {
+            peers.is_silent(*member) && self.parts.transport.is_refused_by(NodeId(*member))
+        };
+        let down = members.iter().copied().filter(is_down).collect();
+        let verdicts = Verdicts { own: report.grades(), others: peers.grades(), down };
+        if verdicts.down != self.verdicts.borrow().down {
+            tracing::debug!(count = verdicts.down.len(), "the members that are down have changed");
+        }
         replicas.hand_over(handle, &verdicts, node.verdict(), beat);
         let has_news =
             verdicts.own != self.verdicts.borrow().own || report.leaderless != last.leaderless;

@@ -471,6 +471,13 @@ impl TcpTransport {
         let _ = self.shared.has_panicked.subscribe().wait_for(|panicked| *panicked).await;
     }
 
+    /// Whether each address of a peer refused the last attempt to connect. The peer's process has
+    /// then probably ended. An attempt that times out is no refusal.
+    #[must_use]
+    pub fn is_refused_by(&self, node: NodeId) -> bool {
+        self.shared.peer(node).is_some_and(|peer| peer.refuses_connections())
+    }
+
     /// The statistics so far.
     #[must_use]
     pub fn stats(&self) -> TransportStats {

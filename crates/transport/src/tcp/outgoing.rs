@@ -79,6 +79,15 @@ struct Condition {
     last_failure: Option<Failure>,
     /// The last logged failure. A successful connection resets it to `None`.
     told: Option<String>,
+    /// Whether each address refused the last attempt to connect.
+    is_refused: bool,
+}
+
+/// Why no address has reached a peer.
+struct Unreached {
+    why: String,
+    /// Whether each address refused the connection.
+    is_refused: bool,
 }
 
 impl Peer {
@@ -130,6 +139,10 @@ impl Peer {
 
     pub(super) fn is_introduced(&self) -> bool {
         self.introduced.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn refuses_connections(&self) -> bool {
+        self.link(Lane::Consensus).condition.lock().is_refused
     }
 
     pub(super) fn leave(&self) {
@@ -270,6 +283,7 @@ pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lan
             }
             dialed = dial_in_turn(options, node, purpose, &targets, first, refused) => dialed,
         };
+        link.condition.lock().is_refused = dialed.as_ref().is_err_and(|failure| failure.is_refused);
         let (target, why) = match dialed {
             Ok((at, stream, agreed)) => {
                 first = at;
@@ -295,7 +309,7 @@ pub(super) async fn run(_alive: Alive, shared: Arc<Shared>, peer: Arc<Peer>, lan
                 }
                 (target.clone(), why)
             }
-            Err(why) => {
+            Err(Unreached { why, .. }) => {
                 link.drop_stale();
                 (targets.join(","), why)
             }
@@ -316,7 +330,7 @@ pub(super) async fn open_tunnel(
 ) -> Result<Box<dyn Stream>, String> {
     let addresses = peer.addresses.borrow().clone().ok_or("the peer was removed")?;
     let dialed = dial_in_turn(options, peer.node, Purpose::TUNNEL, &addresses, 0, || ()).await;
-    dialed.map(|(_, stream, _)| stream)
+    dialed.map(|(_, stream, _)| stream).map_err(|failure| failure.why)
 }
 
 /// Dials the addresses in turn, starting at index `first`, until one of them reaches the peer.
@@ -328,16 +342,20 @@ async fn dial_in_turn(
     addresses: &[String],
     first: usize,
     refused: impl Fn(),
-) -> Result<(usize, Box<dyn Stream>, Agreed), String> {
+) -> Result<(usize, Box<dyn Stream>, Agreed), Unreached> {
     let mut failures = Vec::new();
+    let mut refusals = 0;
     for nth in 0..addresses.len() {
         let at = (first + nth) % addresses.len();
         let address = &addresses[at];
         let dialed = match timeout(options.dial_timeout, options.connector.dial(address)).await {
             Ok(Ok(stream)) => introduce(options, node, purpose, address, stream).await,
             Ok(Err(error)) => {
-                if nth == 0 && error.kind() == io::ErrorKind::ConnectionRefused {
-                    refused();
+                if error.kind() == io::ErrorKind::ConnectionRefused {
+                    refusals += 1;
+                    if nth == 0 {
+                        refused();
+                    }
                 }
                 Err(format!("cannot connect to {address}: {error}"))
             }
@@ -348,7 +366,10 @@ async fn dial_in_turn(
             Err(why) => failures.push(why),
         }
     }
-    Err(failures.join("; "))
+    Err(Unreached {
+        why: failures.join("; "),
+        is_refused: refusals > 0 && refusals == failures.len(),
+    })
 }
 
 async fn introduce(
