@@ -56,7 +56,8 @@ use conclave_config::{
     ClusterState, Config,
     engine::Engine,
     layout::{
-        FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NEW, REVOKED, REVOKED_NEW, STATE,
+        CLEAN_STOP, CLEAN_STOP_NEW, FIXTURES, IDENTITY, IDENTITY_NEW, LOCK, LOG, PEERS, PEERS_NEW,
+        REVOKED, REVOKED_NEW, STATE,
     },
 };
 
@@ -84,8 +85,20 @@ const REMOVED: &str = "removed";
 /// The files of a node, in the order in which [`DataDir::clear`] removes them. The order matters if
 /// the node crashes halfway. At its next start, the node must see from the remaining files that the
 /// member has no data.
-const CONTENTS: [&str; 10] =
-    [REMOVED, PEERS, PEERS_NEW, REVOKED, REVOKED_NEW, FIXTURES, STATE, LOG, IDENTITY_NEW, IDENTITY];
+const CONTENTS: [&str; 12] = [
+    REMOVED,
+    CLEAN_STOP,
+    CLEAN_STOP_NEW,
+    PEERS,
+    PEERS_NEW,
+    REVOKED,
+    REVOKED_NEW,
+    FIXTURES,
+    STATE,
+    LOG,
+    IDENTITY_NEW,
+    IDENTITY,
+];
 
 /// A data directory that this process has locked. Dropping this value releases the lock.
 #[derive(Debug)]

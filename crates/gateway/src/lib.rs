@@ -27,7 +27,6 @@ mod failure;
 pub mod json;
 mod metadata;
 pub mod objects;
-mod renewals;
 mod requests;
 mod responses;
 mod routes;
@@ -55,7 +54,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use self::converter::Converter;
-use self::renewals::Renewals;
 use self::requests::{Requests, framed, only_request};
 use self::responses::{Lines, Responses};
 pub use self::routes::method_at;
@@ -155,17 +153,11 @@ impl Gateway {
         let memory = memory?;
         let (places, converter) = self.of_store(memory.account());
         let (head, body) = request.into_parts();
-        let mut renewals = None;
-        let mut body = if method.takes_stream() {
-            let is_repeatable = Renewals::fit(path, &body);
+        let body = if method.takes_stream() {
             let arriving = LimitedBody::of_json(body, false).counted_in(&memory);
             let requests =
                 Requests::new(arriving, method.request(), self.json_bytes_max, converter.clone());
-            if is_repeatable {
-                renewals.insert(Renewals::read(requests).await).body()
-            } else {
-                Body::new(StreamBody::new(requests.into_frames()))
-            }
+            Body::new(StreamBody::new(requests.into_frames()))
         } else {
             let mut arriving = LimitedBody::of_json(body, true).counted_in(&memory);
             let expects = head.headers.contains_key(EXPECT);
@@ -178,25 +170,18 @@ impl Gateway {
             Body::new(Full::new(framed(&message)))
         };
         let only_reads = path.ends_with("/Range") || method.returns_stream();
-        let (mut response, metadata) = loop {
-            let place = self.place(Arc::clone(&places), memory.account()).await?;
-            let Ok(answer) = call(grpc_request(path, &head.headers, body)).await;
-            let (metadata, patience) = (answer.headers().clone(), self.request_timeout);
-            let responses =
-                Responses::new(answer, method.response(), converter.clone(), patience, only_reads);
-            if !method.returns_stream() {
-                let response = json_response(StatusCode::OK, responses.into_body().await?);
-                break (send(response, memory, Kind::Json), metadata);
+        let place = self.place(places, memory.account()).await?;
+        let Ok(answer) = call(grpc_request(path, &head.headers, body)).await;
+        let metadata = answer.headers().clone();
+        let responses =
+            Responses::new(answer, method.response(), converter, self.request_timeout, only_reads);
+        let mut response = if method.returns_stream() {
+            match (Lines { responses, _place: place }).into_body().await {
+                Ok(body) => json_response(StatusCode::OK, body),
+                Err(status) => return Ok(failure::stream_response(&status)),
             }
-            let lines = Lines { responses, _place: place };
-            let status = match lines.into_body().await {
-                Ok(body) => break (json_response(StatusCode::OK, body), metadata),
-                Err(status) => status,
-            };
-            match renewals.as_mut().and_then(|renewals| renewals.again(&status)) {
-                Some(again) => body = again,
-                None => return Ok(failure::stream_response(&status)),
-            }
+        } else {
+            send(json_response(StatusCode::OK, responses.into_body().await?), memory, Kind::Json)
         };
         response.headers_mut().extend(metadata::to_headers(&metadata));
         Ok(response)

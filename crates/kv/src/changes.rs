@@ -47,7 +47,7 @@ const CHANGE_COST_BYTES: usize = 128;
 /// Receives a notification when readers can see a new revision. The apply thread calls the
 /// observer without the lock of the state. The next command waits, so the call must be short.
 pub trait RevisionObserver: Send + Sync + fmt::Debug {
-    /// Called after one or more new revisions have become visible to readers.
+    /// Called after new revisions have become visible to readers, and after a compaction.
     fn advanced(&self);
 }
 

@@ -316,6 +316,7 @@ impl StateMachine for Machine {
             let mut state = self.shared.state.write();
             let (nodes_version, end) = (state.registry.version, state.head.end());
             let stores_version = state.stores.version;
+            let compacted = state.compacted;
             let mut execution = Execution {
                 shared: &self.shared,
                 outcomes: &mut self.outcomes,
@@ -364,6 +365,7 @@ impl StateMachine for Machine {
             let issued = state.auth.take_issued();
             let transactions = state.across.as_mut().map(|across| across.take_report());
             let advanced = state.head.end() != end;
+            let has_compacted = state.compacted != compacted;
             drop(state);
             if let Some(trace) = &mut self.trace {
                 trace.add_changes(&self.shared.state.peek().head, end);
@@ -384,7 +386,7 @@ impl StateMachine for Machine {
                 self.notify_keys_changed(end);
             }
             let Report { has_released, is_newly_pending } = transactions.unwrap_or_default();
-            if advanced || has_released {
+            if advanced || has_released || has_compacted {
                 self.shared.observers.notify();
             }
             if is_newly_pending {

@@ -50,6 +50,10 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 /// descriptors.
 const ACCEPT_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
+/// Minimum age of a connection whose client is asked to connect again. The next connection can lead
+/// to this member too.
+const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
+
 /// Minimum time between two warnings of the same kind.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -103,6 +107,7 @@ pub(super) struct Client {
     writes: AtomicU64,
     /// Whether the client has shown which protocol it uses.
     is_protocol_known: AtomicBool,
+    opened: Instant,
     closing: Notify,
     task: OnceLock<AbortHandle>,
     /// Which stores the client can use. Empty until the TLS handshake has ended.
@@ -171,6 +176,13 @@ impl Client {
         self.begun.fetch_add(1, Relaxed);
         self.in_progress.fetch_add(1, Relaxed);
         Request(Arc::clone(self))
+    }
+
+    /// Asks the client to send further calls on a new connection. Open calls go on.
+    pub(super) fn ask_to_reconnect(&self) {
+        if self.opened.elapsed() >= RECONNECT_PAUSE {
+            self.closing.notify_one();
+        }
     }
 
     /// Waits until `stopped` completes or the connection has been idle for too long.
@@ -247,6 +259,7 @@ impl Clients {
             begun: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             is_protocol_known: AtomicBool::new(false),
+            opened: Instant::now(),
             closing: Notify::new(),
             task: OnceLock::new(),
             access: OnceLock::new(),

@@ -45,6 +45,7 @@ use super::clients::Client;
 use super::clients::tenants::{self, Tenants};
 use super::connection::NO_STORE;
 use super::console;
+use super::decision::Sender;
 use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
 use super::handshake::Presented;
@@ -253,14 +254,17 @@ impl Dispatch {
         Self { offer: Offer::Grpc, from_member: true, ..self }
     }
 
-    /// If this member coordinates any transactions across stores, this function drops them.
-    pub(super) fn stop_transactions(&self) {
+    /// Drops the transactions across stores that this member coordinates, and records the floors.
+    /// Call this after the last answer.
+    pub(super) fn close(&self) {
         self.shared.transactions.stop();
+        self.shared.others.close_floors();
     }
 
     /// Attaches the client's certificate name to the request.
     fn add_identity(&self, request: &mut Request<Incoming>) {
         let secured = if self.from_member {
+            forwarding::take_resumed(request);
             forwarding::take_certificate(request.headers_mut())
         } else {
             self.secured.clone()
@@ -361,7 +365,7 @@ impl Dispatch {
         }
         let known =
             if is_call && let Some(needed) = others.must_wait(&request, self.client.as_deref()) {
-                others.await_catalog(needed, self.from_member).await
+                others.await_catalog(needed, Sender::Other).await
             } else {
                 Ok(())
             };
@@ -474,10 +478,12 @@ impl Dispatch {
             {
                 let dispatch = self.clone();
                 let method = methods::find(request.uri().path()).map(|it| &METHODS[it]);
-                let tries_others =
-                    self.from_member || retries::client_tries_others(method, request.headers());
+                let sender = match self.from_member {
+                    true => Sender::Member,
+                    false => Sender::of(method, request.headers()),
+                };
                 Answer::other(async move {
-                    match dispatch.shared.others.await_catalog(needed, tries_others).await {
+                    match dispatch.shared.others.await_catalog(needed, sender).await {
                         Ok(()) => dispatch.answer(request).await,
                         Err(status) => Ok(status.into_http()),
                     }

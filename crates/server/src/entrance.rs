@@ -9,24 +9,26 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
-use conclave_backend::{ServedStore, Stage, fitness::Route};
+use conclave_backend::{ServedStore, Stage};
 use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
 use conclave_consensus::node_mutant;
 use conclave_services::methods::{METHODS, Method, Need, Server};
 use conclave_services::{FollowingService, PartStores, ServiceContext};
 use http::header::{AUTHORIZATION, HeaderName, HeaderValue};
-use http::{Request, Response};
+use http::{Extensions, Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::clients::Client;
-use super::detours::{is_lasting, uses_store};
+use super::decision::{Call, Sender, Step};
 use super::identity::{Identity, denied};
 use super::leaderless::ResponseFuture;
 use super::retries::NO_CATALOG;
 use super::revocable::Revocable;
+use super::routing::Course;
 use super::servers::{CallBody, Servers};
 use super::stores::{self, NamedByHost, OtherStores, STORE, check_access, refused};
+use super::trip::is_lasting;
 
 /// The metadata with which a client asks to enter a store as an administrator of the cluster.
 pub(super) const AS_ADMINISTRATOR: HeaderName = HeaderName::from_static("conclave-administrator");
@@ -62,15 +64,15 @@ impl Administrator {
 
     /// Reads the role of a forwarded call.
     pub(super) fn read<B>(request: &Request<B>) -> Option<Self> {
-        let scheme = request.uri().scheme_str()?;
+        let scheme = request.uri().scheme_str()?.split('+').next()?;
         [Self::Root, Self::Certified, Self::Anonymous]
             .into_iter()
             .find(|role| role.scheme() == scheme)
     }
 
     /// Whether a request needs none of the store's names and authorities.
-    pub(super) fn exempts<B>(request: &Request<B>) -> bool {
-        matches!(request.extensions().get(), Some(Self::Root | Self::Certified))
+    pub(super) fn exempts(extensions: &Extensions) -> bool {
+        matches!(extensions.get(), Some(Self::Root | Self::Certified))
     }
 
     /// Gives a call the administrator's permissions. While a store moves in, it belongs to every
@@ -129,9 +131,13 @@ impl OtherStores {
         by_host: Option<NamedByHost>,
         client: Option<&Arc<Client>>,
     ) -> ResponseFuture {
+        let sender = match client {
+            Some(_) => Sender::of(Some(&METHODS[method]), request.headers()),
+            None => Sender::Member,
+        };
         // This service reports the health of the node, so the store does not matter.
         if METHODS[method].server == Server::Health {
-            return default.answer(method, request);
+            return default.answer(method, request, Some(sender));
         }
         let (need, access) = (METHODS[method].need, client.and_then(|client| client.access()));
         let is_named = by_host.is_some() || request.headers().contains_key(STORE);
@@ -176,9 +182,9 @@ impl OtherStores {
                 });
                 let chosen = chosen.unwrap_or_else(|| DEFAULT_NAME.to_owned());
                 request.extensions_mut().insert(PartStores { chosen, check });
-                default.answer(method, request)
+                default.answer(method, request, Some(sender))
             }
-            (None, _) => self.enter_default(default, method, request, is_named, client),
+            (None, _) => self.enter_default(method, request, is_named, client),
             (Some(store), Some(client))
                 if request.headers().get(AS_ADMINISTRATOR).is_some_and(|it| it == "true") =>
             {
@@ -220,7 +226,6 @@ impl OtherStores {
 
     fn enter_default(
         self: &Arc<Self>,
-        default: &Arc<Servers>,
         method: usize,
         mut request: Request<CallBody>,
         is_named: bool,
@@ -240,27 +245,36 @@ impl OtherStores {
         {
             access.needs_open_default.store(true, Relaxed);
         }
-        if uses_store(called) && self.stores.verdicts().is_some() {
-            let own = &*default.context.backend;
-            // Other calls need no copy of their request, and no look at later verdicts.
-            if is_lasting(called) || self.route(DEFAULT_NAME, own) != Route::Here {
-                if is_named {
-                    request.headers_mut().insert(STORE, HeaderValue::from_static(DEFAULT_NAME));
-                }
-                let all = Arc::clone(self);
-                let client = Arc::clone(client);
-                return boxed(async move {
-                    all.answer_client(DEFAULT_NAME, method, request, &client).await
-                });
-            }
-            self.forwarding.last_answers.mark_local(
-                DEFAULT_NAME,
-                own,
-                called,
-                request.headers_mut(),
-            );
+        let sender = Sender::of(Some(called), request.headers());
+        let call = Call::new(called, request.headers(), sender);
+        // The request says whether a list of members needs a barrier.
+        let is_member_list = called.server == Server::Cluster && called.need == Need::User;
+        if self.stores.verdicts().is_none() || !call.can_move(DEFAULT.0) && !is_member_list {
+            return self.answer_in_default(method, request, is_named, Some(sender));
         }
-        self.answer_in_default(method, request, is_named)
+        // Most calls need no copy of their request, and no look at later verdicts.
+        if !is_lasting(called)
+            && !is_member_list
+            && let Some(mut replicas) = self.known_replicas(DEFAULT_NAME)
+            && self.decide(
+                DEFAULT_NAME,
+                &call,
+                (called, request.headers()),
+                &mut replicas,
+                Course::default(),
+                &|| true,
+            ) == Step::Serve
+            && replicas.others.is_empty()
+        {
+            return self.answer_in_default(method, request, is_named, None);
+        }
+        if is_named {
+            request.headers_mut().insert(STORE, HeaderValue::from_static(DEFAULT_NAME));
+        }
+        let (all, client) = (Arc::clone(self), Arc::clone(client));
+        boxed(
+            async move { all.answer_client(DEFAULT_NAME.to_owned(), method, request, client).await },
+        )
     }
 
     /// Checks the client again, because the catalog of the forwarding member can be old.
@@ -285,7 +299,7 @@ impl OtherStores {
         }
         let stores = Arc::clone(&self.stores);
         let needs_open_default = !stores.catalog().is_default_closed();
-        let answer = self.answer_in_default(method, request, is_named);
+        let answer = self.answer_in_default(method, request, is_named, Some(Sender::Member));
         if !METHODS[method].is_stream() {
             return answer;
         }
@@ -299,16 +313,18 @@ impl OtherStores {
     }
 
     /// Answers with this member's replica. `is_named` says whether the client has named `default`.
+    /// `undecided` is the sender of a call that may still have to wait for the replica.
     pub(super) fn answer_in_default(
         &self,
         method: usize,
         request: Request<CallBody>,
         is_named: bool,
+        undecided: Option<Sender>,
     ) -> ResponseFuture {
         let called = &METHODS[method];
         let is_closed = self.stores.catalog().is_default_closed();
         if !is_closed && !called.administers() {
-            return self.default_servers.answer(method, request);
+            return self.default_servers.answer(method, request, undecided);
         }
         let default = Arc::clone(&self.default_servers);
         let stores = Arc::clone(&self.stores);
@@ -331,7 +347,7 @@ impl OtherStores {
                 Box::pin(guard).await?;
             }
             let request = Request::from_parts(head, body);
-            let Ok(answer) = default.answer(method, request).await;
+            let Ok(answer) = default.answer(method, request, undecided).await;
             match answer.extensions().get::<Status>() {
                 // The user may belong to a store that the client has failed to choose.
                 Some(status) if !is_named && status.message() == EtcdError::AuthFailed.text() => {
@@ -358,7 +374,8 @@ impl OtherStores {
         let certified = Credentials::of_certificate(request.headers(), request.extensions());
         let role = match self.default.has_users().await? {
             true if METHODS[method].path == AUTHENTICATE => {
-                let Ok(answer) = default.answer(method, request).await;
+                let sender = Sender::of(Some(&METHODS[method]), request.headers());
+                let Ok(answer) = default.answer(method, request, Some(sender)).await;
                 return Ok(answer);
             }
             true => self.default.require_root(&credentials).await.map(|()| Administrator::Root)?,

@@ -16,6 +16,7 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -28,8 +29,8 @@ use conclave_config::Config;
 use conclave_consensus::node_mutant;
 use conclave_platform::task::{spawn, spawn_in};
 use conclave_runtime::answers::{Relayed, trailers};
-use conclave_services::StoreHost;
 use conclave_services::methods::{self, METHODS};
+use conclave_services::{Resumed, StoreHost};
 use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use http::uri::{Authority, Scheme, Uri};
 use http::{Request, Response};
@@ -45,9 +46,8 @@ use tonic::{Code, Status};
 
 use super::clients::tenants::head_bytes;
 use super::connection::{HEADERS_BYTES_MAX, STREAM_WINDOW_BYTES};
-use super::detours::Holder;
 use super::entrance::Administrator;
-use super::last_answers::{LastAnswers, can_go_back};
+use super::floors::{Floor, Raising};
 use super::servers::CallBody;
 use super::stores::authority;
 
@@ -105,7 +105,24 @@ pub(super) struct Forwarding {
     /// a short time limit could never reach a member whose first address does not answer.
     opening: Mutex<JoinSet<()>>,
     failed: Arc<Failed>,
-    pub(super) last_answers: LastAnswers,
+}
+
+/// The member that has a call now.
+#[derive(Debug, Default)]
+pub(super) struct Holder(AtomicU64);
+
+impl Holder {
+    /// `None` until the call is forwarded.
+    pub(super) fn member(&self) -> Option<u64> {
+        Some(self.0.load(Relaxed)).filter(|member| *member != 0)
+    }
+}
+
+/// The floor that the answer of a forwarded call raises.
+pub(super) struct Showing {
+    pub(super) floor: Arc<Floor>,
+    /// Whether the answer could be below the floor.
+    pub(super) is_weak: bool,
 }
 
 /// For each store, the members whose last call has failed, in the order of these failures. The next
@@ -156,14 +173,7 @@ impl Forwarding {
             .keep_alive_interval(config.election_timeout / 2)
             .keep_alive_timeout(config.request_timeout() / 2);
         let (connections, opening) = (Mutex::default(), Mutex::default());
-        Self {
-            stores,
-            http,
-            connections,
-            opening,
-            failed: Arc::default(),
-            last_answers: LastAnswers::default(),
-        }
+        Self { stores, http, connections, opening, failed: Arc::default() }
     }
 
     /// Forwards a call to the first reachable member in `members`. Returns `None` if no member has
@@ -174,6 +184,7 @@ impl Forwarding {
         mut members: Vec<u64>,
         mut request: Request<CallBody>,
         holder: &Holder,
+        showing: Option<Showing>,
     ) -> Option<Response<Body>> {
         address_to_member(&mut request);
         let uri = request.uri();
@@ -184,9 +195,8 @@ impl Forwarding {
         }
         let has_failed = self.failed.sort(store, &mut members);
         let method = methods::find(request.uri().path());
-        let is_read = method.is_some_and(|method| can_go_back(&METHODS[method], request.headers()));
         for member in members {
-            holder.set(member);
+            holder.0.store(member, Relaxed);
             let connection = Arc::clone(self.connections.lock().entry(member).or_default());
             // The open connection may have just ended. In this case, the first attempt fails
             // without sending the request, and the second attempt opens a new connection.
@@ -195,26 +205,31 @@ impl Forwarding {
                     self.failed.remember(store, member);
                     break;
                 };
-                let sent = Instant::now();
-                if is_read {
-                    self.last_answers.mark_forwarded(store, member, request.headers_mut());
+                if let Some(Showing { floor, is_weak: true }) = &showing {
+                    floor.mark(member, request.headers_mut());
                 }
                 match sender.try_send_request(request).await {
                     Ok(mut response) => {
                         response.extensions_mut().insert(Relayed(STREAM_WINDOW_BYTES as usize));
                         // The headers contain a status if the member did not serve the call.
                         let status = Status::from_header_map(response.headers());
-                        if status.is_none() && method.is_some() {
-                            self.last_answers.record(store, member, sent);
-                        }
                         if status.is_some_and(|status| status.code() == Code::Unavailable) {
                             self.failed.remember(store, member);
                         } else if has_failed {
                             self.failed.forget(store, member);
                         }
                         let (store, failed) = (store.to_owned(), Arc::clone(&self.failed));
-                        let answer =
-                            |body| Answer { body, is_broken: false, store, member, failed };
+                        let raising = showing.zip(method).and_then(|(showing, method)| {
+                            Raising::new(showing.floor, member, &METHODS[method])
+                        });
+                        let answer = |body| Answer {
+                            body,
+                            is_broken: false,
+                            store,
+                            member,
+                            failed,
+                            raising,
+                        };
                         return Some(response.map(|body| Body::new(answer(body))));
                     }
                     Err(mut failure) => match failure.take_message() {
@@ -327,7 +342,13 @@ fn address_to_member(request: &mut Request<CallBody>) {
     let authority = of_store.or_else(|| authority(request)).unwrap_or(UNNAMED);
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     let role = request.extensions().get::<Administrator>();
-    let scheme = role.and_then(|role| role.scheme().parse().ok()).unwrap_or(Scheme::HTTP);
+    let scheme = role.map_or("http", |role| role.scheme());
+    // A member of `1b99059a` would pass on such metadata of a client, but never its scheme.
+    let scheme = match request.extensions().get() {
+        Some(Resumed(count)) => format!("{scheme}+{count}").parse(),
+        None => scheme.parse(),
+    };
+    let scheme = scheme.unwrap_or(Scheme::HTTP);
     (parts.scheme, parts.authority) = (Some(scheme), Some(authority));
     // `from_parts` cannot fail, because the path comes from a valid URI.
     *request.uri_mut() = Uri::from_parts(parts).unwrap_or_default();
@@ -341,6 +362,14 @@ fn address_to_member(request: &mut Request<CallBody>) {
     // name like that.
     if let Some(name) = name.and_then(|name| HeaderValue::from_bytes(name.as_bytes()).ok()) {
         headers.insert(CERTIFICATE, name);
+    }
+}
+
+/// Restores the extension [`Resumed`] of a forwarded call.
+pub(super) fn take_resumed<B>(request: &mut Request<B>) {
+    let suffix = request.uri().scheme_str().and_then(|scheme| scheme.split_once('+'));
+    if let Some(count) = suffix.and_then(|(_, count)| count.parse().ok()) {
+        request.extensions_mut().insert(Resumed(count));
     }
 }
 
@@ -361,6 +390,7 @@ struct Answer {
     /// The member that sends the answer.
     member: u64,
     failed: Arc<Failed>,
+    raising: Option<Raising>,
 }
 
 impl hyper::body::Body for Answer {
@@ -381,7 +411,12 @@ impl hyper::body::Body for Answer {
                 self.failed.remember(&self.store, self.member);
                 Some(Ok(Frame::trailers(trailers(&Status::unavailable(LOST)))))
             }
-            Some(Ok(frame)) => Some(Ok(frame)),
+            Some(Ok(frame)) => {
+                if let Some((raising, data)) = self.raising.as_mut().zip(frame.data_ref()) {
+                    raising.pass(data);
+                }
+                Some(Ok(frame))
+            }
             None => None,
         };
         Poll::Ready(frame)
@@ -517,13 +552,13 @@ mod tests {
         let tunnels = Arc::<SlowTunnels>::default();
         let forwarding = Forwarding::new(Arc::clone(&tunnels) as _, &Config::default());
         let answer = forwarding
-            .forward("a", vec![STARTING, 7], forwarded("/a.B/C", &[]), &Holder::default())
+            .forward("a", vec![STARTING, 7], forwarded("/a.B/C", &[]), &Holder::default(), None)
             .await;
         assert!(Status::from_header_map(answer.unwrap().headers()).is_none());
         assert_eq!(*tunnels.0.lock(), [STARTING, 7]);
         sleep(Duration::from_millis(300)).await;
         let answer = forwarding
-            .forward("a", vec![STARTING], forwarded("/a.B/C", &[]), &Holder::default())
+            .forward("a", vec![STARTING], forwarded("/a.B/C", &[]), &Holder::default(), None)
             .await;
         assert!(answer.is_some(), "the pause ends when the member answers");
     }

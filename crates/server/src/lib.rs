@@ -18,34 +18,37 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod access;
+mod arrival;
 mod audit;
 mod call;
 mod checks;
 mod clients;
 mod connection;
 mod console;
-mod detours;
+mod decision;
 mod dispatch;
-mod early_calls;
 mod endpoints;
 mod entrance;
 mod exposition;
+mod floors;
 mod forwarded;
 mod forwarding;
 mod handshake;
 mod host_names;
 mod identity;
-mod last_answers;
 mod leaderless;
 mod listeners;
 mod lists;
 mod member_calls;
+mod messages;
 mod own_certificate;
+mod repeats;
 mod retries;
 mod revocable;
 mod routing;
 mod server_cache;
 mod servers;
+mod sessions;
 mod slow;
 mod socket;
 mod sockets;
@@ -55,6 +58,7 @@ mod store_authorities;
 mod stores;
 mod streams;
 mod transactions;
+mod trip;
 mod until;
 
 use std::net::SocketAddr;
@@ -239,7 +243,7 @@ impl Server {
         self.stopping.send_replace(true);
         let clients = async { while self.listeners.join_next().await.is_some() {} };
         tokio::join!(clients, self.forwarded.drain());
-        self.forwarded.dispatch.stop_transactions();
+        self.forwarded.dispatch.close();
     }
 }
 

@@ -15,7 +15,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Frame;
 use tonic::{Status, body::Body};
 
-use crate::{clients::Client, routing::read_message, servers::CallBody, stores::OtherStores};
+use crate::{clients::Client, messages::read_message, servers::CallBody, stores::OtherStores};
 
 struct List {
     all: Arc<OtherStores>,
@@ -33,7 +33,8 @@ impl List {
         let body = CallBody::Gateway(Body::new(Full::new(self.message.clone())));
         let mut request = Request::from_parts(self.head.clone(), body);
         request.headers_mut().insert(LIST_CURSOR, cursor);
-        Box::pin(self.all.answer_client(&self.store, self.method, request, &self.client)).await
+        let (store, client) = (self.store.clone(), Arc::clone(&self.client));
+        Box::pin(self.all.answer_client(store, self.method, request, client)).await
     }
 
     async fn resume(&mut self, cursor: HeaderValue) -> Result<Body, Status> {

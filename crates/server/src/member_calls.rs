@@ -18,7 +18,7 @@ use tonic::server::UnaryService;
 use tonic::{Request, Response, Status, client, server};
 use tower_service::Service;
 
-use super::detours::Holder;
+use super::forwarding::Holder;
 use super::servers::CallBody;
 use super::stores::OtherStores;
 
@@ -46,7 +46,7 @@ impl Service<HttpRequest<Body>> for Way {
         Box::pin(async move {
             let request = request.map(CallBody::Gateway);
             let answer =
-                all.forwarding.forward(path, vec![member], request, &Holder::default()).await;
+                all.forwarding.forward(path, vec![member], request, &Holder::default(), None).await;
             Ok(answer.unwrap_or_else(|| Status::unavailable(UNREACHABLE).into_http()))
         })
     }

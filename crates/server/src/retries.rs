@@ -54,12 +54,6 @@ pub(super) fn is_go_client(headers: &HeaderMap) -> bool {
     headers.contains_key("client-api-version")
 }
 
-/// Whether the client tries another member if this one refuses the call because it is starting.
-/// `method` is `None` for an unknown method.
-pub(super) fn client_tries_others(method: Option<&Method>, headers: &HeaderMap) -> bool {
-    is_go_client(headers) && !method.is_some_and(Method::is_list)
-}
-
 /// Replaces an error if the Go client would give up, although it can safely repeat the call.
 pub(super) fn for_go_client(method: &Method, response: Response<Body>) -> Response<Body> {
     let Some(status) = Status::from_header_map(response.headers()) else { return response };

@@ -1,88 +1,56 @@
-//! Brings a call to a replica that serves the call's store, on this member or on another one.
-//!
-//! Replicas move while calls are on their way. etcd's clients do not repeat a write. So the member
-//! that has the client's connection keeps each request, and sends it to another replica if the
-//! request certainly had no effect. A stream of requests is sent only once: its client opens it
-//! again.
+//! Finds the replicas of a call's store, and hands the call to the one that `trip` has chosen.
 //!
 //! A forwarded call names its store by id, and carries the client's identity. The receiver checks
-//! both, because the catalog of the forwarding member can be old.
+//! both, because the catalog of the forwarding member can be old. It never forwards the call again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use conclave_api::errors::EtcdError;
-use conclave_backend::{ServedStore, StoreError, fitness::Route};
-use conclave_catalog::DEFAULT_NAME;
-use conclave_platform::Backoff;
-use conclave_runtime::body_limits::PREFIX_BYTES;
+use conclave_backend::fitness::{Grade, Route, Verdicts};
+use conclave_backend::{ServedStore, StoreError};
+use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME};
 use conclave_services::StoreCertificate;
-use conclave_services::methods::{METHODS, Need, Server};
-use futures::FutureExt as _;
+use conclave_services::methods::{METHODS, Method, Need, Server};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Body as _;
-use ring::rand::{SystemRandom, generate};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::arrival::Arrival;
 use super::clients::Client;
-use super::connection::{NO_STORE, stopped};
-use super::detours::{self, Holder, awaits_turn, is_lasting, is_range, stays_without_quorum};
-use super::early_calls::{CHECK_PAUSE, Demand};
+use super::decision::{Call, Own, Sender, Step, View, decide, may_have_quorum};
 use super::entrance::{Administrator, DEFAULT_CLOSED};
+use super::floors::OWN;
+use super::forwarding::{Holder, Showing};
 use super::identity::Identity;
-use super::leaderless::{ResponseFuture, requires_leader};
+use super::leaderless::ResponseFuture;
 use super::retries::{self, WAIT_MAX};
 use super::revocable::Revocable;
-use super::servers::CallBody;
+use super::servers::{CallBody, Servers};
 use super::store_access::StoreAccess;
 use super::stores::{OtherStores, STORE, refused};
-use super::until::Until;
+use super::trip::Trip;
 
 /// The metadata of a forwarded call with the id of its store.
 const STORE_ID: HeaderName = HeaderName::from_static("conclave-store-id");
-const REQUEST_ID: HeaderName = HeaderName::from_static("conclave-request-id");
 
-/// The first pause between two attempts. Each further pause is twice as long, up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
-
-/// If the fit replicas have not taken a call within this time, the unfit ones get it too.
-const LAST_RESORT_AFTER: Duration = Duration::from_secs(1);
-
-/// Where a call goes next.
-enum Target {
-    Here(Arc<dyn ServedStore>),
-    Elsewhere {
-        id: Option<u64>,
-        members: Vec<u64>,
-    },
-    /// This member reaches no quorum of the store. A call that needs none goes to the inner target.
-    CutOff(Box<Target>),
+/// The replicas of a store.
+pub(super) struct Replicas {
+    /// 0 if this member does not know the id.
+    pub(super) id: u64,
+    pub(super) own: Option<Arc<Servers>>,
+    /// The members with the other replicas. While `own` is fit, nobody needs to fill this in.
+    pub(super) others: Vec<u64>,
 }
 
-impl Target {
-    fn names_leader(&self) -> bool {
-        matches!(self, Self::Here(own) if own.raft().leader.is_some())
-    }
-
-    fn is_empty(&self) -> bool {
-        matches!(self, Self::Elsewhere { members, .. } if members.is_empty())
-    }
-}
-
-/// Which replicas can get a call.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Choice {
-    /// This member's replica if it has one, and otherwise the fittest.
-    Own,
-    Fittest,
-    /// Also an unfit one, because no other has taken the call.
-    Any,
+/// What has happened to a call so far.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Course {
+    pub(super) waited: Duration,
+    pub(super) failed_for: Option<Duration>,
+    pub(super) has_passed_barrier: bool,
 }
 
 impl OtherStores {
@@ -109,190 +77,155 @@ impl OtherStores {
                 Some(client) if METHODS[method].is_list() => {
                     all.answer_list(store, method, request, client).await
                 }
-                Some(client) => all.answer_client(&store, method, request, &client).await,
+                Some(client) => all.answer_client(store, method, request, client).await,
                 None => all.answer_member(&store, method, request).await,
             };
             Ok(answer.unwrap_or_else(Status::into_http))
         })
     }
 
-    pub(super) async fn answer_client(
-        self: &Arc<Self>,
-        store: &str,
-        method: usize,
-        request: Request<CallBody>,
-        client: &Client,
-    ) -> Result<Response<Body>, Status> {
-        let access = client.access().ok_or(EtcdError::PermissionDenied)?;
-        let identity = &access.identity;
-        let access = (!Administrator::exempts(&request)).then_some(access);
-        let demand = Demand::of(&METHODS[method], request.headers());
-        let mut choice = if detours::can_move(&METHODS[method], request.headers()) {
-            Choice::Fittest
-        } else {
-            Choice::Own
-        };
-        // An old catalog can give the name to a store that was deleted or replaced.
-        if demand > Demand::Rescue && store != DEFAULT_NAME && self.stores.catalog().is_undecided()
-        {
-            let tries_others =
-                retries::client_tries_others(Some(&METHODS[method]), request.headers());
-            Box::pin(self.await_catalog(crate::stores::Needed::Current, tries_others)).await?;
+    /// The replicas of a store, as far as this member knows them without waiting.
+    pub(super) fn known_replicas(self: &Arc<Self>, store: &str) -> Option<Replicas> {
+        if store == DEFAULT_NAME {
+            let own = Some(Arc::clone(&self.default_servers));
+            return Some(Replicas { id: DEFAULT.0, own, others: Vec::new() });
         }
-        let mut holder = self.holder();
-        let mut target = self.target(store, access, choice).await?;
-        // The call may have arrived before this member knew the store. Only an admitted client can
-        // use the share of the store.
-        if client.store() == NO_STORE && access.is_some() && store != DEFAULT_NAME {
-            self.tenants.enter(self.stores.id(store), Some(&METHODS[method]), Some(client))?;
+        if let Some(own) = self.stores.running(store) {
+            return Some(self.with_own(own));
         }
-        let is_starting = || self.stores.is_starting(store) && !self.is_stopping();
-        let (is_renewal, mut permit) = (METHODS[method].path.ends_with("/LeaseKeepAlive"), None);
-        if matches!(target, Target::Elsewhere { .. }) && !is_renewal && is_starting() {
-            let wait = timeout(self.config.request_timeout(), self.starting.wait(is_starting));
-            permit = Box::pin(wait).await.map_err(|_| Status::unavailable(retries::STARTING))?;
-            target = Box::pin(self.target(store, access, choice)).await?;
-        }
-        if !METHODS[method].takes_one_message() {
-            let answer = self
-                .attempt_while_fit((target, holder), store, method, request, &[], identity)
-                .await?;
-            return self.unless_outdated(answer);
-        }
-        let (mut head, body) = request.into_parts();
-        let message = read_message(body, self.config.message_bytes_max()).await?;
-        let mut backoff = Backoff::centered(PAUSE_MIN, PAUSE_MAX);
-        let mut waited = Duration::ZERO;
-        let is_list = METHODS[method].is_list();
-        let can_wait = awaits_turn(&METHODS[method]);
-        if can_wait && store != DEFAULT_NAME && !head.headers.contains_key(REQUEST_ID) {
-            // If the server grants the lease for this call, all attempts must share that lease.
-            head.headers.extend(new_request_id().map(|id| (REQUEST_ID, id)));
-        }
-        loop {
-            permit.take_if(|_| can_wait || matches!(target, Target::Here(_)));
-            let began = Instant::now();
-            let body = CallBody::Gateway(Body::new(Full::new(message.clone())));
-            let request = Request::from_parts(head.clone(), body);
-            let is_final = match target {
-                Target::Here(_) => store == DEFAULT_NAME,
-                Target::Elsewhere { .. } => false,
-                Target::CutOff(_) => !is_list,
-            };
-            let answer = match self
-                .attempt_while_fit((target, holder), store, method, request, &message, identity)
-                .await
-            {
-                answer if is_final => return answer,
-                // Give up early if no replica is reachable, because this member may be cut off.
-                Err(unreachable) if waited >= WAIT_MAX && !is_list => return Err(unreachable),
-                answer => answer.unwrap_or_else(Status::into_http),
-            };
-            // No client repeats a list.
-            let answer = if is_list { answer } else { self.unless_outdated(answer)? };
-            let pause = backoff.pause();
-            // A wait for a lock can be long, and can outlast several moves. An attempt that no
-            // replica has served is shorter.
-            waited = match began.elapsed() {
-                attempt if attempt > 2 * WAIT_MAX && can_wait => Duration::ZERO,
-                attempt if is_list => waited + attempt + pause,
-                attempt => waited + attempt.min(WAIT_MAX) + pause,
-            };
-            let gives_up = || waited > self.config.request_timeout() || self.is_stopping();
-            let is_repeated = is_unserved(&answer) || (is_list && is_temporary(&answer));
-            if !is_repeated || gives_up() {
-                return Ok(answer);
-            }
-            sleep(pause).await;
-            if waited >= LAST_RESORT_AFTER
-                && choice == Choice::Fittest
-                && began.elapsed() < LAST_RESORT_AFTER
-            {
-                choice = Choice::Any;
-            }
-            holder = self.holder();
-            target = self.target(store, access, choice).await?;
-        }
+        let id = self.stores.id(store).unwrap_or_default();
+        let others = self.stores.elsewhere(store);
+        (!others.is_empty()).then_some(Replicas { id, own: None, others })
     }
 
-    /// Sends the client to another member if only a newer catalog knows where its store is.
-    fn unless_outdated(&self, answer: Response<Body>) -> Result<Response<Body>, Status> {
-        if is_unserved(&answer) && self.is_catalog_stuck() {
-            return Err(Status::unavailable(retries::NO_CATALOG));
-        }
-        Ok(answer)
+    fn with_own(self: &Arc<Self>, own: Arc<dyn ServedStore>) -> Replicas {
+        Replicas { id: own.store_id(), own: Some(self.servers(own)), others: Vec::new() }
     }
 
     /// Finds the replicas of a store, and checks that the client can use this store. `access` is
     /// `None` for an administrator.
-    async fn target(
-        &self,
+    pub(super) async fn find_replicas(
+        self: &Arc<Self>,
         store: &str,
         access: Option<&StoreAccess>,
-        choice: Choice,
-    ) -> Result<Target, Status> {
-        // Looking for a store takes a time that shows whether it exists, and can wake the store.
-        if let Some(access) = access
-            && !access.is_admitted(store)
-        {
-            return Err(access.identity.refusal(store));
-        }
+    ) -> Result<Replicas, Status> {
         let conceal = |error| access.and_then(|it| it.check_unknown(store).err()).unwrap_or(error);
-        self.find_target(store, access, choice).await.map_err(conceal)
-    }
-
-    async fn find_target(
-        &self,
-        store: &str,
-        access: Option<&StoreAccess>,
-        choice: Choice,
-    ) -> Result<Target, Status> {
         let deadline = Instant::now() + self.config.request_timeout();
-        let late = |_| EtcdError::Timeout;
         while Instant::now() < deadline {
             let id = self.stores.id(store);
-            let target = match self.stores.running(store) {
-                Some(own) if choice == Choice::Own => Target::Here(own),
-                Some(own) => match self.route(store, &*own) {
-                    Route::Elsewhere(members)
-                        if choice == Choice::Fittest || own.standing().is_behind =>
-                    {
-                        Target::Elsewhere { id: Some(own.store_id()), members }
-                    }
-                    Route::Here | Route::Elsewhere(_) => Target::Here(own),
-                    Route::Nowhere => Target::CutOff(Box::new(Target::Here(own))),
-                },
-                None => match self.stores.elsewhere(store) {
-                    members if !members.is_empty() => {
-                        match self.route_to_any(id, members.clone()) {
-                            Route::Elsewhere(members) if choice != Choice::Any => {
-                                Target::Elsewhere { id, members }
-                            }
-                            Route::Nowhere => {
-                                let members = self.reachable_of(members);
-                                Target::CutOff(Box::new(Target::Elsewhere { id, members }))
-                            }
-                            _ => Target::Elsewhere { id, members },
-                        }
-                    }
-                    _ if self.is_catalog_stuck() => {
-                        return Err(Status::unavailable(retries::NO_CATALOG));
-                    }
-                    _ => match timeout_at(deadline, self.wait_for(store)).await.map_err(late)?? {
-                        Some(backend) => Target::Here(backend),
-                        None => continue,
-                    },
+            let replicas = match self.known_replicas(store) {
+                Some(replicas) => replicas,
+                None if self.is_catalog_stuck() => {
+                    return Err(conceal(Status::unavailable(retries::NO_CATALOG)));
+                }
+                None => match timeout_at(deadline, self.wait_for(store)).await {
+                    Ok(Ok(Some(own))) => self.with_own(own),
+                    Ok(Ok(None)) => continue,
+                    Ok(Err(error)) => return Err(conceal(error.into())),
+                    Err(_) => break,
                 },
             };
             // Check the access only now. Before this member has found the store, it does not know
             // which clients can use the store.
-            access.map_or(Ok(()), |access| access.check(store))?;
+            access.map_or(Ok(()), |access| access.check(store)).map_err(conceal)?;
             // The check is valid only if the name has not changed its store in the meantime.
             if self.stores.id(store) == id {
-                return Ok(target);
+                return Ok(replicas);
             }
         }
-        Err(EtcdError::Timeout.into())
+        Err(conceal(EtcdError::Timeout.into()))
+    }
+
+    /// Collects the inputs of [`decide`] for the call of a client.
+    pub(super) fn decide(
+        &self,
+        store: &str,
+        call: &Call,
+        (method, headers): (&Method, &HeaderMap),
+        replicas: &mut Replicas,
+        course: Course,
+        is_weak: &dyn Fn() -> bool,
+    ) -> Step {
+        let own = replicas.own.as_ref().map(|own| {
+            let arrival = Arrival { context: &own.context, method, headers };
+            let backend = &*own.context.backend;
+            let grade = self.own_grade(replicas.id);
+            Own {
+                grade,
+                is_below_floor: self.floors.is_above(backend),
+                knows_floor: self.stores.verdicts().is_none() || self.floors.is_known(backend),
+                knows_token: grade < Grade::CutOff || arrival.knows_token(),
+                has_passed_barrier: course.has_passed_barrier,
+                ..arrival.own()
+            }
+        });
+        if own.is_some_and(|own| own.grade != Grade::Fit || own.standing.is_behind) {
+            replicas.others = self.other_replicas(store, replicas.id);
+        }
+        let is_new = match &replicas.own {
+            Some(own) => own.context.backend.awaits_first_leader(),
+            None => self.default.backend.awaits_first_leader() || self.stores.is_starting(store),
+        };
+        let verdicts = self.stores.verdicts().map(|verdicts| verdicts.borrow());
+        let none = Verdicts::default();
+        let view = View {
+            store: replicas.id,
+            own,
+            others: &replicas.others,
+            verdicts: verdicts.as_deref().unwrap_or(&none),
+            is_new,
+            is_weak,
+            failed_for: course.failed_for,
+            request_timeout: self.config.request_timeout(),
+        };
+        decide(call, &view, course.waited)
+    }
+
+    /// The grade of this member's replica of a store.
+    fn own_grade(&self, id: u64) -> Grade {
+        self.stores.verdicts().map_or(Grade::Fit, |verdicts| verdicts.borrow().own.of(id))
+    }
+
+    /// Whether this member may miss changes of the stores for long, while others get them.
+    fn is_catalog_stuck(&self) -> bool {
+        let of_catalog = || self.stores.verdicts()?.borrow().own.replicas.get(&CATALOG.0).copied();
+        of_catalog() >= Some(Grade::Stuck)
+    }
+
+    fn other_replicas(&self, store: &str, id: u64) -> Vec<u64> {
+        if id != DEFAULT.0 {
+            return self.stores.elsewhere(store);
+        }
+        let backend = &self.default.backend;
+        let own = backend.identity().member_id;
+        let voters = backend.members().into_iter().filter(|member| !member.is_learner);
+        voters.map(|member| member.id).filter(|member| *member != own).collect()
+    }
+
+    /// Whether this member reaches no quorum of the cluster, but other members may.
+    pub(super) fn is_cut_off_alone(&self) -> bool {
+        let others = self.other_replicas(DEFAULT_NAME, DEFAULT.0);
+        self.stores.verdicts().is_some_and(|verdicts| {
+            let verdicts = verdicts.borrow();
+            let grade = verdicts.own.of(DEFAULT.0);
+            may_have_quorum(&verdicts, &others, true)
+                && verdicts.route(DEFAULT.0, grade, others) == Route::Nowhere
+        })
+    }
+
+    /// The members that take the parts of transactions while this member's replica is unfit.
+    pub(super) fn better_replicas(&self, id: u64) -> Option<Vec<u64>> {
+        let grade = self.own_grade(id);
+        if grade < Grade::Slow {
+            return None;
+        }
+        let store = self.stores.replicas()?.name(id)?;
+        self.stores.running(&store).filter(|own| !own.is_learner())?;
+        let others = self.other_replicas(&store, id);
+        match self.stores.verdicts()?.borrow().route(id, grade, others) {
+            Route::Elsewhere(members) => Some(members),
+            Route::Here | Route::Nowhere => None,
+        }
     }
 
     /// Waits until this member serves a store. Returns `None` if other members have replicas.
@@ -305,125 +238,48 @@ impl OtherStores {
         self.stores.open(store).await.map(Some)
     }
 
-    /// Like [`attempt`](Self::attempt). If the replica becomes unfit, a read or a wait fails, and a
-    /// stream ends. `message` is the request, or empty for a stream of requests.
-    async fn attempt_while_fit(
+    /// Sends a call once: to one of `members`, or without them to this member's replica.
+    pub(super) async fn attempt(
         self: &Arc<Self>,
-        (target, holder): (Target, Holder),
-        store: &str,
-        method: usize,
+        trip: &Trip,
+        replicas: Replicas,
+        members: Option<Vec<u64>>,
         mut request: Request<CallBody>,
-        message: &[u8],
-        identity: &Identity,
-    ) -> Result<Response<Body>, Status> {
-        let called = &METHODS[method];
-        let is_cut_off = matches!(target, Target::CutOff(_));
-        let target = match target {
-            Target::CutOff(place)
-                if stays_without_quorum(
-                    called,
-                    request.headers(),
-                    message,
-                    place.names_leader(),
-                ) && !place.is_empty() =>
-            {
-                *place
-            }
-            target => target,
-        };
-        let id = match &target {
-            Target::Here(own) => own.store_id(),
-            Target::Elsewhere { id, .. } => id.unwrap_or_default(),
-            Target::CutOff(_) => 0,
-        };
-        if !is_lasting(called) {
-            return tokio::select! {
-                biased;
-                answer = self.attempt(target, store, method, request, identity, &holder) => answer,
-                () = self.until_unfit(store, id, called, &holder, is_cut_off), if is_range(called) => {
-                    Ok(not_served(store).into_http())
-                }
-            };
-        }
-        let holder = Arc::new(holder);
-        let unfit =
-            self.stream_until_unfit(store, id, called, &holder, requires_leader(request.headers()));
-        let is_forwarded = matches!(target, Target::Elsewhere { .. });
-        // A call of the gateway usually has one renewal, which should get its answer.
-        let is_endless = called.is_stream()
-            && (called.server != Server::Lease
-                || matches!(request.body(), CallBody::LimitedClient(..)));
-        let mut stopping = self.stopping.clone();
-        let end = async move {
-            tokio::select! {
-                () = unfit => {}
-                // The serving member knows nothing of this member's stop.
-                () = stopped(&mut stopping), if is_forwarded && is_endless => {}
-            }
-        };
-        let end = end.shared();
-        let until_end = |body| Until::wrap(body, Box::pin(end.clone()), EtcdError::Stopped);
-        if is_forwarded && is_endless && !called.takes_one_message() {
-            // The client's stream stays open as long as its requests are relayed.
-            request = request.map(|body| CallBody::Gateway(until_end(Body::new(body))));
-        }
-        let answer = tokio::select! {
-            biased;
-            answer = Box::pin(self.attempt(target, store, method, request, identity, &holder)) => answer?,
-            () = end.clone() => Status::from(EtcdError::Stopped).into_http(),
-        };
-        // An answer without a body has its status in the headers.
-        let has_stream = called.is_stream() && Status::from_header_map(answer.headers()).is_none();
-        Ok(if has_stream { answer.map(until_end) } else { answer })
-    }
-
-    /// Sends a call once. Fails if no member with a replica is reachable.
-    async fn attempt(
-        self: &Arc<Self>,
-        target: Target,
-        store: &str,
-        method: usize,
-        mut request: Request<CallBody>,
-        identity: &Identity,
         holder: &Holder,
-    ) -> Result<Response<Body>, Status> {
-        match target {
-            Target::Here(backend) => {
-                let headers = request.headers_mut();
-                self.forwarding.last_answers.mark_local(
-                    store,
-                    &*backend,
-                    &METHODS[method],
-                    headers,
-                );
-                if store == DEFAULT_NAME {
-                    let is_named = headers.contains_key(STORE);
-                    let Ok(answer) = self.answer_in_default(method, request, is_named).await;
-                    return Ok(answer);
-                }
-                Ok(self.answer_here(backend, store, method, request, identity).await)
+    ) -> Response<Body> {
+        let (store, method) = (&*trip.store, trip.method);
+        let Some(identity) = trip.client.access().map(|access| &access.identity) else {
+            return Status::from(EtcdError::PermissionDenied).into_http();
+        };
+        let members = match (members, replicas.own) {
+            (Some(members), _) => members,
+            (None, _) if store == DEFAULT_NAME => {
+                let is_named = request.headers().contains_key(STORE);
+                let Ok(answer) = self.answer_in_default(method, request, is_named, None).await;
+                return answer;
             }
-            Target::Elsewhere { id, members } => {
-                identity.write(request.headers_mut());
-                // A closed `default` can admit a client only because the client has named it.
-                if store != DEFAULT_NAME {
-                    address_to_store(request.headers_mut(), store, id);
-                } else if self.stores.catalog().is_default_closed() {
-                    request.headers_mut().insert(DEFAULT_CLOSED, HeaderValue::from_static("true"));
-                }
-                // Most calls are not forwarded, so their futures should not contain this one.
-                let answer =
-                    Box::pin(self.forwarding.forward(store, members, request, holder)).await;
-                answer.ok_or_else(|| not_served(store))
+            (None, Some(own)) => {
+                return self.answer_here(own, store, method, request, identity, None).await;
             }
-            Target::CutOff(_) => {
-                // The Go client makes its own pauses.
-                if !retries::is_go_client(request.headers()) {
-                    sleep(CHECK_PAUSE).await;
-                }
-                Err(Status::unavailable(retries::CUT_OFF))
-            }
+            (None, None) => Vec::new(),
+        };
+        identity.write(request.headers_mut());
+        // A closed `default` can admit a client only because the client has named it.
+        if store != DEFAULT_NAME {
+            address_to_store(request.headers_mut(), store, Some(replicas.id).filter(|id| *id != 0));
+        } else if self.stores.catalog().is_default_closed() {
+            request.headers_mut().insert(DEFAULT_CLOSED, HeaderValue::from_static("true"));
         }
+        let showing = Showing { floor: self.floors.of(replicas.id), is_weak: trip.is_weak() };
+        if showing.is_weak
+            && let Some(own) = self.last_replica(replicas.id)
+        {
+            showing.floor.raise(own.reader().revision(), OWN);
+        }
+        // Most calls are not forwarded, so their futures should not contain this one.
+        let answer =
+            Box::pin(self.forwarding.forward(store, members, request, holder, Some(showing)));
+        answer.await.unwrap_or_else(|| not_served(store).into_http())
     }
 
     async fn answer_member(
@@ -438,7 +294,7 @@ impl OtherStores {
         if let Some(role) = Administrator::read(&request) {
             request.extensions_mut().insert(role);
         }
-        let is_exempt = Administrator::exempts(&request);
+        let is_exempt = Administrator::exempts(request.extensions());
         let check = |backend: Arc<dyn ServedStore>| match id {
             // A call to `default` has no id, because the catalog does not list that store.
             None => Ok(backend),
@@ -457,7 +313,8 @@ impl OtherStores {
                 Ok(opened) => check(opened?)?,
             },
         };
-        let answer = self.answer_here(backend, store, method, request, &identity).await;
+        let (own, sender) = (self.servers(backend), Some(Sender::Member));
+        let answer = self.answer_here(own, store, method, request, &identity, sender).await;
         if !METHODS[method].is_stream() || id.is_none() || is_exempt {
             return Ok(answer);
         }
@@ -467,13 +324,15 @@ impl OtherStores {
         }))
     }
 
+    /// `undecided` is the sender of a call that may still have to wait for the replica.
     async fn answer_here(
-        self: &Arc<Self>,
-        backend: Arc<dyn ServedStore>,
+        &self,
+        servers: Arc<Servers>,
         store: &str,
         method: usize,
         mut request: Request<CallBody>,
         identity: &Identity,
+        undecided: Option<Sender>,
     ) -> Response<Body> {
         if METHODS[method].server == Server::Cluster
             && self.keeps_tombstones()
@@ -482,11 +341,9 @@ impl OtherStores {
             request.extensions_mut().insert(StoreCertificate::default());
         }
         if let Some(&role) = request.extensions().get::<Administrator>() {
-            role.grant_permissions(&mut request, &*backend);
+            role.grant_permissions(&mut request, &*servers.context.backend);
         }
-        // The servers count as used as long as this variable exists.
-        let servers = self.servers(backend);
-        let Ok(answer) = servers.answer(method, request).await;
+        let Ok(answer) = servers.answer(method, request, undecided).await;
         match answer.extensions().get::<Status>() {
             Some(status) if servers.context.has_left_before(status) => {
                 not_served(store).into_http()
@@ -496,25 +353,8 @@ impl OtherStores {
     }
 }
 
-fn new_request_id() -> Option<HeaderValue> {
-    let client = u128::from_be_bytes(generate(&SystemRandom::new()).ok()?.expose());
-    format!("{client:032x}-1").parse().ok()
-}
-
-fn not_served(store: &str) -> Status {
+pub(super) fn not_served(store: &str) -> Status {
     StoreError::NotServed(store.to_owned()).into()
-}
-
-/// Whether the answer says that the call had no effect, and that another replica may serve it.
-fn is_unserved(answer: &Response<Body>) -> bool {
-    Status::from_header_map(answer.headers()).is_some_and(|status| retries::had_no_effect(&status))
-}
-
-/// Whether a read can succeed at another replica. "No leader" is an error that the client asks for.
-fn is_temporary(answer: &Response<Body>) -> bool {
-    Status::from_header_map(answer.headers()).is_some_and(|status| {
-        status.code() == tonic::Code::Unavailable && status.message() != EtcdError::NoLeader.text()
-    })
 }
 
 /// Sets the metadata that the receiver of a forwarded call checks. Removes any such metadata that
@@ -526,27 +366,4 @@ fn address_to_store(headers: &mut HeaderMap, store: &str, id: Option<u64>) {
         headers.insert(STORE, name);
     }
     headers.extend(id.map(|id| (STORE_ID, HeaderValue::from(id))));
-}
-
-/// Reads the body of a call with one request. Stops early if the request is longer than
-/// `bytes_max`. The result then still makes the store's server refuse the request.
-pub(super) async fn read_message(mut body: CallBody, bytes_max: usize) -> Result<Bytes, Status> {
-    let mut message = BytesMut::new();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(Status::from_error)?;
-        // A message that this member has read before needs no second copy.
-        if let (CallBody::Gateway(rest), Some(whole)) = (&body, frame.data_ref())
-            && message.is_empty()
-            && rest.is_end_stream()
-        {
-            return Ok(whole.clone());
-        }
-        message.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..]));
-        if let Some([_, length @ ..]) = message.first_chunk::<PREFIX_BYTES>()
-            && (u32::from_be_bytes(*length) as usize).max(message.len() - PREFIX_BYTES) > bytes_max
-        {
-            break;
-        }
-    }
-    Ok(message.freeze())
 }

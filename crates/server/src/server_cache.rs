@@ -77,6 +77,11 @@ impl ServerCache {
         servers
     }
 
+    /// The backend that the servers of a store use.
+    pub(super) fn backend(&self, id: u64) -> Option<Arc<dyn ServedStore>> {
+        Some(Arc::clone(&self.0.read().get(&id)?.servers.context.backend))
+    }
+
     /// The state of all stores whose servers have started.
     pub(super) fn all(&self) -> Vec<Arc<ServiceContext>> {
         self.0.read().values().map(|started| Arc::clone(&started.servers.context)).collect()

@@ -40,11 +40,12 @@ use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
+use super::arrival::Arrival;
 use super::call::Requests;
-use super::early_calls::Arrival;
+use super::decision::{Sender, Step};
 use super::entrance::boxed;
 use super::leaderless::{self, LeaderMonitor, ResponseFuture};
-use super::routing::read_message;
+use super::messages::read_message;
 use super::stores::refused;
 
 /// The body of a gRPC request. The body comes from a client or from the JSON gateway. Both kinds of
@@ -143,7 +144,6 @@ pub(super) struct Servers {
     console: ConsoleServer<ConsoleService>,
     leaderless: Arc<LeaderMonitor>,
     message_bytes_max: usize,
-    request_timeout: Duration,
 }
 
 impl Servers {
@@ -170,24 +170,27 @@ impl Servers {
             auth: AuthServer::new(AuthService(context.clone())),
             leaderless: LeaderMonitor::new(context.backend.clone(), config.election_timeout),
             message_bytes_max,
-            request_timeout: config.request_timeout(),
             context,
         }
     }
 
-    /// Answers a call. `method` is the method's index in [`METHODS`].
+    /// Answers a call. `method` is the method's index in [`METHODS`]. `undecided` is the sender of
+    /// a call that may still have to wait until the replica is ready.
     pub(super) fn answer(
         self: &Arc<Self>,
         method: usize,
         request: Request<CallBody>,
+        undecided: Option<Sender>,
     ) -> ResponseFuture {
-        if !self.arrival(method, &request).is_too_early() {
+        let is_early = |sender: &Sender| {
+            self.arrival(method, &request).step(*sender, Duration::ZERO) != Step::Serve
+        };
+        let Some(sender) = undecided.filter(is_early) else {
             return self.answer_now(method, request);
-        }
+        };
         let servers = Arc::clone(self);
         boxed(async move {
-            let arrival = servers.arrival(method, &request);
-            arrival.wait(servers.request_timeout).await?;
+            servers.arrival(method, &request).wait(sender).await?;
             let Ok(answer) = servers.answer_now(method, request).await;
             Ok(answer)
         })

@@ -22,7 +22,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use conclave_backend::{ServedStore, Stores};
-use conclave_catalog::{DEFAULT_NAME, Reader, check_name};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME, Reader, check_name};
 use conclave_config::Config;
 use conclave_platform::task::spawn;
 use conclave_services::methods::{self, METHODS};
@@ -36,10 +36,13 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::clients::{Client, tenants::Tenants};
+use super::decision::Sender;
 use super::entrance::uses_data;
+use super::floors::{Floors, OWN};
 use super::forwarding::Forwarding;
 use super::handshake::Presented;
 use super::leaderless::ResponseFuture;
+use super::repeats::Repeats;
 use super::retries::{DAMAGED_CATALOG, NO_CATALOG, WAIT_MAX};
 use super::server_cache::ServerCache;
 use super::servers::{CallBody, NodeServers, Servers};
@@ -69,6 +72,8 @@ pub(super) struct OtherStores {
     pub(super) default_servers: Arc<Servers>,
     node: NodeServers,
     pub(super) forwarding: Forwarding,
+    pub(super) floors: Floors,
+    pub(super) repeats: Repeats,
     pub(super) starting: Starting,
     pub(super) tenants: Arc<Tenants>,
     /// Whether the node is stopping.
@@ -112,6 +117,8 @@ impl OtherStores {
         let (authorities, amending) = (StoreAuthorities::new(&stores), Mutex::default());
         let tenants = Arc::new(Tenants::new(default.budget.clone(), Arc::clone(&stores)));
         Arc::new(Self {
+            floors: Floors::open(&config.data_dir),
+            repeats: Repeats::default(),
             stores,
             config,
             default,
@@ -209,14 +216,10 @@ impl OtherStores {
             && !own.any(|url| url.host().eq_ignore_ascii_case(host))
     }
 
-    /// Waits until this member has the needed catalog. `tries_others` says whether the sender of
-    /// the call tries another member after an error.
-    pub(super) async fn await_catalog(
-        &self,
-        needed: Needed,
-        tries_others: bool,
-    ) -> Result<(), Status> {
-        let patience = if tries_others { WAIT_MAX } else { self.config.request_timeout() };
+    /// Waits until this member has the needed catalog.
+    pub(super) async fn await_catalog(&self, needed: Needed, sender: Sender) -> Result<(), Status> {
+        let patience =
+            if sender == Sender::Other { self.config.request_timeout() } else { WAIT_MAX };
         let known = async {
             while !self.has_catalog(needed)
                 && !self.is_stopping()
@@ -250,6 +253,29 @@ impl OtherStores {
         self.started.all()
     }
 
+    /// The last replica of this member that has served a store, even if it is leaving.
+    pub(super) fn last_replica(&self, id: u64) -> Option<Arc<dyn ServedStore>> {
+        if id == DEFAULT.0 {
+            Some(Arc::clone(&self.default.backend))
+        } else {
+            self.started.backend(id)
+        }
+    }
+
+    /// Keeps what a replica has shown, before [`last_replica`](Self::last_replica) forgets it.
+    fn raise_floor(&self, backend: &dyn ServedStore) {
+        self.floors.of(backend.store_id()).raise(backend.reader().revision(), OWN);
+    }
+
+    /// Records the floors for the next start. A server that never forwards a call has none.
+    pub(super) fn close_floors(&self) {
+        if self.stores.verdicts().is_some() {
+            let listed = self.stores.catalog().reader().map(Reader::stores).unwrap_or_default();
+            let named = listed.iter().filter_map(|store| self.stores.running(&store.name));
+            self.floors.close(named.chain([Arc::clone(&self.default.backend)]));
+        }
+    }
+
     /// Returns the servers for this backend. The first call starts them.
     pub(super) fn servers(self: &Arc<Self>, backend: Arc<dyn ServedStore>) -> Arc<Servers> {
         self.started.find_or_start(&backend, || {
@@ -278,6 +304,7 @@ async fn end_with(
         {
             sleep(interval).await;
             if let Some(all) = all.upgrade() {
+                all.raise_floor(&*backend);
                 all.started.remove_unused(&backend);
             }
         }
@@ -292,6 +319,7 @@ async fn end_with(
     }
     end.send_replace(true);
     if let Some(all) = all.upgrade() {
+        all.raise_floor(&*backend);
         all.started.remove(&backend);
     }
 }

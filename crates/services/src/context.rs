@@ -56,6 +56,13 @@ fn request_id(metadata: &MetadataMap) -> Result<Option<RequestId>, Status> {
     id.map(Some).map_err(|malformed| refuse(&malformed))
 }
 
+/// The extension of a call that has begun at another replica. Only a member can attach it.
+///
+/// A wait for a lock keeps its key. In a stream of watches, the number says how many requests at
+/// the start continue a watch. Their permissions were checked when the client created them.
+#[derive(Clone, Copy, Debug)]
+pub struct Resumed(pub usize);
+
 /// The sender of a request, and the request's id if it has one.
 #[derive(Clone, Debug)]
 pub(crate) struct Origin {
@@ -102,7 +109,8 @@ pub struct ServiceContext {
     pub totals: Arc<Metrics>,
     pub(crate) limits: Limits,
     pub(crate) quota: Quota,
-    pub(crate) request_timeout: Duration,
+    /// Maximum time that a request waits for the store.
+    pub request_timeout: Duration,
     /// Minimum time to live of a lease in seconds. As in etcd, this minimum is one and a half
     /// election timeouts, so that a lease does not expire during a change of leader.
     pub(crate) lease_ttl_min_seconds: i64,

@@ -81,9 +81,10 @@ impl Election for ElectionService {
         // know the client.
         let client =
             if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
+        let resumed = request.extensions().get().copied();
         let CampaignRequest { name, lease, value } = request.into_inner();
         let queue = Queue::new(&self.0, &origin, &name);
-        let place = queue.enter(lease, value).await?;
+        let place = queue.enter(lease, value, resumed).await?;
         self.0.record_lease(place.lease, client.as_ref(), LeaseUse::Grant);
         let leader =
             LeaderKey { name, key: place.key.clone(), rev: place.created, lease: place.lease };

@@ -67,7 +67,7 @@ impl KvService {
         &self,
         request: Request<TxnRequest>,
     ) -> Result<Response<TxnResponse>, Status> {
-        let read = self.0.admit_read(&request, false)?;
+        let read = self.0.admit_read(&request, is_serializable(request.get_ref()))?;
         // Ignore a valid request id, because a read is always safe to repeat. But refuse a
         // malformed id. To test whether the server supports ids, clients send an empty transaction
         // with a malformed id, and expect an error.
@@ -78,6 +78,15 @@ impl KvService {
         self.count(|of| &of.txns);
         Ok(response)
     }
+}
+
+/// Whether all operations of a transaction are reads with etcd's flag `serializable`. Unlike in
+/// etcd, a transaction that only compares is linearizable, because it has not asked for less.
+fn is_serializable(txn: &TxnRequest) -> bool {
+    let is_weak =
+        |op: &RequestOp| matches!(&op.request, Some(Op::RequestRange(range)) if range.serializable);
+    let mut ops = txn.success.iter().chain(&txn.failure).peekable();
+    ops.peek().is_some() && ops.all(is_weak)
 }
 
 /// Counts the operations that a transaction has run. Kubernetes sends each put in a transaction.

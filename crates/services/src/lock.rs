@@ -31,9 +31,10 @@ impl Lock for LockService {
         // know the client.
         let client =
             if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
+        let resumed = request.extensions().get().copied();
         let LockRequest { name, lease } = request.into_inner();
         let queue = Queue::new(&self.0, &origin, &name);
-        let place = queue.enter(lease, Bytes::new()).await?;
+        let place = queue.enter(lease, Bytes::new(), resumed).await?;
         self.0.record_lease(place.lease, client.as_ref(), LeaseUse::Grant);
         let header = queue.wait(&place, LOST).await?;
         let response = with_fencing_token(

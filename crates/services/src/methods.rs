@@ -31,6 +31,38 @@ pub enum Need {
     Parts,
 }
 
+/// What a call needs from a replica. The server chooses the replica by it.
+///
+/// Up to [`OwnLog`](Self::OwnLog), a member that has a replica serves the call itself. From
+/// [`Report`](Self::Report) to [`Barrier`](Self::Barrier), a call can be sent twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Demand {
+    /// The call uses no state.
+    NoState,
+    /// The call accepts any state, but needs the right users.
+    Users,
+    /// An operator needs the call after the loss of a quorum, and then accepts an old state.
+    Rescue,
+    /// The call asks about this member's replica, which must not go back.
+    OwnState,
+    /// The call changes the cluster through this member's log.
+    OwnLog,
+    /// Like `OwnState`, but each replica of a named store can answer.
+    Report,
+    /// The call follows the changes that a replica applies.
+    Events,
+    /// The call needs a barrier, unless its request asks for a weak read.
+    Read,
+    /// The call needs an answer of the leader, and can be repeated without harm.
+    Barrier,
+    /// Like `Log`, unless the request has only weak reads.
+    ReadOrLog,
+    /// The call writes to the log.
+    Log,
+    /// The call writes to the log, and then waits for its turn in a lock or an election.
+    Turn,
+}
+
 /// The server that handles a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Server {
@@ -73,6 +105,8 @@ pub struct Method {
     pub server: Server,
     /// The permission that a caller needs.
     pub need: Need,
+    /// What a call needs from a replica.
+    pub demand: Demand,
     /// The kind of call, as the metrics name it, for example `unary`.
     form: &'static str,
 }
@@ -112,10 +146,19 @@ const CLIENT_STREAM: &str = "client_stream";
 const SERVER_STREAM: &str = "server_stream";
 const BIDI_STREAM: &str = "bidi_stream";
 
-const fn method(path: &'static str, server: Server, need: Need, form: &'static str) -> Method {
-    Method { path, server, need, form }
+const fn method(
+    path: &'static str,
+    server: Server,
+    need: Need,
+    demand: Demand,
+    form: &'static str,
+) -> Method {
+    Method { path, server, need, demand, form }
 }
 
+use Demand::{
+    Barrier, Events, Log, NoState, OwnLog, OwnState, Read, ReadOrLog, Report, Rescue, Turn, Users,
+};
 use Need::{Admin, Nothing, Overview, Parts, Request, Root, User};
 use Server::{
     Auth, Cluster, Console, Election, Health, Kv, Lease, Lock, Maintenance, Nodes, Stores,
@@ -124,97 +167,97 @@ use Server::{
 
 /// All methods. The most frequent ones come first.
 pub static METHODS: [Method; 91] = [
-    method("/etcdserverpb.KV/Put", Kv, Request, UNARY),
-    method("/etcdserverpb.KV/Range", Kv, Request, UNARY),
-    method("/etcdserverpb.KV/Txn", Kv, Request, UNARY),
-    method("/etcdserverpb.KV/DeleteRange", Kv, Request, UNARY),
-    method("/etcdserverpb.KV/RangeStream", Kv, Request, SERVER_STREAM),
-    method("/etcdserverpb.KV/Compact", Kv, Root, UNARY),
-    method("/etcdserverpb.Cluster/MemberList", Cluster, User, UNARY),
-    method("/etcdserverpb.Cluster/MemberAdd", Cluster, Admin, UNARY),
-    method("/etcdserverpb.Cluster/MemberRemove", Cluster, Admin, UNARY),
-    method("/etcdserverpb.Cluster/MemberUpdate", Cluster, Admin, UNARY),
-    method("/etcdserverpb.Cluster/MemberPromote", Cluster, Admin, UNARY),
-    method("/etcdserverpb.Maintenance/Status", Maintenance, User, UNARY),
-    method("/etcdserverpb.Maintenance/Hash", Maintenance, Root, UNARY),
-    method("/etcdserverpb.Maintenance/HashKV", Maintenance, Root, UNARY),
-    method("/etcdserverpb.Maintenance/Alarm", Maintenance, User, UNARY),
-    method("/etcdserverpb.Maintenance/Defragment", Maintenance, Root, UNARY),
-    method("/etcdserverpb.Maintenance/Snapshot", Maintenance, Root, SERVER_STREAM),
-    method("/etcdserverpb.Maintenance/MoveLeader", Maintenance, Root, UNARY),
-    method("/etcdserverpb.Maintenance/Downgrade", Maintenance, Admin, UNARY),
-    method("/grpc.health.v1.Health/Check", Health, Nothing, UNARY),
-    method("/grpc.health.v1.Health/Watch", Health, Nothing, SERVER_STREAM),
-    method("/etcdserverpb.Watch/Watch", Watch, Request, BIDI_STREAM),
-    method("/etcdserverpb.Lease/LeaseGrant", Lease, User, UNARY),
-    method("/etcdserverpb.Lease/LeaseRevoke", Lease, User, UNARY),
-    method("/etcdserverpb.Lease/LeaseKeepAlive", Lease, User, BIDI_STREAM),
-    method("/etcdserverpb.Lease/LeaseTimeToLive", Lease, User, UNARY),
-    method("/etcdserverpb.Lease/LeaseLeases", Lease, User, UNARY),
-    method("/etcdserverpb.Auth/AuthEnable", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/AuthDisable", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/AuthStatus", Auth, Nothing, UNARY),
-    method("/etcdserverpb.Auth/Authenticate", Auth, Nothing, UNARY),
-    method("/etcdserverpb.Auth/UserAdd", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/UserGet", Auth, User, UNARY),
-    method("/etcdserverpb.Auth/UserList", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/UserDelete", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/UserChangePassword", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/UserGrantRole", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/UserRevokeRole", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/RoleAdd", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/RoleGet", Auth, User, UNARY),
-    method("/etcdserverpb.Auth/RoleList", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/RoleDelete", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/RoleGrantPermission", Auth, Root, UNARY),
-    method("/etcdserverpb.Auth/RoleRevokePermission", Auth, Root, UNARY),
-    method("/v3lockpb.Lock/Lock", Lock, Request, UNARY),
-    method("/v3lockpb.Lock/Unlock", Lock, Request, UNARY),
-    method("/v3electionpb.Election/Campaign", Election, Request, UNARY),
-    method("/v3electionpb.Election/Proclaim", Election, Request, UNARY),
-    method("/v3electionpb.Election/Leader", Election, Request, UNARY),
-    method("/v3electionpb.Election/Observe", Election, Request, SERVER_STREAM),
-    method("/v3electionpb.Election/Resign", Election, Request, UNARY),
-    method("/conclave.v1.Stores/Create", Stores, Admin, UNARY),
-    method("/conclave.v1.Stores/CreateFromSnapshot", Stores, Admin, CLIENT_STREAM),
-    method("/conclave.v1.Stores/List", Stores, Admin, UNARY),
-    method("/conclave.v1.Stores/Show", Stores, Admin, UNARY),
-    method("/conclave.v1.Stores/Set", Stores, Admin, UNARY),
-    method("/conclave.v1.Stores/Delete", Stores, Admin, UNARY),
-    method("/conclave.v1.Stores/Undelete", Stores, Admin, UNARY),
-    method("/conclave.v1.Stores/Purge", Stores, Admin, UNARY),
-    method("/conclave.v1.Stores/SetDomain", Stores, Admin, UNARY),
-    method("/conclave.v1.Tenants/Create", Stores, Admin, UNARY),
-    method("/conclave.v1.Tenants/CreateFromSnapshot", Stores, Admin, CLIENT_STREAM),
-    method("/conclave.v1.Tenants/Replace", Stores, Admin, UNARY),
-    method("/conclave.v1.Tenants/List", Stores, Admin, UNARY),
-    method("/conclave.v1.Tenants/Set", Stores, Admin, UNARY),
-    method("/conclave.v1.Tenants/SetCluster", Stores, Admin, UNARY),
-    method("/conclave.v1.Archive/Upload", Stores, Admin, UNARY),
-    method("/conclave.v1.Following/Position", Maintenance, Root, UNARY),
-    method("/conclave.v1.Following/Apply", Maintenance, Root, UNARY),
-    method("/conclave.v1.Nodes/List", Nodes, Overview, UNARY),
-    method("/conclave.v1.Nodes/Set", Nodes, Admin, UNARY),
-    method("/conclave.v1.Nodes/Preview", Nodes, Admin, UNARY),
-    method("/conclave.v1.Nodes/SetMoves", Nodes, Admin, UNARY),
-    method("/conclave.v1.Room/Survey", Nodes, Overview, UNARY),
-    method("/conclave.v1.Room/SetNode", Nodes, Admin, UNARY),
-    method("/conclave.v1.Room/Check", Nodes, Overview, UNARY),
-    method("/conclave.v1.Room/Remove", Nodes, Admin, UNARY),
-    method("/conclave.v1.Transactions/Txn", Transactions, Parts, UNARY),
-    method("/conclave.v1.Transactions/List", Transactions, Overview, UNARY),
-    method("/conclave.v1.Console/Caller", Console, Nothing, UNARY),
-    method("/conclave.v1.Console/Now", Console, User, UNARY),
-    method("/conclave.v1.Console/Series", Console, User, UNARY),
-    method("/conclave.v1.Console/Busy", Console, User, UNARY),
-    method("/conclave.v1.Console/Leases", Console, User, UNARY),
-    method("/conclave.v1.Console/Locks", Console, User, UNARY),
-    method("/conclave.v1.Console/Watches", Console, User, UNARY),
-    method("/conclave.v1.Console/Placement", Console, Overview, UNARY),
-    method("/conclave.v1.Console/Fleet", Console, User, UNARY),
-    method("/conclave.v1.Console/Keys", Console, Request, UNARY),
-    method("/conclave.v1.Console/History", Console, Request, UNARY),
-    method("/grpc.health.v1.Health/List", Unimplemented, Nothing, UNARY),
+    method("/etcdserverpb.KV/Put", Kv, Request, Log, UNARY),
+    method("/etcdserverpb.KV/Range", Kv, Request, Read, UNARY),
+    method("/etcdserverpb.KV/Txn", Kv, Request, ReadOrLog, UNARY),
+    method("/etcdserverpb.KV/DeleteRange", Kv, Request, Log, UNARY),
+    method("/etcdserverpb.KV/RangeStream", Kv, Request, Read, SERVER_STREAM),
+    method("/etcdserverpb.KV/Compact", Kv, Root, Log, UNARY),
+    method("/etcdserverpb.Cluster/MemberList", Cluster, User, Rescue, UNARY),
+    method("/etcdserverpb.Cluster/MemberAdd", Cluster, Admin, OwnLog, UNARY),
+    method("/etcdserverpb.Cluster/MemberRemove", Cluster, Admin, OwnLog, UNARY),
+    method("/etcdserverpb.Cluster/MemberUpdate", Cluster, Admin, OwnLog, UNARY),
+    method("/etcdserverpb.Cluster/MemberPromote", Cluster, Admin, OwnLog, UNARY),
+    method("/etcdserverpb.Maintenance/Status", Maintenance, User, Report, UNARY),
+    method("/etcdserverpb.Maintenance/Hash", Maintenance, Root, OwnState, UNARY),
+    method("/etcdserverpb.Maintenance/HashKV", Maintenance, Root, OwnState, UNARY),
+    method("/etcdserverpb.Maintenance/Alarm", Maintenance, User, Rescue, UNARY),
+    method("/etcdserverpb.Maintenance/Defragment", Maintenance, Root, OwnState, UNARY),
+    method("/etcdserverpb.Maintenance/Snapshot", Maintenance, Root, Rescue, SERVER_STREAM),
+    method("/etcdserverpb.Maintenance/MoveLeader", Maintenance, Root, OwnLog, UNARY),
+    method("/etcdserverpb.Maintenance/Downgrade", Maintenance, Admin, OwnLog, UNARY),
+    method("/grpc.health.v1.Health/Check", Health, Nothing, NoState, UNARY),
+    method("/grpc.health.v1.Health/Watch", Health, Nothing, NoState, SERVER_STREAM),
+    method("/etcdserverpb.Watch/Watch", Watch, Request, Events, BIDI_STREAM),
+    method("/etcdserverpb.Lease/LeaseGrant", Lease, User, Log, UNARY),
+    method("/etcdserverpb.Lease/LeaseRevoke", Lease, User, Log, UNARY),
+    method("/etcdserverpb.Lease/LeaseKeepAlive", Lease, User, Barrier, BIDI_STREAM),
+    method("/etcdserverpb.Lease/LeaseTimeToLive", Lease, User, Barrier, UNARY),
+    method("/etcdserverpb.Lease/LeaseLeases", Lease, User, Barrier, UNARY),
+    method("/etcdserverpb.Auth/AuthEnable", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/AuthDisable", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/AuthStatus", Auth, Nothing, Rescue, UNARY),
+    method("/etcdserverpb.Auth/Authenticate", Auth, Nothing, Log, UNARY),
+    method("/etcdserverpb.Auth/UserAdd", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/UserGet", Auth, User, Barrier, UNARY),
+    method("/etcdserverpb.Auth/UserList", Auth, Root, Barrier, UNARY),
+    method("/etcdserverpb.Auth/UserDelete", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/UserChangePassword", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/UserGrantRole", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/UserRevokeRole", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/RoleAdd", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/RoleGet", Auth, User, Barrier, UNARY),
+    method("/etcdserverpb.Auth/RoleList", Auth, Root, Barrier, UNARY),
+    method("/etcdserverpb.Auth/RoleDelete", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/RoleGrantPermission", Auth, Root, Log, UNARY),
+    method("/etcdserverpb.Auth/RoleRevokePermission", Auth, Root, Log, UNARY),
+    method("/v3lockpb.Lock/Lock", Lock, Request, Turn, UNARY),
+    method("/v3lockpb.Lock/Unlock", Lock, Request, Log, UNARY),
+    method("/v3electionpb.Election/Campaign", Election, Request, Turn, UNARY),
+    method("/v3electionpb.Election/Proclaim", Election, Request, Log, UNARY),
+    method("/v3electionpb.Election/Leader", Election, Request, Barrier, UNARY),
+    method("/v3electionpb.Election/Observe", Election, Request, Barrier, SERVER_STREAM),
+    method("/v3electionpb.Election/Resign", Election, Request, Log, UNARY),
+    method("/conclave.v1.Stores/Create", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Stores/CreateFromSnapshot", Stores, Admin, OwnLog, CLIENT_STREAM),
+    method("/conclave.v1.Stores/List", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Stores/Show", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Stores/Set", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Stores/Delete", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Stores/Undelete", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Stores/Purge", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Stores/SetDomain", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Tenants/Create", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Tenants/CreateFromSnapshot", Stores, Admin, OwnLog, CLIENT_STREAM),
+    method("/conclave.v1.Tenants/Replace", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Tenants/List", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Tenants/Set", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Tenants/SetCluster", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Archive/Upload", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Following/Position", Maintenance, Root, Barrier, UNARY),
+    method("/conclave.v1.Following/Apply", Maintenance, Root, Log, UNARY),
+    method("/conclave.v1.Nodes/List", Nodes, Overview, OwnLog, UNARY),
+    method("/conclave.v1.Nodes/Set", Nodes, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Nodes/Preview", Nodes, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Nodes/SetMoves", Nodes, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Room/Survey", Nodes, Overview, OwnLog, UNARY),
+    method("/conclave.v1.Room/SetNode", Nodes, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Room/Check", Nodes, Overview, OwnLog, UNARY),
+    method("/conclave.v1.Room/Remove", Nodes, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Transactions/Txn", Transactions, Parts, OwnLog, UNARY),
+    method("/conclave.v1.Transactions/List", Transactions, Overview, OwnLog, UNARY),
+    method("/conclave.v1.Console/Caller", Console, Nothing, Users, UNARY),
+    method("/conclave.v1.Console/Now", Console, User, Users, UNARY),
+    method("/conclave.v1.Console/Series", Console, User, Users, UNARY),
+    method("/conclave.v1.Console/Busy", Console, User, Users, UNARY),
+    method("/conclave.v1.Console/Leases", Console, User, Users, UNARY),
+    method("/conclave.v1.Console/Locks", Console, User, Users, UNARY),
+    method("/conclave.v1.Console/Watches", Console, User, Users, UNARY),
+    method("/conclave.v1.Console/Placement", Console, Overview, Users, UNARY),
+    method("/conclave.v1.Console/Fleet", Console, User, Users, UNARY),
+    method("/conclave.v1.Console/Keys", Console, Request, Rescue, UNARY),
+    method("/conclave.v1.Console/History", Console, Request, Rescue, UNARY),
+    method("/grpc.health.v1.Health/List", Unimplemented, Nothing, NoState, UNARY),
 ];
 
 // Every method of the API must be in `METHODS`, so that no new method is served without a

@@ -8,6 +8,7 @@
 //! - A call always puts its key, even if the lease already has a key in the queue.
 //! - A failed or cancelled call deletes its key, unless a later call has put the key again. So a
 //!   caller that retries keeps its place.
+//! - A [`Resumed`] call only puts a key that exists, so it never creates the key a second time.
 //!
 //! In two cases, the key of a failed call stays until its lease ends:
 //!
@@ -41,7 +42,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::ServiceContext;
-use super::context::{Origin, mismatched, refusal};
+use super::context::{Origin, Resumed, mismatched, refusal};
 use super::uncancellable::Uncancellable;
 
 /// Duration of a session in seconds, as in etcd. A session is a lease that the server creates for a
@@ -75,8 +76,8 @@ pub(super) struct QueueEntry {
     rollback: Rollback,
 }
 
-/// Pause before an overloaded store gets a rollback again.
-const OVERLOAD_PAUSE: Duration = Duration::from_millis(100);
+/// Pause before a rollback is repeated.
+const ROLLBACK_PAUSE: Duration = Duration::from_millis(100);
 
 /// The changes that a call must undo if it fails.
 struct Rollback {
@@ -100,16 +101,24 @@ impl Drop for Rollback {
         spawn_on(&runtime, async move {
             let _turn = context.rollbacks.acquire().await;
             // The command uses the permissions of this member, because the sender may have lost its
-            // own permissions in the meantime. If the deletion fails, the key stays until its lease
-            // ends.
+            // own permissions in the meantime.
             while let Err(error) = Box::pin(context.apply(&Origin::MEMBER, command.clone())).await {
-                if error.message() != EtcdError::TooManyRequests.text() {
+                let is_temporary = match EtcdError::from_text(error.message()) {
+                    Some(EtcdError::Stopped) => false,
+                    Some(EtcdError::TooManyRequests) => true,
+                    _ => error.code() == Code::Unavailable,
+                };
+                if !is_temporary {
+                    // The key stays until its lease ends.
                     tracing::debug!(%error, "cannot delete the key of a cancelled wait");
                     return;
                 }
-                // The key would block the lock long after the overload. A late withdrawal is safe,
-                // because it compares the key's revision.
-                tokio::time::sleep(OVERLOAD_PAUSE).await;
+                // The key would block the lock long after an overload or the loss of the quorum.
+                // A late withdrawal is safe, because it compares the key's revision.
+                tokio::select! {
+                    () = tokio::time::sleep(ROLLBACK_PAUSE) => {}
+                    () = context.stopped() => return,
+                }
             }
         });
     }
@@ -218,15 +227,26 @@ impl Queue {
     ///
     /// A caller without a lease gets a new session: a lease of [`SESSION_SECONDS`]. A retry with
     /// the same request id uses the session of the first request.
-    pub(super) async fn enter(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
+    pub(super) async fn enter(
+        &self,
+        lease: i64,
+        value: Bytes,
+        resumed: Option<Resumed>,
+    ) -> Result<QueueEntry, Status> {
         let _ = self.permit_after_barrier().await?;
         let queue = self.clone();
         // `put_entry` completes even if the caller stops waiting. In that case, the returned
         // `QueueEntry` is dropped, and the drop deletes the key.
-        Uncancellable::new(async move { queue.put_entry(lease, value).await }).await
+        Uncancellable::new(async move { queue.put_entry(lease, value, resumed.is_some()).await })
+            .await
     }
 
-    async fn put_entry(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
+    async fn put_entry(
+        &self,
+        lease: i64,
+        value: Bytes,
+        is_resumed: bool,
+    ) -> Result<QueueEntry, Status> {
         let Self { context, origin, .. } = self;
         let mut rollback = Rollback { context: context.clone(), withdrawal: None, session: None };
         // All attempts with the same request id share one session. If the session already has a key
@@ -247,8 +267,16 @@ impl Queue {
         let put =
             PutRequest { key: key.clone(), value, lease, prev_kv: true, ..PutRequest::default() };
         validate_put(&put, &context.limits).map_err(|error| with_unknown_code(refusal(error)))?;
-        let response = if may_be_late {
-            let mut done = context.transact(&origin.without_id(), &put_once(put)).await?;
+        let response = if may_be_late || is_resumed {
+            let mut txn = put_once(put);
+            if is_resumed {
+                txn.success.clear();
+            }
+            let mut done = context.transact(&origin.without_id(), &txn).await?;
+            if done.responses.is_empty() {
+                // The put of the first attempt may still arrive.
+                return Err(EtcdError::TimeoutDueToConnectionLost.into());
+            }
             done.responses.pop().and_then(|done| match done.response {
                 Some(response_op::Response::ResponsePut(response)) => Some(response),
                 _ => None,

@@ -113,6 +113,7 @@ pub(crate) const WEIGHTS: &[(Action, usize)] = &[
     (Run(Drill::ForgetConnections), 1),
     (Run(Drill::StallConnections), 1),
     (Run(Drill::LoseNode), 1),
+    (Run(Drill::LoseQuorum), 1),
 ];
 
 /// Whether the administrator's certificate can write to a store.

@@ -16,6 +16,7 @@ use crate::{
     model::State,
     operator::Operator,
     overloads::Overload,
+    plain,
     secrets::require_users,
     service::Promise,
     sickness::{self, Sickness},
@@ -56,6 +57,8 @@ pub(crate) enum Drill {
     StallConnections,
     /// A node crashes and stays down.
     LoseNode,
+    /// A majority of the nodes crashes, or no node reaches another one.
+    LoseQuorum,
 }
 
 impl Operator {
@@ -71,12 +74,16 @@ impl Operator {
                 clients.push(self.go_client(index)?);
             }
         }
-        let members = (0..cluster.nodes.len())
-            .flat_map(|node| clients[..2].iter().map(move |client| client.only_at(node)));
+        let members = (0..cluster.nodes.len()).flat_map(|node| {
+            let kinds = move |client: &GoClient| [client.only_at(node), client.plain_at(node)];
+            clients[..2].iter().flat_map(kinds)
+        });
+        let following = plain::follow_everywhere(cluster.nodes.clone(), &clients[..2]);
         let reading = join_all(members.map(|member| read_at(member, Arc::default())));
         tracing::info!("drill: {drill:?}");
         tokio::select! {
             outcome = self.disturb(at, drill, &clients) => outcome.with_context(|| format!("{drill:?}"))?,
+            outcome = following => outcome.with_context(|| format!("{drill:?}"))?,
             _ = reading => {}
         }
         tracing::info!("the drill ends");
@@ -94,6 +101,8 @@ impl Operator {
 
     async fn disturb(&mut self, at: usize, drill: Drill, clients: &[GoClient]) -> Result<()> {
         use Drill::*;
+        let node = self.random.index(self.clusters[at].nodes.len());
+        let both = &plain::beside(clients, node);
         match drill {
             Sick(sickness) => self.sicken(at, &[sickness], clients).await,
             SickTwice => {
@@ -106,24 +115,26 @@ impl Operator {
             }
             // All stores of the node share the slow link.
             ReturnFarBehind => Promise::SLOW.check(clients, self.roll(at, &clients[0], true)).await,
-            SlowDisks => Promise::SLOW.check(clients, self.slow_disks(at)).await,
-            SlowMachines => Promise::SLOW.check(clients, self.slow_machines(at)).await,
+            SlowDisks => Promise::SLOW.check(both, self.slow_disks(at)).await,
+            SlowMachines => Promise::SLOW.check(both, self.slow_machines(at)).await,
             Overload(overload) => self.overload(at, overload, clients).await,
             SlowElections => self.elect_slowly(at, clients).await,
             ForgetConnections => {
-                Promise::DURING_FAULT.check(clients, self.stall(at, Stall::Firewall)).await
+                Promise::DURING_FAULT.check(both, self.stall(at, Stall::Firewall)).await
             }
             StallConnections => {
-                Promise::DURING_FAULT.check(clients, self.stall(at, Stall::Proxy)).await
+                Promise::DURING_FAULT.check(both, self.stall(at, Stall::Proxy)).await
             }
             LoseNode => {
                 let fault = async {
-                    self.random.pick(&self.clusters[at].nodes).kill();
+                    let nodes = &self.clusters[at].nodes;
+                    nodes[(node + 1 + self.random.index(nodes.len() - 1)) % nodes.len()].kill();
                     sleep(FAULT_LASTS).await;
                     Ok(())
                 };
-                Promise::DURING_FAULT.check(clients, fault).await
+                Promise::DURING_FAULT.check(both, fault).await
             }
+            LoseQuorum => self.lose_quorum(at, node, clients).await,
         }
     }
 
@@ -257,6 +268,34 @@ impl Operator {
         Ok(())
     }
 
+    /// `node` keeps running.
+    async fn lose_quorum(&mut self, at: usize, node: usize, clients: &[GoClient]) -> Result<()> {
+        let cuts = self.one_in(2);
+        let lasts = self.random.between(3, 15) as u32 * SECOND;
+        let plain = clients[1].plain_at(node);
+        let written = plain.put().await?;
+        sleep(2 * SECOND).await;
+        let cluster = &self.clusters[at];
+        if cuts {
+            cluster.links().for_each(|(from, to)| testbed::cut(from, to));
+        } else {
+            let others = cluster.nodes.iter().cycle().skip(node + 1);
+            others.take(cluster.nodes.len() / 2 + 1).for_each(Process::kill);
+        }
+        let outage = async {
+            sleep(lasts).await;
+            let weak = plain.read_once(Read::Serializable).await;
+            testbed::heal();
+            self.start_ended(at).await;
+            ensure!(weak?.revision >= written, "check monotonic: a weak read goes back");
+            Ok(())
+        };
+        let reads = clients.iter().map(plain::read_like_go);
+        tokio::try_join!(outage, try_join_all(reads)).context("check service: without a quorum")?;
+        testbed::retry("check service: a member serves again", async || plain.put().await).await;
+        Ok(())
+    }
+
     async fn stall(&mut self, at: usize, stall: Stall) -> Result<()> {
         let stalls_all = self.one_in(2);
         for (from, to) in self.clusters[at].links() {
@@ -329,4 +368,9 @@ async fn stalled_connections_are_replaced() -> Result<()> {
 #[testbed::test]
 async fn clients_are_served_while_a_node_is_down() -> Result<()> {
     run_alone(Drill::LoseNode).await
+}
+
+#[testbed::test]
+async fn streams_and_weak_reads_outlive_the_quorum() -> Result<()> {
+    run_alone(Drill::LoseQuorum).await
 }

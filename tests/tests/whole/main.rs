@@ -27,9 +27,10 @@
 //! - `order`: Revisions never fall, and under one `cluster_id` terms do not. No watch skips an
 //!   event.
 //! - `monotonic`: No member shows less than it has shown, except to a read that asks for `stale`.
-//! - `service`: Five seconds after a fault has begun, etcd's Go client is served as usual. It keeps
-//!   its lease, and its watch is not silent. Planned work and slow nodes cause no error at all.
-//!   No write takes effect twice.
+//! - `service`: Five seconds after a fault has begun, etcd's Go client is served as usual, and so is
+//!   a plain client whose member reaches a healthy one. They keep their leases, and their watches
+//!   are not silent. A plain client's watch ends only with its member. Planned work and slow nodes
+//!   cause no error at all. No write takes effect twice.
 //! - `health`: "All is well" means that each store serves, has its replicas, and can be restored to
 //!   within the stated lag. It has a recent back-up, if the cluster makes any, and no certificate
 //!   is about to expire. After the faults and the printed remedies, all is well.
@@ -60,9 +61,11 @@ mod greed;
 mod machines;
 mod members;
 mod model;
+mod no_quorum;
 mod operator;
 mod outages;
 mod overloads;
+mod plain;
 mod recoveries;
 mod refusals;
 mod remedies;

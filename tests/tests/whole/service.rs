@@ -1,4 +1,4 @@
-//! Checks the promise of service: uses stores like etcd's Go client while a fault lasts.
+//! Checks the promise of service: uses stores like both kinds of clients while a fault lasts.
 
 use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::{
     cluster::SECOND,
-    go_client::{GoClient, KEY, is_temporary},
+    go_client::{GoClient, KEY, Read, is_temporary},
 };
 
 const LEASE: Duration = Duration::from_secs(15);
@@ -68,7 +68,10 @@ impl Promise {
                 outcome = keep_lease(client) => outcome,
                 outcome = watch(client, &seen) => outcome,
             };
-            outcome.with_context(|| format!("check service: {} is not served", client.store))
+            outcome.with_context(|| {
+                let kind = if client.is_plain { "plain" } else { "Go" };
+                format!("check service: a {kind} client of {} is not served", client.store)
+            })
         });
         tokio::try_join!(working, try_join_all(using)).map(drop)
     }
@@ -79,6 +82,12 @@ impl Promise {
         assert!(read >= written, "check order: a read of {read} follows the write of {written}");
         sleep(self.latency).await;
         ensure!(seen.get() >= written, "the watch is silent");
+        if client.is_plain {
+            let shown = seen.get();
+            let weak = timeout(self.latency, client.read_once(Read::Serializable)).await;
+            let weak = weak.context("a weak read is late")??.revision;
+            assert!(weak >= shown, "check monotonic: a weak read of {weak} follows {shown}");
+        }
         Ok(())
     }
 }
@@ -90,13 +99,15 @@ fn ticks(interval: Duration) -> impl Stream<Item = ()> {
 
 /// Ends the requests of a call when the first result is dropped. Otherwise a task of the HTTP
 /// library would keep the call and its connection open.
-fn guarded<S: Stream>(requests: S) -> (oneshot::Sender<()>, impl Stream<Item = S::Item>) {
+pub(crate) fn guarded<S: Stream>(
+    requests: S,
+) -> (oneshot::Sender<()>, impl Stream<Item = S::Item>) {
     let (guard, dropped) = oneshot::channel();
     (guard, requests.take_until(dropped))
 }
 
 /// Returns only if the lease is lost.
-async fn keep_lease(client: &GoClient) -> Result<()> {
+pub(crate) async fn keep_lease(client: &GoClient) -> Result<()> {
     let grant = pb::LeaseGrantRequest { ttl: LEASE.as_secs().cast_signed(), id: 0 };
     let id = client
         .call(async |to| LeaseClient::new(to).lease_grant(client.request(grant)).await)
@@ -121,6 +132,9 @@ async fn keep_lease(client: &GoClient) -> Result<()> {
                 {
                     return answer.ttl > 0;
                 }
+                if client.is_plain {
+                    return false;
+                }
                 open = None;
                 sleep(SECOND / 2).await;
             }
@@ -132,6 +146,7 @@ async fn keep_lease(client: &GoClient) -> Result<()> {
 /// Keeps the revision of the last event in `seen`. Returns only if the watch ends for good.
 pub(crate) async fn watch(client: &GoClient, seen: &Cell<i64>) -> Result<()> {
     let mut values = BTreeSet::new();
+    let mut version = None;
     loop {
         let start_revision = seen.get() + 1;
         let create =
@@ -145,12 +160,16 @@ pub(crate) async fn watch(client: &GoClient, seen: &Cell<i64>) -> Result<()> {
             while let Some(answer) = answers.message().await? {
                 for kv in answer.events.into_iter().filter_map(|event| event.kv) {
                     seen.set(kv.mod_revision);
+                    let follows = version.replace(kv.version).is_none_or(|it| it + 1 == kv.version);
+                    assert!(follows, "check order: a watch skips or repeats an event: {kv:?}");
                     assert!(values.insert(kv.value), "check service: a write takes effect twice");
                 }
             }
             Ok::<_, Status>(())
         };
-        if let Err(status) = following.await {
+        let outcome = following.await;
+        ensure!(!client.is_plain, "the watch ends: {outcome:?}");
+        if let Err(status) = outcome {
             ensure!(is_temporary(&status), "the watch ends: {status}");
         }
         sleep(SECOND / 20).await;

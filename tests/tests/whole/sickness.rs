@@ -3,7 +3,7 @@
 use std::{cell::Cell, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use conclave_api::v3lockpb::{LockRequest, lock_client::LockClient};
+use conclave_api::v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient};
 use conclave_client::{Client, MultiTxn, Put, Txn};
 use conclave_tests::access::{DEFAULT, PASSWORD, ROOT};
 use serde_json::json;
@@ -153,7 +153,10 @@ impl Operator {
                 outcome = watch(&at_node, &seen) => outcome,
             }
         };
-        let outcome = Promise::DURING_FAULT.check(clients, work).await;
+        // A node that reaches no peer can do nothing for a plain client, and a starved one is slow.
+        let is_useless = all.iter().any(|sickness| matches!(sickness, CutOff | Mute | Starved));
+        let both = crate::plain::beside(clients, if is_useless { peer } else { node });
+        let outcome = Promise::DURING_FAULT.check(&both, work).await;
         cause.kill();
         outcome
     }
@@ -374,14 +377,15 @@ async fn a_wait_for_a_lock_does_not_stay_at_a_stuck_replica() -> Result<()> {
         let request = client.request(LockRequest { name: "lock".into(), lease: 0 });
         LockClient::new(client.only_at(node).channel()).lock(request).await
     };
-    lock(0).await?;
+    let key = lock(0).await?.into_inner().key;
     let fault = async {
         sleep(SECOND).await;
         set_speed(cluster.nodes[1].machine(), Work::Apply, Speed::HANGS);
-        client.only_at(0).put().await
+        let unlock = client.request(UnlockRequest { key });
+        LockClient::new(client.only_at(0).channel()).unlock(unlock).await
     };
     let (waited, written) = tokio::join!(timeout(6 * SECOND, lock(1)), fault);
     written?;
-    ensure!(waited?.is_err_and(|status| status.code() == tonic::Code::Unavailable));
+    waited??;
     Ok(())
 }

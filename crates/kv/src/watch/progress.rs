@@ -28,6 +28,14 @@ impl Hub {
         self.answer_progress();
     }
 
+    /// The revision up to which the caller has [taken](Self::take) all events of a stream. `None`
+    /// while the stream has frames, or watches that are not synced.
+    #[must_use]
+    pub fn reached(&self, stream: StreamId) -> Option<i64> {
+        let stream = self.streams.get(stream.0)?;
+        (stream.behind == 0 && stream.queued_bytes() == 0).then_some(self.cursor)
+    }
+
     /// Sends a progress message to each idle watch that has requested regular progress messages. A
     /// watch is idle if it has received no events since this method last handled the watch's
     /// stream.

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use conclave_api::{
-    etcdserverpb::CompactionRequest,
+    etcdserverpb::{CompactionRequest, PutRequest, kv_client::KvClient},
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use conclave_catalog::Engine;
@@ -114,9 +114,9 @@ async fn a_wait_for_a_lock_and_an_idle_watch_continue_after_a_move() {
     drop(store);
 
     cluster.drain(node).await;
-    // Without this message, the client would continue at a revision that is compacted.
-    assert!(idle.message().await.unwrap().unwrap().header.unwrap().revision >= revision);
-    assert_watch_survives(&idle.message().await.unwrap_err());
+    let put = PutRequest { key: "idle".into(), ..PutRequest::default() };
+    KvClient::new(client.channel.clone()).put(client.request(put)).await.unwrap();
+    assert_eq!(idle.message().await.unwrap().unwrap().events.len(), 1);
     assert!(!waiting.is_finished());
     locks.unlock(client.request(UnlockRequest { key })).await.unwrap();
     let owner = within("the lock", waiting).await.unwrap().unwrap();

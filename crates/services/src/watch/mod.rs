@@ -39,10 +39,9 @@ use std::sync::Arc;
 
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::WatchRequest;
-use conclave_auth::Credentials;
 use conclave_load::Connected;
 use futures::stream::{Empty, empty};
-use http::Request;
+use http::{HeaderName, Request};
 use tonic::body::Body;
 use tonic::server::{Grpc, StreamingService};
 use tonic::{Response, Status, Streaming};
@@ -52,6 +51,13 @@ use self::responses::Responses;
 use super::ServiceContext;
 
 pub use self::streams::Watches;
+
+/// The watch id of a *mark*: a progress response about the whole stream, which follows each
+/// compaction. Without it, an idle watch could not continue at another replica, because its last
+/// known revision would be compacted. Marks are for the member that has the client's connection.
+pub const MARK: i64 = i64::MIN;
+/// The metadata with which that member asks for marks.
+pub const TAKES_MARKS: HeaderName = HeaderName::from_static("conclave-marks");
 
 /// Serves `etcdserverpb.Watch` for one store.
 #[derive(Clone)]
@@ -100,13 +106,11 @@ impl StreamingService<WatchRequest> for &mut Opening {
     fn call(&mut self, request: tonic::Request<Streaming<WatchRequest>>) -> Self::Future {
         let opened = self.context.admit(request.metadata(), false).and_then(|()| {
             let connected = request.extensions().get::<Arc<Connected>>().cloned();
-            let stream = self.context.watches.open(connected).ok_or(EtcdError::Stopped)?;
-            self.responses = Some(Responses::new(
-                Arc::clone(&self.context),
-                stream,
-                Credentials::of(&request),
-                request.into_inner(),
-            ));
+            let takes_marks = request.metadata().as_ref().contains_key(TAKES_MARKS);
+            let stream =
+                self.context.watches.open(connected, takes_marks).ok_or(EtcdError::Stopped)?;
+            let context = Arc::clone(&self.context);
+            self.responses = Some(Responses::new(context, stream, request, takes_marks));
             Ok(Response::new(empty()))
         });
         std::future::ready(opened)

@@ -11,7 +11,7 @@ use conclave_config::Config;
 use conclave_fair::{Account, Limit, Memory, Reservation, Resource};
 use conclave_kv::Reader;
 use conclave_kv::watch::{
-    Courier, Delivery, Hub, OpenWatch, Options, Refusal, Stats, StreamId, Work,
+    Body, Courier, Delivery, Frame, Hub, OpenWatch, Options, Refusal, Stats, StreamId, Work,
 };
 use conclave_load::Connected;
 use conclave_runtime::limits::{refuse, refuse_with};
@@ -19,6 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::MARK;
 use super::details::Details;
 use super::outbox::Outbox;
 
@@ -30,7 +31,7 @@ const PROGRESS_PARTS: usize = 16;
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Pause after the store has returned an error.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
-/// Interval at which the pump looks for stalled clients, while any outbox is full.
+/// Interval at which the pump looks for stalled clients, and for streams that lack a mark.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the pump asks again for memory that was refused.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
@@ -51,7 +52,10 @@ const STALLED: &str = "the client reads its watches too slowly, and the member i
 
 /// What a stream wants from the pump.
 pub(super) enum Order {
-    Open(Option<Arc<Connected>>),
+    Open {
+        connected: Option<Arc<Connected>>,
+        takes_marks: bool,
+    },
     Create(Box<WatchCreateRequest>),
     Refuse(EtcdError),
     Cancel(i64),
@@ -77,6 +81,7 @@ struct Stream {
     outbox: Arc<Mutex<Outbox>>,
     /// `None` if the console is turned off.
     details: Option<Box<Details>>,
+    takes_marks: bool,
 }
 
 /// Work that waits for memory.
@@ -100,6 +105,9 @@ pub(super) struct Pump {
     has_console: bool,
     /// The streams whose outboxes are full.
     full: BTreeSet<StreamId>,
+    /// The oldest revision of the history, and the streams that have no [`MARK`] after it yet.
+    oldest: i64,
+    unmarked: Vec<StreamId>,
     wakers: Vec<Waker>,
     lack: Option<Lack>,
     progress_pause: Duration,
@@ -125,6 +133,8 @@ impl Pump {
             streams: Vec::new(),
             has_console: config.console,
             full: BTreeSet::new(),
+            oldest: reader.now().oldest,
+            unmarked: Vec::new(),
             wakers: Vec::new(),
             lack: None,
             progress_pause: interval / PROGRESS_PARTS as u32,
@@ -170,7 +180,9 @@ impl Pump {
         let id = of.id;
         drop(of);
         match (order, id) {
-            (Order::Open(connected), _) => self.open(outbox, connected),
+            (Order::Open { connected, takes_marks }, _) => {
+                self.open(outbox, connected, takes_marks)
+            }
             (_, None) => {}
             (Order::Create(request), Some(id)) => match self.admit_watch() {
                 Ok(()) => self.hub.create(id, &request, self.reader.now()),
@@ -189,7 +201,12 @@ impl Pump {
         }
     }
 
-    fn open(&mut self, outbox: &Arc<Mutex<Outbox>>, connected: Option<Arc<Connected>>) {
+    fn open(
+        &mut self,
+        outbox: &Arc<Mutex<Outbox>>,
+        connected: Option<Arc<Connected>>,
+        takes_marks: bool,
+    ) {
         if self.hub.stats().streams == 0 {
             self.progress_at = Instant::now() + self.progress_pause;
         }
@@ -199,7 +216,8 @@ impl Pump {
             self.streams.resize_with(id.number() + 1, || None);
         }
         let details = self.has_console.then(|| Box::new(Details::new(connected)));
-        self.streams[id.number()] = Some(Stream { outbox: Arc::clone(outbox), details });
+        self.streams[id.number()] =
+            Some(Stream { outbox: Arc::clone(outbox), details, takes_marks });
     }
 
     fn admit_watch(&self) -> Result<(), Limit> {
@@ -250,18 +268,45 @@ impl Pump {
                 self.hub.tell_progress(self.progress_part, PROGRESS_PARTS);
                 self.progress_part = (self.progress_part + 1) % PROGRESS_PARTS;
             }
-            if self.sweep_at <= now {
-                self.sweep_at = now + SWEEP_INTERVAL;
-                self.end_stalled(now);
-            }
         }
-        self.fill_ready() && !is_blocked
+        let has_work = self.fill_ready();
+        let oldest = self.reader.now().oldest;
+        if self.takes_orders() && (self.sweep_at <= now || self.oldest != oldest) {
+            self.sweep_at = now + SWEEP_INTERVAL;
+            self.end_stalled(now);
+            self.mark(oldest);
+        }
+        has_work && !is_blocked
+    }
+
+    /// Gives each stream that takes marks one mark after each compaction.
+    fn mark(&mut self, oldest: i64) {
+        if std::mem::replace(&mut self.oldest, oldest) != oldest {
+            let streams = self.streams.iter().flatten().filter(|stream| stream.takes_marks);
+            self.unmarked = streams.filter_map(|stream| stream.outbox.lock().id).collect();
+        }
+        let Self { unmarked, streams, hub, wakers, .. } = self;
+        unmarked.retain(|id| {
+            // A new stream can have the id of a closed one.
+            let stream = streams.get(id.number()).and_then(Option::as_ref);
+            let Some(stream) = stream.filter(|stream| stream.takes_marks) else { return false };
+            let mut outbox = stream.outbox.lock();
+            match hub.reached(*id) {
+                Some(revision) if revision >= oldest && !outbox.is_full() => {
+                    outbox.push(Frame { watch_id: MARK, revision, body: Body::Progress });
+                    wakers.extend(outbox.waker.take());
+                    false
+                }
+                _ => true,
+            }
+        });
     }
 
     /// Delivers the newest changes if this is short work. Returns whether nothing is left to do.
     pub(super) fn advance_briefly(&mut self, now: Instant) -> bool {
         self.lack.is_none()
             && self.paused_until <= now
+            && self.oldest == self.reader.now().oldest
             && self.unsent_bytes() < GRANTED_BYTES
             && self.courier.short_step(&mut self.hub, &self.reader)
             && !self.fill_ready()
@@ -389,7 +434,7 @@ impl Pump {
     pub(super) fn due_at(&self, now: Instant) -> Option<Instant> {
         let times = [
             (self.stats().streams > 0).then_some(self.progress_at),
-            (!self.full.is_empty()).then_some(self.sweep_at),
+            (!self.full.is_empty() || !self.unmarked.is_empty()).then_some(self.sweep_at),
             self.lack.map(|_| now + MEMORY_INTERVAL),
             (now < self.paused_until).then_some(self.paused_until),
         ];

@@ -15,11 +15,11 @@ use conclave_runtime::answers::trailers;
 use futures::Stream;
 use hyper::body::{Body, Frame};
 use tokio::time::{Duration, sleep};
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::pump::Order;
 use super::streams::OpenStream;
-use crate::ServiceContext;
+use crate::{Resumed, ServiceContext};
 
 /// Maximum number of requests that the stream reads before it sends responses.
 const REQUESTS_MAX: usize = 64;
@@ -41,6 +41,8 @@ pub(super) struct Responses {
     context: Arc<ServiceContext>,
     stream: OpenStream,
     credentials: Credentials,
+    /// The number of watches that are still to come, and need no check. See [`Resumed`].
+    resumed: usize,
     /// The requests of the client. `None` after the client has closed its side of the stream. The
     /// client's watches continue even then.
     requests: Option<Streaming<WatchRequest>>,
@@ -51,7 +53,8 @@ pub(super) struct Responses {
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// Number of chunks that the stream has sent since it last looked for requests.
     chunks_since_read: u32,
-    /// The oldest revision in the history when the stream opened. `None` once the stream is ending.
+    /// The oldest revision in the history when the stream opened. `None` if the stream gets marks,
+    /// and once it is ending.
     oldest_at_start: Option<i64>,
     /// Whether the client has only a part of the last response. The stream should not end then.
     is_within_response: bool,
@@ -62,17 +65,18 @@ impl Responses {
     pub(super) fn new(
         context: Arc<ServiceContext>,
         stream: OpenStream,
-        credentials: Credentials,
-        requests: Streaming<WatchRequest>,
+        request: Request<Streaming<WatchRequest>>,
+        takes_marks: bool,
     ) -> Self {
-        let oldest_at_start = Some(context.backend.reader().now().oldest);
+        let oldest_at_start = (!takes_marks).then(|| context.backend.reader().now().oldest);
         let of = Arc::clone(&context);
         let stops = async move { of.stopped().await };
         Self {
             context,
             stream,
-            credentials,
-            requests: Some(requests),
+            credentials: Credentials::of(&request),
+            resumed: request.extensions().get().map_or(0, |Resumed(watches)| *watches),
+            requests: Some(request.into_inner()),
             second_check: None,
             stops: Box::pin(stops),
             chunks_since_read: 0,
@@ -130,7 +134,9 @@ impl Responses {
             // byte.
             create.key = Bytes::from_static(&[0]);
         }
-        if self.context.permit(&self.credentials, read_access(&create)).is_ok() {
+        if self.resumed > 0 || self.context.permit(&self.credentials, read_access(&create)).is_ok()
+        {
+            self.resumed = self.resumed.saturating_sub(1);
             return self.stream.order(Order::Create(create.into()));
         }
         let (context, credentials) = (Arc::clone(&self.context), self.credentials.clone());
@@ -171,6 +177,8 @@ impl Responses {
     /// watch after its last response. For an idle watch, a compaction may have removed this
     /// revision. A move, or the restart of a member that the client does not even use, would then
     /// end the watch. Neither affects the store `default`. Returns true at most once.
+    ///
+    /// Only a stream that `1b99059a` has forwarded needs this, because it gets no marks.
     fn sends_last_progress(&mut self) -> bool {
         let backend = &self.context.backend;
         let oldest = self.oldest_at_start.take();

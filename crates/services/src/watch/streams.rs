@@ -177,12 +177,16 @@ impl Watches {
     }
 
     /// Opens a stream. Returns `None` if the node has no thread for watches.
-    pub(super) fn open(&self, connected: Option<Arc<Connected>>) -> Option<OpenStream> {
+    pub(super) fn open(
+        &self,
+        connected: Option<Arc<Connected>>,
+        takes_marks: bool,
+    ) -> Option<OpenStream> {
         self.shared.pool.start().then(|| {
             self.shared.open.fetch_add(1, SeqCst);
             let outbox = Arc::new(Mutex::new(Outbox::new(&self.shared.account)));
             let stream = OpenStream { shared: Arc::clone(&self.shared), outbox };
-            stream.order(Order::Open(connected));
+            stream.order(Order::Open { connected, takes_marks });
             stream
         })
     }

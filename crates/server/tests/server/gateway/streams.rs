@@ -1,12 +1,11 @@
 //! Tests the streaming methods: watches, lease renewals and election observers. One HTTP request
 //! can contain several JSON requests, and one HTTP response can contain several answers.
 
-use conclave_api::errors::EtcdError;
 use serde_json::{Value, json};
 use testbed::eventually;
 
 use super::Http;
-use crate::backend::{Fault, start};
+use crate::backend::start;
 use crate::http_client::ask;
 
 const FOO: &str = "Zm9v";
@@ -133,19 +132,6 @@ async fn an_invalid_stream_gets_an_error() {
     let error: Value = serde_json::from_str(&http.chunk().await.unwrap()).unwrap();
     assert_eq!(error["error"]["message"], "expected a JSON object");
     assert_eq!(http.chunk().await, None);
-    running.server.shutdown().await;
-}
-
-#[testbed::test]
-async fn a_single_renewal_is_repeated_twice_if_its_replica_stops() {
-    let running = start(|_| {});
-    running.grant(7).await;
-    for (stops, status) in [(2, 200), (3, 503)] {
-        (0..stops).for_each(|_| running.fake.fail(Fault::Renew(EtcdError::Stopped)));
-        let mut http = Http::connect(running.server.client_addr()).await;
-        http.request("POST", "/v3/lease/keepalive", "", r#"{"ID":7}"#).await;
-        assert_eq!(http.head().await.status, status);
-    }
     running.server.shutdown().await;
 }
 

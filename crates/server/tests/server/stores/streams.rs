@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::watch_client::WatchClient;
 use conclave_api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use conclave_client::{Client, Watch};
@@ -11,7 +12,8 @@ use testbed::eventually;
 use tokio::time::timeout;
 
 use super::{Cluster, get, put, to_store};
-use crate::backend::{Fake, told};
+use crate::backend::{Fake, Fault, told};
+use crate::gateway::Http;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -89,5 +91,19 @@ async fn an_unused_store_releases_its_servers_unless_a_stream_is_open() {
     assert!(Arc::strong_count(&t1) > released);
     let written = of_t1.put("k", "2").await.unwrap();
     assert_eq!(timeout(PATIENCE, watcher.next()).await.unwrap().unwrap().revision, written);
+    running.server.shutdown().await;
+}
+
+/// For a client of the gateway, such as Patroni, each renewal is a request of its own.
+#[testbed::test]
+async fn a_single_renewal_outlives_the_stops_of_its_replica() {
+    let (running, cluster) = Cluster::start(|_| {});
+    let fake = Arc::clone(&cluster.running.lock().unwrap()["t1"]);
+    for (stops, status) in [(3, 200), (100, 503)] {
+        (0..stops).for_each(|_| fake.fail(Fault::Renew(EtcdError::Stopped)));
+        let mut http = Http::connect(running.server.client_addr()).await;
+        http.request("POST", "/v3/lease/keepalive", "conclave-store: t1\r\n", r#"{"ID":7}"#).await;
+        assert_eq!(http.head().await.status, status);
+    }
     running.server.shutdown().await;
 }

@@ -1,0 +1,53 @@
+//! Reads and writes the messages of gRPC bodies, for the code that passes calls on.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use conclave_runtime::body_limits::PREFIX_BYTES;
+use http_body_util::BodyExt as _;
+use hyper::body::Body as _;
+use prost::Message;
+use tonic::Status;
+
+use super::servers::CallBody;
+
+/// The length of the first message with its prefix. `None` if `bytes` lacks a part of the prefix.
+pub(super) fn length_of(bytes: &[u8]) -> Option<usize> {
+    let [_, length @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
+    Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
+}
+
+/// Encodes a message with its prefix.
+pub(super) fn framed(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut out = Vec::with_capacity(PREFIX_BYTES + length);
+    out.put_u8(0);
+    out.put_u32(length as u32);
+    message.encode_raw(&mut out);
+    out.into()
+}
+
+/// Decodes a message with its prefix. The store's server reports a malformed message.
+pub(super) fn unframed<M: Message + Default>(message: &Bytes) -> Option<M> {
+    let is_plain = message.len() >= PREFIX_BYTES && message[0] == 0;
+    is_plain.then(|| M::decode(message.slice(PREFIX_BYTES..)).ok())?
+}
+
+/// Reads the body of a call with one request. Stops early if the request is longer than
+/// `bytes_max`. The result then still makes the store's server refuse the request.
+pub(super) async fn read_message(mut body: CallBody, bytes_max: usize) -> Result<Bytes, Status> {
+    let mut message = BytesMut::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(Status::from_error)?;
+        // A message that this member has read before needs no second copy.
+        if let (CallBody::Gateway(rest), Some(whole)) = (&body, frame.data_ref())
+            && message.is_empty()
+            && rest.is_end_stream()
+        {
+            return Ok(whole.clone());
+        }
+        message.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..]));
+        if length_of(&message).is_some_and(|it| it.max(message.len()) > PREFIX_BYTES + bytes_max) {
+            break;
+        }
+    }
+    Ok(message.freeze())
+}
