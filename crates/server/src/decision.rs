@@ -21,6 +21,7 @@ use conclave_services::methods::{Demand, Method, Server};
 use http::HeaderMap;
 use tonic::Status;
 
+use super::arrival::CHECK_PAUSE;
 use super::leaderless::requires_leader;
 use super::retries::{CUT_OFF, STARTING, WAIT_MAX, is_go_client};
 
@@ -262,7 +263,10 @@ impl View<'_> {
         // An etcd that starts accepts no connections, so its clients hear nothing about a quorum.
         let has_lost_quorum = is_cut_off && !self.is_new;
         if call.has_begun && call.demand == Demand::Turn {
-            return None;
+            // A waiter whose lease lives on would block the lock. After the timeout of requests,
+            // the outcome of its put is known, so the client can repeat the call.
+            return (is_cut_off && self.sends_away(call))
+                .then_some((self.request_timeout, obstacle));
         }
         if call.requires_leader && has_lost_quorum {
             // As in etcd, a stream outlives a short time without a leader.
@@ -282,7 +286,7 @@ impl View<'_> {
                 _ if self.own.is_some_and(|own| own.standing.is_behind)
                     && self.failed_for.is_none() =>
                 {
-                    (Duration::ZERO, obstacle)
+                    (CHECK_PAUSE, obstacle)
                 }
                 _ => (WAIT_MAX, obstacle),
             });

@@ -33,10 +33,12 @@ const LEAD_MAX: u8 = 32;
 #[derive(Default)]
 pub(super) struct Repeats(Mutex<State>);
 
+/// The hash of the bytes of a call, and its deadline.
+type Key = (u64, Option<Instant>);
+
 #[derive(Default)]
 struct State {
-    /// By the hash of their bytes, and their deadline.
-    calls: BTreeMap<(u64, Option<Instant>), Refused>,
+    calls: BTreeMap<Key, Refused>,
     /// How many more first attempts than repeats there were recently.
     lead: u8,
 }
@@ -44,6 +46,7 @@ struct State {
 #[derive(Clone, Copy)]
 struct Refused {
     arrived: Instant,
+    pause: Duration,
     chances: u8,
     pauses: usize,
 }
@@ -71,19 +74,25 @@ impl Repeats {
         call: (&str, usize, &[u8]),
         arrived: Instant,
         timeout: Option<Duration>,
+        pause_max: Duration,
     ) -> Duration {
         let mut hasher = DefaultHasher::new();
         call.hash(&mut hasher);
         let key = (hasher.finish(), timeout.and_then(|timeout| arrived.checked_add(timeout)));
         let state = &mut *self.0.lock();
-        let Some(mut refused) = state.take(key, arrived) else {
-            state.lead = LEAD_MAX.min(state.lead + 1);
+        let found = state.find(key, arrived);
+        // While an attempt waits, an equal one belongs to another call of a busy client.
+        let is_twin = found.is_some_and(|(_, it)| arrived < it.arrived + it.pause);
+        let Some((earlier, mut refused)) = found.filter(|_| !is_twin) else {
+            state.lead = if is_twin { LEAD_MAX } else { LEAD_MAX.min(state.lead + 1) };
             if state.calls.len() >= CALLS_MAX {
                 state.calls.clear();
             }
-            state.calls.insert(key, Refused { arrived, chances: CHANCES, pauses: 0 });
+            let first = Refused { arrived, pause: Duration::ZERO, chances: CHANCES, pauses: 0 };
+            state.calls.insert(key, first);
             return Duration::ZERO;
         };
+        state.calls.remove(&earlier);
         state.lead = state.lead.saturating_sub(1);
         let pause = if state.lead > 0 && refused.chances > 0 {
             refused.chances -= 1;
@@ -93,17 +102,17 @@ impl Repeats {
             PAUSES[0]
         } else {
             refused.pauses += 1;
-            PAUSES.get(refused.pauses - 1).copied().unwrap_or(Duration::MAX)
+            PAUSES.get(refused.pauses - 1).copied().unwrap_or(pause_max)
         };
-        state.calls.insert(key, Refused { arrived, ..refused });
+        state.calls.insert(key, Refused { arrived, pause, ..refused });
         pause
     }
 }
 
 impl State {
-    /// Removes the earlier attempt of a call.
-    fn take(&mut self, key: (u64, Option<Instant>), arrived: Instant) -> Option<Refused> {
-        let is_earlier = |((hash, deadline), refused): &(&(u64, Option<Instant>), &Refused)| {
+    /// The last attempt that looks like this one.
+    fn find(&self, key: Key, arrived: Instant) -> Option<(Key, Refused)> {
+        let is_earlier = |((hash, deadline), refused): &(&Key, &Refused)| {
             let age = arrived.saturating_duration_since(refused.arrived);
             // The deadline of a client that polls moves with the time.
             let shift_max = SHIFT_MAX.min(age / 2);
@@ -114,8 +123,7 @@ impl State {
             *hash == key.0 && age < MEMORY && has_same_deadline
         };
         let nearest = [self.calls.range(..=key).next_back(), self.calls.range(key..).next()];
-        let found = *nearest.into_iter().flatten().find(is_earlier)?.0;
-        self.calls.remove(&found)
+        nearest.into_iter().flatten().find(is_earlier).map(|(key, refused)| (*key, *refused))
     }
 }
 
@@ -125,6 +133,7 @@ mod tests {
 
     const CALL: (&str, usize, &[u8]) = ("red", 1, b"key");
     const SECOND: Duration = Duration::from_secs(1);
+    const MAX: Duration = Duration::from_secs(7);
     const MILLI: Duration = Duration::from_millis(1);
 
     #[test]
@@ -135,8 +144,8 @@ mod tests {
             let mut spent = Duration::ZERO;
             let attempts = members.iter().cycle().take_while(|member| {
                 let is_in_time = spent < 5 * SECOND;
-                let pause = member.pause(CALL, began + spent, Some(60 * SECOND - spent));
-                spent += pause.min(7 * SECOND) + MILLI;
+                let pause = member.pause(CALL, began + spent, Some(60 * SECOND - spent), MAX);
+                spent += pause + MILLI;
                 is_in_time
             });
             assert!(attempts.count() <= 8, "with {count} members");
@@ -147,7 +156,7 @@ mod tests {
     fn a_client_that_polls_is_not_slowed_down() {
         let (repeats, began) = (Repeats::default(), Instant::now());
         for turn in 0..100 {
-            assert!(repeats.pause(CALL, began + turn * MILLI, Some(5 * SECOND)).is_zero());
+            assert!(repeats.pause(CALL, began + turn * MILLI, Some(5 * SECOND), MAX).is_zero());
         }
     }
 
@@ -155,12 +164,24 @@ mod tests {
     fn a_call_that_returns_by_chance_does_not_wait() {
         let (repeats, began) = (Repeats::default(), Instant::now());
         for other in 0..10 {
-            repeats.pause(("red", 1, &[other]), began, Some(SECOND));
+            repeats.pause(("red", 1, &[other]), began, Some(SECOND), MAX);
         }
-        let pauses = (0..9).map(|turn| {
-            repeats.pause(CALL, began + turn * MILLI, Some(SECOND - turn * MILLI)).as_millis()
+        let mut spent = Duration::ZERO;
+        let pauses = (0..9).map(|_| {
+            let pause = repeats.pause(CALL, began + spent, Some(SECOND - spent), MAX);
+            spent += pause + MILLI;
+            pause.as_millis()
         });
         assert_eq!(Vec::from_iter(pauses), [0, 0, 0, 0, 0, 0, 0, 300, 2_100]);
+    }
+
+    #[test]
+    fn equal_calls_with_one_deadline_do_not_add_up_to_a_long_pause() {
+        let (repeats, began) = (Repeats::default(), Instant::now());
+        for turn in 0..20 {
+            let pause = repeats.pause(CALL, began + turn * MILLI, Some(SECOND - turn * MILLI), MAX);
+            assert!(pause <= PAUSES[0], "call {turn} waits {pause:?}");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use conclave_backend::fitness::{Grade, Route, Verdicts};
 use conclave_backend::{ServedStore, StoreError};
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME};
 use conclave_services::StoreCertificate;
-use conclave_services::methods::{METHODS, Method, Need, Server};
+use conclave_services::methods::{Demand, METHODS, Method, Need, Server};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -146,14 +146,17 @@ impl OtherStores {
         course: Course,
         is_weak: &dyn Fn() -> bool,
     ) -> Step {
+        let reads = matches!(call.demand, Demand::Report | Demand::Read | Demand::ReadOrLog);
         let own = replicas.own.as_ref().map(|own| {
             let arrival = Arrival { context: &own.context, method, headers };
             let backend = &*own.context.backend;
             let grade = self.own_grade(replicas.id);
             Own {
                 grade,
-                is_below_floor: self.floors.is_above(backend),
-                knows_floor: self.stores.verdicts().is_none() || self.floors.is_known(backend),
+                is_below_floor: reads && self.floors.is_above(backend),
+                knows_floor: !reads
+                    || self.stores.verdicts().is_none()
+                    || self.floors.is_known(backend),
                 knows_token: grade < Grade::CutOff || arrival.knows_token(),
                 has_passed_barrier: course.has_passed_barrier,
                 ..arrival.own()

@@ -6,7 +6,7 @@
 //! stream. The client notices nothing.
 //!
 //! A stream still ends if its store is deleted or rewound, if its client loses access, if this
-//! member stops, or if the source is lost within a message above [`HELD_BYTES_MAX`].
+//! member stops, or if the source is lost within a message that was too large to hold back.
 
 mod inbox;
 mod ledger;
@@ -19,8 +19,9 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use conclave_api::errors::EtcdError;
-use conclave_fair::Memory;
-use conclave_runtime::answers::{self, Kind, Relayed, trailers};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME};
+use conclave_fair::{Account, Memory, Reservation};
+use conclave_runtime::answers::{self, Kind, Relayed, UNCOUNTED_BYTES, trailers};
 use conclave_runtime::body_limits::{CallMemory, PREFIX_BYTES};
 use conclave_services::TAKES_MARKS;
 use conclave_services::methods::{METHODS, Server};
@@ -43,7 +44,7 @@ use super::servers::CallBody;
 use super::trip::{Place, Trip};
 
 /// The client gets another member's message up to this size only when it is complete. After half a
-/// message, no other source could continue the stream.
+/// message, no other source could continue the stream. The store's share must have room for it.
 const HELD_BYTES_MAX: usize = 4 << 20;
 /// A ledger sees at least this many bytes of a message.
 const START_BYTES: usize = 128;
@@ -112,6 +113,12 @@ impl Session {
             _ => Box::<Leaders>::default(),
         };
         let inbox = Inbox::new(requests, ledger, trip.all.config.message_bytes_max());
+        let id = if trip.store == DEFAULT_NAME {
+            Some(DEFAULT.0)
+        } else {
+            trip.all.stores.id(&trip.store)
+        };
+        inbox.count_in(&trip.all.tenants.account(id));
         trip.inbox = Some(inbox.clone());
         let trip = Arc::new(trip);
         // If this future is dropped, the session must end the requests to a source.
@@ -126,12 +133,14 @@ impl Session {
         };
         let (answer, place) = trip.send(None).await?;
         // An answer without a body has its status in the headers.
-        if Status::from_header_map(answer.headers()).is_some() {
+        let Some(place) = place.filter(|_| Status::from_header_map(answer.headers()).is_none())
+        else {
             return Ok(answer);
-        }
+        };
         session.store_id = place.store_id;
         session.counts_window = answer.extensions().get::<Relayed>().is_some();
-        session.inbox.count_in(&trip.all.default.budget.account(place.store_id));
+        session.cutter.account = trip.all.default.budget.account(place.store_id);
+        session.inbox.count_in(&session.cutter.account);
         Ok(answer.map(|body| {
             session.state = State::Open(Source::new(&trip, body, place));
             Body::new(session)
@@ -140,7 +149,7 @@ impl Session {
 
     fn search(&mut self, has_failed: bool) {
         self.inbox.detach();
-        self.cutter.held = BytesMut::new();
+        self.cutter.take_held();
         let (trip, id, counts_window) = (Arc::clone(&self.trip), self.store_id, self.counts_window);
         self.state = State::Searching(Box::pin(async move {
             if has_failed {
@@ -150,6 +159,7 @@ impl Session {
             if let Some(refusal) = Status::from_header_map(answer.headers()) {
                 return Err(refusal);
             }
+            let place = place.ok_or(EtcdError::Stopped)?;
             if !counts_window && answer.extensions().get::<Relayed>().is_some() {
                 let account = trip.all.default.budget.account(id);
                 let memory = CallMemory::admit(&account, Memory::Requests, 0)?;
@@ -264,6 +274,9 @@ impl hyper::body::Body for Session {
 /// Cuts the bytes of a source into messages, and shows each of them to the ledger.
 #[derive(Default)]
 struct Cutter {
+    account: Account,
+    /// The memory of `held`.
+    room: Option<Reservation>,
     /// The start of a message that the ledger has not seen.
     held: BytesMut,
     /// The length of `held` at which the ledger can see it.
@@ -278,6 +291,19 @@ impl Cutter {
         self.open_bytes == 0
     }
 
+    fn take_held(&mut self) -> Bytes {
+        self.room = None;
+        std::mem::take(&mut self.held).freeze()
+    }
+
+    /// Whether a message of this length can be held back.
+    fn reserve(&mut self, length: usize) -> bool {
+        if length > UNCOUNTED_BYTES {
+            self.room = self.account.try_reserve(Memory::Watches, length).ok();
+        }
+        length <= UNCOUNTED_BYTES || self.room.is_some()
+    }
+
     /// Returns false if the stream cannot go on.
     fn push(&mut self, mut data: Bytes, ledger: &mut dyn Ledger, can_break: bool) -> bool {
         if !self.held.is_empty() {
@@ -285,24 +311,32 @@ impl Cutter {
             if self.held.len() < self.wanted_bytes {
                 return true;
             }
-            data = std::mem::take(&mut self.held).freeze();
+            data = self.take_held();
         }
         // The client gets the first `passed` bytes of `data` without a copy.
         let mut passed = self.open_bytes.min(data.len());
         self.open_bytes -= passed;
+        ledger.passes(&data[..passed]);
+        let mut goes_on = true;
         while passed < data.len() {
             let rest = &data[passed..];
             let length = length_of(rest).unwrap_or(usize::MAX);
             let seen = length.min(rest.len());
-            self.wanted_bytes = if seen == length || seen < START_BYTES {
-                if length == usize::MAX { PREFIX_BYTES } else { length.min(START_BYTES) }
-            } else if can_break && length <= HELD_BYTES_MAX || ledger.needs_whole(rest) {
-                length
-            } else {
-                START_BYTES
+            self.wanted_bytes = match length {
+                usize::MAX => PREFIX_BYTES,
+                _ if seen == length || seen < START_BYTES => length.min(START_BYTES),
+                _ if ledger.needs_whole(rest) => {
+                    goes_on = self.reserve(length);
+                    length
+                }
+                ..=HELD_BYTES_MAX if can_break && self.reserve(length) => length,
+                _ => START_BYTES,
             };
             if seen < self.wanted_bytes {
-                self.held = BytesMut::from(rest);
+                if goes_on {
+                    self.held = BytesMut::with_capacity(self.wanted_bytes);
+                    self.held.extend_from_slice(rest);
+                }
                 break;
             }
             let replacement = match ledger.answers(&rest[..seen]) {
@@ -313,8 +347,8 @@ impl Cutter {
                 }
                 Relay::Replace(replacement) => replacement,
                 Relay::End => {
-                    self.ready.extend(Some(data.split_to(passed)).filter(|it| !it.is_empty()));
-                    return false;
+                    goes_on = false;
+                    break;
                 }
             };
             let parts = [data.split_to(std::mem::take(&mut passed)), replacement];
@@ -325,6 +359,6 @@ impl Cutter {
             data.truncate(passed);
             self.ready.push_back(data);
         }
-        true
+        goes_on
     }
 }

@@ -134,11 +134,11 @@ impl Trip {
     }
 
     /// Sends the call until a replica takes it. `resumes` is the id of the store if the call is a
-    /// stream that has begun.
+    /// stream that has begun. Only the answer to a wait for a turn can lack its place.
     pub(super) async fn send(
         &self,
         resumes: Option<u64>,
-    ) -> Result<(Response<Body>, Place), Status> {
+    ) -> Result<(Response<Body>, Option<Place>), Status> {
         let mut call = Call { has_begun: resumes.is_some(), ..self.call };
         let mut began = Instant::now();
         let mut failure: Option<(Instant, Status)> = None;
@@ -179,7 +179,11 @@ impl Trip {
                 Step::Refuse(refusal) => return Err(self.refuse(refusal, failure)),
                 Step::Wait => {
                     let wait = self.wait(&call, &replicas, verdicts, &mut barrier, began.elapsed());
-                    beside(&mut earlier, Box::pin(wait)).await?;
+                    tokio::select! {
+                        biased;
+                        answer = first_success(&mut earlier) => return Ok((answer, None)),
+                        waited = Box::pin(wait) => waited?,
+                    }
                     continue;
                 }
             };
@@ -193,7 +197,8 @@ impl Trip {
                 self.attempt(replicas, members, Arc::clone(&place), keeps_key).boxed();
             let outcome = tokio::select! {
                 biased;
-                answer = beside(&mut earlier, &mut attempt) => Ok(answer),
+                answer = &mut attempt => Ok(answer),
+                answer = first_success(&mut earlier) => return Ok((answer, None)),
                 refusal = self.until_left(&place), if self.can_leave(store_id) => Err(refusal),
             };
             let answer = match outcome {
@@ -211,8 +216,7 @@ impl Trip {
             drop(attempt);
             let status = Status::from_header_map(answer.headers());
             let Some(status) = status.filter(|status| self.is_repeated(status, &place)) else {
-                let place = Arc::into_inner(place).expect("the attempt has ended");
-                return Ok((answer, place));
+                return Ok((answer, Arc::into_inner(place)));
             };
             if self.all.is_stopping() {
                 return Err(status);
@@ -220,7 +224,8 @@ impl Trip {
             if call.demand == Demand::Turn
                 && (status.message() == LOST || sent.elapsed() > WAIT_MAX)
             {
-                (call.has_begun, keeps_key, failure) = (true, status.message() == LOST, None);
+                (call.has_begun, failure) = (true, None);
+                keeps_key |= status.message() == LOST;
             }
             let since = failure.map_or_else(Instant::now, |(since, _)| since);
             let is_long = since.elapsed() > self.all.config.request_timeout();
@@ -327,7 +332,8 @@ impl Trip {
                     return pending().await;
                 }
             } else {
-                let waited = unfit_since.get_or_insert_with(Instant::now).elapsed();
+                let since = if call.demand == Demand::Turn { self.arrived } else { Instant::now() };
+                let waited = unfit_since.get_or_insert(since).elapsed();
                 // At first, the replica is the last decision's choice, however unfit it is.
                 if may_leave && let Some(mut replicas) = self.all.known_replicas(&self.store) {
                     match self.decide(&call, &mut replicas, Course { waited, ..Course::default() })
@@ -409,8 +415,8 @@ impl Trip {
     fn pause(&self) -> Duration {
         let request = self.inbox.as_ref().and_then(Inbox::awaited);
         let call = (&*self.store, self.method, &**request.as_ref().unwrap_or(&self.message));
-        let pause = self.all.repeats.pause(call, self.arrived, timeout_of(&self.head.headers));
-        pause.min(self.all.config.request_timeout())
+        let pause_max = self.all.config.request_timeout();
+        self.all.repeats.pause(call, self.arrived, timeout_of(&self.head.headers), pause_max)
     }
 
     fn refuse(&self, refusal: Refusal, failure: Option<(Instant, Status)>) -> Status {
@@ -464,14 +470,18 @@ impl<'a> Barrier<'a> {
     }
 }
 
-/// Runs a future, and meanwhile the earlier attempts, whose answers no longer count.
-async fn beside<F: Future + Unpin>(
-    earlier: &mut Vec<BoxFuture<'_, Response<Body>>>,
-    mut future: F,
-) -> F::Output {
-    poll_fn(|cx| -> Poll<F::Output> {
-        earlier.retain_mut(|attempt| attempt.poll_unpin(cx).is_pending());
-        future.poll_unpin(cx)
+/// Runs the earlier attempts to wait for a turn. Only their success counts.
+async fn first_success(earlier: &mut Vec<BoxFuture<'_, Response<Body>>>) -> Response<Body> {
+    poll_fn(|cx| {
+        let mut success = Poll::Pending;
+        earlier.retain_mut(|attempt| {
+            let Poll::Ready(answer) = attempt.poll_unpin(cx) else { return true };
+            if Status::from_header_map(answer.headers()).is_none() {
+                success = Poll::Ready(answer);
+            }
+            false
+        });
+        success
     })
     .await
 }

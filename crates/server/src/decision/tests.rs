@@ -126,7 +126,7 @@ fn a_member_that_is_cut_off_sends_only_go_clients_away() {
         new watch       CutOff                    serve
         open watch      CutOff                    serve
         renewal         CutOff                    wait, Timeout at 7 s
-        waiter          wait                      wait
+        waiter          wait, CutOff at 7 s       wait
         snapshot        serve                     serve
         hasleader       NoLeader                  NoLeader
         open hasleader  serve, NoLeader at 2 s    serve, NoLeader at 2 s
@@ -160,7 +160,7 @@ fn a_member_without_a_replica_and_without_peers_lets_calls_wait() {
         new watch       CutOff                    wait
         open watch      CutOff                    wait
         renewal         CutOff                    wait, Timeout at 7 s
-        waiter          wait                      wait
+        waiter          wait, CutOff at 7 s       wait
         snapshot        CutOff                    wait, Timeout at 7 s
         hasleader       NoLeader                  NoLeader
         open hasleader  wait, NoLeader at 2 s     wait, NoLeader at 2 s

@@ -57,7 +57,9 @@ impl Inbox {
     }
 
     pub(super) fn count_in(&self, account: &Account) {
-        self.0.lock().memory = Some(account.count(Memory::Requests, 0));
+        let mut shared = self.0.lock();
+        shared.memory = Some(account.count(Memory::Requests, 0));
+        shared.count();
     }
 
     /// The requests for a new source. Those of the last source end.

@@ -30,6 +30,9 @@ pub(super) trait Ledger: Send {
     /// Records an answer. Only a whole message can be replaced.
     fn answers(&mut self, message: &[u8]) -> Relay;
 
+    /// Follows further bytes of the message whose start [`answers`](Self::answers) has got.
+    fn passes(&mut self, _: &[u8]) {}
+
     /// The requests with which a new source begins.
     fn resume(&mut self) -> (VecDeque<Bytes>, Option<Resumed>);
 
@@ -43,7 +46,9 @@ pub(super) trait Ledger: Send {
     fn kept_bytes(&self) -> usize;
 
     /// What the client needs to continue the stream itself.
-    fn farewell(&mut self) -> Vec<Bytes>;
+    fn farewell(&mut self) -> Vec<Bytes> {
+        Vec::new()
+    }
 }
 
 /// The leases whose renewal has no answer yet. A source answers in the order of the requests.
@@ -79,10 +84,6 @@ impl Ledger for Renewals {
 
     fn kept_bytes(&self) -> usize {
         0
-    }
-
-    fn farewell(&mut self) -> Vec<Bytes> {
-        Vec::new()
     }
 }
 
@@ -131,9 +132,5 @@ impl Ledger for Leaders {
 
     fn kept_bytes(&self) -> usize {
         self.request.as_ref().map_or(0, Bytes::len)
-    }
-
-    fn farewell(&mut self) -> Vec<Bytes> {
-        Vec::new()
     }
 }

@@ -43,6 +43,8 @@ pub(super) struct Watches {
     /// Whether the source would use an id again, because it has not seen the earlier watches.
     assigns_ids: bool,
     has_chosen_ids: bool,
+    /// The id of the watch whose fragment is passing, and the place in this fragment.
+    fragment: Option<(i64, Events)>,
     /// The header of the last answer.
     header: ResponseHeader,
     asked_bytes: usize,
@@ -62,6 +64,50 @@ struct Watch {
     is_cancelled: bool,
     /// Whether a mark has moved `next` beyond what the client knows.
     is_ahead: bool,
+}
+
+/// Counts the events of a response whose bytes pass in parts.
+#[derive(Default)]
+enum Events {
+    #[default]
+    Tag,
+    /// The bits of an event's length that have passed, and their number.
+    Length(usize, u32),
+    /// The bytes of an event that are still to come.
+    Event(usize),
+}
+
+impl Events {
+    /// Returns the number of events that begin in `data`.
+    fn count(&mut self, mut data: &[u8]) -> u32 {
+        let mut begun = 0;
+        while let Some(&byte) = data.first() {
+            let (taken, next) = match *self {
+                Self::Tag => {
+                    begun += 1;
+                    (1, Self::Length(0, 0))
+                }
+                Self::Length(low, bits) => {
+                    let length = low | usize::from(byte & 0x7f).wrapping_shl(bits);
+                    (
+                        1,
+                        if byte < 0x80 {
+                            Self::Event(length)
+                        } else {
+                            Self::Length(length, bits + 7)
+                        },
+                    )
+                }
+                Self::Event(left) if left > data.len() => {
+                    (data.len(), Self::Event(left - data.len()))
+                }
+                Self::Event(left) => (left, Self::Tag),
+            };
+            data = &data[taken..];
+            *self = next;
+        }
+        begun
+    }
 }
 
 enum Asked {
@@ -102,8 +148,8 @@ fn cancellation(watch_id: i64) -> Bytes {
     request_of(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
 }
 
-/// Decodes a response without its events, and says whether it has any.
-fn head_of(message: &[u8]) -> Option<(WatchResponse, bool)> {
+/// Decodes a response without its events, and returns their bytes too.
+fn head_of(message: &[u8]) -> Option<(WatchResponse, &[u8])> {
     let fields = message.get(PREFIX_BYTES..)?;
     let mut rest = fields;
     while rest.first().is_some_and(|tag| *tag != EVENT_TAG) {
@@ -111,7 +157,7 @@ fn head_of(message: &[u8]) -> Option<(WatchResponse, bool)> {
         skip_field(kind, number, &mut rest, DecodeContext::default()).ok()?;
     }
     let head = WatchResponse::decode(&fields[..fields.len() - rest.len()]).ok()?;
-    Some((head, !rest.is_empty()))
+    Some((head, rest))
 }
 
 impl Watches {
@@ -191,7 +237,7 @@ impl Watch {
     /// Records events of one revision or more, and drops those that the client has.
     fn get_events(&mut self, message: &[u8], revision: i64, is_fragment: bool) -> Relay {
         let mut relay = Relay::Pass;
-        if is_fragment || self.repeated > 0 {
+        if self.repeated > 0 {
             let Some(mut response) = unframed::<WatchResponse>(&Bytes::copy_from_slice(message))
             else {
                 return Relay::End;
@@ -200,10 +246,8 @@ impl Watch {
             response.events.drain(..known);
             self.repeated -= known as u32;
             self.sent += response.events.len() as u32;
-            if known > 0 {
-                let is_needed = !is_fragment || !response.events.is_empty();
-                relay = Relay::Replace(if is_needed { framed(&response) } else { Bytes::new() });
-            }
+            let is_needed = !is_fragment || !response.events.is_empty();
+            relay = Relay::Replace(if is_needed { framed(&response) } else { Bytes::new() });
         }
         self.is_ahead = false;
         if is_fragment {
@@ -247,12 +291,13 @@ impl Ledger for Watches {
     }
 
     fn needs_whole(&self, start: &[u8]) -> bool {
-        let Some((head, true)) = head_of(start) else { return true };
-        head.fragment || self.open.get(&head.watch_id).is_some_and(|watch| watch.repeated > 0)
+        let Some((head, [_, ..])) = head_of(start) else { return true };
+        self.open.get(&head.watch_id).is_some_and(|watch| watch.repeated > 0)
     }
 
     fn answers(&mut self, message: &[u8]) -> Relay {
-        let Some((head, has_events)) = head_of(message) else { return Relay::End };
+        let Some((head, events)) = head_of(message) else { return Relay::End };
+        self.fragment = None;
         self.header = head.header.unwrap_or_default();
         let (id, revision) = (head.watch_id, self.header.revision);
         if head.created {
@@ -264,7 +309,14 @@ impl Ledger for Watches {
             return Relay::Pass;
         }
         match self.open.get_mut(&id) {
-            Some(watch) if has_events => return watch.get_events(message, revision, head.fragment),
+            Some(watch) if !events.is_empty() => {
+                let relay = watch.get_events(message, revision, head.fragment);
+                if head.fragment && relay == Relay::Pass {
+                    self.fragment = Some((id, Events::default()));
+                    self.passes(events);
+                }
+                return relay;
+            }
             Some(watch) => watch.reach(revision, true),
             None if id == MARK => {
                 self.open.values_mut().for_each(|watch| watch.reach(revision, false));
@@ -277,6 +329,14 @@ impl Ledger for Watches {
             None => {}
         }
         Relay::Pass
+    }
+
+    fn passes(&mut self, data: &[u8]) {
+        if let Some((id, events)) = &mut self.fragment
+            && let Some(watch) = self.open.get_mut(id)
+        {
+            watch.sent += events.count(data);
+        }
     }
 
     fn resume(&mut self) -> (VecDeque<Bytes>, Option<Resumed>) {

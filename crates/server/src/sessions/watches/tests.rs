@@ -123,6 +123,19 @@ fn half_a_message_of_another_member_does_not_reach_the_client() {
 }
 
 #[test]
+fn a_message_is_held_back_only_within_the_share_of_its_store() {
+    let account = conclave_fair::Budget::new(4 << 20).account(16);
+    let start = framed(&events(11, &[0; 3_000], false)).slice(..200);
+    let held = Vec::from_iter((0..8).map(|_| {
+        let mut cutter = Cutter { account: account.clone(), ..Cutter::default() };
+        assert!(cutter.push(start.clone(), &mut with_watches(1), true));
+        cutter
+    }));
+    assert!(held[0].is_between_messages() && !held[7].is_between_messages());
+    assert!(held.iter().map(|cutter| cutter.held.capacity()).sum::<usize>() < 4 << 20);
+}
+
+#[test]
 fn the_stream_ends_if_the_new_source_refuses_a_watch() {
     let mut ledger = with_watches(1);
     ledger.resume();
