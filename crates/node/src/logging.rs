@@ -1,29 +1,50 @@
 //! Writes logs in etcd's formats. By default, each line is one JSON object with `level`, `ts`,
 //! `caller`, `msg` and the fields of the event.
+//!
+//! No thread of the node waits for an output: each output has a `queue` and a thread of its own.
 
+mod queue;
 mod rotation;
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{self, Write as _};
 use std::fs::File;
 use std::io::{self, Write};
+use std::panic::{self, PanicHookInfo};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use conclave_config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
+use conclave_platform::process::Output;
 use conclave_runtime::utc;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use thiserror::Error;
+use tokio::time::Instant;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets as Filter};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
+use self::queue::{Item, Queue};
 use self::rotation::RotatingFile;
 use crate::journal::Journal;
 
 /// If a log file has this path, the log goes to systemd's journal instead of a file, as in etcd.
 const JOURNAL: &str = "systemd/journal";
+/// Maximum wait for the outputs at the end of the process, and at a panic.
+const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+
+/// The queues of this process, after [`init`].
+static QUEUES: OnceLock<Queues> = OnceLock::new();
+
+struct Queues {
+    of_log: Vec<Arc<Queue>>,
+    /// Takes panics and the last error, even if the log goes elsewhere.
+    stderr: Arc<Queue>,
+}
 
 /// The reasons why logging cannot start.
 #[derive(Debug, Error)]
@@ -36,6 +57,9 @@ pub enum LoggingError {
         /// The error of the operating system.
         r#source: io::Error,
     },
+    /// The operating system refuses a further thread.
+    #[error("cannot start a thread for the log: {0}")]
+    Thread(io::Error),
     /// The process already has a `tracing` subscriber.
     #[error("logging is set up already: {0}")]
     Twice(TryInitError),
@@ -61,7 +85,13 @@ pub(crate) fn init(config: &LogConfig, rotation: Option<&LogRotation>) -> Result
         LogLevel::Warn => LevelFilter::WARN,
         LogLevel::Error => LevelFilter::ERROR,
     };
-    let layer = Lines { format: config.format, targets };
+    let stderr = Target::Stderr.start(config.format)?;
+    let start = |target| match target {
+        Target::Stderr => Ok(Arc::clone(&stderr)),
+        other => other.start(config.format),
+    };
+    let of_log = targets.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
+    let layer = Lines { format: config.format, queues: of_log.clone() };
     // At debug level, the HTTP libraries log every frame, which would hide this program's messages.
     let http = level.min(LevelFilter::INFO);
     let filter = Filter::new().with_default(level).with_targets([
@@ -72,6 +102,9 @@ pub(crate) fn init(config: &LogConfig, rotation: Option<&LogRotation>) -> Result
         ("object_store", if level > http { level } else { level.min(LevelFilter::WARN) }),
     ]);
     tracing_subscriber::registry().with(layer.with_filter(filter)).try_init()?;
+    QUEUES.get_or_init(|| Queues { of_log, stderr });
+    // The default hook would wait for standard error without a limit, and the node would not halt.
+    panic::set_hook(Box::new(|panic| print_last_words(&describe(panic))));
     if rotation.is_some() && !rotates {
         tracing::warn!("--enable-log-rotation has no effect: name a file in --log-outputs");
     }
@@ -82,6 +115,34 @@ pub(crate) fn init(config: &LogConfig, rotation: Option<&LogRotation>) -> Result
         );
     }
     Ok(())
+}
+
+/// Waits until the outputs have taken all lines, for at most [`FLUSH_LIMIT`].
+pub(crate) fn flush() {
+    if let Some(Queues { of_log, stderr }) = QUEUES.get() {
+        let deadline = Instant::now() + FLUSH_LIMIT;
+        of_log.iter().chain([stderr]).for_each(|queue| queue.flush(deadline));
+    }
+}
+
+/// Prints a text on standard error, after the waiting log lines. The process may end afterwards.
+pub(crate) fn print_last_words(text: &str) {
+    match QUEUES.get() {
+        Some(queues) => queues.stderr.push(Level::ERROR, text.into()),
+        None => drop(Output::Errors.print(text)),
+    }
+    flush();
+}
+
+/// The text that Rust prints for a panic.
+fn describe(panic: &PanicHookInfo<'_>) -> String {
+    let thread = std::thread::current();
+    let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        let _ = write!(text, "stack backtrace:\n{backtrace}");
+    }
+    text
 }
 
 /// Opens the outputs. If the journal is not available, the log goes to standard error instead. In
@@ -140,6 +201,14 @@ impl Target {
         opened.map_err(|source| LoggingError::Open { path: path.clone(), source })
     }
 
+    fn start(self, format: LogFormat) -> Result<Arc<Queue>, LoggingError> {
+        let write = move |item| match item {
+            Item::Line(level, line) => self.write(level, line.as_bytes()),
+            Item::Gap(count) => self.write(Level::WARN, gap_line(format, count).as_bytes()),
+        };
+        Queue::start(write).map_err(LoggingError::Thread)
+    }
+
     /// Writes each line with one call, so that lines from different threads never mix. A line that
     /// cannot be written is lost, because a logging failure must not stop the node.
     fn write(&self, level: Level, line: &[u8]) {
@@ -158,25 +227,31 @@ impl Target {
 #[derive(Debug)]
 struct Lines {
     format: LogFormat,
-    targets: Vec<Target>,
+    queues: Vec<Arc<Queue>>,
 }
 
 impl<S: Subscriber> Layer<S> for Lines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let now = utc::now();
-        let timestamp = utc::timestamp(now.as_secs(), now.subsec_micros());
-        let line = line(self.format, &timestamp, event);
-        for target in &self.targets {
-            target.write(*event.metadata().level(), line.as_bytes());
+        let level = *event.metadata().level();
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let line = Arc::from(line(self.format, level, &caller(event.metadata()), fields));
+        for queue in &self.queues {
+            queue.push(level, Arc::clone(&line));
         }
     }
 }
 
-fn line(format: LogFormat, timestamp: &str, event: &Event<'_>) -> String {
-    let metadata = event.metadata();
-    let mut fields = Fields::default();
-    event.record(&mut fields);
-    let level = match *metadata.level() {
+fn gap_line(format: LogFormat, count: u64) -> String {
+    let message = "dropped log lines, because this output was too slow".to_owned();
+    let rest = Map::from_iter([("count".to_owned(), count.into())]);
+    line(format, Level::WARN, concat!("node/logging.rs:", line!()), Fields { message, rest })
+}
+
+fn line(format: LogFormat, level: Level, caller: &str, fields: Fields) -> String {
+    let now = utc::now();
+    let timestamp = utc::timestamp(now.as_secs(), now.subsec_micros());
+    let level = match level {
         Level::ERROR => "error",
         Level::WARN => "warn",
         Level::INFO => "info",
@@ -188,7 +263,7 @@ fn line(format: LogFormat, timestamp: &str, event: &Event<'_>) -> String {
             line.push('{');
             member(&mut line, "level", &level.into());
             member(&mut line, "ts", &timestamp.into());
-            member(&mut line, "caller", &caller(metadata).into());
+            member(&mut line, "caller", &caller.into());
             member(&mut line, "msg", &fields.message.into());
             for (name, value) in &fields.rest {
                 debug_assert!(!["level", "ts", "caller", "msg"].contains(&&**name), "two {name}");
@@ -197,7 +272,7 @@ fn line(format: LogFormat, timestamp: &str, event: &Event<'_>) -> String {
             line.push('}');
         }
         LogFormat::Console => {
-            let _ = write!(line, "{timestamp}\t{level}\t{}\t{}", caller(metadata), fields.message);
+            let _ = write!(line, "{timestamp}\t{level}\t{caller}\t{}", fields.message);
             if !fields.rest.is_empty() {
                 let _ = write!(line, "\t{}", Value::Object(fields.rest));
             }
@@ -340,18 +415,47 @@ mod tests {
         assert!(!may_rotate(tempfile::tempdir().unwrap().path()));
     }
 
+    /// Runs itself in a second process, because the hook belongs to the whole process.
+    #[test]
+    fn a_panic_writes_the_waiting_lines_before_the_process_ends() {
+        const IS_CHILD: &str = "CONCLAVE_TEST_PANICS";
+        if std::env::var_os(IS_CHILD).is_some() {
+            let invocation = conclave_config::parse([], []).unwrap();
+            let conclave_config::Invocation::Serve { config, .. } = invocation else { return };
+            init(&config.log, None).unwrap();
+            // The output takes nothing until the panic has begun.
+            let (locked, is_locked) = std::sync::mpsc::channel();
+            std::thread::spawn(move || {
+                let _stderr = io::stderr().lock();
+                locked.send(()).unwrap();
+                std::thread::sleep(FLUSH_LIMIT / 10);
+            });
+            is_locked.recv().unwrap();
+            tracing::info!("the last line");
+            let _ = panic::catch_unwind(|| panic!("the reason"));
+            std::process::exit(0);
+        }
+        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+        let output = child.arg("a_panic_writes_the_waiting").env(IS_CHILD, "1").output().unwrap();
+        let text = String::from_utf8(output.stderr).unwrap();
+        let (before, after) = text.split_once("panicked at").expect(&text);
+        assert!(before.contains("the last line") && after.contains("the reason"), "{text}");
+    }
+
     #[test]
     fn lines_have_the_chosen_format() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for format in [LogFormat::Json, LogFormat::Console] {
-            let targets =
-                vec![Target::open(&LogOutput::File(file.path().to_owned()), None).unwrap()];
+            let target = Target::open(&LogOutput::File(file.path().to_owned()), None).unwrap();
+            let queue = target.start(format).unwrap();
+            let queues = vec![Arc::clone(&queue)];
             let subscriber = tracing_subscriber::registry()
-                .with(Lines { format, targets }.with_filter(LevelFilter::INFO));
+                .with(Lines { format, queues }.with_filter(LevelFilter::INFO));
             tracing::subscriber::with_default(subscriber, || {
                 tracing::info!(member_id = 7u64, error = "a \"b\"", "ready to {}", "serve");
                 tracing::debug!("not this");
             });
+            queue.flush(Instant::now() + 60 * FLUSH_LIMIT);
         }
         let text = std::fs::read_to_string(file.path()).unwrap();
         let mut lines = text.lines();

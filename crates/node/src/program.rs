@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use conclave_config::{self as config, Invocation};
 use conclave_platform::process::Output;
 
-use crate::restore::NodeRestorer;
+use crate::{logging, restore::NodeRestorer};
 
 /// Runs the program on the platform of the caller.
 #[doc(hidden)]
@@ -75,5 +75,5 @@ fn version(text: &str) -> String {
 /// Prints the message of an error as one line on standard error.
 fn print_error(error: &dyn std::fmt::Display) {
     let text = config::secrets::hide(&error.to_string());
-    let _ = Output::Errors.print(&format!("conclave: {text}\n"));
+    logging::print_last_words(&format!("conclave: {text}\n"));
 }

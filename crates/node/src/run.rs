@@ -111,6 +111,7 @@ pub fn run(config: Config, notices: &[String]) -> Result<(), RunError> {
     if let Err(error) = &outcome {
         tracing::error!(error = error as &dyn std::error::Error, "the node failed");
     }
+    logging::flush();
     outcome
 }
 

@@ -1,10 +1,10 @@
 //! Tests the log lines and the addresses of the real program.
 
 use std::fs;
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -100,6 +100,53 @@ fn a_slow_request_is_logged_without_its_contents() {
     assert!(line["time spent"].is_string());
     let line = line.to_string();
     assert!(!line.contains("c2VjcmV0") && !line.contains("secret"), "{line}");
+}
+
+/// Kills a process when it is dropped.
+struct Killed(Child);
+
+impl Drop for Killed {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[tokio::test]
+async fn a_member_serves_and_stops_although_nobody_reads_its_standard_error() {
+    use rustix::process::{Pid, Signal, kill_process};
+
+    let directory = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_conclave"));
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    command.current_dir(directory.path()).stderr(writer.try_clone().unwrap());
+    let client = format!("http://127.0.0.1:{}", testbed::free_port());
+    let peer = format!("http://127.0.0.1:{}", testbed::free_port());
+    command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+    command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+    command.arg(format!("--initial-cluster=default={peer}"));
+    let mut member = Killed(command.arg("--warning-unary-request-duration=1us").spawn().unwrap());
+    let mut lines = BufReader::new(reader).lines();
+    let is_last = |line: &str| line.contains("ready to serve") || line.starts_with("conclave:");
+    let line = lines.by_ref().map(Result::unwrap).find(|line| is_last(line)).unwrap();
+    assert!(line.starts_with('{'), "{line}");
+    let filling = std::thread::spawn(move || writer.write_all(&vec![b'\n'; 16 << 20]));
+
+    // The member logs each of these calls as slow.
+    let root = conclave_client::Client::connect([client]).unwrap();
+    for call in 0..10 {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let answer = tokio::time::timeout(PATIENCE / 6, root.get("key")).await;
+        assert!(matches!(answer, Ok(Ok(_))), "call {call} waits for its log line");
+    }
+    kill_process(Pid::from_child(&member.0), Signal::TERM).unwrap();
+    let began = Instant::now();
+    while member.0.try_wait().unwrap().is_none() {
+        assert!(began.elapsed() < PATIENCE, "the stop waits for the log");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(member.0.wait().unwrap().success());
+    assert!(!filling.is_finished(), "the pipe was never full");
 }
 
 #[tokio::test]
