@@ -75,8 +75,12 @@ pub fn due<'a>(
         let store = &of.store;
         let departs = |of: &Replica| node(of).is_some_and(Node::is_departing);
         let is_short = store.replicas.len() < store.place_count as usize;
-        let is_urgent =
-            is_short || store.replicas.iter().any(|of| !node(of).is_some_and(Node::is_usable));
+        let must_go = |of: &Replica| !node(of).is_some_and(Node::is_usable);
+        // A drain that has begun can choose another target, if the first one has become sick.
+        let changes_target = of.leaving().any(|of| store.arriving.contains(&of.id));
+        let is_urgent = is_short
+            || store.replicas.iter().any(must_go)
+            || changes_target && store.leaving.iter().any(must_go);
         let may_begin =
             if is_stopped { of.leaving().any(departs) } else { is_urgent || !store.is_moving() };
         // A node can get a new replica of a store only after it has destroyed its earlier replica

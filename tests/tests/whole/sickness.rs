@@ -321,6 +321,32 @@ async fn a_node_without_cpu_time_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(Starved)).await
 }
 
+/// The drain begins either after the verdict, or so early that replicas set out for the sick node.
+#[testbed::test]
+async fn a_drain_does_not_wait_for_a_sick_node() -> Result<()> {
+    for (sickness, head_start) in [(LogHangs, 10), (LogHangs, 0), (ApplyHangs, 0), (CutOff, 10)] {
+        let directory = tempfile::tempdir()?;
+        let cluster = Cluster::start('c', 5, "raft", 30 * SECOND, directory.path()).await?;
+        for store in 0..8 {
+            cluster.must(&format!("store create s{store}")).await?;
+        }
+        sleep(20 * SECOND).await;
+        cluster.repeat("status").await;
+        let at_healthy = format!("--endpoints={}", cluster.endpoints()[1]);
+        sickness.begin(&cluster, 4, 0, &Process::new("sickness"));
+        sleep(head_start * SECOND).await;
+        cluster.repeat(&format!("node drain c0 {at_healthy}")).await;
+        let began = elapsed();
+        let drain = format!("node drain c0 --wait {at_healthy}");
+        let drained = timeout(40 * SECOND, cluster.must(&drain)).await;
+        drained.with_context(|| format!("the drain waits: {sickness:?}, {head_start} s"))??;
+        tracing::info!("sickness: the drain took {:?}", elapsed() - began);
+        cluster.nodes.iter().for_each(Process::kill);
+        testbed::heal();
+    }
+    Ok(())
+}
+
 #[testbed::test]
 async fn two_sicknesses_of_one_node_are_invisible() -> Result<()> {
     run_alone(0, Drill::SickTwice).await

@@ -88,7 +88,7 @@ impl Planner<'_> {
     }
 
     fn need(&self, row: usize, seat: usize) -> Need {
-        let has_flaws = self.flaws(row, seat, self.rows[row].seats[seat]) != [0; 3];
+        let has_flaws = self.flaws(row, seat, self.rows[row].seats[seat]) != [0; 4];
         if has_flaws { Need::Must } else { Need::May }
     }
 
@@ -98,7 +98,9 @@ impl Planner<'_> {
         // A small store would fit, but it could not grow there.
         let is_worse = is_crowded(to) && !self.rows[row].seats[seat].is_some_and(is_crowded);
         self.rows[row].seats.contains(&Some(to))
-            || self.is_open(row, to, need) && !(is_worse && need == Need::May)
+            || self.is_open(row, to, need)
+                && !self.would_wait(row, to)
+                && !(is_worse && need == Need::May)
     }
 
     /// Makes the proposed changes of a row, unless a disk has no room for one of them.

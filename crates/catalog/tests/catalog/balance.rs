@@ -376,3 +376,28 @@ fn every_random_cluster_comes_to_rest_with_all_replicas() {
         }
     }
 }
+
+#[test]
+fn a_sick_node_keeps_its_replicas_and_gets_new_ones_only_as_the_last_choice() {
+    for mebibytes in [0, 4_000] {
+        let mut fleet = Fleet::new(5, 0);
+        for _ in 0..4 {
+            fleet.add_store(&[1, 2, 3], mebibytes);
+        }
+        let held = fleet.add_store(&[2, 3, 5], mebibytes);
+        fleet.node(1).draining = true;
+        fleet.now.figures.sick.insert(5);
+        let on_sick = |fleet: &Fleet| {
+            let plan = fleet.now.plan().unwrap();
+            let drained = Vec::from_iter(plan.iter().filter(|of| of.store.group != held));
+            assert_eq!(drained.len(), 4);
+            assert!(plan.iter().flat_map(|of| &of.places).all(|place| place.node != 1));
+            let is_on_sick = |of: &&conclave_catalog::Move| of.places.iter().any(|at| at.node == 5);
+            assert!(plan.iter().filter(|of| of.store.group == held).all(|of| is_on_sick(&of)));
+            drained.into_iter().filter(is_on_sick).count()
+        };
+        assert_eq!(on_sick(&fleet), 0);
+        fleet.node(4).draining = true;
+        assert_eq!(on_sick(&fleet), 4);
+    }
+}

@@ -16,7 +16,7 @@ mod replicas;
 mod verdict;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     mem::take,
     sync::{
         Arc,
@@ -26,7 +26,7 @@ use std::{
 };
 
 use conclave_backend::fitness::{Grade, Verdicts};
-use conclave_catalog::DEFAULT;
+use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_membership::calls;
 use conclave_platform::task::spawn_in_on;
@@ -185,6 +185,16 @@ impl Fitness {
         // Each member has a replica of `default`.
         let is_cut_off = state.replicas.course(DEFAULT.0)?.verdict()? == Reason::NoQuorum;
         is_cut_off.then(|| Reason::NoQuorum.text())
+    }
+
+    /// The members that should get no new replicas. A member learns of a new replica from the
+    /// catalog, so the grade of that replica decides. It includes the grade of the node.
+    pub(crate) fn sick_members(&self) -> BTreeSet<u64> {
+        let verdicts = self.verdicts.borrow();
+        let all = verdicts.others.iter().chain([(&self.own, &verdicts.own)]);
+        let sick =
+            all.filter(|(_, grades)| !matches!(grades.of(CATALOG.0), Grade::Fit | Grade::Unknown));
+        sick.map(|(member, _)| *member).collect()
     }
 
     /// Whether another member would be a good leader of a group.

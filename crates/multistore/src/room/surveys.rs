@@ -97,8 +97,10 @@ impl Surveys {
         }
         let nodes = catalog.nodes();
         figures.disks.retain(|id, _| nodes.iter().any(|node| node.id == *id));
+        figures.sick = keeper.gauges.fitness.sick_members();
         let earlier = std::mem::replace(&mut *keeper.gauges.figures.lock(), figures.clone());
         if !has_changed
+            && earlier.sick == figures.sick
             && earlier.unmeasured == figures.unmeasured
             && !differ(&self.disks, &figures.disks)
         {
