@@ -36,7 +36,7 @@ pub trait Call: Message + Default {
     /// The field that carries the request.
     const FIELD: Field;
     /// The number of that field. [`Field`] is released and cannot grow, so a newer kind of request
-    /// sets its own number: 31 is the report about fitness.
+    /// sets its own number: 31 is the report about fitness, and 32 its full-size packet.
     const NUMBER: u32 = Self::FIELD as u32;
     /// False if the request declares this field itself, because the field is not a message.
     const IS_NESTED: bool = true;
@@ -79,6 +79,16 @@ pub async fn ask_for<C: Call>(
     request: &C,
 ) -> Option<C::Answer> {
     let answer = handle.ask_for(group, member, encode(request)).await?;
+    Some(C::Answer::decode(answer).unwrap_or_default())
+}
+
+/// Like [`ask`], but the request takes the bulk lane of the transport.
+pub async fn ask_in_bulk<C: Call>(
+    handle: &Handle,
+    member: NodeId,
+    request: &C,
+) -> Option<C::Answer> {
+    let answer = handle.ask_in_bulk(member, encode(request)).await?;
     Some(C::Answer::decode(answer).unwrap_or_default())
 }
 

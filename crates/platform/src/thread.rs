@@ -75,6 +75,9 @@ pub enum Work {
     Log,
     /// A write of state files: a checkpoint, or a piece of a snapshot.
     State,
+    /// A read from the disk of the state. Only the [probe](crate::disk::Probe) counts, because the
+    /// reads of clients run in tasks, which a simulation cannot suspend.
+    Read,
     /// Applying entries.
     Apply,
     /// A turn of a thread for watches.

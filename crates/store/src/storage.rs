@@ -163,6 +163,11 @@ impl NodeStorage {
         })
     }
 
+    /// The directories of the log and of the states.
+    pub fn directories(&self) -> [PathBuf; 2] {
+        self.directories.clone()
+    }
+
     /// Compresses the states as soon as the versions without compression refuse the data directory.
     pub fn compress_when_allowed(&self, level: Arc<RequiredLevel>) {
         self.engine.compress_when(move || level.get() >= Feature::Tenants.level());

@@ -91,6 +91,13 @@ pub trait Transport: Send + Sync + fmt::Debug {
         self.send(to, packets);
     }
 
+    /// Like [`send`](Self::send), but uses [`Lane::Bulk`] for any packet. A packet that blocks its
+    /// connection then delays no heartbeat. The default calls `send`.
+    #[doc(hidden)]
+    fn send_in_bulk(&self, to: NodeId, packets: &mut Vec<Packet>) {
+        self.send(to, packets);
+    }
+
     /// Whether the transport itself refuses a node that returns with another data directory.
     #[doc(hidden)]
     fn checks_incarnations(&self) -> bool {
@@ -101,8 +108,8 @@ pub trait Transport: Send + Sync + fmt::Debug {
 /// Receives packets from other nodes. The transport's tasks call the receiver, so the receiver must
 /// not block for long.
 pub trait Inbound: Send + Sync + fmt::Debug {
-    /// Handles packets that arrived together from one node, in order. All packets of a call belong
-    /// to the same lane.
+    /// Handles packets that arrived together from one node, in order. All packets of a call have
+    /// used the same lane.
     fn receive(&self, from: NodeId, packets: Vec<Packet>);
 
     /// Handles the hint that the process of a node has ended: the connection to the node has

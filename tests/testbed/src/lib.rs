@@ -43,7 +43,7 @@ pub use testbed_macros::test;
 pub use self::{
     disk::set_disk,
     log::has_logged,
-    network::{Stall, connections, cut, heal, listen, set_link_speed, stall},
+    network::{Loss, Stall, connections, cut, heal, listen, mend, set_link_speed, set_loss, stall},
     process::{Main, Process, fill_disk, set_clock_error},
     speed::{Speed, set_speed},
     waiting::{LIMIT, Ready, eventually, retry, until, within},

@@ -2,7 +2,7 @@
 //!
 //! A packet takes one to three milliseconds. A cut link drops packets silently: the sender repeats
 //! them, and gives the connection up after [`GIVE_UP`]. On a slow link, the busy connections share
-//! the bandwidth equally.
+//! the bandwidth equally. A lost packet is repeated, and delays the later ones of its connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -40,6 +40,7 @@ pub(crate) struct Network {
     listeners: BTreeMap<u16, (Process, mpsc::Sender<Stream>)>,
     cuts: BTreeSet<[String; 2]>,
     slow_links: Vec<SlowLink>,
+    losses: BTreeMap<[String; 2], Loss>,
     /// Each direction of each connection, with its sender and its receiver.
     pipes: Vec<([Process; 2], Weak<Mutex<Pipe>>)>,
     /// The machine of each end of a connection.
@@ -64,6 +65,20 @@ impl SlowLink {
         self.busy_until.insert(connection, ends);
         ends - now + self.speed.delay
     }
+}
+
+/// The packets that a link loses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// This percentage, at random. Each further loss of a packet doubles the wait for its repeat.
+    Percent(u8),
+    /// All that have more bytes than this, as with a wrong MTU. No repeat helps.
+    Above(usize),
+}
+
+/// Lets the link from one machine to another lose packets.
+pub fn set_loss(from: &str, to: &str, loss: Loss) {
+    world().network.lock().losses.insert([from, to].map(str::to_owned), loss);
 }
 
 /// Why an open connection delivers nothing any more.
@@ -107,6 +122,11 @@ pub fn cut(from: &str, to: &str) {
     world().network.lock().cuts.insert([from, to].map(str::to_owned));
 }
 
+/// Ends a [`cut`].
+pub fn mend(from: &str, to: &str) {
+    world().network.lock().cuts.remove(&[from, to].map(str::to_owned));
+}
+
 /// Repairs all links and disks, gives all work its full speed, and resets the stalled connections.
 pub fn heal() {
     let world = world();
@@ -115,6 +135,7 @@ pub fn heal() {
     let mut network = world.network.lock();
     network.cuts.clear();
     network.slow_links.clear();
+    network.losses.clear();
     for pipe in network.pipes.iter().filter_map(|(_, pipe)| pipe.upgrade()) {
         let mut pipe = pipe.lock();
         if pipe.stall.is_some() {
@@ -254,6 +275,27 @@ impl Stream {
         Self { owner, peer: peer.clone(), addresses, incoming, outgoing, timer }
     }
 
+    /// The time until a repeat of a packet gets through. `None` if none ever does.
+    fn time_for_repeats(&self, bytes: usize) -> Option<Duration> {
+        let world = world();
+        let machines = [self.owner.machine(), self.peer.machine()];
+        let network = world.network.lock();
+        let loss =
+            network.losses.iter().find(|(link, _)| **link == machines).map(|(_, loss)| *loss);
+        drop(network);
+        let mut waited = Duration::ZERO;
+        match loss {
+            Some(Loss::Above(limit)) if bytes > limit => return None,
+            Some(Loss::Percent(percent)) => {
+                while waited < GIVE_UP && random(|draw| draw.u8(..100)) < percent {
+                    waited = 2 * waited + RETRANSMISSION;
+                }
+            }
+            _ => {}
+        }
+        Some(waited)
+    }
+
     fn delay_of(&self, bytes: usize) -> Duration {
         let world = world();
         let links = &mut world.network.lock().slow_links;
@@ -355,7 +397,11 @@ impl AsyncWrite for Stream {
             // The size is not part of the trace. It depends on facts of the real machine, such as
             // the names of temporary directories.
             record(u64::MAX);
-            pipe.send(packet, self.delay_of(count));
+            let repeats = self.time_for_repeats(count);
+            if repeats.is_none() {
+                pipe.stall.get_or_insert(Stall::Firewall);
+            }
+            pipe.send(packet, self.delay_of(count) + repeats.unwrap_or_default());
         }
         Poll::Ready(Ok(count))
     }

@@ -7,7 +7,10 @@ use conclave_api::v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient
 use conclave_client::{Client, MultiTxn, Put, Txn};
 use conclave_tests::access::{DEFAULT, PASSWORD, ROOT};
 use serde_json::json;
-use testbed::{Process, Speed, Work, cut, elapsed, fill_disk, has_logged, set_speed};
+use testbed::{
+    Loss, Process, Speed, Work, cut, elapsed, fill_disk, has_logged, mend, set_loss, set_speed,
+    until,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -43,11 +46,19 @@ pub(crate) enum Sickness {
     TooSlowForLoad,
     /// The node runs for an eighth of the time.
     Starved,
+    /// The links between the node and its peers lose 30 % of the packets.
+    LosesPackets,
+    /// These links lose all packets above 1,400 bytes.
+    LosesLargePackets,
+    /// These links are cut in every other second.
+    Flaps,
+    /// Each read from the disk of the state takes 20 ms.
+    SlowReads,
 }
 
 use Sickness::*;
 
-pub(crate) const ALL: [Sickness; 11] = [
+pub(crate) const ALL: [Sickness; 15] = [
     LogHangs,
     SlowLog,
     StateHangs,
@@ -59,6 +70,10 @@ pub(crate) const ALL: [Sickness; 11] = [
     LinkCut,
     TooSlowForLoad,
     Starved,
+    LosesPackets,
+    LosesLargePackets,
+    Flaps,
+    SlowReads,
 ];
 
 /// Lets a node run again when it is dropped.
@@ -76,17 +91,30 @@ impl Sickness {
         let machine = cluster.nodes[node].machine();
         tracing::info!("sickness: {self:?} at {machine}");
         let outgoing = cluster.links().filter(|(from, _)| *from == machine);
+        let all_links = cluster.links().filter(|(from, to)| [*from, *to].contains(&machine));
         match self {
+            LosesPackets => all_links.for_each(|(from, to)| set_loss(from, to, Loss::Percent(30))),
+            LosesLargePackets => {
+                all_links.for_each(|(from, to)| set_loss(from, to, Loss::Above(1_400)));
+            }
+            Flaps => {
+                let links =
+                    Vec::from_iter(all_links.map(|(from, to)| [from, to].map(str::to_owned)));
+                cause.run(async move || {
+                    for change in [cut, mend].into_iter().cycle() {
+                        links.iter().for_each(|[from, to]| change(from, to));
+                        sleep(SECOND).await;
+                    }
+                });
+            }
+            SlowReads => set_speed(machine, Work::Read, Speed::delay(SECOND / 50)),
             LogHangs => set_speed(machine, Work::Log, Speed::HANGS),
             SlowLog => set_speed(machine, Work::Log, Speed::delay(2 * SECOND)),
             StateHangs => set_speed(machine, Work::State, Speed::HANGS),
             ApplyHangs => set_speed(machine, Work::Apply, Speed::HANGS),
             WatchesHang => set_speed(machine, Work::Watch, Speed::HANGS),
             DiskFull => fill_disk(machine),
-            CutOff => outgoing.for_each(|(own, other)| {
-                cut(own, other);
-                cut(other, own);
-            }),
+            CutOff => all_links.for_each(|(from, to)| cut(from, to)),
             Mute => outgoing.for_each(|(own, other)| cut(own, other)),
             LinkCut => cut(machine, cluster.nodes[peer].machine()),
             TooSlowForLoad => set_speed(machine, Work::Log, Speed::bandwidth(20 << 10)),
@@ -113,7 +141,8 @@ impl Sickness {
             WatchesHang => &["watches"],
             TooSlowForLoad => &["disk of its log", "keep up"],
             DiskFull => &["disk is full"],
-            CutOff | Mute | LinkCut => &["network"],
+            SlowReads => &["disk of its state"],
+            CutOff | Mute | LinkCut | LosesPackets | LosesLargePackets | Flaps => &["network"],
             Starved => &["CPU"],
         }
     }
@@ -222,7 +251,9 @@ async fn check_node(
     clients: &[GoClient],
     seen: &Cell<i64>,
 ) -> Result<()> {
-    let is_alone = all.contains(&CutOff) || all.contains(&Mute);
+    let is_alone = all.iter().any(|sickness| {
+        matches!(sickness, CutOff | Mute | LosesPackets | LosesLargePackets | Flaps)
+    });
     if is_alone || all == [LogHangs] || all == [DiskFull] {
         ensure!(!cluster.passes_readyz(node).await, "check health: a useless node is ready");
     }
@@ -321,6 +352,26 @@ async fn a_node_without_cpu_time_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(Starved)).await
 }
 
+#[testbed::test]
+async fn a_node_that_loses_packets_is_invisible() -> Result<()> {
+    run_alone(1, Drill::Sick(LosesPackets)).await
+}
+
+#[testbed::test]
+async fn a_node_that_loses_large_packets_is_invisible() -> Result<()> {
+    run_alone(1, Drill::Sick(LosesLargePackets)).await
+}
+
+#[testbed::test]
+async fn a_node_whose_links_flap_is_invisible() -> Result<()> {
+    run_alone(1, Drill::Sick(Flaps)).await
+}
+
+#[testbed::test]
+async fn a_node_that_reads_slowly_is_invisible() -> Result<()> {
+    run_alone(1, Drill::Sick(SlowReads)).await
+}
+
 /// The drain begins either after the verdict, or so early that replicas set out for the sick node.
 #[testbed::test]
 async fn a_drain_does_not_wait_for_a_sick_node() -> Result<()> {
@@ -345,6 +396,52 @@ async fn a_drain_does_not_wait_for_a_sick_node() -> Result<()> {
         testbed::heal();
     }
     Ok(())
+}
+
+#[testbed::test]
+async fn a_member_that_is_cut_off_knows_it_soon() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start('c', 3, "raft", 30 * SECOND, directory.path()).await?;
+    for node in 0..3 {
+        sleep(10 * SECOND + SECOND / 7).await;
+        ensure!(cluster.passes_readyz(node).await);
+        CutOff.begin(&cluster, node, 0, &Process::new("sickness"));
+        sleep(SECOND * 5 / 2).await;
+        let machine = format!(" {} ", cluster.names[node]);
+        ensure!(has_logged(&[&machine, "own grade", "CutOff"]), "{machine} is not cut off");
+        testbed::heal();
+    }
+    Ok(())
+}
+
+#[testbed::test]
+async fn a_store_with_one_replica_needs_no_links() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start('c', 3, "raft", 30 * SECOND, directory.path()).await?;
+    cluster.must("store create single --replicas=1").await?;
+    let stores = cluster.stores().await?;
+    let store = stores.iter().find(|store| store["name"] == "single").context("no store")?;
+    let holds = |name: &String| store["replicas"][0]["node"] == *name;
+    let node = cluster.names.iter().position(holds).context("no replica")?;
+    let client = GoClient::new(&cluster, "single", ROOT)?.only_at(node);
+    client.put().await?;
+    LosesPackets.begin(&cluster, node, 0, &Process::new("sickness"));
+    for _ in 0..20 {
+        sleep(SECOND / 2).await;
+        timeout(SECOND / 2, client.put()).await.context("a write is late")??;
+    }
+    ensure!(!cluster.passes_readyz(node).await, "the node is not cut off");
+    Ok(())
+}
+
+#[testbed::test]
+async fn a_disk_that_hangs_is_noticed_without_any_write() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start('c', 3, "raft", 30 * SECOND, directory.path()).await?;
+    sleep(10 * SECOND).await;
+    LogHangs.begin(&cluster, 1, 0, &Process::new("sickness"));
+    let is_sick = async || has_logged(&[" c1 ", "this member is sick", "disk of its log"]);
+    timeout(3 * SECOND, until("a verdict", is_sick)).await.context("no verdict")
 }
 
 #[testbed::test]

@@ -1,17 +1,20 @@
 //! Gives each replica of this node a verdict: fit, or unfit with a reason.
 //!
-//! In each *beat*, the node looks at itself and at its active `replicas`, and `verdict` decides.
-//! In every second beat, and after each change, the node sends a report to its `peers`. Routing,
-//! the choice of leaders, `/readyz` and status all read the result.
+//! In each *beat*, the node looks at its `delays` and at its active `replicas`, and `verdict`
+//! decides. In every second beat, it runs its `probes`. In the others, and after each change, it
+//! sends a report to its `peers`. Routing, the choice of leaders, the planner, the check of stops,
+//! `/readyz` and status all read the result.
 //!
 //! # Invariants
 //! 1. Safety depends on no verdict. A wrong one costs a detour or a change of the leader.
 //! 2. Calls and leaderships move only to a replica that is known to be better.
 //! 3. The looks have their own thread, which never waits for a disk or for a group. The main thread
-//!    can wait for a hung disk, for example when it writes a log line.
+//!    can wait for a hung disk, for example when it reads the state.
 
+mod delays;
 mod lateness;
 mod peers;
+mod probes;
 mod replicas;
 mod verdict;
 
@@ -29,7 +32,7 @@ use conclave_backend::fitness::{Grade, Verdicts};
 use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_membership::calls;
-use conclave_platform::task::spawn_in_on;
+use conclave_platform::{disk::Probe, task::spawn_in_on};
 use conclave_replica::{Handle, Room};
 use conclave_runtime::thread::Thread;
 use conclave_store::{peer_router::PeerRouter, replicated::NodeParts};
@@ -43,19 +46,17 @@ use tokio::{
 };
 
 use self::{
+    delays::{Step, Steps, Window},
     lateness::Lateness,
-    peers::{Peers, Report},
+    peers::{Contact, FullSize, Peers, Report},
+    probes::Prober,
     replicas::Replicas,
-    verdict::{Course, Delays, NodeSigns, Reason},
+    verdict::{Course, NodeSigns, Reason, WINDOW_BEATS, time_to_write},
 };
 
 /// A beat is a quarter of the election timeout, but not less than this. A short election timeout
 /// makes no disk and no scheduler faster.
 const BEAT_MIN: Duration = Duration::from_millis(250);
-/// Maximum wait for the answer to a report.
-const ANSWER_BEATS: u32 = 20;
-/// A log hangs if a sync takes this long.
-const HANG_BEATS: u32 = 20;
 
 /// The verdicts of a node, and what it knows about its peers.
 pub(crate) struct Fitness {
@@ -85,9 +86,26 @@ struct State {
     node: Course,
     replicas: Replicas,
     peers: Peers,
-    /// The report of the last look, and whether it was sent.
+    /// The samples of each step. Those of the links are in `peers`.
+    samples: Steps<Window>,
+    /// The [`time_to_write`] of the largest write of each beat.
+    write_load: Window,
+    /// The report of the last look.
     last: Report,
-    has_sent: bool,
+    /// Whether the last look has run the probes.
+    has_probed: bool,
+}
+
+/// The probes of the two disks.
+struct Disks {
+    log: Prober,
+    state: Prober,
+}
+
+/// What a look sends to a peer.
+enum Request {
+    Report(Arc<Report>),
+    FullSize,
 }
 
 impl Fitness {
@@ -115,6 +133,7 @@ impl Fitness {
             calls::reply(respond, &());
             fitness.inbox.lock().insert(report.member, (Instant::now(), report));
         });
+        router.route(&fitness, |_, _: FullSize, respond| calls::reply(respond, &()));
         fitness
     }
 
@@ -155,9 +174,14 @@ impl Fitness {
     }
 
     async fn look_and_report(self: Arc<Self>) {
+        let [log, state] = self.parts.storage.directories();
+        let disks = Disks {
+            log: Prober::start(log, Probe::write),
+            state: Prober::start(state, Probe::read),
+        };
         let beats = stream::repeat(self.beat).then(sleep);
-        let reports = beats.flat_map(|()| stream::iter(self.look()));
-        reports.for_each_concurrent(None, |(member, report)| self.send(member, report)).await;
+        let requests = beats.flat_map(|()| stream::iter(self.look(&disks)));
+        requests.for_each_concurrent(None, |(member, request)| self.send(member, request)).await;
     }
 
     /// Why this node's replica has been unfit for some seconds.
@@ -170,9 +194,9 @@ impl Fitness {
     /// Why this node cannot be part of any quorum. No single store causes this.
     pub(crate) fn outage(&self) -> Option<&'static str> {
         let state = self.state.lock();
-        let hangs = self.handle.log_stalled_for() >= HANG_BEATS * self.beat;
-        if hangs && state.node.verdict() == Some(Reason::LogStalls) {
-            return Some(Reason::LogStalls.text());
+        let hangs = state.samples[Step::Log].last() >= WINDOW_BEATS * self.beat;
+        if hangs && state.node.verdict() == Some(Reason::Stalls(Step::Log)) {
+            return state.node.verdict().map(Reason::text);
         }
         // Disks fill together. If most members were unready, no client could delete anything.
         if state.node.verdict() == Some(Reason::DiskFull) {
@@ -206,20 +230,43 @@ impl Fitness {
             && !self.state.lock().peers.reaches_less(member.0)
     }
 
-    async fn send(&self, member: u64, report: Arc<Report>) {
+    async fn send(&self, member: u64, request: Request) {
         let sent = Instant::now();
-        let answer = calls::ask(&self.handle, NodeId(member), &*report);
-        if timeout(ANSWER_BEATS * self.beat, answer).await == Ok(Some(())) {
-            self.state.lock().peers.answered(member, sent.elapsed());
+        let limit = WINDOW_BEATS * self.beat;
+        match request {
+            Request::Report(report) => {
+                let answer = calls::ask(&self.handle, NodeId(member), &*report);
+                if timeout(limit, answer).await == Ok(Some(())) {
+                    self.state.lock().peers.answered_report(member, sent.elapsed());
+                }
+            }
+            Request::FullSize => {
+                let packet = FullSize::new();
+                let answer = calls::ask_in_bulk(&self.handle, NodeId(member), &packet);
+                if timeout(limit, answer).await == Ok(Some(())) {
+                    self.state.lock().peers.answered_full_size(member, sent.elapsed());
+                }
+            }
         }
     }
 
-    /// Updates all verdicts, and returns the reports to send.
-    fn look(&self) -> Vec<(u64, Arc<Report>)> {
+    /// The other members, by id.
+    fn contacts(&self) -> BTreeMap<u64, Contact> {
+        let transport = &self.parts.transport;
+        let stats = transport.stats().peers;
+        let contact = |node: NodeId| {
+            let stats = stats.iter().find(|peer| peer.node == node);
+            let bulk_bytes = stats.map_or(0, |peer| peer.bulk.sent_bytes);
+            (node.0, Contact { is_refused: transport.is_refused_by(node), bulk_bytes })
+        };
+        let membership = self.handle.newest_membership(DEFAULT).unwrap_or_default();
+        membership.nodes.into_values().filter(|node| node.0 != self.own).map(contact).collect()
+    }
+
+    /// Updates all verdicts, and returns the requests to send.
+    fn look(&self, disks: &Disks) -> Vec<(u64, Request)> {
         let Self { own, ref handle, beat, .. } = *self;
-        let membership = handle.newest_membership(DEFAULT).unwrap_or_default();
-        let members = membership.nodes.values().map(|node| node.0);
-        let members = Vec::from_iter(members.filter(|member| *member != own));
+        let members = self.contacts();
         let state = &mut *self.state.lock();
         let arrived = take(&mut *self.inbox.lock());
         for (at, mut report) in arrived.into_values() {
@@ -227,68 +274,100 @@ impl Fitness {
             state.peers.reported(at, report);
         }
         state.peers.update(Instant::now(), &members, beat);
-        let Pulse { at, late, is_ready } = *self.pulse.lock();
-        let late = late.max(at.elapsed().saturating_sub(beat));
+        let pulse = *self.pulse.lock();
+        state.has_probed = !state.has_probed;
+        self.measure(state, disks, pulse);
 
         let distant = state.peers.distant();
-        let mut report = Report { member: own, is_ready, distant, ..Report::default() };
-        let resigned = state.node.verdict().is_some_and(Reason::needs_hand_over);
-        self.look_at_node(state, late, &mut report);
-        let resigns = state.node.verdict().is_some_and(Reason::needs_hand_over);
+        let mut report =
+            Report { member: own, is_ready: pulse.is_ready, distant, ..Report::default() };
+        let earlier = state.node.verdict();
+        self.look_at_node(state, &mut report);
+        let of_node = state.node.verdict();
 
-        let State { node, replicas, peers, last, has_sent } = state;
+        let State { replicas, peers, last, has_probed, .. } = state;
         replicas.add(handle.take_active());
         // These changes concern idle replicas too. A peer that returns needs all positions.
-        if report.distant != last.distant || resigns && !resigned {
+        if report.distant != last.distant || of_node.is_some() && of_node != earlier {
             replicas.add(handle.group_ids());
         }
-        replicas.update(handle, peers, &mut report, resigns, beat);
+        replicas.update(handle, peers, &mut report, of_node, beat);
 
-        let is_down = |member: &u64| {
-            peers.is_silent(*member) && self.parts.transport.is_refused_by(NodeId(*member))
-        };
-        let down = members.iter().copied().filter(is_down).collect();
-        let verdicts = Verdicts { own: report.grades(), others: peers.grades(), down };
+        let mut verdicts =
+            Verdicts { own: report.grades(), others: peers.grades(), down: peers.down() };
+        replicas.hand_over(handle, &verdicts, of_node, beat);
+        // A leadership can leave over bad links, but calls should not take them.
+        if of_node.is_some_and(Reason::isolates) {
+            verdicts.others.values_mut().for_each(|grades| grades.node = Grade::CutOff);
+        }
         if verdicts.down != self.verdicts.borrow().down {
             tracing::debug!(count = verdicts.down.len(), "the members that are down have changed");
         }
-        replicas.hand_over(handle, &verdicts, node.verdict(), beat);
+        let grade = verdicts.own.of(DEFAULT.0);
+        if grade != self.verdicts.borrow().own.of(DEFAULT.0) {
+            tracing::debug!(?grade, "this member's own grade for `default` has changed");
+        }
         let has_news =
             verdicts.own != self.verdicts.borrow().own || report.leaderless != last.leaderless;
         if verdicts != *self.verdicts.borrow() {
             self.verdicts.send_replace(verdicts);
         }
         *last = report;
-        *has_sent = has_news || !*has_sent;
-        if !*has_sent {
-            return Vec::new();
+        // The two requests take turns, so that one of them tries the links in each beat.
+        let mut requests = Vec::new();
+        if has_news || !*has_probed {
+            peers.sent_reports(Instant::now());
+            let report = Arc::new(last.clone());
+            requests.extend(members.keys().map(|to| (*to, Request::Report(Arc::clone(&report)))));
         }
-        let report = Arc::new(last.clone());
-        members.into_iter().map(|member| (member, Arc::clone(&report))).collect()
+        if *has_probed {
+            peers.sent_full_size(Instant::now());
+            requests.extend(members.keys().map(|to| (*to, Request::FullSize)));
+        }
+        requests
     }
 
-    fn look_at_node(&self, state: &mut State, late: Duration, report: &mut Report) {
-        let State { node, replicas, peers, .. } = state;
-        let stall = self.handle.log_stalled_for();
+    /// Takes one sample of each step, and starts the probes of the disks if they are due.
+    fn measure(&self, state: &mut State, disks: &Disks, pulse: Pulse) {
+        let State { samples, write_load, replicas, has_probed, .. } = state;
+        let Self { ref handle, beat, .. } = *self;
+        let now = Instant::now();
+        let written_bytes = handle.take_largest_write();
+        let stall = handle.log_stalled_for();
+        let is_log_idle = written_bytes == 0 && write_load.last().is_zero() && stall.is_zero();
+        write_load.add(time_to_write(written_bytes));
+        let mut log = disks.log.stopwatch.lock();
+        if written_bytes > 0 {
+            log.set_last(handle.last_sync());
+        }
+        samples[Step::Log].add(log.sample(now).max(stall));
+        samples[Step::Read].add(disks.state.stopwatch.lock().sample(now));
+        samples[Step::Checkpoint].add(handle.checkpoint_stalled_for());
+        samples[Step::Threads].add(pulse.late.max((now - pulse.at).saturating_sub(beat)));
+        samples[Step::Watches].add(replicas.watch_looks() * beat);
+        if *has_probed {
+            disks.state.request();
+            if is_log_idle {
+                disks.log.request();
+            }
+        }
+    }
+
+    fn look_at_node(&self, state: &mut State, report: &mut Report) {
+        let State { node, replicas, peers, samples, write_load, .. } = state;
+        let mut delays = Steps::of(|step| samples[step].delay());
+        delays[Step::Link] = peers.link();
         let signs = NodeSigns {
-            delays: Delays {
-                log: stall.max(self.handle.last_sync()),
-                state: self.handle.checkpoint_stalled_for(),
-                threads: late,
-                link: peers.fastest_link(),
-            },
-            is_syncing: !stall.is_zero(),
+            delays,
+            write_load: write_load.delay().worst,
             is_disk_full: self.handle.room() != Room::Enough
                 || self.is_disk_exhausted.load(Ordering::Relaxed),
-            has_slow_disk: self.handle.does_disk_lag(),
-            are_most_links_slow: peers.are_most_links_slow(),
-            do_watches_stall: replicas.has_verdict(Reason::WatchesStall),
             busy: replicas.busy(),
             // After a start, it is normal that many replicas are behind.
             stuck: if report.is_ready { replicas.stuck() } else { 0 },
         };
-        node.update(Instant::now(), signs.symptom(peers.usual_delays(), self.beat), self.beat);
+        node.update(Instant::now(), signs.symptom(&peers.usual_delays(), self.beat), self.beat);
         report.set_node(node.grade());
-        report.set_delays(signs.delays);
+        report.set_delays(&signs.delays);
     }
 }

@@ -1,17 +1,46 @@
 //! Keeps the reports of the other members, and judges the links to them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::take,
+    time::Duration,
+};
 
 use conclave_backend::fitness::{Grade, Grades};
 use conclave_membership::calls::{Call, Field};
 use tokio::time::Instant;
 
-use super::verdict::{CONFIRM_BEATS, Delays, stands_out};
+use super::{
+    delays::{Delay, Step, Steps, Stopwatch, Window, stands_out},
+    verdict::{CONFIRM_BEATS, Usual, WINDOW_BEATS},
+};
 
-/// A peer is silent if it has answered no report for this long.
-pub(super) const SILENCE_BEATS: u32 = 5;
-/// The time for which a report is valid.
-const REPORT_BEATS: u32 = 12;
+/// After a silence of this length, a peer's report and the samples of its link no longer count.
+/// Shorter outages add up, because the link then flaps or loses packets.
+const FORGET_BEATS: u32 = 2 * WINDOW_BEATS;
+/// More than Ethernet carries in one packet.
+const FULL_SIZE_BYTES: usize = 1500;
+
+/// A request that fills a packet. It takes the bulk lane: a link that loses such packets would
+/// otherwise lose the small ones behind it too. Any answer counts, and `1b99059a` answers each
+/// request that it does not know.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct FullSize {
+    #[prost(bytes = "vec", tag = "1")]
+    padding: Vec<u8>,
+}
+
+impl FullSize {
+    pub(super) fn new() -> Self {
+        Self { padding: vec![0; FULL_SIZE_BYTES] }
+    }
+}
+
+impl Call for FullSize {
+    const FIELD: Field = Field::Report;
+    const NUMBER: u32 = 32;
+    type Answer = ();
+}
 
 /// What a member tells each other member about itself. The answer is empty, and shows only that
 /// the link works in both directions.
@@ -39,11 +68,16 @@ pub(super) struct Report {
     #[prost(uint32, tag = "8")]
     pub(super) log_ms: u32,
     #[prost(uint32, tag = "9")]
-    pub(super) state_ms: u32,
+    pub(super) checkpoint_ms: u32,
     #[prost(uint32, tag = "10")]
     pub(super) threads_ms: u32,
     #[prost(uint32, tag = "11")]
     pub(super) link_ms: u32,
+    /// `1b99059a` leaves this out. Its disk can be as slow as any other.
+    #[prost(uint32, optional, tag = "12")]
+    pub(super) read_ms: Option<u32>,
+    #[prost(uint32, tag = "13")]
+    pub(super) watches_ms: u32,
 }
 
 impl Call for Report {
@@ -53,16 +87,26 @@ impl Call for Report {
 }
 
 impl Report {
-    pub(super) fn set_delays(&mut self, Delays { log, state, threads, link }: Delays) {
-        [self.log_ms, self.state_ms, self.threads_ms, self.link_ms] = [log, state, threads, link]
-            .map(|delay| delay.as_millis().try_into().unwrap_or(u32::MAX));
+    pub(super) fn set_delays(&mut self, delays: &Steps<Delay>) {
+        let ms = |step| delays[step].worst.as_millis().try_into().unwrap_or(u32::MAX);
+        self.log_ms = ms(Step::Log);
+        self.read_ms = Some(ms(Step::Read));
+        self.checkpoint_ms = ms(Step::Checkpoint);
+        self.threads_ms = ms(Step::Threads);
+        self.watches_ms = ms(Step::Watches);
+        self.link_ms = ms(Step::Link);
     }
 
-    fn delays(&self) -> Delays {
-        let [log, state, threads, link] =
-            [self.log_ms, self.state_ms, self.threads_ms, self.link_ms]
-                .map(|ms| Duration::from_millis(ms.into()));
-        Delays { log, state, threads, link }
+    fn delay(&self, step: Step) -> Option<Duration> {
+        let ms = match step {
+            Step::Log => self.log_ms,
+            Step::Read => self.read_ms?,
+            Step::Checkpoint => self.checkpoint_ms,
+            Step::Threads => self.threads_ms,
+            Step::Watches => self.watches_ms,
+            Step::Link => self.link_ms,
+        };
+        Some(Duration::from_millis(ms.into()))
     }
 
     pub(super) fn grades(&self) -> Grades {
@@ -72,20 +116,61 @@ impl Report {
     }
 }
 
+/// The round trips to a peer.
+#[derive(Debug, Default)]
+struct Link {
+    of_reports: Stopwatch,
+    of_full_size: Stopwatch,
+    /// The samples of the reports alone, and those of both requests.
+    reports: Window,
+    both: Window,
+}
+
+/// What the transport knows about a peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Contact {
+    pub(super) is_refused: bool,
+    /// The bytes sent on the bulk lane so far.
+    pub(super) bulk_bytes: u64,
+}
+
 #[derive(Debug, Default)]
 struct Peer {
     /// The last report, and the time of its arrival.
     report: Option<(Report, Instant)>,
     /// Counted in looks, so that a pause of this node does not make all peers silent.
     silent_looks: u32,
-    /// The last round trips, newest first.
-    round_trips: [Duration; 3],
+    link: Link,
+    contact: Contact,
+    /// For this number of looks, a full-size packet may still wait behind a snapshot.
+    crowded_looks: u32,
     is_slow: bool,
 }
 
 impl Peer {
+    fn look(&mut self, now: Instant, contact: Contact, beat: Duration) {
+        self.silent_looks = self.silent_looks.saturating_add(1);
+        self.report.take_if(|(_, arrived)| now >= *arrived + FORGET_BEATS * beat);
+        let sent_bytes = contact.bulk_bytes.saturating_sub(self.contact.bulk_bytes);
+        let sends_snapshot = sent_bytes > u64::from(WINDOW_BEATS) * FULL_SIZE_BYTES as u64;
+        self.crowded_looks =
+            if sends_snapshot { WINDOW_BEATS } else { self.crowded_looks.saturating_sub(1) };
+        self.contact = contact;
+        let link = &mut self.link;
+        // A process that has ended says nothing about the link.
+        if contact.is_refused {
+            *link = Link::default();
+        }
+        if self.crowded_looks > 0 {
+            link.of_full_size = Stopwatch::default();
+        }
+        let sample = link.of_reports.sample(now);
+        link.reports.add(sample);
+        link.both.add(sample.max(link.of_full_size.sample(now)));
+    }
+
     fn is_silent(&self) -> bool {
-        self.silent_looks >= SILENCE_BEATS
+        self.silent_looks >= CONFIRM_BEATS
     }
 
     fn is_distant(&self) -> bool {
@@ -94,7 +179,7 @@ impl Peer {
 
     fn grades(&self) -> Grades {
         let report = self.report.as_ref().map(|(report, _)| report);
-        let at_best = if self.silent_looks >= SILENCE_BEATS + CONFIRM_BEATS {
+        let at_best = if self.silent_looks >= 2 * CONFIRM_BEATS {
             Grade::CutOff
         } else if self.is_slow {
             Grade::Slow
@@ -119,27 +204,45 @@ impl Peers {
         }
     }
 
-    pub(super) fn answered(&mut self, member: u64, round_trip: Duration) {
-        if let Some(peer) = self.0.get_mut(&member) {
-            peer.silent_looks = 0;
-            peer.round_trips.rotate_right(1);
-            peer.round_trips[0] = round_trip;
+    pub(super) fn sent_reports(&mut self, now: Instant) {
+        self.0.values_mut().for_each(|peer| peer.link.of_reports.start(now));
+    }
+
+    pub(super) fn sent_full_size(&mut self, now: Instant) {
+        self.0.values_mut().for_each(|peer| peer.link.of_full_size.start(now));
+    }
+
+    pub(super) fn answered_report(&mut self, member: u64, round_trip: Duration) {
+        let Some(peer) = self.0.get_mut(&member) else { return };
+        if take(&mut peer.silent_looks) >= FORGET_BEATS {
+            peer.link = Link::default();
+        } else {
+            peer.link.of_reports.stop(round_trip);
         }
     }
 
-    /// Call this once in each beat.
-    pub(super) fn update(&mut self, now: Instant, members: &[u64], beat: Duration) {
-        self.0.retain(|member, _| members.contains(member));
-        for member in members {
-            let peer = self.0.entry(*member).or_default();
-            peer.silent_looks = peer.silent_looks.saturating_add(1);
-            peer.report.take_if(|(_, arrived)| now >= *arrived + REPORT_BEATS * beat);
+    pub(super) fn answered_full_size(&mut self, member: u64, round_trip: Duration) {
+        if let Some(peer) = self.0.get_mut(&member) {
+            peer.link.of_full_size.stop(round_trip);
         }
-        let of_peers = self.reports().map(|report| report.delays().link);
-        let fastest = of_peers.fold(self.fastest_link(), Duration::min);
+    }
+
+    /// Call this once in each beat, with all other members.
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        members: &BTreeMap<u64, Contact>,
+        beat: Duration,
+    ) {
+        self.0.retain(|member, _| members.contains_key(member));
+        for (member, contact) in members {
+            self.0.entry(*member).or_default().look(now, *contact, beat);
+        }
+        let of_peers = self.reports().filter_map(|report| report.delay(Step::Link));
+        let fastest = of_peers.fold(self.link().worst, Duration::min);
         for peer in self.0.values_mut() {
-            peer.is_slow = !peer.is_silent()
-                && peer.round_trips.iter().all(|time| stands_out(*time, fastest, beat));
+            peer.is_slow =
+                !peer.is_silent() && stands_out(peer.link.reports.delay().high, fastest, beat);
         }
     }
 
@@ -147,17 +250,31 @@ impl Peers {
         self.0.values().filter_map(|peer| Some(&peer.report.as_ref()?.0))
     }
 
-    pub(super) fn usual_delays(&self) -> Option<Delays> {
-        Delays::usual(&Vec::from_iter(self.reports().map(Report::delays)))
+    pub(super) fn usual_delays(&self) -> Usual {
+        Steps::of(|step| {
+            let mut delays = Vec::from_iter(self.reports().filter_map(|report| report.delay(step)));
+            delays.sort_unstable();
+            delays.get(delays.len() / 2).copied()
+        })
     }
 
-    pub(super) fn fastest_link(&self) -> Duration {
-        let answering = self.0.values().filter(|peer| !peer.is_silent());
-        answering.map(|peer| peer.round_trips[0]).min().unwrap_or_default()
+    /// The round trip that half of the links to running members achieve. One bad link is thus not
+    /// the fault of this node.
+    pub(super) fn link(&self) -> Delay {
+        let running = self.0.values().filter(|peer| !peer.contact.is_refused);
+        let links = Vec::from_iter(running.map(|peer| peer.link.both.delay()));
+        let median = |part: fn(&Delay) -> Duration| {
+            let mut values = Vec::from_iter(links.iter().map(part));
+            values.sort_unstable();
+            values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+        };
+        Delay { high: median(|link| link.high), worst: median(|link| link.worst) }
     }
 
-    pub(super) fn are_most_links_slow(&self) -> bool {
-        2 * self.0.values().filter(|peer| peer.is_slow).count() > self.0.len()
+    /// The members that are silent and refuse connections.
+    pub(super) fn down(&self) -> BTreeSet<u64> {
+        let down = self.0.iter().filter(|(_, peer)| peer.is_silent() && peer.contact.is_refused);
+        down.map(|(member, _)| *member).collect()
     }
 
     pub(super) fn is_silent(&self, member: u64) -> bool {
@@ -188,5 +305,64 @@ impl Peers {
 
     pub(super) fn grades(&self) -> BTreeMap<u64, Grades> {
         self.0.iter().map(|(member, peer)| (*member, peer.grades())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    const BEAT: Duration = Duration::from_millis(250);
+    /// A report of `1b99059a`: member 7 is ready and slow, with delays of 1, 2, 3 and 4 ms.
+    const RELEASED: [u8; 14] = [0x08, 7, 0x10, 1, 0x18, 3, 0x40, 1, 0x48, 2, 0x50, 3, 0x58, 4];
+
+    #[test]
+    fn reports_keep_the_released_fields() {
+        let mut report = Report::decode(&RELEASED[..]).unwrap();
+        assert_eq!(report.grades().node, Grade::Slow);
+        let ms = Step::ALL.map(|step| Some(report.delay(step)?.as_millis()));
+        assert_eq!(ms, [Some(1), None, Some(2), Some(3), Some(0), Some(4)]);
+        let worst = |step| report.delay(step).unwrap_or(BEAT);
+        let delays = Steps::of(|step| Delay { worst: worst(step), ..Delay::default() });
+        report.set_delays(&delays);
+        let bytes = report.encode_to_vec();
+        assert!(bytes.starts_with(&RELEASED) && bytes.len() > RELEASED.len(), "{bytes:?}");
+    }
+
+    /// Looks for one window at peers that answer each report at once, and no full-size packet.
+    fn without_full_size(contact: impl Fn(u64) -> Contact) -> Delay {
+        let mut peers = Peers::default();
+        let began = Instant::now();
+        for look in 0..WINDOW_BEATS {
+            let now = began + look * BEAT;
+            peers.update(now, &[(1, contact(look.into()))].into(), BEAT);
+            peers.sent_reports(now);
+            peers.sent_full_size(now);
+            peers.answered_report(1, Duration::ZERO);
+        }
+        peers.link()
+    }
+
+    #[test]
+    fn a_full_size_packet_may_wait_behind_a_snapshot() {
+        let sending = |bytes| move |look| Contact { is_refused: false, bulk_bytes: look * bytes };
+        assert!(without_full_size(sending(2_000)).high > BEAT);
+        assert_eq!(without_full_size(sending(1 << 20)).high, Duration::ZERO);
+    }
+
+    #[test]
+    fn the_usual_delay_is_the_one_that_most_peers_do_not_exceed() {
+        for (logs_ms, expected) in
+            [(&[5, 5, 5, 2_000][..], Some(5)), (&[5, 2_000], Some(2_000)), (&[], None)]
+        {
+            let peer = |log_ms: &u32| {
+                let report = Report { log_ms: *log_ms, ..Report::default() };
+                Peer { report: Some((report, Instant::now())), ..Peer::default() }
+            };
+            let peers = Peers((0..).zip(logs_ms.iter().map(peer)).collect());
+            assert_eq!(peers.usual_delays()[Step::Log], expected.map(Duration::from_millis));
+        }
     }
 }

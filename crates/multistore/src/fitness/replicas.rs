@@ -12,12 +12,10 @@ use conclave_replica::Handle;
 use tokio::time::Instant;
 
 use super::{
-    peers::{Peers, Report, SILENCE_BEATS},
-    verdict::{Course, Reason, ReplicaSigns},
+    peers::{Peers, Report},
+    verdict::{CONFIRM_BEATS, Course, Reason, ReplicaSigns},
 };
 
-/// A replica reports its position for this long after a change, because a report can be lost.
-const ACTIVE_BEATS: u32 = 6;
 /// Pause between two attempts to hand a leadership over. An attempt blocks the store's writes.
 const HAND_OVER_BEATS: u32 = 12;
 /// Maximum number of positions of peers that a replica remembers. Further ones replace the last.
@@ -35,8 +33,9 @@ struct Replica {
     goals: VecDeque<(u64, Instant)>,
     /// The last reported slot of each peer that is ahead.
     ahead: BTreeMap<u64, u64>,
-    /// The turn for which the watches waited at the last look.
+    /// The turn for which the watches waited at the last look, and for how many looks before it.
     watch_turn: Option<u32>,
+    watch_looks: u32,
     /// The other voters, if this replica leads.
     heirs: Vec<u64>,
     next_hand_over: Option<Instant>,
@@ -75,38 +74,41 @@ impl Replicas {
         }
     }
 
-    /// Looks at each replica, and adds the results to `report`. With `keeps_leaders`, idle leaders
-    /// stay in the list.
+    /// Looks at each replica, and adds the results to `report`. `of_node` is the node's verdict.
+    /// While there is one, idle leaders stay in the list.
     pub(super) fn update(
         &mut self,
         handle: &Handle,
         peers: &Peers,
         report: &mut Report,
-        keeps_leaders: bool,
+        of_node: Option<Reason>,
         beat: Duration,
     ) {
         let now = Instant::now();
         let usual = peers.usual_delays();
+        let is_isolated = of_node.is_some_and(Reason::isolates);
         self.0.retain(|&store, replica| {
             let Some(group) = Group::of(GroupId(store), handle.clone(), ()) else { return false };
-            let signs = replica.signs(now, &group, peers, report, beat);
-            replica.course.update(now, signs.and_then(|signs| signs.symptom(usual, beat)), beat);
+            let signs = replica.signs(now, &group, peers, report, is_isolated, beat);
+            replica.course.update(now, signs.and_then(|signs| signs.symptom(&usual, beat)), beat);
             let is_leaderless = signs.is_none_or(|signs| signs.is_leaderless);
             if is_leaderless {
                 report.leaderless.push(store);
             }
-            if replica.idle_looks <= ACTIVE_BEATS {
+            // The replica repeats its position, because a report can be lost.
+            if replica.idle_looks <= CONFIRM_BEATS {
                 report.applied.insert(store, replica.applied);
             }
             if replica.course.grade() != Grade::Fit {
                 report.replicas.insert(store, replica.course.grade().into());
             }
-            replica.idle_looks <= ACTIVE_BEATS
+            replica.idle_looks <= CONFIRM_BEATS
+                || replica.watch_turn.is_some()
                 || replica.is_busy()
                 || is_leaderless
                 || replica.applied < group.committed().0
                 || !replica.course.is_blank()
-                || keeps_leaders && !replica.heirs.is_empty()
+                || of_node.is_some() && !replica.heirs.is_empty()
         });
     }
 
@@ -114,8 +116,10 @@ impl Replicas {
         Some(&self.0.get(&store)?.course)
     }
 
-    pub(super) fn has_verdict(&self, reason: Reason) -> bool {
-        self.0.values().any(|replica| replica.course.verdict() == Some(reason))
+    /// The most looks for which the watches of a store have waited for one turn. All stores use the
+    /// same threads.
+    pub(super) fn watch_looks(&self) -> u32 {
+        self.0.values().map(|replica| replica.watch_looks).max().unwrap_or_default()
     }
 
     pub(super) fn busy(&self) -> usize {
@@ -143,7 +147,7 @@ impl Replicas {
         for (&store, replica) in &mut self.0 {
             let own =
                 if is_saving { replica.course.lasting_verdict() } else { replica.course.verdict() };
-            if of_node.into_iter().chain(own).any(Reason::needs_hand_over)
+            if of_node.or(own).is_some()
                 && replica.next_hand_over.is_none_or(|next| next <= now)
                 && let Route::Elsewhere(heirs) =
                     verdicts.route(store, verdicts.own.of(store), replica.heirs.clone())
@@ -160,7 +164,7 @@ impl Replicas {
 
 impl Replica {
     fn advances(&self) -> bool {
-        self.still_looks.is_some_and(|looks| looks <= ACTIVE_BEATS)
+        self.still_looks.is_some_and(|looks| looks <= CONFIRM_BEATS)
     }
 
     fn is_busy(&self) -> bool {
@@ -174,6 +178,7 @@ impl Replica {
         group: &Group<()>,
         peers: &Peers,
         own: &Report,
+        is_isolated: bool,
         beat: Duration,
     ) -> Option<ReplicaSigns> {
         let applied = group.applied().0;
@@ -188,23 +193,29 @@ impl Replica {
         self.goals.retain(|(slot, _)| applied < *slot);
         self.ahead.retain(|_, slot| applied < *slot);
         self.heirs.clear();
+        let turn = group.handle.open_watch_turn(group.id());
+        let is_same_turn = turn.is_some() && turn == self.watch_turn;
+        self.watch_looks = if is_same_turn { self.watch_looks.saturating_add(1) } else { 0 };
+        self.watch_turn = turn;
 
         let membership = group.membership.borrow();
         let node_of = |replica| membership.nodes.get(&replica).map(|node| node.0);
         let mut others = Vec::from_iter(membership.voters.iter().copied().filter_map(node_of));
         others.remove(others.iter().position(|member| *member == own.member)?);
         // Under Multi-Paxos, a quorum need not be a majority.
-        let reaches_quorum = membership
-            .is_commit_quorum(|voter| node_of(voter).is_some_and(|node| !peers.is_silent(node)));
+        let reaches = |node: u64| node == own.member || !is_isolated && !peers.is_silent(node);
+        let reaches_quorum =
+            membership.is_commit_quorum(|voter| node_of(voter).is_some_and(reaches));
         let is_ahead = |voter| node_of(voter).is_some_and(|node| self.ahead.contains_key(&node));
         let sets_pace = self.advances() && !membership.is_commit_quorum(is_ahead);
         drop(membership);
         // An election proves the contact, before the next report gets its answer.
-        let is_new = |since| group.handle.now().since(since) < SILENCE_BEATS * beat / 2;
+        let is_new = |since| group.handle.now().since(since) < CONFIRM_BEATS * beat / 2;
         // The replica of an idle store can still name a leader that it no longer reaches.
         let leader = group.role().leader.map(|node| node.0);
         let is_leaderless = match leader {
             None => true,
+            Some(_) if is_isolated => !reaches_quorum,
             Some(_) if !reaches_quorum && group.led_since().is_some_and(is_new) => false,
             Some(leader) if leader == own.member => !reaches_quorum,
             Some(leader) => own.distant.contains(&leader),
@@ -214,16 +225,6 @@ impl Replica {
             self.heirs = others;
         }
         let lag = self.goals.front().map_or(Duration::ZERO, |(_, reported)| now - *reported);
-        let turn = group.handle.open_watch_turn(group.id());
-        let do_watches_stall = turn.is_some() && turn == self.watch_turn;
-        self.watch_turn = turn;
-        Some(ReplicaSigns {
-            is_leaderless,
-            reaches_quorum,
-            is_led_elsewhere,
-            lag,
-            sets_pace,
-            do_watches_stall,
-        })
+        Some(ReplicaSigns { is_leaderless, reaches_quorum, is_led_elsewhere, lag, sets_pace })
     }
 }

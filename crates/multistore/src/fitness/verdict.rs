@@ -1,23 +1,24 @@
 //! Decides from measurements whether a node or a replica is unfit, and for how long.
 //!
-//! A *symptom* is what one look shows. It becomes a *verdict* if it lasts. Each limit for a delay
-//! is relative to the peers, so no node is unfit if all nodes are slow.
+//! The rules look at results: whether each step of a call takes about as long as at the peers, and
+//! whether each replica has a leader and keeps up. A *symptom* is what one look shows. It becomes a
+//! *verdict* if it lasts.
 //!
-//! All times are multiples of a *beat*, which is the time between two looks: 250 ms by default.
+//! Most times are multiples of a *beat*, which is the time between two looks: 250 ms by default.
 
 use std::time::Duration;
 
 use conclave_backend::fitness::Grade;
 use tokio::time::Instant;
 
-/// A delay is a symptom only if it is this many times as long as at most peers.
-const FACTOR: u32 = 4;
-/// A symptom becomes a verdict after this time. The reports of the peers arrive meanwhile.
+use super::delays::{Delay, Step, Steps, stands_out};
+
+/// Whatever lasts no longer than this means nothing: a delay, a lag, a silence or a pause in the
+/// writes. The reports of the peers arrive meanwhile.
 pub(super) const CONFIRM_BEATS: u32 = 5;
-/// The shortest and the longest recovery. Each relapse doubles the time.
-const RECOVERY_BEATS: u32 = 20;
-const RECOVERY_BEATS_MAX: u32 = 64 * RECOVERY_BEATS;
-/// A new verdict is a relapse if it comes within this time after the recovery.
+/// How long a node remembers: its samples, an open request, and a verdict that has ended.
+pub(super) const WINDOW_BEATS: u32 = 20;
+/// A new verdict within this time after a recovery doubles the next recovery, up to this time.
 const RELAPSE_BEATS: u32 = 240;
 /// Operators hear of a verdict after this time. A burst of load can cause a shorter one.
 const NOTICE_BEATS: u32 = 24;
@@ -25,21 +26,23 @@ const NOTICE_BEATS: u32 = 24;
 const PACE_BEATS: u32 = 8;
 /// A checkpoint can wait for some seconds even on a healthy disk.
 const CHECKPOINT_BEATS: u32 = 60;
+/// A healthy disk may need this time for a read or a sync.
+const DISK_FLOOR: Duration = Duration::from_millis(15);
+/// It may need this further time for each written byte, which is 50 MB a second.
+const BYTE_NANOS: u64 = 20;
 
 /// Why a replica is unfit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
     DiskFull,
-    LogStalls,
-    SlowDisk,
-    LateThreads,
-    SlowLinks,
+    /// A step takes much longer than at the peers.
+    Slow(Step),
+    /// The same, and it takes more than two beats at times.
+    Stalls(Step),
     MostlyBehind,
-    StateStalls,
     NoQuorum,
     NoLeader,
     Behind,
-    WatchesStall,
 }
 
 use Reason::*;
@@ -47,30 +50,33 @@ use Reason::*;
 impl Reason {
     fn grade(self) -> Grade {
         match self {
-            SlowDisk | LateThreads | SlowLinks | MostlyBehind | StateStalls | WatchesStall => {
-                Grade::Slow
-            }
-            DiskFull | LogStalls | NoLeader | Behind => Grade::Stuck,
             NoQuorum => Grade::CutOff,
+            DiskFull | Stalls(Step::Log | Step::Read) | NoLeader | Behind => Grade::Stuck,
+            Slow(_) | Stalls(_) | MostlyBehind => Grade::Slow,
         }
     }
 
-    /// Whether a leader with this verdict must be told to hand over. The engines themselves leave a
-    /// slow or full disk, and a slow checkpoint delays no write before the replica falls behind.
-    pub(super) fn needs_hand_over(self) -> bool {
-        matches!(self, LogStalls | LateThreads | SlowLinks | MostlyBehind | Behind)
+    /// Whether a node with this verdict counts as reaching no peer. Forwarding would not help its
+    /// clients, because it takes the same links.
+    pub(super) fn isolates(self) -> bool {
+        self == Stalls(Step::Link)
     }
 
     /// Completes the sentence "The member is sick: …".
     pub(super) fn text(self) -> &'static str {
+        use Step::*;
         match self {
             DiskFull => "its disk is full",
-            LogStalls => "the disk of its log hangs or is very slow",
-            SlowDisk => "the disk of its log is slow",
-            LateThreads => "it gets too little CPU time",
-            SlowLinks => "its network is slow",
-            StateStalls => "the disk of its state hangs or is very slow",
-            WatchesStall => "its threads for watches hang or are very slow",
+            Slow(Log) => "the disk of its log is slow",
+            Stalls(Log) => "the disk of its log hangs or is very slow",
+            Slow(Read) => "the disk of its state is slow",
+            Stalls(Read | Checkpoint) | Slow(Checkpoint) => {
+                "the disk of its state hangs or is very slow"
+            }
+            Slow(Threads) | Stalls(Threads) => "it gets too little CPU time",
+            Slow(Watches) | Stalls(Watches) => "its threads for watches hang or are very slow",
+            Slow(Link) => "its network is slow",
+            Stalls(Link) => "its network loses packets or is very slow",
             NoQuorum => "its network does not reach a quorum",
             NoLeader => "its network does not reach the leader in time",
             MostlyBehind | Behind => "it does not keep up with the other members",
@@ -78,77 +84,61 @@ impl Reason {
     }
 }
 
-/// The delays that members compare.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Delays {
-    /// The duration of the last sync of the log, or of the running one if that is longer.
-    pub(super) log: Duration,
-    /// The longest time for which a running checkpoint has made no progress.
-    pub(super) state: Duration,
-    /// The time by which the node's timers were late in the last eight beats.
-    pub(super) threads: Duration,
-    /// The shortest round trip to any peer.
-    pub(super) link: Duration,
-}
+/// For each step, the delay that most peers do not exceed. `None` if no peer reports it.
+pub(super) type Usual = Steps<Option<Duration>>;
 
-impl Delays {
-    /// For each delay, the value that most of these members do not exceed.
-    pub(super) fn usual(all: &[Self]) -> Option<Self> {
-        let median = |part: fn(&Self) -> Duration| {
-            let mut values = Vec::from_iter(all.iter().map(part));
-            values.sort_unstable();
-            values.get(values.len() / 2).copied()
-        };
-        Some(Self {
-            log: median(|delays| delays.log)?,
-            state: median(|delays| delays.state)?,
-            threads: median(|delays| delays.threads)?,
-            link: median(|delays| delays.link)?,
-        })
-    }
-}
-
-/// Whether a delay is long, and much longer than usual.
-pub(super) fn stands_out(delay: Duration, usual: Duration, floor: Duration) -> bool {
-    delay > floor.max(FACTOR * usual)
+/// The time that a healthy disk may need to write these bytes.
+pub(super) fn time_to_write(bytes: usize) -> Duration {
+    Duration::from_nanos(bytes as u64 * BYTE_NANOS)
 }
 
 /// One look at a node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct NodeSigns {
-    pub(super) delays: Delays,
-    pub(super) is_syncing: bool,
+    pub(super) delays: Steps<Delay>,
+    /// The [`time_to_write`] of the large writes in the window.
+    pub(super) write_load: Duration,
     pub(super) is_disk_full: bool,
-    pub(super) has_slow_disk: bool,
-    pub(super) are_most_links_slow: bool,
-    /// Whether any replica has this verdict. The other stores use the same threads.
-    pub(super) do_watches_stall: bool,
     /// The number of replicas whose stores get writes, and how many of them make no progress.
     pub(super) busy: usize,
     pub(super) stuck: usize,
 }
 
 impl NodeSigns {
-    /// `usual` is `None` if no peer reports its delays.
-    pub(super) fn symptom(&self, usual: Option<Delays>, beat: Duration) -> Option<Reason> {
-        let own = self.delays;
-        let usual = usual.unwrap_or(own);
-        first([
-            (DiskFull, self.is_disk_full),
-            // A hung disk can block a thread, and a node without CPU time measures long syncs.
-            // The longer delay is the cause.
-            (
-                LogStalls,
-                self.is_syncing && own.log > own.threads && stands_out(own.log, usual.log, beat),
-            ),
-            (LateThreads, stands_out(own.threads, usual.threads, 2 * beat)),
-            (SlowDisk, self.has_slow_disk),
-            (SlowLinks, self.are_most_links_slow),
-            // The idle replicas would fall behind too, at their next write.
-            (MostlyBehind, self.stuck >= 2 && 2 * self.stuck >= self.busy),
-            (StateStalls, stands_out(own.state, usual.state, CHECKPOINT_BEATS * beat)),
-            (WatchesStall, self.do_watches_stall),
-        ])
+    pub(super) fn symptom(&self, usual: &Usual, beat: Duration) -> Option<Reason> {
+        // The idle replicas would fall behind too, at their next write.
+        let is_mostly_behind = self.stuck >= 2 && 2 * self.stuck >= self.busy;
+        first([(DiskFull, self.is_disk_full)])
+            .or_else(|| self.slow_step(usual, beat))
+            .or_else(|| first([(MostlyBehind, is_mostly_behind)]))
+    }
+
+    /// The delay that a step can have on a healthy node.
+    fn floor(&self, step: Step, beat: Duration) -> Duration {
+        match step {
+            Step::Log => DISK_FLOOR + self.write_load,
+            // A read can wait behind the writes of a heavy tenant, but a sync then does so too.
+            Step::Read => DISK_FLOOR.max(self.delays[Step::Log].high),
+            Step::Checkpoint => CHECKPOINT_BEATS * beat,
+            Step::Threads => 2 * beat,
+            Step::Watches | Step::Link => beat,
+        }
+    }
+
+    /// The worst of the steps that stand out.
+    fn slow_step(&self, usual: &Usual, beat: Duration) -> Option<Reason> {
+        let high = |step: Step| self.delays[step].high;
+        let is_slow = |step: &Step| {
+            usual[*step]
+                .is_some_and(|usual| stands_out(high(*step), usual, self.floor(*step, beat)))
+        };
+        // A node without CPU time measures long syncs and round trips too.
+        let explained = if is_slow(&Step::Threads) { high(Step::Threads) } else { Duration::ZERO };
+        let reason =
+            |step| if self.delays[step].worst > 2 * beat { Stalls(step) } else { Slow(step) };
+        let slow = Step::ALL.into_iter().filter(is_slow).filter(|step| high(*step) >= explained);
+        slow.max_by_key(|step| (reason(*step).isolates(), reason(*step).grade(), high(*step)))
+            .map(reason)
     }
 }
 
@@ -164,19 +154,16 @@ pub(super) struct ReplicaSigns {
     pub(super) lag: Duration,
     /// Whether the replica advances, and no quorum is ahead of it.
     pub(super) sets_pace: bool,
-    /// Whether the watches wait for the same turn as at the last look.
-    pub(super) do_watches_stall: bool,
 }
 
 impl ReplicaSigns {
-    pub(super) fn symptom(&self, usual: Option<Delays>, beat: Duration) -> Option<Reason> {
-        let usual = usual.unwrap_or_default();
+    pub(super) fn symptom(&self, usual: &Usual, beat: Duration) -> Option<Reason> {
+        let usual_lag = [Step::Log, Step::Link].iter().filter_map(|step| usual[*step]).sum();
         let lag_max = if self.sets_pace { PACE_BEATS * beat } else { beat };
         first([
             (NoQuorum, self.is_leaderless && !self.reaches_quorum),
             (NoLeader, self.is_leaderless && self.is_led_elsewhere),
-            (Behind, stands_out(self.lag, usual.log + usual.link, lag_max)),
-            (WatchesStall, self.do_watches_stall),
+            (Behind, stands_out(self.lag, usual_lag, lag_max)),
         ])
     }
 }
@@ -204,16 +191,16 @@ impl Course {
         let lasted = now - self.since.unwrap_or(now);
         self.is_lasting = lasted >= NOTICE_BEATS * beat;
         let was_unfit = self.verdict.is_some();
-        // A full disk is a fact, and a slow disk has been measured for seconds.
+        // A full disk is a fact, and the window of a step has confirmed its delay.
         self.verdict = symptom.filter(|reason| {
-            matches!(reason, DiskFull | SlowDisk) || lasted >= CONFIRM_BEATS * beat
+            matches!(reason, DiskFull | Slow(_) | Stalls(_)) || lasted >= CONFIRM_BEATS * beat
         });
         self.recovery.take_if(|(end, _)| now >= *end + RELAPSE_BEATS * beat);
         if self.verdict.is_some_and(|reason| reason != DiskFull) {
             let beats = match self.recovery {
-                None => RECOVERY_BEATS,
+                None => WINDOW_BEATS,
                 Some((_, beats)) if was_unfit || self.is_recovering => beats,
-                Some((_, beats)) => RECOVERY_BEATS_MAX.min(2 * beats),
+                Some((_, beats)) => RELAPSE_BEATS.min(2 * beats),
             };
             self.recovery = Some((now + beats * beat, beats));
         }
@@ -245,28 +232,69 @@ impl Course {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::delays::Window, *};
 
     const BEAT: Duration = Duration::from_millis(250);
 
-    fn log(ms: u64) -> Delays {
-        Delays { log: Duration::from_millis(ms), ..Delays::default() }
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    /// A node at which some steps have had the same delay for a whole window.
+    fn signs(slow: &[(Step, u64)]) -> NodeSigns {
+        let mut signs = NodeSigns::default();
+        for (step, delay_ms) in slow {
+            signs.delays[*step] = Delay { high: ms(*delay_ms), worst: ms(*delay_ms) };
+        }
+        signs
+    }
+
+    fn usual(delay_ms: u64) -> Usual {
+        Steps::of(|_| Some(ms(delay_ms)))
     }
 
     #[test]
-    fn a_delay_is_a_symptom_only_if_most_peers_are_much_faster() {
-        for (own, peers, expected) in [
-            (2_000, &[5, 5][..], Some(LogStalls)),
-            (2_000, &[5, 5, 5, 2_000], Some(LogStalls)),
-            (2_000, &[5, 2_000], None),
-            (2_000, &[700, 700], None),
-            (2_000, &[], None),
-            (100, &[1, 1], None),
+    fn a_step_is_slow_only_above_its_floor_and_if_the_peers_are_much_faster() {
+        use Step::*;
+        for (own, usual_ms, expected) in [
+            (&[(Log, 2_000)][..], 5, Some(Stalls(Log))),
+            (&[(Log, 2_000)], 700, None),
+            (&[(Log, 40)], 5, Some(Slow(Log))),
+            (&[(Log, 14)], 1, None),
+            (&[(Read, 20), (Log, 4)], 1, Some(Slow(Read))),
+            (&[(Link, 200)], 1, None),
+            (&[(Link, 300)], 1, Some(Slow(Link))),
+            (&[(Link, 600), (Log, 2_000)], 1, Some(Stalls(Link))),
+            (&[(Link, 600), (Log, 700), (Threads, 1_400)], 1, Some(Stalls(Threads))),
+            (&[(Log, 2_000), (Threads, 1_400)], 1, Some(Stalls(Log))),
+            (&[(Checkpoint, 9_000)], 1, None),
         ] {
-            let usual = Delays::usual(&Vec::from_iter(peers.iter().copied().map(log)));
-            let signs = NodeSigns { delays: log(own), is_syncing: true, ..NodeSigns::default() };
-            assert_eq!(signs.symptom(usual, BEAT), expected, "{own} beside {peers:?}");
+            assert_eq!(signs(own).symptom(&usual(usual_ms), BEAT), expected, "{own:?} {usual_ms}");
         }
+        assert_eq!(signs(&[(Log, 2_000)]).symptom(&Usual::default(), BEAT), None, "it is alone");
+    }
+
+    #[test]
+    fn a_heavy_tenant_explains_slow_syncs_and_reads() {
+        let own = signs(&[(Step::Log, 60), (Step::Read, 50)]);
+        assert_eq!(own.symptom(&usual(1), BEAT), Some(Slow(Step::Log)));
+        let loaded = NodeSigns { write_load: time_to_write(4 << 20), ..own };
+        assert_eq!(loaded.symptom(&usual(1), BEAT), None);
+    }
+
+    #[test]
+    fn one_short_stall_is_no_symptom_but_two_are() {
+        let mut window = Window::default();
+        let mut symptom_after_stall = || {
+            for sample_ms in [250, 500, 750, 1_000, 1, 1, 1, 1] {
+                window.add(ms(sample_ms));
+            }
+            let mut signs = NodeSigns::default();
+            signs.delays[Step::Log] = window.delay();
+            signs.symptom(&usual(1), BEAT)
+        };
+        assert_eq!(symptom_after_stall(), None);
+        assert_eq!(symptom_after_stall(), Some(Stalls(Step::Log)));
     }
 
     #[test]
@@ -281,7 +309,7 @@ mod tests {
             (ReplicaSigns { lag: 4 * BEAT, sets_pace: true, ..well }, 1, None),
             (ReplicaSigns { lag: 8 * BEAT, ..well }, 700, None),
         ] {
-            assert_eq!(signs.symptom(Some(log(sync_ms)), BEAT), expected, "{signs:?}");
+            assert_eq!(signs.symptom(&usual(sync_ms), BEAT), expected, "{signs:?}");
         }
     }
 

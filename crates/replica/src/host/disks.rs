@@ -101,11 +101,6 @@ impl Disks {
         Some(SLOW_MIN.max(most.saturating_mul(SLOW_FACTOR)))
     }
 
-    /// An idle disk cannot show that it has recovered, so its old scores stop counting.
-    fn lags_now(&self) -> bool {
-        self.is_slow && self.lags && self.idle < CALM_WINDOWS
-    }
-
     /// Ends a window. Returns the value to report, if the window has a score.
     fn end_window(&mut self, now: Time) -> Option<Duration> {
         let (total, count) = std::mem::take(&mut self.syncs);
@@ -148,11 +143,6 @@ impl Host {
     #[must_use]
     pub fn has_slow_disk(&self) -> bool {
         self.disks.is_slow
-    }
-
-    /// Whether the disk is slow now. A node lets others lead for some time after that.
-    pub(crate) fn does_disk_lag(&self) -> bool {
-        self.disks.lags_now()
     }
 
     /// The other nodes that should not lead, because their disks are slow or almost full.
@@ -217,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_disk_without_work_stops_lagging_but_still_yields() {
+    fn a_slow_disk_without_work_still_yields_but_its_old_scores_expire() {
         let mut disks = Disks::default();
         let report = DiskReport { sync_us: Some(1_000), yields: false };
         disks.reports.insert(NodeId(2), (report, Time(u64::MAX)));
@@ -229,13 +219,12 @@ mod tests {
                 disks.end_window(Time(0));
             }
             assert!(disks.is_slow);
-            disks.lags_now()
+            disks.lags
         };
         assert!(lags_after(5, Some(80)));
-        assert!(lags_after(CALM_WINDOWS - 1, None));
-        assert!(!lags_after(1, None));
+        assert!(lags_after(CALM_WINDOWS, None));
         assert!(lags_after(1, Some(80)));
-        assert!(!lags_after(CALM_WINDOWS, None));
+        assert!(lags_after(CALM_WINDOWS, None));
         assert!(!lags_after(1, Some(1)), "one fast write has revived the old scores");
     }
 }

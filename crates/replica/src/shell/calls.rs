@@ -110,6 +110,18 @@ impl Calls {
         body: Bytes,
         transport: &dyn Transport,
     ) -> Option<Bytes> {
+        // With `send`, the request overtakes the entries that wait for the lane.
+        self.ask_by(group, to, body, |packets| transport.send(to, packets)).await
+    }
+
+    /// Like [`ask`](Self::ask), but the caller sends the request.
+    pub(crate) async fn ask_by(
+        &self,
+        group: Option<GroupId>,
+        to: NodeId,
+        body: Bytes,
+        send: impl FnOnce(&mut Vec<Packet>),
+    ) -> Option<Bytes> {
         let (sender, answer) = oneshot::channel();
         let id = group.map_or(0, |group| group.0 << GROUP_SHIFT)
             | self.counter.fetch_add(1, Ordering::Relaxed);
@@ -123,8 +135,7 @@ impl Calls {
             calls.insert(id, (to, sender));
         }
         let _call = Call { waiting: &self.waiting, group, id };
-        // With `send`, the request overtakes the entries that wait for the lane.
-        transport.send(to, &mut vec![Packet::Request { id, body }]);
+        send(&mut vec![Packet::Request { id, body }]);
         answer.await.ok()
     }
 

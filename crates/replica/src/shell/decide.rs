@@ -165,7 +165,6 @@ fn publish_disks(shared: &Shared, host: &Host, yielding: &mut Vec<NodeId>) {
         *yielding = host.yielding_nodes().to_vec();
         shared.yielding.lock().clone_from(yielding);
     }
-    shared.vitals.does_disk_lag.store(host.does_disk_lag(), Ordering::Relaxed);
     let is_slow = host.has_slow_disk();
     if shared.has_slow_disk.load(Ordering::Relaxed) != is_slow {
         shared.has_slow_disk.store(is_slow, Ordering::Relaxed);

@@ -160,6 +160,8 @@ impl<'a> Writer<'a> {
             self.log.try_append(&self.waiting.operations()[..turn])?;
         self.appended = self.waiting.split_to(elements);
         self.sizes.extend(self.appended.operations().iter().map(|of| (of.0, size_bytes(of))));
+        let bytes = self.sizes.iter().map(|(_, bytes)| bytes).sum();
+        self.shared.vitals.largest_write_bytes.fetch_max(bytes, Ordering::Relaxed);
         let is_complete = self.sync()? && elements == turn;
         self.idle_since = clock::now();
         self.record(self.idle_since.since(began));
@@ -172,6 +174,7 @@ impl<'a> Writer<'a> {
         if total > 0 {
             self.pace.wrote(total, took);
             self.shared.last_sync_ms.store(took.as_millis() as u64, Ordering::Relaxed);
+            self.shared.vitals.largest_write_bytes.fetch_max(total, Ordering::Relaxed);
         }
         self.shared.turn_bytes.store(self.pace.usual_bytes(), Ordering::Relaxed);
         self.shared.log_latency_ms.store(self.pace.latency().as_millis() as u64, Ordering::Relaxed);

@@ -1,11 +1,12 @@
 //! Collects what a service needs to judge whether this node and its replicas keep up.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 
-use conclave_consensus::{GroupId, Time};
+use bytes::Bytes;
+use conclave_consensus::{GroupId, NodeId, Time};
 use conclave_storage::scheduling::Progress;
 use parking_lot::Mutex;
 
@@ -13,7 +14,8 @@ use super::{Handle, checkpoint, clock, group::Group};
 
 #[derive(Debug, Default)]
 pub(super) struct Vitals {
-    pub(super) does_disk_lag: AtomicBool,
+    /// See [`Handle::take_largest_write`].
+    pub(super) largest_write_bytes: AtomicUsize,
     /// The groups for [`Handle::take_active`]. `None` before its first call, so that the list does
     /// not grow in a program that never takes it.
     active: Mutex<Option<Vec<GroupId>>>,
@@ -92,10 +94,17 @@ impl Handle {
         self.shared.groups.read(group, |known| known.account.open_watch_turn())?
     }
 
-    /// Like [`has_slow_disk`](Self::has_slow_disk), without the time after a recovery.
+    /// Like [`ask`](Self::ask), but the request takes the bulk lane.
+    pub async fn ask_in_bulk(&self, node: NodeId, question: Bytes) -> Option<Bytes> {
+        let transport = self.shared.transport();
+        let send = |packets: &mut Vec<_>| transport.send_in_bulk(node, packets);
+        self.shared.calls.ask_by(None, node, question, send).await
+    }
+
+    /// The bytes of the largest write of the log that has begun or ended since the last call.
     #[must_use]
-    pub fn does_disk_lag(&self) -> bool {
-        self.shared.vitals.does_disk_lag.load(Ordering::Relaxed)
+    pub fn take_largest_write(&self) -> usize {
+        self.shared.vitals.largest_write_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// The duration of the last write and sync of the log.

@@ -526,11 +526,15 @@ impl Drop for TcpTransport {
 
 impl Transport for TcpTransport {
     fn send(&self, to: NodeId, packets: &mut Vec<Packet>) {
-        self.queue(to, packets, None);
+        self.queue(to, packets, None, Packet::lane);
     }
 
     fn send_fairly(&self, to: NodeId, packets: &mut Vec<Packet>, budget: &Budget) {
-        self.queue(to, packets, Some(budget));
+        self.queue(to, packets, Some(budget), Packet::lane);
+    }
+
+    fn send_in_bulk(&self, to: NodeId, packets: &mut Vec<Packet>) {
+        self.queue(to, packets, None, |_| Lane::Bulk);
     }
 
     fn checks_incarnations(&self) -> bool {
@@ -539,12 +543,18 @@ impl Transport for TcpTransport {
 }
 
 impl TcpTransport {
-    fn queue(&self, to: NodeId, packets: &mut Vec<Packet>, budget: Option<&Budget>) {
+    fn queue(
+        &self,
+        to: NodeId,
+        packets: &mut Vec<Packet>,
+        budget: Option<&Budget>,
+        lane_of: impl Fn(&Packet) -> Lane,
+    ) {
         if packets.is_empty() {
             return;
         }
         match self.shared.peers.read().get(&to) {
-            Some(peer) => peer.send(packets, budget),
+            Some(peer) => peer.send(packets, budget, lane_of),
             None => {
                 self.shared.dropped_unknown_peer.add(packets.len() as u64);
                 packets.clear();

@@ -163,11 +163,16 @@ impl Peer {
         }
     }
 
-    pub(super) fn send(&self, packets: &mut Vec<Packet>, budget: Option<&Budget>) {
+    pub(super) fn send(
+        &self,
+        packets: &mut Vec<Packet>,
+        budget: Option<&Budget>,
+        lane_of: impl Fn(&Packet) -> Lane,
+    ) {
         let [consensus, bulk] = &self.links;
         let (mut consensus_waiting, mut bulk_waiting) = (None, None);
         for packet in packets.drain(..) {
-            let (link, waiting) = match packet.lane() {
+            let (link, waiting) = match lane_of(&packet) {
                 Lane::Consensus => (consensus, &mut consensus_waiting),
                 Lane::Bulk => (bulk, &mut bulk_waiting),
             };
