@@ -31,13 +31,14 @@ pub(super) struct Arrival<'a> {
 }
 
 impl Arrival<'_> {
-    /// The replica, without what only the member of the client knows: its grade and its floor.
+    /// The replica, without what only the member of the client needs to know.
     pub(super) fn own(&self) -> Own {
         let backend = &self.context.backend;
         Own {
             grade: Grade::Fit,
             standing: backend.standing(),
             is_learner: backend.is_learner(),
+            names_leader: false,
             lacks_role: self.lacks_role(),
             is_below_floor: false,
             knows_floor: true,

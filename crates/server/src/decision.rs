@@ -95,6 +95,8 @@ pub(super) struct Own {
     pub(super) grade: Grade,
     pub(super) standing: Standing,
     pub(super) is_learner: bool,
+    /// A replica can name a leader that it reaches badly, or no longer reaches.
+    pub(super) names_leader: bool,
     /// Whether the replica does not know yet how it must treat the call.
     pub(super) lacks_role: bool,
     /// Whether the replica lacks a revision that the client's member has shown. See `floors`.
@@ -163,6 +165,10 @@ pub(super) fn decide(call: &Call, view: &View<'_>, waited: Duration) -> Step {
         Route::Here if !view.is_ready(call) => (Step::Wait, Refusal::Starting),
         Route::Here => (Step::Serve, Refusal::Unserved),
         Route::Elsewhere(members) => (Step::Forward(members), Refusal::Unserved),
+        // Links that lose packets count as cut, but a call can still pass them.
+        Route::Nowhere if view.own.is_some_and(|own| own.has_passed_barrier) => {
+            (Step::Serve, Refusal::Unserved)
+        }
         Route::Nowhere => (view.without_quorum(call), Refusal::CutOff),
     };
     if obstacle == Refusal::Unserved && view.failed_for.is_none() {
@@ -174,10 +180,15 @@ pub(super) fn decide(call: &Call, view: &View<'_>, waited: Duration) -> Step {
     }
 }
 
-/// False if this member knows that most replicas of a store are down.
+/// Whether the replicas that this member does not reach, and that are not down, could be a quorum.
 pub(super) fn may_have_quorum(verdicts: &Verdicts, others: &[u64], has_own: bool) -> bool {
-    let down = others.iter().filter(|member| verdicts.down.contains(member));
-    2 * down.count() < others.len() + usize::from(has_own)
+    let unknown =
+        others.iter().filter(|it| !is_reachable(verdicts, it) && !verdicts.down.contains(it));
+    2 * unknown.count() > others.len() + usize::from(has_own)
+}
+
+fn is_reachable(verdicts: &Verdicts, member: &u64) -> bool {
+    verdicts.others.get(member).is_none_or(|grades| grades.node < Grade::CutOff)
 }
 
 impl View<'_> {
@@ -239,19 +250,19 @@ impl View<'_> {
             Demand::Events => call.is_idle && !call.has_begun && self.sends_away(call),
             demand => demand >= Demand::Barrier,
         };
-        let is_reachable = |member: &u64| {
-            self.verdicts.others.get(member).is_none_or(|grades| grades.node < Grade::CutOff)
-        };
-        let reachable = Vec::from_iter(self.others.iter().copied().filter(is_reachable));
+        let others = self.others.iter().copied();
+        let reachable = Vec::from_iter(others.filter(|member| is_reachable(self.verdicts, member)));
         match self.own {
+            None if !needs_quorum && !reachable.is_empty() => Step::Forward(reachable),
+            // The links may only be bad.
+            None if !self.sends_away(call) => Step::Forward(self.others.to_vec()),
             _ if needs_quorum => Step::Wait,
             Some(own) if self.is_ready(call) && (own.knows_token || call.has_begun) => Step::Serve,
-            None if !reachable.is_empty() => Step::Forward(reachable),
             _ => Step::Wait,
         }
     }
 
-    /// Whether the sender should try another member. If most replicas are down, that cannot help.
+    /// Whether a member without a quorum can expect that the sender finds one elsewhere.
     fn sends_away(&self, call: &Call) -> bool {
         call.sender != Sender::Other
             && may_have_quorum(self.verdicts, self.others, self.own.is_some())
@@ -268,17 +279,18 @@ impl View<'_> {
             return (is_cut_off && self.sends_away(call))
                 .then_some((self.request_timeout, obstacle));
         }
-        if call.requires_leader && has_lost_quorum {
+        let names_leader = self.own.is_some_and(|own| own.names_leader);
+        if call.requires_leader && has_lost_quorum && !(names_leader && self.sends_away(call)) {
             // As in etcd, a stream outlives a short time without a leader.
-            return Some((
-                if call.has_begun { WAIT_MAX } else { Duration::ZERO },
-                Refusal::NoLeader,
-            ));
+            let waits = call.has_begun || names_leader;
+            return Some((if waits { WAIT_MAX } else { Duration::ZERO }, Refusal::NoLeader));
         }
-        if is_cut_off && *step != Step::Wait && call.demand != Demand::Events {
-            return self.failed_for.map(|_| (self.request_timeout, Refusal::Unserved));
+        if is_cut_off && *step != Step::Wait && call.demand != Demand::Events && !call.is_idle {
+            return self.failed_for.map(|_| (self.request_timeout, Refusal::Timeout));
         }
-        if self.sends_away(call) && (call.has_begun || !call.is_idle) {
+        let goes_elsewhere =
+            if is_cut_off { self.sends_away(call) } else { call.sender != Sender::Other };
+        if goes_elsewhere && (call.has_begun || !call.is_idle) {
             return Some(match obstacle {
                 Refusal::CutOff => (call.pause, obstacle),
                 _ if call.has_begun => (self.request_timeout, obstacle),

@@ -157,6 +157,7 @@ impl OtherStores {
                 knows_floor: !reads
                     || self.stores.verdicts().is_none()
                     || self.floors.is_known(backend),
+                names_leader: grade == Grade::CutOff && backend.raft().leader.is_some(),
                 knows_token: grade < Grade::CutOff || arrival.knows_token(),
                 has_passed_barrier: course.has_passed_barrier,
                 ..arrival.own()

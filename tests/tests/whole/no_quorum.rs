@@ -18,7 +18,7 @@ use crate::{
     go_client::{GoClient, KEY, Read, STALE},
     plain::{Watching, of_key, read_like_go, start},
     service::keep_lease,
-    sickness::Sickness::CutOff,
+    sickness::Sickness::{CutOff, LosesLargePackets},
 };
 
 /// Kills all nodes but the first.
@@ -244,5 +244,21 @@ async fn a_member_that_has_forwarded_reads_does_not_go_back_after_its_start() ->
     let reading = async || plain.read_once(Read::Serializable).await;
     let first = tokio::join!(testbed::retry("a weak read succeeds", reading), healing).0;
     ensure!(first.revision >= shown, "{} follows {shown}", first.revision);
+    Ok(())
+}
+
+/// With a wrong MTU, etcd serves small calls as usual.
+#[testbed::test]
+async fn a_member_with_a_bad_link_serves_the_clients_that_have_no_other() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (cluster, clients) = start(3, "raft", &directory).await?;
+    LosesLargePackets.begin(&cluster, 0, 0, &Process::new("sickness"));
+    sleep(10 * SECOND).await;
+    ensure!(!cluster.passes_readyz(0).await, "the member has not noticed its link");
+    for client in &clients {
+        for client in [client.plain_at(0), client.only_at(0)] {
+            timeout(2 * SECOND, client.put()).await??;
+        }
+    }
     Ok(())
 }

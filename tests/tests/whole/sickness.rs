@@ -132,6 +132,11 @@ impl Sickness {
         }
     }
 
+    /// Whether the node counts as reaching no quorum.
+    fn isolates(self) -> bool {
+        matches!(self, CutOff | Mute | LosesPackets | LosesLargePackets | Flaps)
+    }
+
     /// The reason in the status has one of these texts.
     fn words(self) -> &'static [&'static str] {
         match self {
@@ -182,8 +187,8 @@ impl Operator {
                 outcome = watch(&at_node, &seen) => outcome,
             }
         };
-        // A node that reaches no peer can do nothing for a plain client, and a starved one is slow.
-        let is_useless = all.iter().any(|sickness| matches!(sickness, CutOff | Mute | Starved));
+        // A node with a bad network can do little for a plain client, and a starved one is slow.
+        let is_useless = all.iter().any(|sickness| sickness.isolates() || *sickness == Starved);
         let both = crate::plain::beside(clients, if is_useless { peer } else { node });
         let outcome = Promise::DURING_FAULT.check(&both, work).await;
         cause.kill();
@@ -251,9 +256,7 @@ async fn check_node(
     clients: &[GoClient],
     seen: &Cell<i64>,
 ) -> Result<()> {
-    let is_alone = all.iter().any(|sickness| {
-        matches!(sickness, CutOff | Mute | LosesPackets | LosesLargePackets | Flaps)
-    });
+    let is_alone = all.iter().any(|sickness| sickness.isolates());
     if is_alone || all == [LogHangs] || all == [DiskFull] {
         ensure!(!cluster.passes_readyz(node).await, "check health: a useless node is ready");
     }

@@ -144,6 +144,8 @@ struct Peer {
     contact: Contact,
     /// For this number of looks, a full-size packet may still wait behind a snapshot.
     crowded_looks: u32,
+    /// For this number of looks, a peer that refused connections may still be starting.
+    down_looks: u32,
     is_slow: bool,
 }
 
@@ -155,6 +157,8 @@ impl Peer {
         let sends_snapshot = sent_bytes > u64::from(WINDOW_BEATS) * FULL_SIZE_BYTES as u64;
         self.crowded_looks =
             if sends_snapshot { WINDOW_BEATS } else { self.crowded_looks.saturating_sub(1) };
+        self.down_looks =
+            if contact.is_refused { CONFIRM_BEATS } else { self.down_looks.saturating_sub(1) };
         self.contact = contact;
         let link = &mut self.link;
         // A process that has ended says nothing about the link.
@@ -271,9 +275,9 @@ impl Peers {
         Delay { high: median(|link| link.high), worst: median(|link| link.worst) }
     }
 
-    /// The members that are silent and refuse connections.
+    /// The members that are silent, and have refused connections a moment ago.
     pub(super) fn down(&self) -> BTreeSet<u64> {
-        let down = self.0.iter().filter(|(_, peer)| peer.is_silent() && peer.contact.is_refused);
+        let down = self.0.iter().filter(|(_, peer)| peer.is_silent() && peer.down_looks > 0);
         down.map(|(member, _)| *member).collect()
     }
 

@@ -13,6 +13,7 @@ const FIT: Own = Own {
     grade: Grade::Fit,
     standing: Standing::CURRENT,
     is_learner: false,
+    names_leader: false,
     lacks_role: false,
     is_below_floor: false,
     knows_floor: true,
@@ -152,18 +153,18 @@ fn a_member_that_knows_that_no_quorum_exists_acts_like_etcd() {
 }
 
 #[test]
-fn a_member_without_a_replica_and_without_peers_lets_calls_wait() {
+fn a_member_without_a_replica_and_without_peers_keeps_trying() {
     expect![[r#"
-        write           CutOff                    wait, Timeout at 7 s
-        read            CutOff                    wait, Timeout at 7 s
-        weak read       CutOff                    wait, Timeout at 7 s
-        new watch       CutOff                    wait
-        open watch      CutOff                    wait
-        renewal         CutOff                    wait, Timeout at 7 s
-        waiter          wait, CutOff at 7 s       wait
-        snapshot        CutOff                    wait, Timeout at 7 s
+        write           CutOff                    forward
+        read            CutOff                    forward
+        weak read       CutOff                    forward
+        new watch       CutOff                    forward
+        open watch      CutOff                    forward
+        renewal         CutOff                    forward
+        waiter          wait, CutOff at 7 s       forward
+        snapshot        CutOff                    forward
         hasleader       NoLeader                  NoLeader
-        open hasleader  wait, NoLeader at 2 s     wait, NoLeader at 2 s
+        open hasleader  wait, NoLeader at 2 s     forward, NoLeader at 2 s
     "#]]
     .assert_eq(&table(Situation { own: None, ..with(CUT_OFF, Grade::CutOff) }));
 }
