@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::Result;
-use xtask::{command, skipped, workspace};
+use xtask::{command, real_clients, skipped, workspace};
 
 use crate::stages::{self, Stage};
 
@@ -23,12 +23,13 @@ const SIMULATIONS: [&str; 4] = [
     "--engine paxos --seeds 125..200 --once",
 ];
 /// The packages that are not members of the workspace.
-const SEPARATE: [&str; 5] = [
+const SEPARATE: [&str; 6] = [
     "benches/peers-consensus",
     "benches/peers-hashring",
     "crates/api/generator",
     "fuzz",
     "tests/etcd-client",
+    "tests/real-clients/rust",
 ];
 /// The examples that need no running cluster and end by themselves.
 const EXAMPLES: [&str; 12] = [
@@ -103,9 +104,39 @@ fn background() -> Vec<Stage> {
         Stage::cargo("programs of the kept release", "xtask prove released-programs"),
         Stage::cargo("tier search", "xtask test --tier=search"),
     ];
+    stages.extend(lints_of_clients());
     let threads = thread::available_parallelism().map_or(1, |count| count.get());
     let simulate = |run| built("optimised/conclave-sim", &format!("{run} --threads {threads}"));
     stages.extend(SIMULATIONS.map(simulate));
+    stages
+}
+
+/// Checks the clients of `cargo xtask prove clients` that are not in Rust.
+fn lints_of_clients() -> Vec<Stage> {
+    let shell = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).current_dir(real_clients::sources());
+        shell.env("MYPY_CACHE_DIR", workspace::target().join("mypy")).env("RUFF_NO_CACHE", "true");
+        shell
+    };
+    // With the settings of `cargo xtask peers`, the libraries are compiled already.
+    let vet = format!("CGO_ENABLED=0 go -C ../../benches/peers vet -trimpath {}", real_clients::GO);
+    let lints = [
+        ("go", shell(&format!("! gofmt -d client.go | grep . && {vet}"))),
+        ("ruff", shell("ruff check . && ruff format --check .")),
+        ("mypy", shell("mypy --strict --ignore-missing-imports watch.py")),
+        ("mvn", real_clients::compile_java()),
+    ];
+    let mut stages = Vec::new();
+    for (program, lint) in lints {
+        if workspace::on_path(program).is_some() {
+            stages.push(Stage::new(&format!("{program} on the real clients"), lint));
+        } else {
+            skipped::record(&format!(
+                "a client was not checked, because {program} is not installed"
+            ));
+        }
+    }
     stages
 }
 

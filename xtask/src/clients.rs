@@ -35,7 +35,7 @@ pub(crate) static CLIENTS: [Client; 5] = [
 
 /// Runs the tests of `tests/etcd-client`: first in the store `default`, and then in another store.
 fn etcd_client(endpoints: &[String]) -> Result<()> {
-    let mut test = etcd_client_tests()?;
+    let mut test = with_protoc("test", "tests/etcd-client")?;
     command::run_within(test.env("ENDPOINTS", endpoints.join(",")), LIMIT)?;
     let (node, store, domain) = (workspace::tested_node()?, "tenant", "stores.example");
     if !node.ends_with("conclave") {
@@ -50,10 +50,10 @@ fn etcd_client(endpoints: &[String]) -> Result<()> {
     command::run_within(test.env("STORE_HOST", format!("{store}.{domain}")), LIMIT)
 }
 
-/// The command that runs the tests of `tests/etcd-client`. The build of these tests needs `protoc`.
-/// A dependency of the tests provides this program.
-fn etcd_client_tests() -> Result<Command> {
-    let manifest = workspace::root().join("tests").join("etcd-client").join("Cargo.toml");
+/// A subcommand of cargo for the package in `folder`, whose build needs `protoc`. A dependency of
+/// the package provides this program.
+pub(crate) fn with_protoc(subcommand: &str, folder: &str) -> Result<Command> {
+    let manifest = workspace::root().join(folder).join("Cargo.toml");
     let manifest = manifest.to_string_lossy();
     let host = host_triple()?;
     let metadata =
@@ -64,9 +64,9 @@ fn etcd_client_tests() -> Result<Command> {
     ensure!(metadata.status.success(), "cargo metadata of {manifest} failed");
     let metadata: Value = serde_json::from_slice(&metadata.stdout)?;
     let protoc = vendored_protoc(&metadata)?;
-    let mut test = command::cargo(["test", "--locked", "--manifest-path", &*manifest]);
-    test.env("PROTOC", protoc).env("CARGO_TARGET_DIR", workspace::target());
-    Ok(test)
+    let mut cargo = command::cargo([subcommand, "--locked", "--manifest-path", &*manifest]);
+    cargo.env("PROTOC", protoc).env("CARGO_TARGET_DIR", workspace::target());
+    Ok(cargo)
 }
 
 /// Runs `benches/peers/stores`, which uses etcd's client for Go in several stores.

@@ -9,6 +9,7 @@ pub mod command;
 pub mod engine;
 pub mod gateway;
 pub mod postgres;
+pub mod real_clients;
 pub mod server;
 pub mod skipped;
 pub mod workspace;

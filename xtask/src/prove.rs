@@ -198,6 +198,15 @@ pub(crate) enum Proof {
         #[arg(long, value_enum, default_value_t)]
         engine: Engine,
     },
+    /// Run clients in Go, Python, Java and Rust, and Patroni, through the same faults on etcd and
+    /// on Conclave. Prints both results, and fails if a client gets less from Conclave.
+    Clients {
+        /// Run only the rows whose client or fault contains this text.
+        rows: Option<String>,
+        /// The consensus engine.
+        #[arg(long, value_enum, default_value_t, env = "CONCLAVE_TEST_ENGINE")]
+        engine: Engine,
+    },
     /// Install the Helm chart under a real Kubernetes, and change the release while a tenant works.
     /// The kubelet runs in a virtual machine (needs Debian and qemu).
     Kubernetes,
@@ -209,8 +218,8 @@ pub(crate) enum Proof {
     RustVersions,
     /// Run all proofs: released programs, old compilers, crash points, a full disk, power cuts,
     /// exploration, placement, users, two-phase commit, transactions across stores, transfers (if
-    /// PostgreSQL is installed), an upgrade, the soak, real programs, mutants, stores and locks.
-    /// Then run five hundred simulated hours and ten rounds of all scenarios on each engine.
+    /// PostgreSQL is installed), an upgrade, the soak, real programs, clients, mutants, stores and
+    /// locks. Then run five hundred simulated hours and ten rounds of all scenarios on each engine.
     All(Seeds),
 }
 
@@ -237,6 +246,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Soak { minutes, seed } => soak(*minutes, *seed),
         Proof::Whole { minutes, seeds } => whole(*minutes, *seeds),
         Proof::Real { test, engine } => real::run(test.as_deref(), *engine),
+        Proof::Clients { rows, engine } => real::clients(rows.as_deref(), *engine),
         Proof::Kubernetes => real::kubernetes(),
         Proof::ReleasedPrograms => released::programs(),
         Proof::RustVersions => rust_versions::run(),
@@ -258,6 +268,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
             soak(SOAK_MINUTES, seeds.first_seed)?;
             whole(WHOLE_MINUTES, *seeds)?;
             real::run(None, Engine::Raft)?;
+            real::clients(None, Engine::Raft)?;
             mutants::run(&mutants::Args::default())?;
             stores(STORES_HOURS, *seeds)?;
             locks(HANDOVERS, None, *seeds)?;

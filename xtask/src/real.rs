@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use xtask::{command, engine::Engine, workspace};
 
-use crate::{cluster, test::proofs};
+use crate::{clients, cluster, peers, test::proofs};
 
 /// Time limit for all tests, including the installation of programs.
 const LIMIT: Duration = Duration::from_secs(45 * 60);
@@ -28,6 +28,20 @@ pub(crate) fn run(wanted: Option<&str>, engine: Engine) -> Result<()> {
     let mut test = command::cargo(["test", "--workspace", "--test", "deploy", "--"]);
     test.args(["chart::", "authorities::"]);
     command::run(test.env("PATH", env::join_paths(path)?))
+}
+
+/// `cargo xtask prove clients`. The load is light, so the node needs no optimisation.
+pub(crate) fn clients(rows: Option<&str>, engine: Engine) -> Result<()> {
+    if workspace::peer("etcd").and(workspace::peer("etcdctl")).is_err() {
+        peers::run()?;
+    }
+    let node = std::path::absolute(workspace::tested_node()?)?;
+    command::run(&mut clients::with_protoc("build", "tests/real-clients/rust")?)?;
+    for mut test in proofs::tests_in("test", "clients", "")? {
+        test.env("CONCLAVE_BIN", &node).env("CONCLAVE_TEST_ENGINE", engine.name());
+        command::run_within(test.env("CONCLAVE_TEST_ROWS", rows.unwrap_or_default()), LIMIT)?;
+    }
+    Ok(())
 }
 
 /// `cargo xtask prove kubernetes`.

@@ -1,10 +1,11 @@
 //! Runs programs of other projects against clusters with TLS, users and named stores. Start these
-//! tests with `cargo xtask prove real`.
+//! tests with `cargo xtask prove real`. The module [`clients`] has a proof of its own.
 //!
 //! The programs need host names and paths that this machine lacks. So they run in namespaces of
 //! Linux, with their own `/etc/hosts`. The tests change no setting of the machine.
 
 mod chart;
+mod clients;
 mod disturbances;
 mod go_client;
 mod kube_apiserver;

@@ -4,6 +4,7 @@
 //! The test changes Patroni's shared settings through the primary. The standby learns them from its
 //! watch. Patroni opens this watch again after each error, and logs the error.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -26,8 +27,8 @@ const STORE: &str = "patroni";
 const MOVED: &str =
     "watchprefix failed: <Unavailable error: 'etcdserver: server stopped', code: 14>";
 
-struct Database {
-    process: Process,
+pub(crate) struct Database {
+    pub(crate) process: Process,
     /// The port of Patroni's own API.
     port: u16,
     /// The number of lines of the log that earlier reports have read.
@@ -45,15 +46,32 @@ fn configure(port: u16, change: &Json) -> Result<String> {
     output(request(port, "config")?.args(["--request", "PATCH", "--data", &change.to_string()]))
 }
 
+/// Adds the user to the section `etcd3` of the settings.
+pub(crate) fn add_login(etcd: &mut Json) {
+    etcd["username"] = json!(USER);
+    etcd["password"] = json!(PASSWORD);
+}
+
 impl Database {
     fn start(trial: &Trial, dir: &Path, name: &str) -> Result<Self> {
-        let ports = Ports::free(1)[0];
-        let [api, sql] = [ports.client, ports.peer].map(|port| format!("127.0.0.1:{port}"));
         let section = pages::block(STORE, "yaml")?.replace("/etc/conclave", &dir.to_string_lossy());
         let mut etcd = yaml::parse(&section)?[0]["etcd3"].take();
         // Patroni must learn the other addresses from the list of members.
         etcd["hosts"] = json!(format!("127.0.0.1:{}", trial.ports()[0].client));
-        (etcd["username"], etcd["password"]) = (json!(USER), json!(PASSWORD));
+        add_login(&mut etcd);
+        Self::with(programs::patroni()?.as_os_str(), &etcd, 1, dir, name)
+    }
+
+    /// Starts this program with this section `etcd3`. Its cycle has `loop_wait` seconds.
+    pub(crate) fn with(
+        patroni: &OsStr,
+        etcd: &Json,
+        loop_wait: u32,
+        dir: &Path,
+        name: &str,
+    ) -> Result<Self> {
+        let ports = Ports::free(1)[0];
+        let [api, sql] = [ports.client, ports.peer].map(|port| format!("127.0.0.1:{port}"));
         // The PATH may have links to only some of PostgreSQL's programs.
         let linked = postgres::programs().context("install the server of PostgreSQL")?;
         let initdb = linked.join("initdb").canonicalize()?;
@@ -63,7 +81,10 @@ impl Database {
             "restapi": { "listen": api, "connect_address": api },
             "watchdog": { "mode": "off" },
             "etcd3": etcd,
-            "bootstrap": { "dcs": { "loop_wait": 1 }, "initdb": ["no-sync", { "auth": "trust" }] },
+            "bootstrap": {
+                "dcs": { "loop_wait": loop_wait },
+                "initdb": ["no-sync", { "auth": "trust" }],
+            },
             "postgresql": {
                 "listen": sql,
                 "connect_address": sql,
@@ -81,13 +102,13 @@ impl Database {
         let file = dir.join(format!("{name}.yml"));
         fs::write(&file, settings.to_string())?;
         let mut command = for_store(dir, STORE)?;
-        command.arg(programs::patroni()?).arg(file);
+        command.arg(patroni).arg(file);
         let process = Process::start(&mut command, dir.join(format!("{name}.log")))?;
         Ok(Self { process, port: ports.client, lines_read: 0 })
     }
 
     /// Waits until the database has a role, and returns its state.
-    fn wait_for(&mut self, role: &str) -> Result<Json> {
+    pub(crate) fn wait_for(&mut self, role: &str) -> Result<Json> {
         let ask = |_: &Process| output(&mut request(self.port, role)?);
         Ok(serde_json::from_str(&self.process.wait_until(&format!("it is the {role}"), ask)?)?)
     }

@@ -1,6 +1,6 @@
 //! Finds the programs of other projects on the PATH, or installs them in `target/real`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -35,21 +35,29 @@ pub(crate) fn from_conda(name: &str, package: &str) -> Result<PathBuf> {
 }
 
 pub(crate) fn patroni() -> Result<PathBuf> {
-    installed("patroni", |prefix| {
-        let python = required("python3", "Python 3 with the module venv")?;
-        command::run(Command::new(python).args(["-m", "venv"]).arg(&prefix))?;
-        let package = "patroni[etcd3,psycopg2-binary]";
-        command::run(Command::new(prefix.join("bin/pip")).args(["install", "--quiet", package]))
-    })
+    installed("patroni", |prefix| pip(&prefix, "patroni[etcd3,psycopg2-binary]"))
+}
+
+/// Installs packages in a virtual environment of Python. Spaces separate them.
+pub(crate) fn pip(prefix: &Path, packages: &str) -> Result<()> {
+    let python = required("python3", "Python 3 with the module venv")?;
+    command::run(Command::new(python).args(["-m", "venv"]).arg(prefix))?;
+    let mut pip = Command::new(prefix.join("bin/pip"));
+    command::run(pip.args(["install", "--quiet"]).args(packages.split(' ')))
 }
 
 /// Builds the program in `benches/peers/watches`.
 pub(crate) fn watches() -> Result<PathBuf> {
     let program = workspace::target().join("real/watches");
+    build_go(&program, "./watches")?;
+    Ok(program)
+}
+
+/// Builds a program with the Go module in `benches/peers`. `source` is a path from there.
+pub(crate) fn build_go(program: &Path, source: &str) -> Result<()> {
     let mut build = Command::new(required("go", "Go 1.26 or later")?);
     build.current_dir(workspace::root().join("benches/peers")).env("CGO_ENABLED", "0");
-    command::run(build.args(["build", "-trimpath", "-o"]).arg(&program).arg("./watches"))?;
-    Ok(program)
+    command::run(build.args(["build", "-trimpath", "-o"]).arg(program).arg(source))
 }
 
 pub(crate) fn curl() -> Result<Command> {

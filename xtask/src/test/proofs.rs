@@ -12,7 +12,8 @@ use crate::metadata::Metadata;
 /// The program with the scenarios on real processes.
 pub(super) const SCENARIOS: &str = "conclave-tests/cluster";
 /// The programs in which each proof looks for its tests.
-const PROGRAMS: [(&str, &str); 11] = [
+const PROGRAMS: [(&str, &str); 12] = [
+    ("clients", "conclave-tests/real"),
     ("crash-points", "conclave-sim/crash_points"),
     ("explore", "conclave-sim/explore"),
     ("full-disk", "conclave-storage/lib"),
