@@ -8,7 +8,8 @@
 // child process lets them continue. Unlike LD_PRELOAD, this also works for programs in Go. It
 // needs Linux 5.19, and no privileges. The child ends with the program.
 //
-// The files in DIRECTORY become slow as soon as the file DIRECTORY.delays has `delays` as JSON.
+// The files in DIRECTORY become slow as soon as the file DIRECTORY.delays has `delays` as JSON. A
+// later change of this file applies to the next call.
 package main
 
 import (
@@ -34,7 +35,7 @@ type delays struct {
 	// Whether the syncs of the write-ahead log never return.
 	LogHangs bool
 	// The additional time for each sync.
-	SyncSeconds int
+	SyncSeconds float64
 	// The bandwidth that all large writes share. 0 means no limit.
 	BytesPerSecond uint64
 }
@@ -129,10 +130,8 @@ func delayCalls(directory string) {
 					unix.SYS_IOCTL, 0, unix.SECCOMP_IOCTL_NOTIF_SEND, uintptr(unsafe.Pointer(&answer)))
 			}
 		}
-		if wanted == (delays{}) {
-			if text, _ := os.ReadFile(directory + ".delays"); len(text) > 0 {
-				must(json.Unmarshal(text, &wanted))
-			}
+		if text, _ := os.ReadFile(directory + ".delays"); len(text) > 0 {
+			must(json.Unmarshal(text, &wanted))
 		}
 		path, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/%d", next.thread, next.arguments[0]))
 		path, isOnDisk := strings.CutPrefix(path, directory+"/")
@@ -143,7 +142,7 @@ func delayCalls(directory string) {
 			resume()
 		case isSync && isLog && wanted.LogHangs:
 		case isSync && wanted.SyncSeconds > 0:
-			time.AfterFunc(time.Duration(wanted.SyncSeconds)*time.Second, resume)
+			time.AfterFunc(time.Duration(wanted.SyncSeconds*float64(time.Second)), resume)
 		case !isSync && wanted.BytesPerSecond > 0 && next.writtenBytes() >= largeWriteBytes:
 			wait := max(time.Until(busyUntil), 0)
 			wait += time.Duration(next.writtenBytes() * uint64(time.Second) / wanted.BytesPerSecond)

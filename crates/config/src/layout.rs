@@ -24,7 +24,7 @@ pub const REVOKED: &str = "REVOKED";
 pub const REVOKED_NEW: &str = "REVOKED.new";
 /// The recipients and the revoked keys of a restored snapshot, until the catalog has them.
 pub const PROTECTION: &str = "PROTECTION";
-/// Exists only after a clean stop. Lists the stores whose replica has all that the member has shown.
+/// After a clean stop, lists the stores whose replica has all that the member has shown.
 pub const CLEAN_STOP: &str = "CLEAN_STOP";
 /// The next version of [`CLEAN_STOP`], while the node writes it.
 pub const CLEAN_STOP_NEW: &str = "CLEAN_STOP.new";

@@ -117,7 +117,7 @@ pub(super) struct View<'a> {
     pub(super) verdicts: &'a Verdicts,
     /// Whether this member has not reached the store's leader since its start.
     pub(super) is_new: bool,
-    /// Whether the request asks for a weak read. This is a function, because it decodes the request.
+    /// Whether the request asks for a weak read. The function decodes the request.
     pub(super) is_weak: &'a dyn Fn() -> bool,
     /// The time since the first attempt that no replica has taken.
     pub(super) failed_for: Option<Duration>,

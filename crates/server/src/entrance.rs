@@ -271,10 +271,9 @@ impl OtherStores {
         if is_named {
             request.headers_mut().insert(STORE, HeaderValue::from_static(DEFAULT_NAME));
         }
-        let (all, client) = (Arc::clone(self), Arc::clone(client));
-        boxed(
-            async move { all.answer_client(DEFAULT_NAME.to_owned(), method, request, client).await },
-        )
+        let all = Arc::clone(self);
+        let client = Arc::clone(client);
+        boxed(async move { all.answer_client(DEFAULT_NAME.into(), method, request, client).await })
     }
 
     /// Checks the client again, because the catalog of the forwarding member can be old.

@@ -5,7 +5,8 @@
 //! must have shown the revision itself, or must have passed a barrier since the floor has risen.
 //!
 //! The floors are in memory, because a member with a hung disk still forwards calls. After a start,
-//! a barrier therefore replaces them, unless a clean stop has recorded that a replica lacks nothing.
+//! a barrier therefore replaces them, unless a clean stop has recorded that a replica lacks
+//! nothing.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};

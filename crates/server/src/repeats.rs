@@ -22,9 +22,9 @@ const SHIFT_MAX: Duration = Duration::from_millis(100);
 /// A call counts as new if it was last refused this long ago.
 const MEMORY: Duration = Duration::from_secs(60);
 const CALLS_MAX: usize = 4_096;
-/// A client chooses its endpoints in turn for all its calls together. So a busy client can return by
-/// chance, although other members would serve it. While most refused calls do not return, this many
-/// repeats of a call need no pause.
+/// A client chooses its endpoints in turn for all its calls together. So a busy client can return
+/// by chance, although other members would serve it. While most refused calls do not return, this
+/// many repeats of a call need no pause.
 const CHANCES: u8 = 6;
 /// The number of calls that "most" looks back on.
 const LEAD_MAX: u8 = 32;

@@ -27,9 +27,9 @@
 //! - `order`: Revisions never fall, and under one `cluster_id` terms do not. No watch skips an
 //!   event.
 //! - `monotonic`: No member shows less than it has shown, except to a read that asks for `stale`.
-//! - `service`: Five seconds after a fault has begun, etcd's Go client is served as usual, and so is
-//!   a plain client whose member reaches a healthy one. They keep their leases, and their watches
-//!   are not silent. A plain client's watch ends only with its member. Planned work and slow nodes
+//! - `service`: Five seconds after a fault has begun, etcd's Go client is served as usual. So is a
+//!   plain client whose member reaches a healthy one. They keep their leases, and their watches are
+//!   not silent. A plain client's watch ends only with its member. Planned work and slow nodes
 //!   cause no error at all. No write takes effect twice.
 //! - `health`: "All is well" means that each store serves, has its replicas, and can be restored to
 //!   within the stated lag. It has a recent back-up, if the cluster makes any, and no certificate
