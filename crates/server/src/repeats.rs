@@ -24,7 +24,7 @@ const MEMORY: Duration = Duration::from_secs(60);
 const CALLS_MAX: usize = 4_096;
 /// A client chooses its endpoints in turn for all its calls together. So a busy client can return
 /// by chance, although other members would serve it. While most refused calls do not return, this
-/// many repeats of a call need no pause.
+/// many repeats in a row need no pause.
 const CHANCES: u8 = 6;
 /// The number of calls that "most" looks back on.
 const LEAD_MAX: u8 = 32;
@@ -104,7 +104,8 @@ impl Repeats {
             refused.pauses += 1;
             PAUSES.get(refused.pauses - 1).copied().unwrap_or(pause_max)
         };
-        state.calls.insert(key, Refused { arrived, pause, ..refused });
+        let chances = if pause.is_zero() { refused.chances } else { CHANCES };
+        state.calls.insert(key, Refused { arrived, pause, chances, ..refused });
         pause
     }
 }
@@ -167,12 +168,12 @@ mod tests {
             repeats.pause(("red", 1, &[other]), began, Some(SECOND), MAX);
         }
         let mut spent = Duration::ZERO;
-        let pauses = (0..9).map(|_| {
+        let pauses = (0..12).map(|_| {
             let pause = repeats.pause(CALL, began + spent, Some(SECOND - spent), MAX);
             spent += pause + MILLI;
             pause.as_millis()
         });
-        assert_eq!(Vec::from_iter(pauses), [0, 0, 0, 0, 0, 0, 0, 300, 2_100]);
+        assert_eq!(Vec::from_iter(pauses), [0, 0, 0, 0, 0, 0, 0, 300, 0, 0, 0, 2_100]);
     }
 
     #[test]

@@ -266,7 +266,9 @@ impl Trip {
             (Demand::Read, None) => {
                 unframed(&self.message).is_some_and(|it: Range| it.serializable)
             }
-            (Demand::ReadOrLog, None) => unframed(&self.message).is_some_and(Txn::is_serializable),
+            (Demand::ReadOrLog, None) => {
+                unframed(&self.message).is_some_and(|txn: Txn| txn.is_serializable())
+            }
             _ => false,
         }
     }
@@ -514,7 +516,7 @@ struct Txn {
 }
 
 impl Txn {
-    fn is_serializable(self) -> bool {
+    fn is_serializable(&self) -> bool {
         let mut ops = self.success.iter().chain(&self.failure).peekable();
         ops.peek().is_some() && ops.all(|op| op.range.is_some_and(|range| range.serializable))
     }

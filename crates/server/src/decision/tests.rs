@@ -69,11 +69,14 @@ fn course(call: Call, is_weak: bool, situation: Situation) -> String {
     }
 }
 
+/// A name, a method, whether the call is a weak read, and what else is special about it.
+type Kind<'a> = (&'a str, &'a str, bool, &'a dyn Fn(Call) -> Call);
+
 /// A line for each kind of call, with the course for a Go client and for another one.
 fn table(situation: Situation) -> String {
     let open = |call| Call { has_begun: true, is_idle: true, ..call };
     let with_leader = |call| Call { requires_leader: true, ..call };
-    let kinds: [(&str, &str, bool, &dyn Fn(Call) -> Call); 10] = [
+    let kinds: [Kind<'_>; 10] = [
         ("write", "/Put", false, &|call| call),
         ("read", "/Range", false, &|call| call),
         ("weak read", "/Range", true, &|call| call),
@@ -85,7 +88,7 @@ fn table(situation: Situation) -> String {
         ("hasleader", "/Range", false, &with_leader),
         ("open hasleader", "pb.Watch/Watch", false, &|call| open(with_leader(call))),
     ];
-    let line = |(name, method, is_weak, change): (&str, &str, bool, &dyn Fn(Call) -> Call)| {
+    let line = |(name, method, is_weak, change): Kind<'_>| {
         let [go, other] = [Sender::Go, Sender::Other]
             .map(|sender| course(change(call(method, sender)), is_weak, situation));
         format!("{name:16}{go:26}{other}\n")

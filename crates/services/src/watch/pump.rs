@@ -262,12 +262,10 @@ impl Pump {
     pub(super) fn advance(&mut self, now: Instant) -> bool {
         let is_blocked =
             now < self.paused_until || self.work().is_some_and(|work| !self.deliver(work, now));
-        if self.takes_orders() {
-            if self.progress_at <= now {
-                self.progress_at = now + self.progress_pause;
-                self.hub.tell_progress(self.progress_part, PROGRESS_PARTS);
-                self.progress_part = (self.progress_part + 1) % PROGRESS_PARTS;
-            }
+        if self.takes_orders() && self.progress_at <= now {
+            self.progress_at = now + self.progress_pause;
+            self.hub.tell_progress(self.progress_part, PROGRESS_PARTS);
+            self.progress_part = (self.progress_part + 1) % PROGRESS_PARTS;
         }
         let has_work = self.fill_ready();
         let oldest = self.reader.now().oldest;

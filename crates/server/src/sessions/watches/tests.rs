@@ -30,7 +30,7 @@ fn events(revision: i64, keys: &[u8], fragment: bool) -> WatchResponse {
 fn relay(ledger: &mut Watches, responses: &[WatchResponse], size: usize) -> Vec<WatchResponse> {
     let mut cutter = Cutter::default();
     for chunk in Vec::from_iter(responses.iter().map(framed)).concat().chunks(size) {
-        assert!(cutter.push(Bytes::copy_from_slice(chunk), ledger, size % 2 == 0));
+        assert!(cutter.push(Bytes::copy_from_slice(chunk), ledger, size.is_multiple_of(2)));
     }
     let mut bytes = Bytes::from(Vec::from(cutter.ready).concat());
     std::iter::from_fn(|| unframed(&bytes.split_to(length_of(&bytes)?))).collect()
