@@ -173,7 +173,16 @@ impl Recorder {
             let reads = (0..KEYS).map(|key| async move {
                 let read = Action::Read { from: key, to: key + 1 };
                 let operation = self.call(u32::MAX - key, node as u64, read.clone());
-                let answer = ask(&mut client.clone(), &Login::default(), &read).await?;
+                let attempt = async || ask(&mut client.clone(), &Login::default(), &read).await;
+                // For some seconds after its links have returned, a member still sends the Go
+                // client away. It must serve a call that returns ten times.
+                let mut answer = attempt().await;
+                for _ in 0..10 {
+                    if answer.as_ref().is_err_and(is_repeated) {
+                        answer = attempt().await;
+                    }
+                }
+                let answer = answer?;
                 let revision = answer.revision;
                 self.end(operation, Ok(answer));
                 anyhow::Ok(revision)

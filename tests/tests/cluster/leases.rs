@@ -234,6 +234,7 @@ async fn leases_survive_their_leaders_and_end_without_renewals() -> Result<()> {
     trial.cluster.servers()[leader].pause()?;
     pause(6.0).await;
     trial.cluster.servers()[leader].resume()?;
-    pause(2.0).await;
+    // The member gets its leaderships back meanwhile. A later change would prolong the leases.
+    pause(8.0).await;
     try_join_all(holders.into_iter().map(Holders::check)).await.map(drop)
 }
