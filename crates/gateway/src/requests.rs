@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use conclave_runtime::body_limits::LimitedBody;
+use conclave_runtime::body_limits::prefix_of;
 use futures::{Stream, stream};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
@@ -22,12 +23,7 @@ const IGNORING_LIMIT: Duration = Duration::from_secs(10);
 
 /// Adds gRPC's prefix to a message.
 pub(super) fn framed(message: &[u8]) -> Bytes {
-    let mut frame = Vec::with_capacity(5 + message.len());
-    frame.put_u8(0);
-    // The length fits into 32 bits, because the maximum size of a request is far below 4 GiB.
-    frame.put_u32(message.len() as u32);
-    frame.put_slice(message);
-    frame.into()
+    [&prefix_of(message.len()), message].concat().into()
 }
 
 pub(super) fn invalid(error: JsonError) -> Status {

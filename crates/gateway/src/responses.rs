@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use conclave_fair::{Memory, Reservation};
 use conclave_runtime::answers::{PIECE_BYTES, Pieces, counted};
+use conclave_runtime::body_limits::{PREFIX_BYTES, length_of};
 use conclave_runtime::limits::{refuse_answer, reserve};
 use futures::{Stream, StreamExt, stream};
 use http::Response;
@@ -18,10 +19,6 @@ use tonic::{Code, Status};
 use super::converter::Converter;
 use super::failure;
 use super::json::MessageType;
-
-/// The length of gRPC's message prefix. The prefix has two fields: a compression flag, and the
-/// length of the message.
-const PREFIX_BYTES: usize = 5;
 
 /// The memory for each byte of a response during its conversion: the response, its JSON text, and
 /// the copy of the text that is sent.
@@ -141,8 +138,7 @@ impl Responses {
 
     /// The length of the response that is arriving.
     fn length(&self) -> Option<usize> {
-        let length = self.received.get(1..PREFIX_BYTES)?.try_into().map(u32::from_be_bytes).ok()?;
-        Some(length as usize)
+        Some(length_of(&self.received)? - PREFIX_BYTES)
     }
 
     fn take(&mut self) -> Option<Bytes> {

@@ -203,6 +203,20 @@ impl<B> LimitedBody<B> {
     }
 }
 
+/// The length of the first message with its prefix. `None` if `bytes` lacks a part of the prefix.
+#[must_use]
+pub fn length_of(bytes: &[u8]) -> Option<usize> {
+    let [_, length @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
+    Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
+}
+
+/// The prefix of an uncompressed message. Each limit for messages is far below 4 GiB.
+#[must_use]
+pub fn prefix_of(message_bytes: usize) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = (message_bytes as u32).to_be_bytes();
+    [0, a, b, c, d]
+}
+
 /// Scans `data` for the boundaries of gRPC messages. Returns how many bytes of the last message
 /// have arrived, or 0 if that message is complete. `received_bytes` is the result of the previous
 /// call.

@@ -7,7 +7,7 @@ use std::pin::pin;
 
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
-use conclave_backend::fitness::{Grade, Verdicts};
+use conclave_backend::fitness::Grade;
 use conclave_services::ServiceContext;
 use conclave_services::methods::{Method, Server};
 use http::{Extensions, HeaderMap};
@@ -38,7 +38,7 @@ impl Arrival<'_> {
             grade: Grade::Fit,
             standing: backend.standing(),
             is_learner: backend.is_learner(),
-            names_leader: false,
+            has_leader: false,
             lacks_role: self.lacks_role(),
             is_below_floor: false,
             knows_floor: true,
@@ -68,13 +68,8 @@ impl Arrival<'_> {
         });
         let view = View {
             store: backend.store_id(),
-            own: Some(Own { is_below_floor, ..self.own() }),
-            others: &[],
-            verdicts: &Verdicts::default(),
             is_new: backend.awaits_first_leader(),
-            is_weak: &|| true,
-            failed_for: None,
-            request_timeout: self.context.request_timeout,
+            ..View::of(Some(Own { is_below_floor, ..self.own() }), self.context.request_timeout)
         };
         decide(&Call::new(self.method, self.headers, sender), &view, waited)
     }

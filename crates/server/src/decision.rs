@@ -11,22 +11,21 @@
 #[cfg(test)]
 mod tests;
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
 use conclave_backend::fitness::{Grade, Route, Verdicts};
 use conclave_backend::{Stage, Standing};
 use conclave_catalog::DEFAULT;
-use conclave_services::methods::{Demand, Method, Server};
+use conclave_services::CONSISTENCY;
+use conclave_services::methods::{Demand, Method};
 use http::HeaderMap;
 use tonic::Status;
 
 use super::arrival::CHECK_PAUSE;
 use super::leaderless::requires_leader;
-use super::retries::{CUT_OFF, STARTING, WAIT_MAX, is_go_client};
-
-/// The metadata with which a client chooses the consistency of a read.
-pub(super) const CONSISTENCY: &str = "conclave-consistency";
+use super::retries::{CUT_OFF, NO_CATALOG, STARTING, WAIT_MAX, is_go_client};
 
 /// If the fit replicas have not taken a call for this long, the unfit ones get it too.
 const LAST_RESORT_AFTER: Duration = Duration::from_secs(1);
@@ -69,14 +68,24 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn new(method: &Method, headers: &HeaderMap, sender: Sender) -> Self {
-        let can_be_stale =
-            matches!(method.demand, Demand::Read | Demand::ReadOrLog | Demand::Report)
-                || method.server == Server::Cluster && method.demand == Demand::Rescue;
+        let can_be_stale = matches!(
+            method.demand,
+            Demand::Members | Demand::Report | Demand::Read | Demand::ReadOrLog
+        );
         let is_stale = can_be_stale && headers.get(CONSISTENCY).is_some_and(|it| it == "stale");
         Self {
             demand: if is_stale { Demand::Users } else { method.demand },
-            sender,
             requires_leader: requires_leader(headers),
+            ..Self::of_any_method(sender)
+        }
+    }
+
+    /// A call whose store is not known yet.
+    pub(super) fn of_any_method(sender: Sender) -> Self {
+        Self {
+            demand: Demand::Log,
+            sender,
+            requires_leader: false,
             has_begun: false,
             is_idle: false,
             pause: Duration::ZERO,
@@ -95,8 +104,8 @@ pub(super) struct Own {
     pub(super) grade: Grade,
     pub(super) standing: Standing,
     pub(super) is_learner: bool,
-    /// A replica can name a leader that it reaches badly, or no longer reaches.
-    pub(super) names_leader: bool,
+    /// Whether `hasleader` is met. A replica that reaches its leader badly counts as cut off.
+    pub(super) has_leader: bool,
     /// Whether the replica does not know yet how it must treat the call.
     pub(super) lacks_role: bool,
     /// Whether the replica lacks a revision that the client's member has shown. See `floors`.
@@ -111,6 +120,8 @@ pub(super) struct Own {
 /// The replicas of a call's store.
 pub(super) struct View<'a> {
     pub(super) store: u64,
+    /// What must be ready before the call goes to any replica.
+    pub(super) awaits: Option<Refusal>,
     pub(super) own: Option<Own>,
     /// The members with the other replicas. Can be empty while `own` is fit and not behind.
     pub(super) others: &'a [u64],
@@ -140,6 +151,8 @@ pub(super) enum Step {
 pub(super) enum Refusal {
     /// This member's replica is not ready.
     Starting,
+    /// This member does not know yet which store the call may use.
+    NoCatalog,
     /// No replica has taken the call.
     Unserved,
     /// Another member may reach a quorum.
@@ -152,6 +165,7 @@ impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Starting => Self::unavailable(STARTING),
+            Refusal::NoCatalog => Self::unavailable(NO_CATALOG),
             Refusal::CutOff => Self::unavailable(CUT_OFF),
             Refusal::NoLeader => EtcdError::NoLeader.into(),
             Refusal::Timeout | Refusal::Unserved => EtcdError::TimeoutDueToConnectionLost.into(),
@@ -162,6 +176,7 @@ impl From<Refusal> for Status {
 /// Decides about a call that has `waited` for a replica.
 pub(super) fn decide(call: &Call, view: &View<'_>, waited: Duration) -> Step {
     let (step, obstacle) = match view.route(call) {
+        _ if let Some(obstacle) = view.awaits => (Step::Wait, obstacle),
         Route::Here if !view.is_ready(call) => (Step::Wait, Refusal::Starting),
         Route::Here => (Step::Serve, Refusal::Unserved),
         Route::Elsewhere(members) => (Step::Forward(members), Refusal::Unserved),
@@ -192,6 +207,22 @@ fn is_reachable(verdicts: &Verdicts, member: &u64) -> bool {
 }
 
 impl View<'_> {
+    /// A view without other members.
+    pub(super) fn of(own: Option<Own>, request_timeout: Duration) -> Self {
+        static VERDICTS: LazyLock<Verdicts> = LazyLock::new(Verdicts::default);
+        Self {
+            store: DEFAULT.0,
+            awaits: None,
+            own,
+            others: &[],
+            verdicts: &VERDICTS,
+            is_new: false,
+            is_weak: &|| true,
+            failed_for: None,
+            request_timeout,
+        }
+    }
+
     fn route(&self, call: &Call) -> Route {
         let (store, verdicts, others) = (self.store, self.verdicts, self.others.to_vec());
         let is_last_resort = self.failed_for >= Some(LAST_RESORT_AFTER);
@@ -224,8 +255,8 @@ impl View<'_> {
         let needed = match call.demand {
             Demand::NoState => Stage::UsersUndecided,
             Demand::Users => Stage::Undecided,
-            Demand::Rescue if is_alone => Stage::Undecided,
-            Demand::Rescue => Stage::Replayed,
+            Demand::Members | Demand::Rescue if is_alone => Stage::Undecided,
+            Demand::Members | Demand::Rescue => Stage::Replayed,
             _ if is_alone => Stage::Replayed,
             Demand::OwnState | Demand::Report if is_behind || !is_repeated => Stage::Replayed,
             Demand::OwnLog if !is_repeated => Stage::Replayed,
@@ -279,11 +310,10 @@ impl View<'_> {
             return (is_cut_off && self.sends_away(call))
                 .then_some((self.request_timeout, obstacle));
         }
-        let names_leader = self.own.is_some_and(|own| own.names_leader);
-        if call.requires_leader && has_lost_quorum && !(names_leader && self.sends_away(call)) {
+        if call.requires_leader && has_lost_quorum && !self.own.is_some_and(|own| own.has_leader) {
             // As in etcd, a stream outlives a short time without a leader.
-            let waits = call.has_begun || names_leader;
-            return Some((if waits { WAIT_MAX } else { Duration::ZERO }, Refusal::NoLeader));
+            let limit = if call.has_begun { WAIT_MAX } else { Duration::ZERO };
+            return Some((limit, Refusal::NoLeader));
         }
         if is_cut_off && *step != Step::Wait && call.demand != Demand::Events && !call.is_idle {
             return self.failed_for.map(|_| (self.request_timeout, Refusal::Timeout));

@@ -27,8 +27,8 @@ use conclave_load::Connected;
 use conclave_platform::task::spawn;
 use conclave_runtime::body_limits::CallMemory;
 use conclave_services::{
-    HealthService, NodesService, ServiceContext, StoresService, TransactionsService,
-    methods::{self, Calls, METHODS, Need, Server},
+    Continued, HealthService, NodesService, ServiceContext, StoresService, TransactionsService,
+    methods::{self, Calls, Demand, METHODS, Need, Server},
 };
 use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, Version};
@@ -50,6 +50,7 @@ use super::endpoints::{Endpoints, Shown};
 use super::forwarding;
 use super::handshake::Presented;
 use super::identity::Identity;
+use super::resuming;
 use super::retries;
 use super::servers::{CallBody, NodeServers, Servers};
 use super::slow::SlowCalls;
@@ -264,7 +265,7 @@ impl Dispatch {
     /// Attaches the client's certificate name to the request.
     fn add_identity(&self, request: &mut Request<Incoming>) {
         let secured = if self.from_member {
-            forwarding::take_resumed(request);
+            resuming::read(request);
             forwarding::take_certificate(request.headers_mut())
         } else {
             self.secured.clone()
@@ -304,6 +305,9 @@ impl Dispatch {
         // The servers of `default` answer these calls, but the client's own store pays.
         if called.need == Need::Parts {
             request.extensions_mut().insert(memory.account().clone());
+        }
+        if self.from_member && called.demand == Demand::Turn {
+            request.extensions_mut().insert(Continued);
         }
         // The log of changes names the client.
         if matches!(METHODS[method].need, Need::Admin | Need::Root) {
@@ -466,6 +470,10 @@ impl Dispatch {
             return Answer::other(async move {
                 Ok(transactions::answer(others, transactions, request).await)
             });
+        }
+        if self.from_member && request.uri().path() == resuming::LOGIN {
+            let others = Arc::clone(&self.shared.others);
+            return Answer::other(async move { Ok(others.answer_login(request).await) });
         }
         if self.from_member && console::is_peer_request(request.uri().path()) {
             let console = Arc::clone(&self.shared.console);

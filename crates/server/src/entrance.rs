@@ -12,7 +12,7 @@ use conclave_auth::Credentials;
 use conclave_backend::{ServedStore, Stage};
 use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
 use conclave_consensus::node_mutant;
-use conclave_services::methods::{METHODS, Method, Need, Server};
+use conclave_services::methods::{Demand, METHODS, Method, Need, Server};
 use conclave_services::{FollowingService, PartStores, ServiceContext};
 use http::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use http::{Extensions, Request, Response};
@@ -184,7 +184,7 @@ impl OtherStores {
                 request.extensions_mut().insert(PartStores { chosen, check });
                 default.answer(method, request, Some(sender))
             }
-            (None, _) => self.enter_default(method, request, is_named, client),
+            (None, _) => self.enter_default(method, request, is_named, client, sender),
             (Some(store), Some(client))
                 if request.headers().get(AS_ADMINISTRATOR).is_some_and(|it| it == "true") =>
             {
@@ -230,6 +230,7 @@ impl OtherStores {
         mut request: Request<CallBody>,
         is_named: bool,
         client: Option<&Arc<Client>>,
+        sender: Sender,
     ) -> ResponseFuture {
         let called = &METHODS[method];
         let Some((client, access)) = client.and_then(|client| Some((client, client.access()?)))
@@ -245,10 +246,9 @@ impl OtherStores {
         {
             access.needs_open_default.store(true, Relaxed);
         }
-        let sender = Sender::of(Some(called), request.headers());
         let call = Call::new(called, request.headers(), sender);
         // The request says whether a list of members needs a barrier.
-        let is_member_list = called.server == Server::Cluster && called.need == Need::User;
+        let is_member_list = call.demand == Demand::Members;
         if self.stores.verdicts().is_none() || !call.can_move(DEFAULT.0) && !is_member_list {
             return self.answer_in_default(method, request, is_named, Some(sender));
         }

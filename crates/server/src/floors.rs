@@ -18,15 +18,13 @@ use conclave_api::etcdserverpb::ResponseHeader;
 use conclave_backend::{ServedStore, Stage};
 use conclave_catalog::STORES_MAX;
 use conclave_config::layout::{self, CLEAN_STOP, CLEAN_STOP_NEW};
-use conclave_runtime::body_limits::PREFIX_BYTES;
+use conclave_runtime::body_limits::{PREFIX_BYTES, length_of};
 use conclave_services::methods::{Demand, Method, Server};
 use http::header::{HeaderMap, HeaderName};
 use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use prost::encoding::decode_varint;
 use tokio::time::Instant;
-
-use super::messages::length_of;
 
 /// The metadata of a forwarded read with the maximum age of its barrier, in microseconds.
 const AGE_MAX: HeaderName = HeaderName::from_static("conclave-barrier-within");

@@ -29,8 +29,8 @@ use conclave_config::Config;
 use conclave_consensus::node_mutant;
 use conclave_platform::task::{spawn, spawn_in};
 use conclave_runtime::answers::{Relayed, trailers};
+use conclave_services::StoreHost;
 use conclave_services::methods::{self, METHODS};
-use conclave_services::{Resumed, StoreHost};
 use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use http::uri::{Authority, Scheme, Uri};
 use http::{Request, Response};
@@ -48,6 +48,7 @@ use super::clients::tenants::head_bytes;
 use super::connection::{HEADERS_BYTES_MAX, STREAM_WINDOW_BYTES};
 use super::entrance::Administrator;
 use super::floors::{Floor, Raising};
+use super::resuming;
 use super::servers::CallBody;
 use super::stores::authority;
 
@@ -343,10 +344,9 @@ fn address_to_member(request: &mut Request<CallBody>) {
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     let role = request.extensions().get::<Administrator>();
     let scheme = role.map_or("http", |role| role.scheme());
-    // A member of `1b99059a` would pass on such metadata of a client, but never its scheme.
-    let scheme = match request.extensions().get() {
-        Some(Resumed(count)) => format!("{scheme}+{count}").parse(),
-        None => scheme.parse(),
+    let scheme = match resuming::write(request) {
+        "" => scheme.parse(),
+        end => format!("{scheme}{end}").parse(),
     };
     let scheme = scheme.unwrap_or(Scheme::HTTP);
     (parts.scheme, parts.authority) = (Some(scheme), Some(authority));
@@ -362,14 +362,6 @@ fn address_to_member(request: &mut Request<CallBody>) {
     // name like that.
     if let Some(name) = name.and_then(|name| HeaderValue::from_bytes(name.as_bytes()).ok()) {
         headers.insert(CERTIFICATE, name);
-    }
-}
-
-/// Restores the extension [`Resumed`] of a forwarded call.
-pub(super) fn take_resumed<B>(request: &mut Request<B>) {
-    let suffix = request.uri().scheme_str().and_then(|scheme| scheme.split_once('+'));
-    if let Some(count) = suffix.and_then(|(_, count)| count.parse().ok()) {
-        request.extensions_mut().insert(Resumed(count));
     }
 }
 

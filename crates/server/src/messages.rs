@@ -1,7 +1,7 @@
 //! Reads and writes the messages of gRPC bodies, for the code that passes calls on.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use conclave_runtime::body_limits::PREFIX_BYTES;
+use bytes::{Bytes, BytesMut};
+use conclave_runtime::body_limits::{PREFIX_BYTES, length_of, prefix_of};
 use http_body_util::BodyExt as _;
 use hyper::body::Body as _;
 use prost::Message;
@@ -9,18 +9,11 @@ use tonic::Status;
 
 use super::servers::CallBody;
 
-/// The length of the first message with its prefix. `None` if `bytes` lacks a part of the prefix.
-pub(super) fn length_of(bytes: &[u8]) -> Option<usize> {
-    let [_, length @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
-    Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
-}
-
 /// Encodes a message with its prefix.
 pub(super) fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut out = Vec::with_capacity(PREFIX_BYTES + length);
-    out.put_u8(0);
-    out.put_u32(length as u32);
+    out.extend(prefix_of(length));
     message.encode_raw(&mut out);
     out.into()
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
-use conclave_backend::fitness::{Grade, Route, Verdicts};
+use conclave_backend::fitness::{Grade, Route};
 use conclave_backend::{ServedStore, StoreError};
 use conclave_catalog::{CATALOG, DEFAULT, DEFAULT_NAME};
 use conclave_services::StoreCertificate;
@@ -20,7 +20,7 @@ use tonic::body::Body;
 
 use super::arrival::Arrival;
 use super::clients::Client;
-use super::decision::{Call, Own, Sender, Step, View, decide, may_have_quorum};
+use super::decision::{Call, Own, Refusal, Sender, Step, View, decide, may_have_quorum};
 use super::entrance::{Administrator, DEFAULT_CLOSED};
 use super::floors::OWN;
 use super::forwarding::{Holder, Showing};
@@ -51,6 +51,8 @@ pub(super) struct Course {
     pub(super) waited: Duration,
     pub(super) failed_for: Option<Duration>,
     pub(super) has_passed_barrier: bool,
+    /// Whether the call must wait until this member has started its replica.
+    pub(super) awaits_start: bool,
 }
 
 impl OtherStores {
@@ -157,7 +159,7 @@ impl OtherStores {
                 knows_floor: !reads
                     || self.stores.verdicts().is_none()
                     || self.floors.is_known(backend),
-                names_leader: grade == Grade::CutOff && backend.raft().leader.is_some(),
+                has_leader: call.requires_leader && !backend.is_leaderless(),
                 knows_token: grade < Grade::CutOff || arrival.knows_token(),
                 has_passed_barrier: course.has_passed_barrier,
                 ..arrival.own()
@@ -171,16 +173,16 @@ impl OtherStores {
             None => self.default.backend.awaits_first_leader() || self.stores.is_starting(store),
         };
         let verdicts = self.stores.verdicts().map(|verdicts| verdicts.borrow());
-        let none = Verdicts::default();
+        let bare = View::of(own, self.config.request_timeout());
         let view = View {
             store: replicas.id,
-            own,
+            awaits: course.awaits_start.then_some(Refusal::Starting),
             others: &replicas.others,
-            verdicts: verdicts.as_deref().unwrap_or(&none),
+            verdicts: verdicts.as_deref().unwrap_or(bare.verdicts),
             is_new,
             is_weak,
             failed_for: course.failed_for,
-            request_timeout: self.config.request_timeout(),
+            ..bare
         };
         decide(call, &view, course.waited)
     }

@@ -22,7 +22,7 @@ use conclave_api::errors::EtcdError;
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_fair::{Account, Memory, Reservation};
 use conclave_runtime::answers::{self, Kind, Relayed, UNCOUNTED_BYTES, trailers};
-use conclave_runtime::body_limits::{CallMemory, PREFIX_BYTES};
+use conclave_runtime::body_limits::{CallMemory, PREFIX_BYTES, length_of};
 use conclave_services::TAKES_MARKS;
 use conclave_services::methods::{METHODS, Server};
 use futures::future::{BoxFuture, FutureExt as _};
@@ -38,10 +38,9 @@ use self::watches::Watches;
 use super::arrival::CHECK_PAUSE;
 use super::connection::stopped;
 use super::forwarding::LOST;
-use super::messages::length_of;
 use super::retries::had_no_effect;
 use super::servers::CallBody;
-use super::trip::{Place, Trip};
+use super::trip::{Place, Trip, has_lost_member};
 
 /// The client gets another member's message up to this size only when it is complete. After half a
 /// message, no other source could continue the stream. The store's share must have room for it.
@@ -182,7 +181,7 @@ impl Session {
         let has_failed = since.elapsed() < CHECK_PAUSE;
         self.failures = if has_failed { self.failures + 1 } else { 0 };
         let can_continue = Status::from_header_map(&trailers).is_some_and(|status| {
-            [LOST, EtcdError::Stopped.text()].contains(&status.message())
+            has_lost_member(&status)
                 || had_no_effect(&status)
                 // As in etcd, the stop of a member ends an observer without an error.
                 || status.code() == Code::Ok && METHODS[self.trip.method].server == Server::Election

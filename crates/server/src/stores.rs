@@ -30,23 +30,22 @@ use conclave_services::{ServiceContext, StoreHost, store_below};
 use http::header::{HOST, HeaderMap, HeaderName};
 use http::uri::Authority;
 use http::{Request, Response};
-use tokio::sync::{Mutex, watch};
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::clients::{Client, tenants::Tenants};
-use super::decision::Sender;
+use super::decision::{Call, Refusal::NoCatalog, Sender, Step, View, decide};
 use super::entrance::uses_data;
 use super::floors::{Floors, OWN};
 use super::forwarding::Forwarding;
 use super::handshake::Presented;
 use super::leaderless::ResponseFuture;
 use super::repeats::Repeats;
-use super::retries::{DAMAGED_CATALOG, NO_CATALOG, WAIT_MAX};
+use super::retries::DAMAGED_CATALOG;
 use super::server_cache::ServerCache;
 use super::servers::{CallBody, NodeServers, Servers};
-use super::starting::Starting;
 use super::store_access::StoreAccess;
 use super::store_authorities::StoreAuthorities;
 
@@ -62,6 +61,12 @@ const TXN_PATHS: [&str; 3] =
 /// pause between two checks during the wait.
 const PAUSE: Duration = Duration::from_millis(10);
 
+/// Maximum number of calls that are forwarded although their store soon runs on this member.
+///
+/// After a restart of all members, all clients return at once, and no member serves their stores
+/// yet. If the members forwarded all these calls, the repeated attempts would delay the start.
+const FORWARDED_WHILE_STARTING_MAX: usize = 64;
+
 /// The servers of all stores except `default`.
 pub(super) struct OtherStores {
     pub(super) stores: Arc<dyn Stores>,
@@ -74,7 +79,8 @@ pub(super) struct OtherStores {
     pub(super) forwarding: Forwarding,
     pub(super) floors: Floors,
     pub(super) repeats: Repeats,
-    pub(super) starting: Starting,
+    /// The permits of [`FORWARDED_WHILE_STARTING_MAX`].
+    pub(super) starting: Semaphore,
     pub(super) tenants: Arc<Tenants>,
     /// Whether the node is stopping.
     pub(super) stopping: watch::Receiver<bool>,
@@ -125,7 +131,7 @@ impl OtherStores {
             default_servers,
             node,
             forwarding,
-            starting: Starting::new(),
+            starting: Semaphore::new(FORWARDED_WHILE_STARTING_MAX),
             tenants,
             stopping,
             started,
@@ -218,21 +224,19 @@ impl OtherStores {
 
     /// Waits until this member has the needed catalog.
     pub(super) async fn await_catalog(&self, needed: Needed, sender: Sender) -> Result<(), Status> {
-        let patience =
-            if sender == Sender::Other { self.config.request_timeout() } else { WAIT_MAX };
-        let known = async {
-            while !self.has_catalog(needed)
-                && !self.is_stopping()
-                && !self.stores.catalog().is_damaged()
-            {
-                sleep(PAUSE).await;
-            }
+        let began = Instant::now();
+        let step = |waited| {
+            let view = View::of(None, self.config.request_timeout());
+            decide(&Call::of_any_method(sender), &View { awaits: Some(NoCatalog), ..view }, waited)
         };
-        let _ = timeout(patience, known).await;
-        if self.has_catalog(needed) {
-            return Ok(());
+        while !self.has_catalog(needed) {
+            self.refuse_damaged_catalog()?;
+            if step(began.elapsed()) != Step::Wait || self.is_stopping() {
+                return Err(NoCatalog.into());
+            }
+            sleep(PAUSE).await;
         }
-        self.refuse_damaged_catalog().and(Err(Status::unavailable(NO_CATALOG)))
+        Ok(())
     }
 
     /// A repair can take long, so a client should not wait for it.

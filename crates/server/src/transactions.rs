@@ -290,7 +290,7 @@ impl OtherStores {
     }
 
     /// The state of a store that this member serves to clients.
-    fn serving(self: &Arc<Self>, store: u64) -> Option<Arc<ServiceContext>> {
+    pub(super) fn serving(self: &Arc<Self>, store: u64) -> Option<Arc<ServiceContext>> {
         if store == DEFAULT.0 {
             return Some(Arc::clone(&self.default));
         }

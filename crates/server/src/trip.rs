@@ -4,45 +4,49 @@
 //! the member that has the client's connection keeps each request, and asks [`decide`] again after
 //! each change. It sends a request again only if the request had no effect, or can have none.
 
-use std::future::{pending, poll_fn};
-use std::sync::Arc;
-use std::task::Poll;
+mod waiter;
+mod weak;
+
+use std::future::pending;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::MemberListRequest;
+use conclave_auth::Credentials;
 use conclave_backend::fitness::{Grade, Verdicts};
 use conclave_catalog::{DEFAULT, DEFAULT_NAME};
+use conclave_kv::auth::Caller;
 use conclave_platform::Backoff;
-use conclave_services::Resumed;
 use conclave_services::methods::{Demand, METHODS, Method, Server};
+use conclave_services::{REQUEST_ID, Resumed};
 use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{HeaderName, HeaderValue};
 use http::{Request, Response, request::Parts};
 use http_body_util::Full;
-use ring::rand::{SystemRandom, generate};
-use tokio::sync::{SemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+pub(super) use self::waiter::has_lost_member;
+use self::waiter::{Waiter, new_request_id};
 use super::arrival::{Arrival, CHECK_PAUSE};
 use super::clients::Client;
 use super::connection::NO_STORE;
-use super::decision::{CONSISTENCY, Call, Refusal, Sender, Step};
+use super::decision::{Call, Refusal, Sender, Step};
 use super::entrance::Administrator;
-use super::forwarding::{Holder, LOST};
+use super::forwarding::Holder;
 use super::messages::{read_message, unframed};
 use super::repeats::timeout_of;
-use super::retries::{self, WAIT_MAX};
+use super::resuming;
+use super::retries;
 use super::routing::{Course, Replicas, not_served};
 use super::servers::{CallBody, Servers};
 use super::sessions::{Inbox, Session};
 use super::store_access::StoreAccess;
 use super::stores::{Needed, OtherStores};
-
-const REQUEST_ID: HeaderName = HeaderName::from_static("conclave-request-id");
 
 /// The pause after the first failed attempt. It doubles up to [`CHECK_PAUSE`].
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -67,6 +71,8 @@ pub(super) struct Trip {
     /// The only request with its prefix. Empty if the call has an `inbox`.
     message: Bytes,
     pub(super) inbox: Option<Inbox>,
+    /// The id of a store, and the user of the call's token in this store. See `resuming`.
+    login: OnceLock<(u64, Caller)>,
 }
 
 /// The replica that has a call.
@@ -97,9 +103,18 @@ impl OtherStores {
         {
             Box::pin(self.await_catalog(Needed::Current, call.sender)).await?;
         }
-        let (all, arrived, message) = (Arc::clone(self), Instant::now(), Bytes::new());
-        let mut trip =
-            Trip { all, store, method, head, client, call, arrived, message, inbox: None };
+        let mut trip = Trip {
+            all: Arc::clone(self),
+            store,
+            method,
+            head,
+            client,
+            call,
+            arrived: Instant::now(),
+            message: Bytes::new(),
+            inbox: None,
+            login: OnceLock::new(),
+        };
         // Looking for a store takes a time that shows whether it exists, and can wake the store.
         if let Some(access) = trip.access()?.filter(|access| !access.is_admitted(&trip.store)) {
             return Err(access.identity.refusal(&trip.store));
@@ -108,15 +123,14 @@ impl OtherStores {
             return Box::pin(Session::open(trip, body)).await;
         }
         trip.message = read_message(body, self.config.message_bytes_max()).await?;
-        if called.server == Server::Cluster
-            && call.demand == Demand::Rescue
+        if call.demand == Demand::Members
             && unframed(&trip.message).is_some_and(|list: MemberListRequest| list.linearizable)
         {
             trip.call.demand = Demand::Barrier;
         }
         if called.demand == Demand::Turn && !trip.head.headers.contains_key(REQUEST_ID) {
-            // If the server grants the lease for this call, all attempts must share that lease.
-            trip.head.headers.extend(new_request_id().map(|id| (REQUEST_ID, id)));
+            let name = HeaderName::from_static(REQUEST_ID);
+            trip.head.headers.extend(new_request_id().map(|id| (name, id)));
         }
         Ok(trip.send(None).await?.0)
     }
@@ -144,21 +158,18 @@ impl Trip {
         let mut failure: Option<(Instant, Status)> = None;
         let mut backoff = Backoff::centered(PAUSE_MIN, CHECK_PAUSE);
         let mut barrier = Barrier::default();
-        // The outer value says that the call has waited for the start of this member.
         let mut permit = None;
         let mut is_recorded = false;
-        // The earlier attempts to wait for a turn. Their end would take the key out of the queue.
-        let mut earlier: Vec<BoxFuture<'_, Response<Body>>> = Vec::new();
-        let mut keeps_key = false;
+        let mut waiter = Waiter::default();
         loop {
             let verdicts = self.all.stores.verdicts().map(watch::Sender::subscribe);
             let mut replicas = self.find().await?;
             if resumes.is_some_and(|id| id != replicas.id) {
                 return Err(EtcdError::Stopped.into());
             }
-            if permit.is_none() && !call.has_begun && self.awaits_start(&replicas) {
-                permit = Some(Box::pin(self.await_start()).await?);
-                continue;
+            let is_early = !call.has_begun && self.is_early(&replicas);
+            if is_early && permit.is_none() {
+                permit = self.all.starting.try_acquire().ok();
             }
             let was_idle = std::mem::replace(&mut call.is_idle, self.is_idle());
             if was_idle && !call.is_idle {
@@ -168,6 +179,7 @@ impl Trip {
                 waited: began.elapsed(),
                 failed_for: failure.as_ref().map(|(since, _)| since.elapsed()),
                 has_passed_barrier: barrier.has_passed(&replicas),
+                awaits_start: is_early && permit.is_none(),
             };
             let members = match self.decide(&call, &mut replicas, course) {
                 Step::Serve => None,
@@ -181,24 +193,24 @@ impl Trip {
                     let wait = self.wait(&call, &replicas, verdicts, &mut barrier, began.elapsed());
                     tokio::select! {
                         biased;
-                        answer = first_success(&mut earlier) => return Ok((answer, None)),
+                        answer = waiter.success() => return Ok((answer, None)),
                         waited = Box::pin(wait) => waited?,
                     }
                     continue;
                 }
             };
             if members.is_none() || call.demand == Demand::Turn {
-                permit = permit.map(|_| None);
+                permit = None;
             }
 
             let (store_id, sent) = (replicas.id, Instant::now());
             let place = Arc::new(Place { store_id, holder: Holder::default(), call, verdicts });
             let mut attempt =
-                self.attempt(replicas, members, Arc::clone(&place), keeps_key).boxed();
+                self.attempt(replicas, members, Arc::clone(&place), waiter.has_key).boxed();
             let outcome = tokio::select! {
                 biased;
                 answer = &mut attempt => Ok(answer),
-                answer = first_success(&mut earlier) => return Ok((answer, None)),
+                answer = waiter.success() => return Ok((answer, None)),
                 refusal = self.until_left(&place), if self.can_leave(store_id) => Err(refusal),
             };
             let answer = match outcome {
@@ -206,8 +218,8 @@ impl Trip {
                 Err(Some(refusal)) if call.has_begun => return Err(refusal),
                 Err(_) => {
                     if call.demand == Demand::Turn {
-                        (call.has_begun, keeps_key) = (true, true);
-                        earlier.push(attempt);
+                        call.has_begun = true;
+                        waiter.leave(attempt);
                     }
                     failure = None;
                     continue;
@@ -221,11 +233,8 @@ impl Trip {
             if self.all.is_stopping() {
                 return Err(status);
             }
-            if call.demand == Demand::Turn
-                && (status.message() == LOST || sent.elapsed() > WAIT_MAX)
-            {
+            if call.demand == Demand::Turn && waiter.fail(&status, sent.elapsed()) {
                 (call.has_begun, failure) = (true, None);
-                keeps_key |= status.message() == LOST;
             }
             let since = failure.map_or_else(Instant::now, |(since, _)| since);
             let is_long = since.elapsed() > self.all.config.request_timeout();
@@ -260,17 +269,7 @@ impl Trip {
 
     /// Whether the call can show a revision without a barrier of its own.
     pub(super) fn is_weak(&self) -> bool {
-        match (self.call.demand, self.head.headers.get(CONSISTENCY)) {
-            (Demand::Report, _) => true,
-            (Demand::Read | Demand::ReadOrLog, Some(level)) => level != "linearizable",
-            (Demand::Read, None) => {
-                unframed(&self.message).is_some_and(|it: Range| it.serializable)
-            }
-            (Demand::ReadOrLog, None) => {
-                unframed(&self.message).is_some_and(|txn: Txn| txn.is_serializable())
-            }
-            _ => false,
-        }
+        weak::is_weak(self.call.demand, &self.head.headers, &self.message)
     }
 
     fn is_repeatable(&self) -> bool {
@@ -287,10 +286,9 @@ impl Trip {
         // The client has asked for the error "no leader".
         let is_temporary =
             status.code() == Code::Unavailable && status.message() != EtcdError::NoLeader.text();
-        let has_lost_member = [LOST, EtcdError::Stopped.text()].contains(&status.message());
         retries::had_no_effect(status)
             || is_temporary && self.is_repeatable() && (is_forwarded || self.called().is_list())
-            || has_lost_member && is_forwarded && self.call.demand == Demand::Turn
+            || has_lost_member(status) && is_forwarded && self.call.demand == Demand::Turn
     }
 
     /// Sends the call once, to this member's replica or to one of `members`.
@@ -299,21 +297,46 @@ impl Trip {
         replicas: Replicas,
         members: Option<Vec<u64>>,
         place: Arc<Place>,
-        keeps_key: bool,
+        has_key: bool,
     ) -> Response<Body> {
-        let (body, resumed) = match &self.inbox {
+        let (body, watches) = match &self.inbox {
             Some(inbox) => inbox.feed(),
-            None => (Body::new(Full::new(self.message.clone())), keeps_key.then_some(Resumed(0))),
+            None => (Body::new(Full::new(self.message.clone())), 0),
         };
+        let login = self.login.get().filter(|(id, _)| *id == replicas.id).map(|it| it.1.clone());
         let mut request = Request::from_parts(self.head.clone(), CallBody::Gateway(body));
-        if let Some(resumed) = resumed {
-            request.extensions_mut().insert(resumed);
-        }
+        resuming::attach(&mut request, Resumed { watches: watches as u64, has_key, login });
         self.all.attempt(self, replicas, members, request, &place.holder).await
     }
 
     /// Completes when the call should leave its replica. Returns the error if the call must end.
     pub(super) async fn until_left(&self, place: &Place) -> Option<Status> {
+        if matches!(self.called().server, Server::Lock | Server::Election)
+            && let Credentials::Token(token) =
+                Credentials::read(&self.head.headers, &self.head.extensions)
+        {
+            tokio::select! {
+                biased;
+                error = Box::pin(self.until_unfit(place)) => return error,
+                () = Box::pin(self.learn_login(place, &token)) => {}
+            }
+        }
+        self.until_unfit(place).await
+    }
+
+    /// Most waits are short, and never need their login.
+    async fn learn_login(&self, place: &Place, token: &HeaderValue) {
+        if self.login.get().is_none() {
+            sleep(LONG_PAUSE).await;
+            if let Some(login) = self.all.login(place.holder.member(), place.store_id, token).await
+            {
+                self.login.get_or_init(|| (place.store_id, login));
+            }
+        }
+        pending().await
+    }
+
+    async fn until_unfit(&self, place: &Place) -> Option<Status> {
         let Some(mut verdicts) = place.verdicts.clone() else { return pending().await };
         // The replica itself times the requests of a stream out.
         let is_lasting = is_lasting(self.called());
@@ -398,19 +421,12 @@ impl Trip {
     }
 
     /// Whether this member is about to start its own replica. A renewal must not wait for that.
-    fn awaits_start(&self, replicas: &Replicas) -> bool {
+    fn is_early(&self, replicas: &Replicas) -> bool {
         let is_renewal = self.called().server == Server::Lease && self.called().is_stream();
-        replicas.own.is_none() && !is_renewal && self.is_starting()
-    }
-
-    fn is_starting(&self) -> bool {
-        self.all.stores.is_starting(&self.store) && !self.all.is_stopping()
-    }
-
-    async fn await_start(&self) -> Result<Option<SemaphorePermit<'_>>, Status> {
-        let wait = self.all.starting.wait(|| self.is_starting());
-        let permit = timeout(self.all.config.request_timeout(), wait).await;
-        permit.map_err(|_| Refusal::Starting.into())
+        replicas.own.is_none()
+            && !is_renewal
+            && self.all.stores.is_starting(&self.store)
+            && !self.all.is_stopping()
     }
 
     /// How long the call waits before a member that is cut off refuses it.
@@ -469,55 +485,5 @@ impl<'a> Barrier<'a> {
         let Some(running) = &mut self.running else { return pending().await };
         running.await;
         self.running = None;
-    }
-}
-
-/// Runs the earlier attempts to wait for a turn. Only their success counts.
-async fn first_success(earlier: &mut Vec<BoxFuture<'_, Response<Body>>>) -> Response<Body> {
-    poll_fn(|cx| {
-        let mut success = Poll::Pending;
-        earlier.retain_mut(|attempt| {
-            let Poll::Ready(answer) = attempt.poll_unpin(cx) else { return true };
-            if Status::from_header_map(answer.headers()).is_none() {
-                success = Poll::Ready(answer);
-            }
-            false
-        });
-        success
-    })
-    .await
-}
-
-fn new_request_id() -> Option<HeaderValue> {
-    let client = u128::from_be_bytes(generate(&SystemRandom::new()).ok()?.expose());
-    format!("{client:032x}-1").parse().ok()
-}
-
-/// The fields of a `RangeRequest` and of a `TxnRequest` that ask for a weak read. A whole
-/// transaction can need a hundred times its size in memory.
-#[derive(Clone, Copy, prost::Message)]
-struct Range {
-    #[prost(bool, tag = "7")]
-    serializable: bool,
-}
-
-#[derive(Clone, Copy, prost::Message)]
-struct Op {
-    #[prost(message, optional, tag = "1")]
-    range: Option<Range>,
-}
-
-#[derive(prost::Message)]
-struct Txn {
-    #[prost(message, repeated, tag = "2")]
-    success: Vec<Op>,
-    #[prost(message, repeated, tag = "3")]
-    failure: Vec<Op>,
-}
-
-impl Txn {
-    fn is_serializable(&self) -> bool {
-        let mut ops = self.success.iter().chain(&self.failure).peekable();
-        ops.peek().is_some() && ops.all(|op| op.range.is_some_and(|range| range.serializable))
     }
 }

@@ -9,7 +9,8 @@ use conclave_tasks::Consistency;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Response, Status};
 
-pub(super) const CONSISTENCY: &str = "conclave-consistency";
+/// The metadata with which a client chooses the consistency of a read.
+pub const CONSISTENCY: &str = "conclave-consistency";
 
 /// Key of the response metadata that says how fresh the answer is. If the value is `500ms`, the
 /// answer contains every write that was acknowledged at least 500 ms before the client sent the

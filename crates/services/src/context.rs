@@ -33,7 +33,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The metadata key for the id of a request. With an id, a client can safely repeat the request on
 /// this or another member.
-const REQUEST_ID: &str = "conclave-request-id";
+pub const REQUEST_ID: &str = "conclave-request-id";
 
 /// The error if this member has no disk space for a command. etcd has no text for this error,
 /// because its members stop when their disk is full. The crate `conclave-client` recognizes this
@@ -57,11 +57,24 @@ fn request_id(metadata: &MetadataMap) -> Result<Option<RequestId>, Status> {
 }
 
 /// The extension of a call that has begun at another replica. Only a member can attach it.
-///
-/// A wait for a lock keeps its key. In a stream of watches, the number says how many requests at
-/// the start continue a watch. Their permissions were checked when the client created them.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Resumed {
+    /// This many requests at the start of a stream continue a watch. Their permissions were checked
+    /// when the client created them.
+    #[prost(uint64, tag = "1")]
+    pub watches: u64,
+    /// Whether a wait for a turn may have put its key, so that it must not create the key.
+    #[prost(bool, tag = "2")]
+    pub has_key: bool,
+    /// The user whose token an earlier replica has accepted. The token may have expired since.
+    #[prost(message, optional, tag = "3")]
+    pub login: Option<Caller>,
+}
+
+/// The extension of a wait for a turn that another member has forwarded. That member continues the
+/// wait at another replica if this one stops.
 #[derive(Clone, Copy, Debug)]
-pub struct Resumed(pub usize);
+pub struct Continued;
 
 /// The sender of a request, and the request's id if it has one.
 #[derive(Clone, Debug)]

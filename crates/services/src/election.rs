@@ -76,19 +76,17 @@ impl Election for ElectionService {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
-        let origin = Origin::of(&request)?;
+        let queue = Queue::new(&self.0, &request, &request.get_ref().name)?;
         // If the request names no lease, `enter` grants one. Only then does the console need to
         // know the client.
         let client =
             if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
-        let resumed = request.extensions().get().copied();
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let queue = Queue::new(&self.0, &origin, &name);
-        let place = queue.enter(lease, value, resumed).await?;
+        let mut place = queue.enter(lease, value).await?;
         self.0.record_lease(place.lease, client.as_ref(), LeaseUse::Grant);
         let leader =
             LeaderKey { name, key: place.key.clone(), rev: place.created, lease: place.lease };
-        let header = queue.wait(&place, LOST).await?;
+        let header = queue.wait(&mut place, LOST).await?;
         let response = with_fencing_token(
             CampaignResponse { header: Some(header), leader: Some(leader) },
             place.created,
@@ -133,7 +131,7 @@ impl Election for ElectionService {
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
-        let queue = Queue::new(&self.0, &Origin::of(&request)?, &request.get_ref().name);
+        let queue = Queue::new(&self.0, &request, &request.get_ref().name)?;
         self.0.read_barrier().await?;
         let (kv, header) = queue.first().await?;
         let kv = Some(kv.ok_or_else(|| Status::unknown(NO_LEADER))?);
@@ -144,7 +142,7 @@ impl Election for ElectionService {
     /// if another change follows quickly.
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Leaders>, Status> {
         self.0.admit(request.metadata(), false)?;
-        let queue = Queue::new(&self.0, &Origin::of(&request)?, &request.get_ref().name);
+        let queue = Queue::new(&self.0, &request, &request.get_ref().name)?;
         let changes = self.0.begin_waiting(Awaited::Folder((**queue.folder()).into()))?;
         self.0.read_barrier().await?;
         let observer = Observer { context: self.0.clone(), queue, changes, told: None };

@@ -26,17 +26,14 @@ pub struct LockService(pub Arc<ServiceContext>);
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
-        let origin = Origin::of(&request)?;
+        let queue = Queue::new(&self.0, &request, &request.get_ref().name)?;
         // If the request names no lease, `enter` grants one. Only then does the console need to
         // know the client.
         let client =
             if request.get_ref().lease == 0 { self.0.lease_client(&request) } else { None };
-        let resumed = request.extensions().get().copied();
-        let LockRequest { name, lease } = request.into_inner();
-        let queue = Queue::new(&self.0, &origin, &name);
-        let place = queue.enter(lease, Bytes::new(), resumed).await?;
+        let mut place = queue.enter(request.into_inner().lease, Bytes::new()).await?;
         self.0.record_lease(place.lease, client.as_ref(), LeaseUse::Grant);
-        let header = queue.wait(&place, LOST).await?;
+        let header = queue.wait(&mut place, LOST).await?;
         let response = with_fencing_token(
             LockResponse { header: Some(header), key: place.key.clone() },
             place.created,

@@ -41,6 +41,8 @@ pub enum Demand {
     NoState,
     /// The call accepts any state, but needs the right users.
     Users,
+    /// Like `Rescue`, unless the request asks for a linearizable list of the members.
+    Members,
     /// An operator needs the call after the loss of a quorum, and then accepts an old state.
     Rescue,
     /// The call asks about this member's replica, which must not go back.
@@ -157,7 +159,8 @@ const fn method(
 }
 
 use Demand::{
-    Barrier, Events, Log, NoState, OwnLog, OwnState, Read, ReadOrLog, Report, Rescue, Turn, Users,
+    Barrier, Events, Log, Members, NoState, OwnLog, OwnState, Read, ReadOrLog, Report, Rescue,
+    Turn, Users,
 };
 use Need::{Admin, Nothing, Overview, Parts, Request, Root, User};
 use Server::{
@@ -173,7 +176,7 @@ pub static METHODS: [Method; 91] = [
     method("/etcdserverpb.KV/DeleteRange", Kv, Request, Log, UNARY),
     method("/etcdserverpb.KV/RangeStream", Kv, Request, Read, SERVER_STREAM),
     method("/etcdserverpb.KV/Compact", Kv, Root, Log, UNARY),
-    method("/etcdserverpb.Cluster/MemberList", Cluster, User, Rescue, UNARY),
+    method("/etcdserverpb.Cluster/MemberList", Cluster, User, Members, UNARY),
     method("/etcdserverpb.Cluster/MemberAdd", Cluster, Admin, OwnLog, UNARY),
     method("/etcdserverpb.Cluster/MemberRemove", Cluster, Admin, OwnLog, UNARY),
     method("/etcdserverpb.Cluster/MemberUpdate", Cluster, Admin, OwnLog, UNARY),

@@ -9,6 +9,7 @@
 //! - A failed or cancelled call deletes its key, unless a later call has put the key again. So a
 //!   caller that retries keeps its place.
 //! - A [`Resumed`] call only puts a key that exists, so it never creates the key a second time.
+//! - A [`Continued`] call keeps its key when this replica stops.
 //!
 //! In two cases, the key of a failed call stays until its lease ends:
 //!
@@ -39,10 +40,10 @@ use conclave_kv::validate::{validate_put, validate_txn};
 use conclave_kv::{KvError, Reader, Reply};
 use conclave_platform::task::spawn_on;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use super::ServiceContext;
-use super::context::{Origin, Resumed, mismatched, refusal};
+use super::context::{Continued, Origin, Resumed, mismatched, refusal};
 use super::uncancellable::Uncancellable;
 
 /// Duration of a session in seconds, as in etcd. A session is a lease that the server creates for a
@@ -65,6 +66,8 @@ pub(super) struct Queue {
     origin: Origin,
     /// The name of the lock or election, followed by a slash.
     folder: Bytes,
+    has_key: bool,
+    is_continued: bool,
 }
 
 /// A place in a queue. The place is a key that belongs to the caller's lease.
@@ -177,10 +180,19 @@ pub(super) fn with_fencing_token<T>(answer: T, token: i64) -> tonic::Response<T>
 }
 
 impl Queue {
-    pub(super) fn new(context: &Arc<ServiceContext>, origin: &Origin, name: &[u8]) -> Self {
-        let folder = [name, b"/"].concat().into();
-        let credentials = context.auth.long_lived(&origin.credentials);
-        Self { context: context.clone(), origin: Origin { credentials, id: origin.id }, folder }
+    pub(super) fn new<T>(
+        context: &Arc<ServiceContext>,
+        request: &Request<T>,
+        name: &[u8],
+    ) -> Result<Self, Status> {
+        let Origin { credentials, id } = Origin::of(request)?;
+        Ok(Self {
+            context: context.clone(),
+            origin: Origin { credentials: context.auth.long_lived(&credentials), id },
+            folder: [name, b"/"].concat().into(),
+            has_key: request.extensions().get().is_some_and(|it: &Resumed| it.has_key),
+            is_continued: request.extensions().get::<Continued>().is_some(),
+        })
     }
 
     pub(super) fn folder(&self) -> &Bytes {
@@ -227,26 +239,15 @@ impl Queue {
     ///
     /// A caller without a lease gets a new session: a lease of [`SESSION_SECONDS`]. A retry with
     /// the same request id uses the session of the first request.
-    pub(super) async fn enter(
-        &self,
-        lease: i64,
-        value: Bytes,
-        resumed: Option<Resumed>,
-    ) -> Result<QueueEntry, Status> {
+    pub(super) async fn enter(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         let _ = self.permit_after_barrier().await?;
         let queue = self.clone();
         // `put_entry` completes even if the caller stops waiting. In that case, the returned
         // `QueueEntry` is dropped, and the drop deletes the key.
-        Uncancellable::new(async move { queue.put_entry(lease, value, resumed.is_some()).await })
-            .await
+        Uncancellable::new(async move { queue.put_entry(lease, value).await }).await
     }
 
-    async fn put_entry(
-        &self,
-        lease: i64,
-        value: Bytes,
-        is_resumed: bool,
-    ) -> Result<QueueEntry, Status> {
+    async fn put_entry(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         let Self { context, origin, .. } = self;
         let mut rollback = Rollback { context: context.clone(), withdrawal: None, session: None };
         // All attempts with the same request id share one session. If the session already has a key
@@ -267,9 +268,9 @@ impl Queue {
         let put =
             PutRequest { key: key.clone(), value, lease, prev_kv: true, ..PutRequest::default() };
         validate_put(&put, &context.limits).map_err(|error| with_unknown_code(refusal(error)))?;
-        let response = if may_be_late || is_resumed {
+        let response = if may_be_late || self.has_key {
             let mut txn = put_once(put);
-            if is_resumed {
+            if self.has_key {
                 txn.success.clear();
             }
             let mut done = context.transact(&origin.without_id(), &txn).await?;
@@ -311,7 +312,7 @@ impl Queue {
     /// or with an error of the store.
     pub(super) async fn wait(
         &self,
-        place: &QueueEntry,
+        place: &mut QueueEntry,
         lost: &'static str,
     ) -> Result<ResponseHeader, Status> {
         let reader = self.context.backend.reader();
@@ -336,7 +337,12 @@ impl Queue {
                     Some((own, left, of)) if *of == before => tokio::select! {
                         () = left.changed() => {}
                         () = own.changed() => {}
-                        () = self.context.stopped() => return Err(EtcdError::Stopped.into()),
+                        () = self.context.stopped() => {
+                            if self.is_continued {
+                                place.rollback.keep();
+                            }
+                            return Err(EtcdError::Stopped.into());
+                        }
                     },
                     // Start watching both keys, and then check the queue again. The previous key in
                     // the queue may have been deleted before the watch began.

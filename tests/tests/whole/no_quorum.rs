@@ -6,7 +6,6 @@ use conclave_api::etcdserverpb::{
     self as pb, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
     request_op,
 };
-use conclave_api::v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient};
 use conclave_tests::access::{PASSWORD, ROOT, is_repeated, is_unsent};
 use futures::stream;
 use serde_json::json;
@@ -15,8 +14,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     cluster::{Cluster, SECOND},
-    go_client::{GoClient, KEY, Read, STALE},
-    plain::{Watching, of_key, read_like_go, start},
+    go_client::{KEY, Read, STALE},
+    plain::{Watching, lock, of_key, read_like_go, start, unlock},
     service::keep_lease,
     sickness::Sickness::{CutOff, LosesLargePackets},
 };
@@ -104,13 +103,7 @@ async fn a_wait_for_a_lock_outlives_the_quorum_and_a_cancelled_one_leaves_no_key
     let directory = tempfile::tempdir()?;
     let (mut cluster, [client, _]) = start(3, "raft", &directory).await?;
     let plain = client.plain_at(0);
-    let lock = async |client: &GoClient| {
-        let grant = client.request(pb::LeaseGrantRequest { ttl: 3_600, id: 0 });
-        let lease = LeaseClient::new(client.channel()).lease_grant(grant).await?.into_inner().id;
-        let request = client.request(LockRequest { name: "l".into(), lease });
-        LockClient::new(client.channel()).lock(request).await
-    };
-    let key = lock(&plain).await?.into_inner().key;
+    let held = lock(&plain).await?;
     let cancelled = timeout(4 * SECOND, lock(&plain));
     let waiter = async {
         sleep(SECOND / 2).await;
@@ -121,7 +114,7 @@ async fn a_wait_for_a_lock_outlives_the_quorum_and_a_cancelled_one_leaves_no_key
         lose_others(&cluster).await;
         sleep(12 * SECOND).await;
         start_others(&mut cluster);
-        LockClient::new(plain.channel()).unlock(plain.request(UnlockRequest { key })).await
+        unlock(&plain, held).await
     };
     let (cancelled, waited, unlocked) = tokio::join!(cancelled, waiter, outage);
     unlocked?;
@@ -259,6 +252,32 @@ async fn a_member_with_a_bad_link_serves_the_clients_that_have_no_other() -> Res
         for client in [client.plain_at(0), client.only_at(0)] {
             timeout(2 * SECOND, client.put()).await??;
         }
+    }
+    Ok(())
+}
+
+#[testbed::test]
+async fn a_watch_that_requires_a_leader_ends_only_without_one() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (cluster, clients) = start(3, "paxos", &directory).await?;
+    let mut watches = Vec::new();
+    for client in &clients {
+        watches.push(Watching::open_with(&client.plain_at(0), of_key(KEY), true).await?);
+    }
+    LosesLargePackets.begin(&cluster, 0, 0, &Process::new("sickness"));
+    sleep(15 * SECOND).await;
+    ensure!(!cluster.passes_readyz(0).await, "the member has not noticed its link");
+    for (client, watch) in clients.iter().zip(&mut watches) {
+        client.only_at(1).put().await?;
+        ensure!(watch.next().await?.events.len() == 1);
+    }
+    testbed::heal();
+    // The named store falls asleep.
+    sleep(90 * SECOND).await;
+    cut_off(&cluster).await;
+    for watch in &mut watches {
+        let end = timeout(SECOND, watch.next()).await?;
+        ensure!(end.is_err_and(|error| error.to_string().contains(EtcdError::NoLeader.text())));
     }
     Ok(())
 }

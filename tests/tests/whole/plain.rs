@@ -1,13 +1,16 @@
 //! Checks what a plain client gets: one that never repeats a call or opens a stream again.
 
-use std::{cell::Cell, future::pending};
+use std::{cell::Cell, future::pending, ops::Range};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use conclave_api::etcdserverpb::{
-    self as pb, kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
+    self as pb, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+    watch_request::RequestUnion,
 };
-use conclave_api::v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient};
-use conclave_api::v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient};
+use conclave_api::v3electionpb::{
+    CampaignRequest, LeaderRequest, LeaderResponse, election_client::ElectionClient,
+};
+use conclave_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient};
 use conclave_tests::access::{DEFAULT, RETRY_PAUSE, ROOT};
 use futures::{channel::mpsc, future::try_join_all};
 use testbed::{Process, Speed, Work, set_speed};
@@ -69,10 +72,20 @@ pub(crate) struct Watching {
 impl Watching {
     /// Opens a stream, and creates its first watch.
     pub(crate) async fn open(client: &GoClient, first: pb::WatchCreateRequest) -> Result<Self> {
+        Self::open_with(client, first, false).await
+    }
+
+    pub(crate) async fn open_with(
+        client: &GoClient,
+        first: pb::WatchCreateRequest,
+        requires_leader: bool,
+    ) -> Result<Self> {
         let (requests, sent) = mpsc::unbounded();
         let first = Some(RequestUnion::CreateRequest(first));
         requests.unbounded_send(pb::WatchRequest { request_union: first })?;
-        let answers = WatchClient::new(client.channel()).watch(client.request(sent)).await?;
+        let mut request = client.request(sent);
+        request.metadata_mut().insert("hasleader", requires_leader.to_string().parse()?);
+        let answers = WatchClient::new(client.channel()).watch(request).await?;
         let mut stream = Self { requests, answers: answers.into_inner() };
         ensure!(stream.next().await?.created, "a watch begins with its creation");
         Ok(stream)
@@ -108,6 +121,39 @@ pub(crate) async fn start(
     Ok((cluster, clients))
 }
 
+async fn grant(client: &GoClient) -> Result<i64> {
+    let request = client.request(pb::LeaseGrantRequest { ttl: 3_600, id: 0 });
+    Ok(LeaseClient::new(client.channel()).lease_grant(request).await?.into_inner().id)
+}
+
+pub(crate) async fn lock(client: &GoClient) -> Result<LockResponse> {
+    let request = client.request(LockRequest { name: "l".into(), lease: grant(client).await? });
+    Ok(LockClient::new(client.channel()).lock(request).await?.into_inner())
+}
+
+pub(crate) async fn unlock(client: &GoClient, held: LockResponse) -> Result<()> {
+    let request = client.request(UnlockRequest { key: held.key });
+    Ok(LockClient::new(client.channel()).unlock(request).await.map(drop)?)
+}
+
+async fn campaign(client: &GoClient, lease: i64, value: &'static str) -> Result<()> {
+    let request = client.request(CampaignRequest { name: "e".into(), lease, value: value.into() });
+    Ok(ElectionClient::new(client.channel()).campaign(request).await.map(drop)?)
+}
+
+async fn observe(client: &GoClient) -> Result<Streaming<LeaderResponse>> {
+    let request = client.request(LeaderRequest { name: "e".into() });
+    Ok(ElectionClient::new(client.channel()).observe(request).await?.into_inner())
+}
+
+async fn hear(observer: &mut Streaming<LeaderResponse>, values: [&str; 2]) -> Result<()> {
+    for value in values {
+        let leader = timeout(5 * SECOND, observer.message()).await??.and_then(|it| it.kv);
+        ensure!(leader.as_ref().is_some_and(|kv| kv.value == value), "{leader:?} for {value}");
+    }
+    Ok(())
+}
+
 async fn drain_each(cluster: &Cluster) -> Result<()> {
     for name in &cluster.names {
         cluster.must(&format!("node drain {name} --wait")).await?;
@@ -130,30 +176,9 @@ async fn a_waiter_keeps_its_place_and_an_observer_its_stream_through_drains() ->
     let directory = tempfile::tempdir()?;
     let (cluster, [client, _]) = start(4, "paxos", &directory).await?;
     let plain = Vec::from_iter((0..4).map(|node| client.plain_at(node)));
-    let grant = async |client: &GoClient| {
-        let request = client.request(pb::LeaseGrantRequest { ttl: 3_600, id: 0 });
-        let granted =
-            pb::lease_client::LeaseClient::new(client.channel()).lease_grant(request).await;
-        granted.map(|granted| granted.into_inner().id)
-    };
-    let lock = async |client: &GoClient| {
-        let request = client.request(LockRequest { name: "l".into(), lease: grant(client).await? });
-        LockClient::new(client.channel()).lock(request).await.map(tonic::Response::into_inner)
-    };
-    let unlock = async |client: &GoClient, key| {
-        LockClient::new(client.channel()).unlock(client.request(UnlockRequest { key })).await
-    };
-    let campaign = async |lease, value: &'static str| {
-        let request = CampaignRequest { name: "e".into(), lease, value: value.into() };
-        ElectionClient::new(client.channel()).campaign(client.request(request)).await
-    };
     let lease = grant(&client).await?;
-    campaign(lease, "first").await?;
-    let mut observers = Vec::new();
-    for client in &plain {
-        let request = client.request(LeaderRequest { name: "e".into() });
-        observers.push(ElectionClient::new(client.channel()).observe(request).await?.into_inner());
-    }
+    campaign(&client, lease, "first").await?;
+    let mut observers = try_join_all(plain.iter().map(observe)).await?;
 
     let held = lock(&client).await?;
     let turn = Cell::new(0);
@@ -161,7 +186,7 @@ async fn a_waiter_keeps_its_place_and_an_observer_its_stream_through_drains() ->
         sleep(place * SECOND / 10).await;
         let owned = lock(client).await?;
         ensure!(turn.replace(place + 1) == place, "waiter {place} has lost its place");
-        Ok(unlock(client, owned.key).await?)
+        unlock(client, owned).await
     });
     let moves = async {
         sleep(SECOND).await;
@@ -169,18 +194,87 @@ async fn a_waiter_keeps_its_place_and_an_observer_its_stream_through_drains() ->
         cluster.must(&format!("node drain {} --wait", cluster.names[0])).await?;
         cluster.must(&format!("node undrain {}", cluster.names[0])).await?;
         cluster.must(&format!("node drain {} --wait", cluster.names[1])).await?;
-        Ok(unlock(&client, held.key).await?)
+        unlock(&client, held).await
     };
     tokio::try_join!(try_join_all(waiters), moves)?;
 
-    campaign(lease, "second").await?;
+    campaign(&client, lease, "second").await?;
     for observer in &mut observers {
-        for value in ["first", "second"] {
-            let leader = timeout(5 * SECOND, observer.message()).await??.and_then(|it| it.kv);
-            ensure!(leader.as_ref().is_some_and(|kv| kv.value == value), "{leader:?} for {value}");
-        }
+        hear(observer, ["first", "second"]).await?;
     }
     Ok(())
+}
+
+async fn restart_with_short_tokens(cluster: &mut Cluster, nodes: Range<usize>) -> Result<()> {
+    for node in nodes {
+        cluster.nodes[node].terminate();
+        cluster.nodes[node].wait().await;
+        cluster.nodes[node] = cluster.start_node(node, "--auth-token-ttl=5");
+        cluster.wait_ready().await?;
+    }
+    Ok(())
+}
+
+/// Makes node 0 forward the calls that `calls` starts in its first second. Then restarts the other
+/// nodes in turn, so that each call loses its replica.
+async fn restart_sources<T>(
+    cluster: &mut Cluster,
+    calls: impl Future<Output = Result<T>>,
+    end: impl Future<Output = Result<()>>,
+) -> Result<T> {
+    set_speed(cluster.nodes[0].machine(), Work::Log, Speed::delay(SECOND / 10));
+    sleep(10 * SECOND).await;
+    let restarts = async {
+        sleep(SECOND).await;
+        testbed::heal();
+        sleep(12 * SECOND).await;
+        restart_with_short_tokens(cluster, 1..3).await?;
+        end.await
+    };
+    Ok(tokio::try_join!(calls, restarts)?.0)
+}
+
+#[testbed::test]
+async fn a_waiter_keeps_its_place_when_the_node_of_its_replica_restarts() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (mut cluster, [client, _]) = start(3, "raft", &directory).await?;
+    let plain = client.plain_at(0);
+    let held = lock(&plain).await?;
+    let wait = async {
+        let queued = async {
+            sleep(SECOND / 2).await;
+            Ok(plain.get().await?)
+        };
+        let (owned, queued) = tokio::try_join!(lock(&plain), queued)?;
+        let range = plain.request(pb::RangeRequest { key: owned.key, ..Default::default() });
+        let found = KvClient::new(plain.channel()).range(range).await?.into_inner().kvs;
+        ensure!(found[0].mod_revision > queued, "the wait has not moved");
+        ensure!(found[0].create_revision == queued, "the waiter has lost its place");
+        Ok(())
+    };
+    restart_sources(&mut cluster, wait, unlock(&plain, held)).await
+}
+
+#[testbed::test]
+async fn a_waiter_and_an_observer_move_after_their_token_has_expired() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (mut cluster, [_, root]) = start(3, "paxos", &directory).await?;
+    restart_with_short_tokens(&mut cluster, 0..3).await?;
+    let root = root.plain_at(0);
+    let (held, lease) = (lock(&root).await?, grant(&root).await?);
+    campaign(&root, lease, "first").await?;
+    let calls = async {
+        let mut user = root.clone();
+        user.log_in(ROOT).await?;
+        let mut observer = observe(&user).await?;
+        lock(&user).await?;
+        hear(&mut observer, ["first", "second"]).await
+    };
+    let end = async {
+        campaign(&root, lease, "second").await?;
+        unlock(&root, held).await
+    };
+    restart_sources(&mut cluster, calls, end).await
 }
 
 #[testbed::test]

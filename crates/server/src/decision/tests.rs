@@ -13,7 +13,7 @@ const FIT: Own = Own {
     grade: Grade::Fit,
     standing: Standing::CURRENT,
     is_learner: false,
-    names_leader: false,
+    has_leader: false,
     lacks_role: false,
     is_below_floor: false,
     knows_floor: true,
@@ -28,10 +28,11 @@ struct Situation {
     own: Option<Own>,
     others: Grade,
     are_others_down: bool,
+    awaits: Option<Refusal>,
 }
 
 fn with(own: Own, others: Grade) -> Situation {
-    Situation { own: Some(own), others, are_others_down: false }
+    Situation { own: Some(own), others, are_others_down: false, awaits: None }
 }
 
 fn call(method: &str, sender: Sender) -> Call {
@@ -49,6 +50,7 @@ fn course(call: Call, is_weak: bool, situation: Situation) -> String {
     };
     let view = View {
         store: NAMED,
+        awaits: situation.awaits,
         own: situation.own,
         others: &[1, 2],
         verdicts: &verdicts,
@@ -136,6 +138,32 @@ fn a_member_that_is_cut_off_sends_only_go_clients_away() {
         open hasleader  serve, NoLeader at 2 s    serve, NoLeader at 2 s
     "#]]
     .assert_eq(&table(with(CUT_OFF, Grade::CutOff)));
+}
+
+#[test]
+fn a_member_with_a_leader_behind_bad_links_never_says_no_leader() {
+    expect![[r#"
+        write           CutOff                    wait, Timeout at 7 s
+        read            CutOff                    wait, Timeout at 7 s
+        weak read       serve                     serve
+        new watch       CutOff                    serve
+        open watch      CutOff                    serve
+        renewal         CutOff                    wait, Timeout at 7 s
+        waiter          wait, CutOff at 7 s       wait
+        snapshot        serve                     serve
+        hasleader       CutOff                    wait, Timeout at 7 s
+        open hasleader  CutOff                    serve
+    "#]]
+    .assert_eq(&table(with(Own { has_leader: true, ..CUT_OFF }, Grade::CutOff)));
+}
+
+#[test]
+fn a_member_without_its_catalog_holds_calls_back() {
+    let situation = Situation { awaits: Some(Refusal::NoCatalog), ..with(FIT, Grade::Fit) };
+    let [go, member, other] = [Sender::Go, Sender::Member, Sender::Other]
+        .map(|sender| course(Call::of_any_method(sender), false, situation));
+    assert_eq!([go, member], ["wait, NoCatalog at 2 s"; 2]);
+    assert_eq!(other, "wait, NoCatalog at 7 s");
 }
 
 #[test]

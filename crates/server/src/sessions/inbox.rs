@@ -9,15 +9,13 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Bytes, BytesMut};
 use conclave_fair::{Account, Memory, Reservation};
-use conclave_runtime::body_limits::{PREFIX_BYTES, STREAM_WINDOW_BYTES};
-use conclave_services::Resumed;
+use conclave_runtime::body_limits::{PREFIX_BYTES, STREAM_WINDOW_BYTES, length_of};
 use hyper::body::{Body as _, Frame};
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::ledger::Ledger;
-use crate::messages::length_of;
 use crate::servers::CallBody;
 
 /// The account counts a ledger in units of this size, so most messages do not change it.
@@ -62,13 +60,14 @@ impl Inbox {
         shared.count();
     }
 
-    /// The requests for a new source. Those of the last source end.
-    pub(crate) fn feed(&self) -> (Body, Option<Resumed>) {
+    /// The requests for a new source, and the number of watches that they continue. The requests
+    /// of the last source end.
+    pub(crate) fn feed(&self) -> (Body, usize) {
         self.detach();
         let mut shared = self.0.lock();
-        let (first, resumed) = shared.ledger.resume();
+        let (first, watches) = shared.ledger.resume();
         let feed = Feed { inbox: self.clone(), number: shared.feed, first, is_done: false };
-        (Body::new(feed), resumed)
+        (Body::new(feed), watches)
     }
 
     /// Ends the requests of the present source. Otherwise, a task of the HTTP library would keep a

@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use conclave_api::etcdserverpb::LeaseKeepAliveRequest;
 use conclave_api::v3electionpb::LeaderResponse;
-use conclave_services::Resumed;
 
 use crate::messages::{framed, unframed};
 
@@ -33,8 +32,8 @@ pub(super) trait Ledger: Send {
     /// Follows further bytes of the message whose start [`answers`](Self::answers) has got.
     fn passes(&mut self, _: &[u8]) {}
 
-    /// The requests with which a new source begins.
-    fn resume(&mut self) -> (VecDeque<Bytes>, Option<Resumed>);
+    /// The requests with which a new source begins, and the number of watches that they continue.
+    fn resume(&mut self) -> (VecDeque<Bytes>, usize);
 
     /// The oldest request that the client waits for.
     fn awaited(&self) -> Option<Bytes>;
@@ -70,8 +69,8 @@ impl Ledger for Renewals {
         Relay::Pass
     }
 
-    fn resume(&mut self) -> (VecDeque<Bytes>, Option<Resumed>) {
-        (self.0.iter().map(|&id| framed(&LeaseKeepAliveRequest { id })).collect(), None)
+    fn resume(&mut self) -> (VecDeque<Bytes>, usize) {
+        (self.0.iter().map(|&id| framed(&LeaseKeepAliveRequest { id })).collect(), 0)
     }
 
     fn awaited(&self) -> Option<Bytes> {
@@ -116,9 +115,9 @@ impl Ledger for Leaders {
         Relay::Pass
     }
 
-    fn resume(&mut self) -> (VecDeque<Bytes>, Option<Resumed>) {
+    fn resume(&mut self) -> (VecDeque<Bytes>, usize) {
         self.sources += 1;
-        (self.request.iter().cloned().collect(), None)
+        (self.request.iter().cloned().collect(), 0)
     }
 
     /// An election without a leader has no answer, so only the first source has a time limit.

@@ -17,7 +17,7 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_kv::watch::ALL_WATCHES;
 use conclave_runtime::body_limits::PREFIX_BYTES;
-use conclave_services::{MARK, Resumed};
+use conclave_services::MARK;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
@@ -339,7 +339,7 @@ impl Ledger for Watches {
         }
     }
 
-    fn resume(&mut self) -> (VecDeque<Bytes>, Option<Resumed>) {
+    fn resume(&mut self) -> (VecDeque<Bytes>, usize) {
         self.assigns_ids = self.next_id != 0;
         for at in 0..self.asked.len() {
             if self.assigns_ids && matches!(self.asked[at], Asked::Create { id: 0, .. }) {
@@ -362,7 +362,7 @@ impl Ledger for Watches {
         if self.asks_progress {
             requests.push_back(request_of(RequestUnion::ProgressRequest(WatchProgressRequest {})));
         }
-        (requests, (self.unconfirmed > 0).then_some(Resumed(self.unconfirmed)))
+        (requests, self.unconfirmed)
     }
 
     fn awaited(&self) -> Option<Bytes> {

@@ -7,9 +7,9 @@ use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use conclave_fair::Limit;
 use conclave_kv::watch::{Body, Frame, Refusal};
+use conclave_runtime::body_limits::prefix_of;
 use conclave_runtime::limits::TRAILER;
 use prost::Message;
-use prost::bytes::BufMut;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
@@ -48,8 +48,7 @@ pub(super) fn begin(
         }
     }
 
-    out.put_u8(0);
-    out.put_u32((head.encoded_len() + events_bytes) as u32);
+    out.extend(prefix_of(head.encoded_len() + events_bytes));
     head.encode_raw(out);
     events_bytes
 }

@@ -42,7 +42,7 @@ pub(super) struct Responses {
     stream: OpenStream,
     credentials: Credentials,
     /// The number of watches that are still to come, and need no check. See [`Resumed`].
-    resumed: usize,
+    resumed: u64,
     /// The requests of the client. `None` after the client has closed its side of the stream. The
     /// client's watches continue even then.
     requests: Option<Streaming<WatchRequest>>,
@@ -75,7 +75,7 @@ impl Responses {
             context,
             stream,
             credentials: Credentials::of(&request),
-            resumed: request.extensions().get().map_or(0, |Resumed(watches)| *watches),
+            resumed: request.extensions().get().map_or(0, |it: &Resumed| it.watches),
             requests: Some(request.into_inner()),
             second_check: None,
             stops: Box::pin(stops),

@@ -1,7 +1,7 @@
 use conclave_api::mvccpb::{Event, KeyValue};
+use conclave_runtime::body_limits::length_of;
 
 use super::*;
-use crate::messages::length_of;
 use crate::sessions::Cutter;
 
 fn create(watch_id: i64) -> Bytes {
