@@ -93,7 +93,10 @@ impl Cluster {
         self.wishes.clear();
         if self.backups_since.is_some() {
             self.backups_since = Some(elapsed());
-            fs::write(self.folder().join("settings.env"), self.backup_settings())?;
+            // The file is the operator's own, so no command can know that a copy of it is old.
+            for folder in self.old_folders.iter().chain([&self.folder()]) {
+                fs::write(folder.join("settings.env"), self.backup_settings())?;
+            }
         }
         self.must("init rebuild").await.map(drop)
     }

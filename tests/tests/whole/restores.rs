@@ -14,6 +14,7 @@ use crate::{
     cluster::{Cluster, SECOND, Said, items},
     model::{Data, State, Store},
     operator::Operator,
+    plain,
     secrets::check_private,
     tenants::read_all,
 };
@@ -357,5 +358,18 @@ async fn a_rewind_never_takes_a_store_that_was_already_replaced() -> Result<()> 
     sleep(6 * SECOND).await;
     let said = cluster.run(&rewind).await;
     ensure!(!said.is_ok() && said.text.contains("which store"), "{said:?}");
+    Ok(())
+}
+
+#[testbed::test]
+async fn a_replaced_store_keeps_its_replicas_although_nodes_are_draining() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (cluster, _) = plain::start(3, "raft", &directory).await?;
+    let (file, name) = (directory.path().join("saved.db"), plain::STORE);
+    cluster.must(&format!("snapshot save {} --store={name}", file.display())).await?;
+    cluster.must(&format!("node drain {}", cluster.names[1])).await?;
+    cluster.must(&format!("store replace {name} {}", file.display())).await?;
+    let shown = cluster.run(&format!("store show {name}")).await.json;
+    ensure!(has_replicas(&shown), "{shown}");
     Ok(())
 }

@@ -29,7 +29,7 @@ fn places(
 ) -> Vec<Place> {
     let mut nodes = catalog.nodes();
     let own_zone = nodes.iter().find(|node| node.place() == own).map(|node| node.zone.clone());
-    nodes.retain(|node| node.is_usable());
+    nodes.retain(|node| node.can_hold());
     let count = store.wanted_replicas().min(nodes.len());
     let pool = catalog.pool_of_store(GroupId(store.group));
     let best = catalog.place_in(&store.name, &pool, count).unwrap_or_default();
@@ -40,7 +40,7 @@ fn places(
             let zone = &nodes[*at].zone;
             let neighbours = zones.iter().filter(|of| !zone.is_empty() && *of == zone).count();
             let is_outside = catalog.pool_of_node(nodes[*at].id) != pool;
-            (is_outside, neighbours, !best.contains(&nodes[*at].place()))
+            (nodes[*at].draining, is_outside, neighbours, !best.contains(&nodes[*at].place()))
         };
         let Some(at) = (0..nodes.len()).min_by_key(rank) else { break };
         let node = nodes.swap_remove(at);
