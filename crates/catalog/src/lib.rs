@@ -40,7 +40,7 @@ pub(crate) use name::check_domain;
 pub use name::{NameError, check_name};
 pub use node::{Node, WEIGHT_MAX, ZONE_BYTES_MAX};
 pub use place::{PlaceError, check_replicas};
-pub use planner::{Figures, Situation};
+pub use planner::{Figures, Sickness, Situation};
 pub use reader::{CatalogObserver, Listing, Reader};
 pub use recipients::Encryption;
 pub use reply::{read_amendment_reply, read_reply};

@@ -169,7 +169,7 @@ impl Planner<'_> {
                 let step = Step { seat, to, gain, bulk_gain: self.bulk_gain(row, from, to) };
                 if is_wanted(from, &step)
                     && self.is_open(row, to, Need::May)
-                    && self.flaws(row, seat, Some(to)) == [0; 4]
+                    && self.flaws(row, seat, Some(to)) == [0; 5]
                 {
                     best = Some(step);
                 }

@@ -88,7 +88,7 @@ impl Planner<'_> {
     }
 
     fn need(&self, row: usize, seat: usize) -> Need {
-        let has_flaws = self.flaws(row, seat, self.rows[row].seats[seat]) != [0; 4];
+        let has_flaws = self.flaws(row, seat, self.rows[row].seats[seat]) != [0; 5];
         if has_flaws { Need::Must } else { Need::May }
     }
 

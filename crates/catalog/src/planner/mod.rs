@@ -6,12 +6,13 @@
 //! 1. No replica moves to a node whose disk has no room for it (`space`).
 //! 2. Replicas leave the nodes that are draining, gone or [lost](Node::lost). But a store keeps its
 //!    number of replicas. It shrinks only for a node that is gone or [departs](Node::is_departing).
-//! 3. A [sick](Figures::sick) node gets a new replica only if no other node can take it. It keeps
+//! 3. A [stuck](Sickness::Stuck) node gets a new replica only if no other node can take it. It keeps
 //!    the replicas that it has.
 //! 4. The replicas of a store are in its pool. If the pool cannot take them, other nodes do.
 //! 5. They are in different zones, or spread over the zones as evenly as possible. A node without a
 //!    zone counts as its own zone.
-//! 6. In each pool, a node gets a share that is proportional to its weight. [Large](Cost::is_large)
+//! 6. A [slow](Sickness::Slow) node gets a new replica only if no other node suits as well.
+//! 7. In each pool, a node gets a share that is proportional to its weight. [Large](Cost::is_large)
 //!    stores count with their size and their load (`costs`). Small stores all count alike
 //!    (`counts`). The same holds for the stores that a node leads (`leaders`).
 //!
@@ -47,8 +48,17 @@ pub struct Figures {
     pub unmeasured: BTreeSet<u64>,
     /// The stores from this group on are newer than the figures.
     pub next_group: Option<u64>,
-    /// The nodes that are unfit, or were so a moment ago. A move to them might never end.
-    pub sick: BTreeSet<u64>,
+    /// The nodes that are unfit, or were so a moment ago.
+    pub sick: BTreeMap<u64, Sickness>,
+}
+
+/// How sick a node is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sickness {
+    /// A move to the node takes longer. The move itself can be the cause, so it goes on.
+    Slow,
+    /// A move to the node might never end.
+    Stuck,
 }
 
 impl Figures {
@@ -243,14 +253,22 @@ impl<'a> Planner<'a> {
 
     /// Whether a node is sick, and would still have to receive the data of a store.
     fn would_wait(&self, row: usize, node: usize) -> bool {
-        let node = &self.nodes[node];
-        self.situation.figures.sick.contains(&node.id)
-            && self.rows[row].store.voting().all(|replica| replica.place() != node.place())
+        self.obstacle(row, node).is_some()
     }
 
-    /// How badly a node suits a seat by the rules 2 to 5. The best value is all zeros.
-    fn flaws(&self, row: usize, seat: usize, node: Option<usize>) -> [usize; 4] {
-        let Some(node) = node.filter(|at| self.nodes[*at].is_usable()) else { return [1, 0, 0, 0] };
+    fn obstacle(&self, row: usize, node: usize) -> Option<Sickness> {
+        let (node, store) = (&self.nodes[node], &self.rows[row].store);
+        let sickness = *self.situation.figures.sick.get(&node.id)?;
+        let is_there = |replica: &Replica| replica.place() == node.place();
+        let has_begun = sickness == Sickness::Slow && store.replicas.iter().any(is_there);
+        (!has_begun && !store.voting().any(is_there)).then_some(sickness)
+    }
+
+    /// How badly a node suits a seat by the rules 2 to 6. The best value is all zeros.
+    fn flaws(&self, row: usize, seat: usize, node: Option<usize>) -> [usize; 5] {
+        let Some(node) = node.filter(|at| self.nodes[*at].is_usable()) else {
+            return [1, 0, 0, 0, 0];
+        };
         let Row { pool, ref seats, .. } = self.rows[row];
         let zone = &self.nodes[node].zone;
         let is_neighbour = |(at, other): &(usize, &Option<usize>)| {
@@ -260,7 +278,8 @@ impl<'a> Planner<'a> {
         let in_zone = 1 + seats.iter().enumerate().filter(is_neighbour).count();
         let is_outside = self.pools[pool].nodes.binary_search(&node).is_err();
         let too_many = in_zone.saturating_sub(self.zone_limits[&(pool, seats.len())]);
-        [0, self.would_wait(row, node).into(), is_outside.into(), too_many]
+        let is = |sickness| usize::from(self.obstacle(row, node) == Some(sickness));
+        [0, is(Sickness::Stuck), is_outside.into(), too_many, is(Sickness::Slow)]
     }
 
     /// Whether a node could get a further replica of a store, apart from its flaws.
@@ -275,7 +294,7 @@ impl<'a> Planner<'a> {
     fn mend(&mut self, row: usize) {
         let better = |planner: &Self, seat: usize| {
             let present = planner.flaws(row, seat, planner.rows[row].seats[seat]);
-            if present == [0; 4] {
+            if present == [0; 5] {
                 return None;
             }
             let open = (0..planner.nodes.len()).filter(|at| planner.is_open(row, *at, Need::Must));

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use conclave_catalog::Sickness::{Slow, Stuck};
 use conclave_catalog::{Cost, Disk, Node, Replica, Situation, Store, due};
 
 const MIB: u64 = 1 << 20;
@@ -379,14 +380,14 @@ fn every_random_cluster_comes_to_rest_with_all_replicas() {
 
 #[test]
 fn a_sick_node_keeps_its_replicas_and_gets_new_ones_only_as_the_last_choice() {
-    for mebibytes in [0, 4_000] {
+    for (mebibytes, sickness) in [(0, Stuck), (4_000, Stuck), (0, Slow), (4_000, Slow)] {
         let mut fleet = Fleet::new(5, 0);
         for _ in 0..4 {
             fleet.add_store(&[1, 2, 3], mebibytes);
         }
         let held = fleet.add_store(&[2, 3, 5], mebibytes);
         fleet.node(1).draining = true;
-        fleet.now.figures.sick.insert(5);
+        fleet.now.figures.sick.insert(5, sickness);
         let on_sick = |fleet: &Fleet| {
             let plan = fleet.now.plan().unwrap();
             let drained = Vec::from_iter(plan.iter().filter(|of| of.store.group != held));
@@ -399,5 +400,27 @@ fn a_sick_node_keeps_its_replicas_and_gets_new_ones_only_as_the_last_choice() {
         assert_eq!(on_sick(&fleet), 0);
         fleet.node(4).draining = true;
         assert_eq!(on_sick(&fleet), 4);
+    }
+}
+
+#[test]
+fn only_a_stuck_node_ends_a_move_or_overrides_the_zones() {
+    for (sickness, expected) in [(Slow, 5), (Stuck, 4)] {
+        for has_begun in [false, true] {
+            let mut fleet = Fleet::new(5, 0);
+            let group = fleet.add_store(&[2, 3, if has_begun { 5 } else { 1 }], 0);
+            if has_begun {
+                let store = Arc::make_mut(&mut fleet.now.stores[group as usize]);
+                store.arriving.extend([5]);
+                store.leaving.push(Replica { id: 1, node: 1, incarnation: 0 });
+            } else {
+                (fleet.node(3).zone, fleet.node(4).zone) = ("same".into(), "same".into());
+            }
+            fleet.node(1).draining = true;
+            fleet.now.figures.sick.insert(5, sickness);
+            let plan = fleet.now.plan().unwrap();
+            let places = plan.iter().flat_map(|of| &of.places).map(|place| place.node);
+            assert_eq!(places.max().unwrap_or(5), expected, "{sickness:?}, {has_begun}");
+        }
     }
 }

@@ -19,7 +19,7 @@ mod replicas;
 mod verdict;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     mem::take,
     sync::{
         Arc,
@@ -29,7 +29,7 @@ use std::{
 };
 
 use conclave_backend::fitness::{Grade, Verdicts};
-use conclave_catalog::{CATALOG, DEFAULT};
+use conclave_catalog::{CATALOG, DEFAULT, Sickness};
 use conclave_consensus::{GroupId, NodeId, node_mutant};
 use conclave_membership::calls;
 use conclave_platform::{disk::Probe, task::spawn_in_on};
@@ -213,12 +213,15 @@ impl Fitness {
 
     /// The members that should get no new replicas. A member learns of a new replica from the
     /// catalog, so the grade of that replica decides. It includes the grade of the node.
-    pub(crate) fn sick_members(&self) -> BTreeSet<u64> {
+    pub(crate) fn sick_members(&self) -> BTreeMap<u64, Sickness> {
         let verdicts = self.verdicts.borrow();
         let all = verdicts.others.iter().chain([(&self.own, &verdicts.own)]);
-        let sick =
-            all.filter(|(_, grades)| !matches!(grades.of(CATALOG.0), Grade::Fit | Grade::Unknown));
-        sick.map(|(member, _)| *member).collect()
+        let sick = all.filter_map(|(member, grades)| match grades.of(CATALOG.0) {
+            Grade::Fit | Grade::Unknown => None,
+            Grade::Recovering | Grade::Slow => Some((*member, Sickness::Slow)),
+            Grade::Stuck | Grade::CutOff => Some((*member, Sickness::Stuck)),
+        });
+        sick.collect()
     }
 
     /// Whether another member would be a good leader of a group.
@@ -254,13 +257,17 @@ impl Fitness {
     fn contacts(&self) -> BTreeMap<u64, Contact> {
         let transport = &self.parts.transport;
         let stats = transport.stats().peers;
-        let contact = |node: NodeId| {
-            let stats = stats.iter().find(|peer| peer.node == node);
-            let bulk_bytes = stats.map_or(0, |peer| peer.bulk.sent_bytes);
-            (node.0, Contact { is_refused: transport.is_refused_by(node), bulk_bytes })
-        };
         let membership = self.handle.newest_membership(DEFAULT).unwrap_or_default();
-        membership.nodes.into_values().filter(|node| node.0 != self.own).map(contact).collect()
+        let contact = |(replica, &node): (_, &NodeId)| {
+            let stats = stats.iter().find(|peer| peer.node == node);
+            let contact = Contact {
+                is_refused: transport.is_refused_by(node),
+                is_learner: membership.learners.contains(replica),
+                bulk_bytes: stats.map_or(0, |peer| peer.bulk.sent_bytes),
+            };
+            (node.0, contact)
+        };
+        membership.nodes.iter().filter(|(_, node)| node.0 != self.own).map(contact).collect()
     }
 
     /// Updates all verdicts, and returns the requests to send.

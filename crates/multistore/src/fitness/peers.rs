@@ -126,10 +126,11 @@ struct Link {
     both: Window,
 }
 
-/// What the transport knows about a peer.
+/// What the transport and the membership know about a peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Contact {
     pub(super) is_refused: bool,
+    pub(super) is_learner: bool,
     /// The bytes sent on the bulk lane so far.
     pub(super) bulk_bytes: u64,
 }
@@ -262,10 +263,11 @@ impl Peers {
         })
     }
 
-    /// The round trip that half of the links to running members achieve. One bad link is thus not
+    /// The round trip that half of the links to running voters achieve. One bad link is thus not
     /// the fault of this node.
     pub(super) fn link(&self) -> Delay {
-        let running = self.0.values().filter(|peer| !peer.contact.is_refused);
+        let running =
+            self.0.values().filter(|peer| !peer.contact.is_refused && !peer.contact.is_learner);
         let links = Vec::from_iter(running.map(|peer| peer.link.both.delay()));
         let median = |part: fn(&Delay) -> Duration| {
             let mut values = Vec::from_iter(links.iter().map(part));
@@ -350,8 +352,16 @@ mod tests {
     }
 
     #[test]
+    fn a_silent_learner_says_nothing_about_the_links_of_this_node() {
+        assert!(without_full_size(|_| Contact::default()).high > BEAT);
+        let learner = |_| Contact { is_learner: true, ..Contact::default() };
+        assert_eq!(without_full_size(learner).high, Duration::ZERO);
+    }
+
+    #[test]
     fn a_full_size_packet_may_wait_behind_a_snapshot() {
-        let sending = |bytes| move |look| Contact { is_refused: false, bulk_bytes: look * bytes };
+        let sending =
+            |bytes| move |look| Contact { bulk_bytes: look * bytes, ..Contact::default() };
         assert!(without_full_size(sending(2_000)).high > BEAT);
         assert_eq!(without_full_size(sending(1 << 20)).high, Duration::ZERO);
     }
