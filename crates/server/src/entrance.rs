@@ -13,7 +13,7 @@ use conclave_backend::{ServedStore, Stage};
 use conclave_catalog::{Choice, ClusterChange, DEFAULT, DEFAULT_NAME, Reader};
 use conclave_consensus::node_mutant;
 use conclave_services::methods::{Demand, METHODS, Method, Need, Server};
-use conclave_services::{FollowingService, PartStores, ServiceContext};
+use conclave_services::{FollowingService, PartStores, Resumed, ServiceContext};
 use http::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use http::{Extensions, Request, Response};
 use tonic::Status;
@@ -336,7 +336,9 @@ impl OtherStores {
             }
             let needs_user =
                 called.need != Need::Nothing && context.backend.reader().requires_authentication();
-            if is_closed && (uses_data(called) || needs_user) {
+            // The first replica has admitted the stream, and its token may have expired since.
+            let is_admitted = head.extensions.get().is_some_and(|it: &Resumed| it.watches > 0);
+            if is_closed && !is_admitted && (uses_data(called) || needs_user) {
                 let credentials = Credentials::read(&head.headers, &head.extensions);
                 let check = context.admit_to_closed(&credentials, is_named);
                 context.admit_viewer_or(&credentials, called.path, check).await?;

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 const AGE_MAX: HeaderName = HeaderName::from_static("conclave-barrier-within");
 /// The header of an answer lies within this many bytes at its start.
 const START_BYTES: usize = 64;
-/// No member has this id, so it stands for this member's own replica.
+/// No member has this id, so it stands for this member's own replica, or for an unknown one.
 pub(super) const OWN: u64 = 0;
 
 /// The maximum age of the barrier that a forwarded read needs.

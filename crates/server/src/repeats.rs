@@ -14,19 +14,18 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The pauses of the first repeats. Further ones wait for the timeout of requests. With three
+use super::retries::WAIT_MAX;
+
+/// The pause of the first repeat. A later one pauses for as long as its call has lasted. With three
 /// members, a call then makes eight attempts in five seconds.
-const PAUSES: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(2_100)];
+const PAUSE_MIN: Duration = Duration::from_millis(400);
+/// Without a deadline, a client that polls looks like one that repeats. Its pauses grow only by
+/// this part, and up to [`WAIT_MAX`]. A hundred attempts then last for minutes.
+const SLOW_GROWTH: u32 = 8;
 /// The network can shift the deadline of a repeat by this much.
 const SHIFT_MAX: Duration = Duration::from_millis(100);
-/// A call counts as new if it was last refused this long ago.
-const MEMORY: Duration = Duration::from_secs(60);
 const CALLS_MAX: usize = 4_096;
-/// A client chooses its endpoints in turn for all its calls together. So a busy client can return
-/// by chance, although other members would serve it. While most refused calls do not return, this
-/// many repeats in a row need no pause.
-const CHANCES: u8 = 6;
-/// The number of calls that "most" looks back on.
+/// The number of calls that [`State::leads`] looks back on.
 const LEAD_MAX: u8 = 32;
 
 /// The calls that this member has refused recently.
@@ -38,17 +37,21 @@ type Key = (u64, Option<Instant>);
 
 #[derive(Default)]
 struct State {
+    /// Equal calls with one deadline share an entry.
     calls: BTreeMap<Key, Refused>,
-    /// How many more first attempts than repeats there were recently.
-    lead: u8,
+    /// By store: how many more first attempts than repeats there were recently.
+    ///
+    /// A client chooses its endpoints in turn for all its calls together. So a busy client can
+    /// return by chance, although other members would serve it. While most refused calls stay away,
+    /// a call therefore does not pause in its first moments.
+    leads: BTreeMap<String, u8>,
 }
 
 #[derive(Clone, Copy)]
 struct Refused {
-    arrived: Instant,
-    pause: Duration,
-    chances: u8,
-    pauses: usize,
+    first: Instant,
+    /// Until then, the other members may hold the call back.
+    expected_until: Instant,
 }
 
 /// The time after which the client of a call gives up.
@@ -80,51 +83,39 @@ impl Repeats {
         call.hash(&mut hasher);
         let key = (hasher.finish(), timeout.and_then(|timeout| arrived.checked_add(timeout)));
         let state = &mut *self.0.lock();
+        if state.calls.len() >= CALLS_MAX {
+            *state = State::default();
+        }
         let found = state.find(key, arrived);
-        // While an attempt waits, an equal one belongs to another call of a busy client.
-        let is_twin = found.is_some_and(|(_, it)| arrived < it.arrived + it.pause);
-        let Some((earlier, mut refused)) = found.filter(|_| !is_twin) else {
-            state.lead = if is_twin { LEAD_MAX } else { LEAD_MAX.min(state.lead + 1) };
-            if state.calls.len() >= CALLS_MAX {
-                state.calls.clear();
-            }
-            let first = Refused { arrived, pause: Duration::ZERO, chances: CHANCES, pauses: 0 };
-            state.calls.insert(key, first);
-            return Duration::ZERO;
+        let (key, first) = found.unwrap_or((key, arrived));
+        let (lead, age) = (state.leads.entry(call.0.to_owned()).or_default(), arrived - first);
+        *lead = if found.is_some() { lead.saturating_sub(1) } else { LEAD_MAX.min(*lead + 1) };
+        let is_chance = *lead > 0 && age < PAUSE_MIN;
+        let pause = match key.1 {
+            _ if found.is_none() || is_chance => Duration::ZERO,
+            Some(_) => age.max(PAUSE_MIN).min(pause_max),
+            None => (age / SLOW_GROWTH).clamp(PAUSE_MIN, WAIT_MAX),
         };
-        state.calls.remove(&earlier);
-        state.lead = state.lead.saturating_sub(1);
-        let pause = if state.lead > 0 && refused.chances > 0 {
-            refused.chances -= 1;
-            Duration::ZERO
-        } else if key.1.is_none() {
-            // Without a deadline, a client that polls looks the same, and must not wait for long.
-            PAUSES[0]
-        } else {
-            refused.pauses += 1;
-            PAUSES.get(refused.pauses - 1).copied().unwrap_or(pause_max)
-        };
-        let chances = if pause.is_zero() { refused.chances } else { CHANCES };
-        state.calls.insert(key, Refused { arrived, pause, chances, ..refused });
+        let expected_until = key.1.unwrap_or(arrived + 5 * pause.max(PAUSE_MIN / 2));
+        state.calls.insert(key, Refused { first, expected_until });
         pause
     }
 }
 
 impl State {
-    /// The last attempt that looks like this one.
-    fn find(&self, key: Key, arrived: Instant) -> Option<(Key, Refused)> {
+    /// The entry of a call that looks like this one, and the arrival of its first attempt.
+    fn find(&self, key: Key, arrived: Instant) -> Option<(Key, Instant)> {
         let is_earlier = |((hash, deadline), refused): &(&Key, &Refused)| {
-            let age = arrived.saturating_duration_since(refused.arrived);
             // The deadline of a client that polls moves with the time.
-            let shift_max = SHIFT_MAX.min(age / 2);
+            let shift_max = SHIFT_MAX.min((arrived - refused.first) / 2);
             let has_same_deadline = match (*deadline, key.1) {
                 (Some(one), Some(other)) => one.max(other) - one.min(other) <= shift_max,
                 (one, other) => one == other,
             };
-            *hash == key.0 && age < MEMORY && has_same_deadline
+            *hash == key.0 && arrived < refused.expected_until && has_same_deadline
         };
         let nearest = [self.calls.range(..=key).next_back(), self.calls.range(key..).next()];
-        nearest.into_iter().flatten().find(is_earlier).map(|(key, refused)| (*key, *refused))
+        nearest.into_iter().flatten().find(is_earlier).map(|(key, refused)| (*key, refused.first))
     }
 }
 
@@ -149,7 +140,8 @@ mod tests {
                 spent += pause + MILLI;
                 is_in_time
             });
-            assert!(attempts.count() <= 8, "with {count} members");
+            let attempts = attempts.count();
+            assert!(attempts <= 8, "{attempts} with {count} members");
         }
     }
 
@@ -162,27 +154,26 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_returns_by_chance_does_not_wait() {
-        let (repeats, began) = (Repeats::default(), Instant::now());
-        for other in 0..10 {
-            repeats.pause(("red", 1, &[other]), began, Some(SECOND), MAX);
-        }
-        let mut spent = Duration::ZERO;
-        let pauses = (0..12).map(|_| {
-            let pause = repeats.pause(CALL, began + spent, Some(SECOND - spent), MAX);
-            spent += pause + MILLI;
-            pause.as_millis()
-        });
-        assert_eq!(Vec::from_iter(pauses), [0, 0, 0, 0, 0, 0, 0, 300, 0, 0, 0, 2_100]);
+    fn a_call_that_returns_by_chance_does_not_wait_at_first() {
+        let pauses = |store| {
+            let (repeats, began) = (Repeats::default(), Instant::now());
+            for other in 0..10 {
+                repeats.pause((store, 1, &[other]), began, Some(SECOND), MAX);
+            }
+            let spent = [0, 25, 50, 75, 500].map(|ms| ms * MILLI);
+            spent.map(|it| repeats.pause(CALL, began + it, Some(SECOND - it), MAX).as_millis())
+        };
+        assert_eq!(pauses("red"), [0, 0, 0, 0, 500]);
+        assert_eq!(pauses("blue"), [0, 400, 400, 400, 500], "another store is no evidence");
     }
 
     #[test]
-    fn equal_calls_with_one_deadline_do_not_add_up_to_a_long_pause() {
-        let (repeats, began) = (Repeats::default(), Instant::now());
-        for turn in 0..20 {
-            let pause = repeats.pause(CALL, began + turn * MILLI, Some(SECOND - turn * MILLI), MAX);
-            assert!(pause <= PAUSES[0], "call {turn} waits {pause:?}");
-        }
+    fn the_attempts_of_a_call_without_a_deadline_last_for_minutes() {
+        let (members, began) = ([(); 3].map(|()| Repeats::default()), Instant::now());
+        let attempts = members.iter().cycle().take(100);
+        let end = attempts.fold(began, |at, member| at + member.pause(CALL, at, None, MAX) + MILLI);
+        assert!(end - began > 120 * SECOND);
+        assert!(members[0].pause(CALL, end + 11 * SECOND, None, MAX).is_zero(), "a new call");
     }
 
     #[test]

@@ -24,6 +24,7 @@ use tonic::body::Body;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status};
 
+use super::floors::OWN;
 use super::forwarding::LOST;
 use super::member_calls::{self, UNREACHABLE};
 use super::stores::OtherStores;
@@ -255,6 +256,12 @@ impl Node for TransactionRouter {
 }
 
 impl PartsOfMembers for TransactionRouter {
+    fn show(&self, store: u64, revision: i64) {
+        if let Ok(all) = self.stores() {
+            all.floors.of(store).raise(revision, OWN);
+        }
+    }
+
     fn parts_at(&self, member: u64) -> BoxFuture<'_, Result<ListTransactionsResponse, Status>> {
         Box::pin(async move {
             let (all, request) = (self.stores()?, Request::new(ListTransactionsRequest {}));

@@ -286,6 +286,9 @@ impl Trip {
         // The client has asked for the error "no leader".
         let is_temporary =
             status.code() == Code::Unavailable && status.message() != EtcdError::NoLeader.text();
+        if self.call.demand == Demand::Turn && place.call.has_begun {
+            return waiter::goes_on(status);
+        }
         retries::had_no_effect(status)
             || is_temporary && self.is_repeatable() && (is_forwarded || self.called().is_list())
             || has_lost_member(status) && is_forwarded && self.call.demand == Demand::Turn

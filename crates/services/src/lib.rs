@@ -53,6 +53,7 @@ pub use lists::LIST_CURSOR;
 pub use lock::LockService;
 pub use maintenance::MaintenanceService;
 pub use nodes::NodesService;
+pub use queue::NOT_QUEUED;
 pub use stores::{OwnNames, StoresService, state_text, store_below};
 pub use transaction_metrics::TransactionMetrics;
 pub use transactions::{PartStores, PartsOfMembers, TransactionsService};

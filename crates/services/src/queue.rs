@@ -57,6 +57,9 @@ const SHORT_QUEUE_KEYS: usize = 20_000;
 /// Each new owner has a higher token than the owner before it.
 const FENCING_TOKEN: &str = "conclave-fencing-token";
 
+/// The error of a [`Resumed`] call without its key. The first attempt's put may still arrive.
+pub const NOT_QUEUED: &str = "etcdserver: the wait has lost its replica, and its key is missing";
+
 /// Gives one request access to the queue of a lock or an election. Each access uses the permissions
 /// of the request's sender. As in etcd, the sender must be allowed to read the whole queue, and to
 /// write its own key.
@@ -275,8 +278,7 @@ impl Queue {
             }
             let mut done = context.transact(&origin.without_id(), &txn).await?;
             if done.responses.is_empty() {
-                // The put of the first attempt may still arrive.
-                return Err(EtcdError::TimeoutDueToConnectionLost.into());
+                return Err(Status::unavailable(NOT_QUEUED));
             }
             done.responses.pop().and_then(|done| match done.response {
                 Some(response_op::Response::ResponsePut(response)) => Some(response),

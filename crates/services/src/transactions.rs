@@ -44,6 +44,9 @@ pub trait PartsOfMembers: Send + Sync {
     /// # Errors
     /// Fails if the member does not answer.
     fn parts_at(&self, member: u64) -> BoxFuture<'_, Result<pb::ListTransactionsResponse, Status>>;
+
+    /// Records that a client gets this revision of a store. Any member may have applied the part.
+    fn show(&self, store: u64, revision: i64);
 }
 
 /// Returns an error if a client cannot use the store with this name.
@@ -301,6 +304,7 @@ impl transactions_server::Transactions for TransactionsService {
                     _ => self.context.backend.shown_cluster_id(),
                 };
                 header.member_id = identity.member_id;
+                self.members.show(id, header.revision);
                 pb::PartResponse { store, header: Some(header), responses }
             };
         let responses = names.into_iter().zip(ids).zip(responses).map(response).collect();

@@ -1,20 +1,21 @@
 //! Checks that a member without a quorum gives each client at least what etcd would give it.
 
 use anyhow::{Result, ensure};
+use conclave_api::conclave::v1::{Part, TxnRequest, transactions_client::TransactionsClient};
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::{
     self as pb, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
     request_op,
 };
 use conclave_tests::access::{PASSWORD, ROOT, is_repeated, is_unsent};
-use futures::stream;
+use futures::{future::try_join_all, stream};
 use serde_json::json;
 use testbed::{Process, Speed, Work, elapsed, set_speed};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     cluster::{Cluster, SECOND},
-    go_client::{KEY, Read, STALE},
+    go_client::{GoClient, KEY, Read, STALE},
     plain::{Watching, lock, of_key, read_like_go, start, unlock},
     service::keep_lease,
     sickness::Sickness::{CutOff, LosesLargePackets},
@@ -124,6 +125,27 @@ async fn a_wait_for_a_lock_outlives_the_quorum_and_a_cancelled_one_leaves_no_key
 }
 
 #[testbed::test]
+async fn a_forwarded_wait_outlives_its_replica_and_the_quorum() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (mut cluster, [client, _]) = start(4, "paxos", &directory).await?;
+    cluster.must(&format!("node drain {} --wait", cluster.names[0])).await?;
+    let plain = client.plain_at(0);
+    let mut held = lock(&plain).await?;
+    for lost in [[1, 2], [2, 3], [3, 1]] {
+        let outage = async {
+            sleep(SECOND).await;
+            lost.iter().for_each(|node| cluster.nodes[*node].kill());
+            sleep(12 * SECOND).await;
+            lost.iter().for_each(|node| cluster.nodes[*node] = cluster.start_node(*node, ""));
+            sleep(8 * SECOND).await;
+            unlock(&plain, held).await
+        };
+        held = tokio::try_join!(lock(&plain), outage)?.0;
+    }
+    Ok(())
+}
+
+#[testbed::test]
 async fn a_go_client_keeps_its_attempts_while_all_members_refuse() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (cluster, [client, _]) = start(3, "raft", &directory).await?;
@@ -133,8 +155,9 @@ async fn a_go_client_keeps_its_attempts_while_all_members_refuse() -> Result<()>
         sleep(15 * SECOND).await;
         testbed::heal();
     };
-    let attempts = tokio::join!(read_like_go(&client), outage).0?;
-    ensure!(attempts <= 15, "{attempts} attempts");
+    let equal = try_join_all((0..8).map(|_| read_like_go(&client)));
+    let attempts = tokio::join!(equal, outage).0?;
+    ensure!(attempts.iter().all(|count| *count <= 15), "{attempts:?} attempts");
     Ok(())
 }
 
@@ -187,16 +210,25 @@ async fn a_member_that_is_cut_off_sends_only_go_clients_away() -> Result<()> {
     Ok(())
 }
 
+/// Writes with a transaction across stores, and returns the revision.
+async fn put_in_part(client: &GoClient) -> Result<i64> {
+    let put = pb::PutRequest { key: KEY.into(), ..Default::default() };
+    let success = vec![pb::RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
+    let txn = client.request(TxnRequest { parts: vec![Part { success, ..Part::default() }] });
+    let done = TransactionsClient::new(client.channel()).txn(txn).await?.into_inner();
+    Ok(done.responses[0].header.unwrap_or_default().revision)
+}
+
 #[testbed::test]
 async fn a_weak_read_has_a_write_that_another_replica_has_answered() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (cluster, clients) = start(3, "raft", &directory).await?;
-    for client in &clients {
+    for (client, is_across) in clients.iter().flat_map(|it| [(it, false), (it, true)]) {
         let plain = client.plain_at(0);
         set_speed(cluster.nodes[0].machine(), Work::Apply, Speed::HANGS);
         testbed::retry("a write succeeds", async || client.only_at(1).put().await).await;
         sleep(5 * SECOND).await;
-        let written = plain.put().await?;
+        let written = if is_across { put_in_part(&plain).await? } else { plain.put().await? };
         cut_off(&cluster).await;
         ensure!(plain.read_once(STALE).await?.revision < written, "the replica is not behind");
         let healing = async {

@@ -256,10 +256,11 @@ async fn a_waiter_keeps_its_place_when_the_node_of_its_replica_restarts() -> Res
 }
 
 #[testbed::test]
-async fn a_waiter_and_an_observer_move_after_their_token_has_expired() -> Result<()> {
+async fn a_waiter_an_observer_and_a_watch_move_after_their_token_has_expired() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (mut cluster, [_, root]) = start(3, "paxos", &directory).await?;
     restart_with_short_tokens(&mut cluster, 0..3).await?;
+    cluster.must("store close-default").await?;
     let root = root.plain_at(0);
     let (held, lease) = (lock(&root).await?, grant(&root).await?);
     campaign(&root, lease, "first").await?;
@@ -267,7 +268,10 @@ async fn a_waiter_and_an_observer_move_after_their_token_has_expired() -> Result
         let mut user = root.clone();
         user.log_in(ROOT).await?;
         let mut observer = observe(&user).await?;
+        let mut watch = Watching::open(&user, of_key(KEY)).await?;
         lock(&user).await?;
+        root.put().await?;
+        ensure!(watch.next().await?.events.len() == 1);
         hear(&mut observer, ["first", "second"]).await
     };
     let end = async {

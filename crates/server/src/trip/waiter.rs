@@ -5,21 +5,22 @@ use std::task::Poll;
 use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
+use conclave_services::NOT_QUEUED;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::{HeaderValue, Response};
 use ring::rand::{SystemRandom, generate};
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use crate::forwarding::LOST;
-use crate::retries::WAIT_MAX;
+use crate::retries::{WAIT_MAX, had_no_effect};
 
 /// What the earlier attempts of a wait have left behind. Other calls leave it empty.
 #[derive(Default)]
 pub(super) struct Waiter<'a> {
     /// The attempts that run on, because their end would take the key out of the queue.
     earlier: Vec<BoxFuture<'a, Response<Body>>>,
-    /// Whether a put of the key has an unknown outcome.
+    /// Whether an earlier attempt may have put the key, or may still do so.
     pub(super) has_key: bool,
 }
 
@@ -33,7 +34,8 @@ impl<'a> Waiter<'a> {
     /// Records an attempt that has failed after it has `lasted`. Returns whether its key may be in
     /// the queue.
     pub(super) fn fail(&mut self, status: &Status, lasted: Duration) -> bool {
-        self.has_key |= status.message() == LOST;
+        // A member of `1b99059a` that stops takes the key out.
+        self.has_key |= status.message() != EtcdError::Stopped.text() && !had_no_effect(status);
         has_lost_member(status) || lasted > WAIT_MAX
     }
 
@@ -52,6 +54,13 @@ impl<'a> Waiter<'a> {
         })
         .await
     }
+}
+
+/// Whether a wait whose key may be in the queue goes on after this error. Otherwise, nobody would
+/// take the key out, and it would block the lock while its lease lives.
+pub(super) fn goes_on(status: &Status) -> bool {
+    status.code() == Code::Unavailable && status.message() != NOT_QUEUED
+        || status.message() == EtcdError::TooManyRequests.text()
 }
 
 /// Whether the replica of a call has stopped, or its connection has broken.
