@@ -4,6 +4,7 @@
 
 pub mod answers;
 pub mod body_limits;
+pub mod gate;
 pub mod limiter;
 pub mod limits;
 pub mod memory;

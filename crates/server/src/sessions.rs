@@ -23,6 +23,7 @@ use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_fair::{Account, Memory, Reservation};
 use conclave_runtime::answers::{self, Kind, Relayed, UNCOUNTED_BYTES, trailers};
 use conclave_runtime::body_limits::{CallMemory, PREFIX_BYTES, length_of};
+use conclave_runtime::gate::Gate;
 use conclave_services::TAKES_MARKS;
 use conclave_services::methods::{METHODS, Server};
 use futures::future::{BoxFuture, FutureExt as _};
@@ -75,6 +76,8 @@ struct Source {
     since: Instant,
     /// Completes when the stream must leave this source. An error ends the stream.
     left: BoxFuture<'static, Option<Status>>,
+    /// Stands before `left`.
+    gate: Gate,
 }
 
 impl Source {
@@ -96,7 +99,13 @@ impl Source {
                 () = stops, if is_forwarded => Some(EtcdError::Stopped.into()),
             }
         };
-        Self { body, is_forwarded, since: Instant::now(), left: left.boxed() }
+        Self {
+            body,
+            is_forwarded,
+            since: Instant::now(),
+            left: left.boxed(),
+            gate: Gate::default(),
+        }
     }
 }
 
@@ -237,7 +246,8 @@ impl hyper::body::Body for Session {
                 }
             };
             if this.cutter.is_between_messages()
-                && let Poll::Ready(error) = source.left.poll_unpin(cx)
+                && let Some(waker) = source.gate.enter(cx)
+                && let Poll::Ready(error) = source.left.poll_unpin(&mut Context::from_waker(&waker))
             {
                 match error {
                     Some(error) => this.end(trailers(&error)),

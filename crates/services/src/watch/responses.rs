@@ -12,6 +12,7 @@ use conclave_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchReques
 use conclave_auth::Credentials;
 use conclave_kv::auth::{Access, Permit};
 use conclave_runtime::answers::trailers;
+use conclave_runtime::gate::Gate;
 use futures::Stream;
 use hyper::body::{Body, Frame};
 use tokio::time::{Duration, sleep};
@@ -51,6 +52,8 @@ pub(super) struct Responses {
     /// requests of this stream wait for the result.
     second_check: Option<SecondCheck>,
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// Stands before `stops` and the requests.
+    gate: Gate,
     /// Number of chunks that the stream has sent since it last looked for requests.
     chunks_since_read: u32,
     /// The oldest revision in the history when the stream opened. `None` if the stream gets marks,
@@ -79,6 +82,7 @@ impl Responses {
             requests: Some(request.into_inner()),
             second_check: None,
             stops: Box::pin(stops),
+            gate: Gate::default(),
             chunks_since_read: 0,
             oldest_at_start,
             is_within_response: false,
@@ -101,6 +105,7 @@ impl Responses {
             }
             let Some(requests) = &mut self.requests else { return Ok(()) };
             if !self.stream.takes_requests(cx) {
+                self.gate.keep_open();
                 return Ok(());
             }
             match pin!(requests).poll_next(cx) {
@@ -157,20 +162,25 @@ impl Responses {
             return Poll::Ready(chunk);
         }
         self.chunks_since_read = 0;
+        if let Some(waker) = self.gate.enter(cx) {
+            self.poll_rare(&mut Context::from_waker(&waker))?;
+        }
+        self.poll_chunk(cx)
+    }
+
+    /// Looks for a stop and for requests.
+    fn poll_rare(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
         while self.stops.as_mut().poll(cx).is_ready() {
             if !self.sends_last_progress() {
-                return Poll::Ready(Err(EtcdError::Stopped.into()));
+                return Err(EtcdError::Stopped.into());
             }
             self.stream.order(Order::AskProgress);
             self.stops = Box::pin(sleep(LAST_PROGRESS));
         }
-        if let Err(status) = self.poll_requests(cx) {
-            return Poll::Ready(Err(match status.code() {
-                tonic::Code::Cancelled => EtcdError::WatchCanceled.into(),
-                _ => status,
-            }));
-        }
-        self.poll_chunk(cx)
+        self.poll_requests(cx).map_err(|status| match status.code() {
+            tonic::Code::Cancelled => EtcdError::WatchCanceled.into(),
+            _ => status,
+        })
     }
 
     /// Whether the client needs the current revision before the stream ends. A client continues a
