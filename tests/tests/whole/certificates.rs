@@ -195,6 +195,10 @@ impl Operator {
         }
         self.rotate(at, "end").await?;
         self.clusters[at].revoked.push(old);
+        // An old copy of the folder lacks the viewer. The steps then warn that they lock it out.
+        if !self.clusters[at].folder().join("viewers").join(VIEWER).exists() {
+            self.achieve(at, &format!("init viewer {VIEWER}")).await?;
+        }
         self.tell_addresses(at).await
     }
 
