@@ -144,6 +144,11 @@ impl Answer {
         self.len() == 0
     }
 
+    /// The pieces of the message, with its prefix.
+    pub(crate) fn chunks(&self) -> &[Bytes] {
+        &self.chunks
+    }
+
     /// Removes the first message, if it has arrived completely.
     fn split_first(&mut self) -> Option<Answer> {
         let mut prefix = self.chunks.iter().flatten().copied().skip(1);
@@ -170,6 +175,30 @@ impl Answer {
     }
 }
 
+/// A connection with or without TLS.
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
+
+fn authority_of(endpoint: &str) -> Result<&str> {
+    Ok(endpoint.split_once("://").context("an endpoint starts with http:// or https://")?.1)
+}
+
+pub(crate) async fn dial(endpoint: &str, tls: Option<&Client>) -> Result<Box<dyn Socket>> {
+    let authority = authority_of(endpoint)?;
+    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
+    let connecting = async {
+        let stream = TcpStream::connect(authority).await?;
+        stream.set_nodelay(true)?;
+        Ok(match tls {
+            Some(tls) => Box::new(tls.connect(stream, host).await?) as Box<dyn Socket>,
+            None => Box::new(stream),
+        })
+    };
+    let connected = tokio::time::timeout(CONNECT_LIMIT, connecting).await;
+    connected.with_context(|| format!("no connection to {endpoint} in time"))?
+}
+
 /// One HTTP/2 connection. All clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Connection {
@@ -186,13 +215,7 @@ impl Connection {
     /// # Errors
     /// No server answers there within five seconds.
     pub async fn open(endpoint: &str) -> Result<Connection> {
-        let authority =
-            endpoint.strip_prefix("http://").context("an endpoint starts with http://")?;
-        let stream = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(authority))
-            .await
-            .with_context(|| format!("no connection to {endpoint} in time"))??;
-        stream.set_nodelay(true)?;
-        Self::over(stream, authority).await
+        Self::over(dial(endpoint, None).await?, endpoint).await
     }
 
     /// Connects to `https://host:port`.
@@ -200,24 +223,11 @@ impl Connection {
     /// # Errors
     /// No server answers there within five seconds, or a certificate is refused.
     pub async fn open_secure(endpoint: &str, tls: &Client) -> Result<Connection> {
-        let authority =
-            endpoint.strip_prefix("https://").context("an endpoint starts with https://")?;
-        let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
-        let connecting = async {
-            let stream = TcpStream::connect(authority).await?;
-            stream.set_nodelay(true)?;
-            anyhow::Ok(tls.connect(stream, host).await?)
-        };
-        let stream = tokio::time::timeout(CONNECT_LIMIT, connecting)
-            .await
-            .with_context(|| format!("no connection to {endpoint} in time"))??;
-        Self::over(stream, authority).await
+        Self::over(dial(endpoint, Some(tls)).await?, endpoint).await
     }
 
-    async fn over(
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        authority: &str,
-    ) -> Result<Connection> {
+    async fn over(stream: Box<dyn Socket>, endpoint: &str) -> Result<Connection> {
+        let authority = authority_of(endpoint)?;
         let (sender, connection) = Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -291,7 +301,7 @@ impl Connection {
         call: Call,
         request: &Framed,
     ) -> Result<Option<RecvStream>, CallError> {
-        let (response, mut body) = self.begin(call).await?;
+        let (response, mut body) = self.begin(self.uris[call as usize].clone()).await?;
         body.send_data(request.0.clone(), true).map_err(broken)?;
         let (head, body) = response.await.map_err(broken)?.into_parts();
         status_of(&head.headers).map_or(Ok(Some(body)), |status| status.map(|()| None))
@@ -302,7 +312,22 @@ impl Connection {
     /// # Errors
     /// See [`CallError`].
     pub async fn converse(&mut self, call: Call) -> Result<Conversation, CallError> {
-        let (response, requests) = self.begin(call).await?;
+        self.converse_with(self.uris[call as usize].clone()).await
+    }
+
+    /// Like [`converse`](Self::converse), for any method.
+    pub(crate) async fn converse_at(&mut self, path: &str) -> Result<Conversation> {
+        Ok(self.converse_with(self.uri_of(path)?).await?)
+    }
+
+    fn uri_of(&self, path: &str) -> Result<Uri> {
+        let mut uri = self.uris[0].clone().into_parts();
+        uri.path_and_query = Some(path.parse()?);
+        Ok(uri.try_into()?)
+    }
+
+    async fn converse_with(&mut self, uri: Uri) -> Result<Conversation, CallError> {
+        let (response, requests) = self.begin(uri).await?;
         Ok(Conversation {
             requests,
             answers: Answers::Awaited(response),
@@ -318,8 +343,7 @@ impl Connection {
 
     /// The answer to a `GET` request.
     pub(crate) async fn fetch(&mut self, path: &str) -> Result<String> {
-        let mut uri = self.uris[0].clone().into_parts();
-        uri.path_and_query = Some(path.parse()?);
+        let uri = self.uri_of(path)?;
         let mut ready = self.sender.clone().ready().await?;
         let mut answer = ready.send_request(Request::get(uri).body(())?, true)?.0.await?;
         let mut text = Vec::new();
@@ -332,13 +356,10 @@ impl Connection {
         Ok(text)
     }
 
-    async fn begin(
-        &mut self,
-        call: Call,
-    ) -> Result<(ResponseFuture, SendStream<Bytes>), CallError> {
+    async fn begin(&mut self, uri: Uri) -> Result<(ResponseFuture, SendStream<Bytes>), CallError> {
         let mut http = Request::new(());
         *http.method_mut() = Method::POST;
-        *http.uri_mut() = self.uris[call as usize].clone();
+        *http.uri_mut() = uri;
         http.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         http.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         if let Some(store) = &self.store {
@@ -383,12 +404,16 @@ impl Conversation {
 
     /// Sends a request, and does not wait for its answer.
     pub(crate) fn send(&mut self, request: &Framed) -> Result<(), CallError> {
-        self.requests.send_data(request.0.clone(), false).map_err(broken)
+        self.send_bytes(request.0.clone(), false)
     }
 
     /// Sends the only request of a call that has many answers.
     pub(crate) fn send_last(&mut self, request: &Framed) -> Result<(), CallError> {
-        self.requests.send_data(request.0.clone(), true).map_err(broken)
+        self.send_bytes(request.0.clone(), true)
+    }
+
+    pub(crate) fn send_bytes(&mut self, framed: Bytes, is_last: bool) -> Result<(), CallError> {
+        self.requests.send_data(framed, is_last).map_err(broken)
     }
 
     /// Waits for the next answer.
@@ -396,6 +421,11 @@ impl Conversation {
     /// # Errors
     /// See [`ask`](Self::ask).
     pub async fn receive(&mut self) -> Result<Answer, CallError> {
+        self.next().await?.ok_or_else(|| CallError::Broken("the stream ended".to_owned()))
+    }
+
+    /// Like [`receive`](Self::receive), but returns `None` if the stream ends without an error.
+    pub(crate) async fn next(&mut self) -> Result<Option<Answer>, CallError> {
         if let Answers::Awaited(response) = &mut self.answers {
             let (head, body) = response.await.map_err(broken)?.into_parts();
             if let Some(Err(error)) = status_of(&head.headers) {
@@ -406,14 +436,14 @@ impl Conversation {
         let Answers::Coming(body) = &mut self.answers else { unreachable!("it was awaited above") };
         loop {
             if let Some(answer) = self.unread.split_first() {
-                return Ok(answer);
+                return Ok(Some(answer));
             }
             let Some(data) = body.data().await else {
                 let trailers = body.trailers().await.map_err(broken)?;
-                return Err(match trailers.as_ref().and_then(status_of) {
-                    Some(Err(error)) => CallError::Ended(error.into()),
-                    _ => CallError::Broken("the stream ended".to_owned()),
-                });
+                return match trailers.as_ref().and_then(status_of) {
+                    Some(Err(error)) => Err(CallError::Ended(error.into())),
+                    _ => Ok(None),
+                };
             };
             let data = data.map_err(broken)?;
             body.flow_control().release_capacity(data.len()).map_err(broken)?;

@@ -8,6 +8,7 @@
 //! - [`side_by_side`] runs the subjects in turn, and [`report`] prints a comparison.
 //! - [`watching`] and [`expiry`] contain workloads that need more than the simple request loop of
 //!   [`load`]. An [`audience`] opens ten thousand streams with very little CPU time on the client.
+//! - [`calls`] times each method of the API, and [`commands`] the commands of an operator.
 //! - [`failover`] measures the time without a write after a leader fails.
 //! - [`sick`] measures what clients notice while one node half works.
 //! - [`growth`] measures writes while a store grows, and can draw a [`chart`].
@@ -21,8 +22,10 @@
 
 pub mod arrivals;
 pub mod audience;
+pub mod calls;
 mod certificates;
 pub mod chart;
+pub mod commands;
 pub mod connection;
 pub mod console;
 pub mod demo;

@@ -17,7 +17,7 @@ use conclave_benches::side_by_side::{self, Course};
 use conclave_benches::stores::{self, Figure, Sizes};
 use conclave_benches::subject::Programs;
 use conclave_benches::workload::Workload;
-use conclave_benches::{arrivals, console, failover, fleet, report, sick};
+use conclave_benches::{arrivals, calls, commands, console, failover, fleet, report, sick};
 use tokio::runtime::Builder;
 
 #[derive(Parser)]
@@ -100,11 +100,15 @@ struct Cli {
     upkeep: upkeep::Upkeep,
     #[command(flatten)]
     sick: sick::Sick,
+    #[command(flatten)]
+    calls: calls::Calls,
 }
 
 /// The values of `--only`.
 #[derive(Clone, Copy)]
 enum Only {
+    Calls,
+    Commands,
     Fleet,
     Giant,
     Upkeep,
@@ -119,7 +123,15 @@ impl ValueEnum for Only {
         static ALL: LazyLock<Vec<Only>> = LazyLock::new(|| {
             let workloads = Workload::value_variants().iter().copied().map(Only::Workload);
             let figures = Figure::value_variants().iter().copied().map(Only::Figure);
-            let runs = [Only::Fleet, Only::Giant, Only::Upkeep, Only::Failover, Only::Sick];
+            let runs = [
+                Only::Calls,
+                Only::Commands,
+                Only::Fleet,
+                Only::Giant,
+                Only::Upkeep,
+                Only::Failover,
+                Only::Sick,
+            ];
             runs.into_iter().chain(workloads).chain(figures).collect()
         });
         &ALL
@@ -138,6 +150,10 @@ impl ValueEnum for Only {
             }
             Only::Failover => {
                 Some(PossibleValue::new("failover").help("Kills or stops the leader during writes"))
+            }
+            Only::Calls => Some(PossibleValue::new("calls").help("Times each method of the API")),
+            Only::Commands => {
+                Some(PossibleValue::new("commands").help("Times commands with many stores"))
             }
             Only::Sick => Some(PossibleValue::new("sick").help("Lets one node half work")),
             Only::Workload(workload) => workload.to_possible_value(),
@@ -193,6 +209,8 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Only::Giant => cli.giant.run(&subjects, &cli.fleet, cli.seconds).await?,
             Only::Upkeep => cli.upkeep.run(&subjects).await?,
+            Only::Calls => cli.calls.run(&subjects).await?,
+            Only::Commands => commands::run(&subjects, cli.stores.unwrap_or(commands::STORES))?,
             Only::Sick => cli.sick.run(&subjects, cli.seconds).await?,
             Only::Failover => {
                 let idle = Duration::try_from_secs_f64(cli.seconds.unwrap_or(failover::SECONDS))?;

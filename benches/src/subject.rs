@@ -5,18 +5,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use bytes::Bytes;
 use conclave_api::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, MemberAddRequest, MemberAddResponse, RangeRequest,
     TxnRequest,
 };
 use conclave_tls::Client;
+use http_body_util::Full;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
 use tempfile::TempDir;
 use xtask::engine::Engine;
 use xtask::server::{Cluster, Launch, Ports, Server};
 use xtask::workspace;
 
 use crate::certificates;
-use crate::connection::{Call, Connection, Framed};
+use crate::connection::{Call, Connection, Framed, dial};
 use crate::workload::{put_op, random_of};
 
 pub(crate) const NODES: usize = 3;
@@ -114,6 +118,14 @@ impl Dialer {
             Some(tls) => Connection::open_secure(endpoint, tls).await,
             None => Connection::open(endpoint).await,
         }
+    }
+
+    /// Opens a connection for the JSON gateway.
+    pub(crate) async fn connect_http1(&self, node: usize) -> Result<SendRequest<Full<Bytes>>> {
+        let socket = dial(&self.endpoints[node], self.tls.as_deref()).await?;
+        let (sender, connection) = handshake(TokioIo::new(socket)).await?;
+        tokio::spawn(connection);
+        Ok(sender)
     }
 }
 

@@ -43,6 +43,20 @@ fn tenants_with_tls_and_users_keep_their_objects_and_leases_when_all_nodes_resta
     assert_eq!(row[14..], ["0", "0"], "{text}");
 }
 
+/// The benchmark itself fails if a method has no row.
+#[test]
+fn each_method_of_the_api_is_timed() {
+    let text = run(&["--only=calls", "--share=0.003", "--node-flag=--bcrypt-cost=4"]);
+    let setups = rows(&text, "| conclave | KV/Range | one key |").into_iter().map(|row| row[3]);
+    assert_eq!(Vec::from_iter(setups), ["base", "json", "forwarded", "million", "kubernetes"]);
+}
+
+#[test]
+fn the_commands_are_timed_with_few_and_with_more_stores() {
+    let text = run(&["--only=commands", "--stores=10"]);
+    assert_eq!(rows(&text, "| `node drain --wait` |").len(), 1, "{text}");
+}
+
 #[test]
 fn a_tiny_giant_writes_watches_compacts_and_lists_in_both_ways() {
     let command = "--only giant --pods 600 --load 0.05 --seconds 1 --list-seconds 0.5 \

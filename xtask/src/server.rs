@@ -209,9 +209,18 @@ impl Cluster {
     /// # Errors
     /// If the server does not become ready.
     pub fn join(&mut self, ports: Ports) -> Result<()> {
+        self.start_joining(ports)?;
+        self.wait_ready(READY_LIMIT)
+    }
+
+    /// Like [`join`](Self::join), but does not wait. A learner never becomes ready.
+    ///
+    /// # Errors
+    /// If the program does not start.
+    pub fn start_joining(&mut self, ports: Ports) -> Result<()> {
         self.launch.ports.push(ports);
         self.servers.push(self.launch.server(&self.dir, self.servers.len(), "existing")?);
-        self.wait_ready(READY_LIMIT)
+        Ok(())
     }
 
     /// The directory with the data and the logs of all servers.

@@ -49,6 +49,8 @@ pub(super) struct Counts {
     /// From each tenant's first attempt to connect to the first renewal of its lease.
     pub(super) first_renewals: Times,
     pub(super) acknowledged: u64,
+    /// The writes that have succeeded before the end of the phase.
+    pub(super) accepted: u64,
     pub(super) compactions: u64,
     pub(super) errors: u64,
     /// Those of the errors that a client got while a rewind replaced its store.

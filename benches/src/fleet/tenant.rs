@@ -123,7 +123,7 @@ impl Tenant {
         for stream in try_join_all(watches).await? {
             let tally = self.tally.clone();
             tasks.spawn(async move {
-                tally.check("watch", follow(stream, &tally, &mut 0).await);
+                tally.check("watch", follow(stream, &tally, drop).await);
             });
         }
         Ok(Session { tenant: self, connections, _tasks: tasks })
@@ -256,14 +256,18 @@ pub(super) async fn watch(
     Ok(stream)
 }
 
-/// Counts events until the stream fails. `next` is set to the revision after each event.
-pub(super) async fn follow(mut stream: Conversation, tally: &Tally, next: &mut i64) -> Result<()> {
+/// Counts events until the stream fails. `seen` gets the revision of each event.
+pub(super) async fn follow(
+    mut stream: Conversation,
+    tally: &Tally,
+    mut seen: impl FnMut(i64),
+) -> Result<()> {
     loop {
         let answer: WatchResponse = stream.receive().await?.decode()?;
         ensure!(!answer.canceled, "cancelled: {}", answer.cancel_reason);
         for event in answer.events {
             let kv = event.kv.context("an event has no key")?;
-            *next = kv.mod_revision + 1;
+            seen(kv.mod_revision);
             let age = objects::age(&kv.value);
             tally.counts().events.add(age.context("an event has a value that nobody wrote")?);
         }

@@ -15,6 +15,7 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::lag::Lag;
 use crate::connection::{Call, Connection, Framed};
 use crate::fleet::aside::Aside;
 use crate::fleet::objects::{self, POD_BYTES};
@@ -25,11 +26,12 @@ use crate::subject::Dialer;
 use crate::workload::random_of;
 
 pub(super) const API_SERVERS: usize = 3;
-pub(super) const WRITES_PER_SECOND: f64 = PODS.rate + NODE_LEASES.rate + EVENTS.rate;
 const PODS: Resource = Resource { prefix: 0, bytes: POD_BYTES, rate: 300.0 };
 const NODE_LEASES: Resource = Resource { prefix: 1, bytes: 500, rate: 500.0 };
 const EVENTS: Resource = Resource { prefix: 2, bytes: 800, rate: 300.0 };
 const PODS_PER_NODE: u64 = 30;
+/// A node renews its lease at this interval.
+const RENEWAL_SECONDS: f64 = 10.0;
 const EVENTS_PER_LEASE: u64 = 1_000;
 /// As in Kubernetes, a lease gets new events for at most this part of its time.
 const LEASE_REUSE: f64 = 0.05;
@@ -61,6 +63,10 @@ pub(super) struct Load {
     cache: Vec<Vec<AtomicI64>>,
     /// The highest known revision.
     revision: AtomicI64,
+    /// The resources that get writes.
+    written: Vec<Resource>,
+    /// By prefix, and then by API server.
+    lags: [[Mutex<Lag>; API_SERVERS]; 2],
     event_seconds: u32,
     /// The times of the writes in the current interval.
     recent_writes: Mutex<Times>,
@@ -70,20 +76,24 @@ impl Load {
     pub(super) async fn fill(
         dialer: Dialer,
         store: Option<String>,
-        pods: u64,
+        (pods, only_nodes): (u64, Option<u64>),
         event_seconds: u32,
     ) -> Result<Arc<Self>> {
+        let nodes = only_nodes.unwrap_or(pods.div_ceil(PODS_PER_NODE));
+        let renewals = Resource { rate: nodes as f64 / RENEWAL_SECONDS, ..NODE_LEASES };
         let mut load = Self {
             tally: Tally::default(),
             dialer,
             store,
             cache: Vec::new(),
             revision: 0.into(),
+            written: only_nodes.map_or(vec![PODS, NODE_LEASES, EVENTS], |_| vec![renewals]),
+            lags: Default::default(),
             event_seconds,
             recent_writes: Mutex::default(),
         };
         let via = load.dial(0).await?;
-        for (resource, count) in [(PODS, pods), (NODE_LEASES, pods.div_ceil(PODS_PER_NODE))] {
+        for (resource, count) in [(PODS, pods), (NODE_LEASES, nodes)] {
             let revisions =
                 requests::fill(&via, count, |at, random| resource.put(at, random)).await?;
             load.revision.fetch_max(revisions.iter().copied().max().unwrap_or(0), Relaxed);
@@ -98,7 +108,16 @@ impl Load {
     }
 
     fn recent_writes(&self) -> MutexGuard<'_, Times> {
-        self.recent_writes.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.recent_writes)
+    }
+
+    pub(super) fn writes_per_second(&self) -> f64 {
+        self.written.iter().map(|resource| resource.rate).sum()
+    }
+
+    /// The longest time from the answer to a write until its event.
+    pub(super) fn longest_lag(&self) -> Duration {
+        self.lags.iter().flatten().map(|lag| locked(lag).longest()).max().unwrap_or_default()
     }
 
     /// The times of the writes that have ended since the last call.
@@ -117,23 +136,27 @@ impl Load {
         Ok(answer.count)
     }
 
-    /// Dropping the result ends the watches.
-    pub(super) fn watch(self: &Arc<Self>) -> JoinSet<()> {
-        let (mut tasks, start) = (JoinSet::new(), self.revision.load(Relaxed) + 1);
+    /// Dropping the result ends the watches. They have their own thread, so that a loader with too
+    /// many writes still reads them.
+    pub(super) fn watch(self: &Arc<Self>) -> Result<Aside> {
+        let aside = Aside::new()?;
         for server in 0..API_SERVERS {
             for Resource { prefix, .. } in [PODS, NODE_LEASES] {
-                tasks.spawn(Arc::clone(self).follow(server, prefix, start));
+                locked(&self.lags[prefix as usize][server]).seen = self.revision.load(Relaxed);
+                aside.spawn(Arc::clone(self).follow(server, prefix));
             }
         }
-        tasks
+        Ok(aside)
     }
 
     /// Like etcd's clients, continues a watch whose stream has ended. Each end counts as an error.
-    async fn follow(self: Arc<Self>, server: usize, prefix: u64, mut next: i64) {
+    async fn follow(self: Arc<Self>, server: usize, prefix: u64) {
+        let lag = &self.lags[prefix as usize][server];
         loop {
+            let next = locked(lag).seen + 1;
             let following = async {
                 let stream = tenant::watch(self.dial(server).await?, &[(prefix, next)]).await?;
-                tenant::follow(stream, &self.tally, &mut next).await
+                tenant::follow(stream, &self.tally, |seen| locked(lag).note_event(seen)).await
             };
             self.tally.check("watch", following.await);
             sleep(REOPEN_PAUSE).await;
@@ -142,7 +165,7 @@ impl Load {
 
     /// Starts writes until `end`, and waits for their answers.
     pub(super) async fn writes(self: &Arc<Self>, factor: f64, end: Instant) -> Result<()> {
-        try_join_all([PODS, NODE_LEASES, EVENTS].map(|it| self.write_all(it, factor, end))).await?;
+        try_join_all(self.written.iter().map(|it| self.write_all(*it, factor, end))).await?;
         Ok(())
     }
 
@@ -177,7 +200,9 @@ impl Load {
                 } else {
                     patiently(load.update(&mut via, resource, turn, random)).await
                 };
-                load.tally.check("write", done);
+                if load.tally.check("write", done).is_some() && Instant::now() < end {
+                    load.tally.counts().accepted += 1;
+                }
                 load.tally.counts().updates.add(due.elapsed());
                 load.recent_writes().add(due.elapsed());
             });
@@ -206,6 +231,9 @@ impl Load {
                 cached.fetch_max(revision, Relaxed);
                 self.revision.fetch_max(revision, Relaxed);
                 self.tally.counts().acknowledged += 1;
+                for lag in &self.lags[resource.prefix as usize] {
+                    locked(lag).note_answer(revision);
+                }
                 return Ok(());
             }
             let read = answer.responses.pop().and_then(|it| it.response);
@@ -266,6 +294,10 @@ impl Load {
         }
         Ok(())
     }
+}
+
+fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The first event that needs the lease grants it.

@@ -1,6 +1,7 @@
 //! Measures the largest Kubernetes cluster as one tenant.
 
 mod intervals;
+mod lag;
 mod load;
 
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use xtask::server::Server;
 
 use self::intervals::Servers;
-use self::load::{API_SERVERS, Load, WRITES_PER_SECOND};
+use self::load::{API_SERVERS, Load};
 use super::results::Outcome;
 use super::{Options, SECONDS, positive};
 use crate::memory::Memory;
@@ -35,7 +36,10 @@ pub struct Giant {
     /// Number of pods. There is one node lease for each 30 pods.
     #[arg(long, default_value_t = 150_000, value_parser = clap::value_parser!(u64).range(1..))]
     pods: u64,
-    /// A factor for the rate of 1,100 writes a second.
+    /// Write only the leases of this number of nodes. Each node renews its lease every 10 s.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    node_leases: Option<u64>,
+    /// A factor for the rate of writes, which is 1,100 a second by default.
     #[arg(long, default_value_t = 1.0, value_parser = positive)]
     load: f64,
     /// Time between two lists of all pods. Pages and `RangeStream` alternate.
@@ -72,18 +76,20 @@ impl Giant {
             "| system | writes/s | p50 ms | p99 ms | watch p99 ms | list in pages s \
              | RangeStream s | both without load s | cores | RSS of a node · peak MB \
              | anonymous · with page cache MB \
-             | device MB/s | processes MB/s | compactions | errors | holds |\n{}|",
-            "|---".repeat(16)
+             | device MB/s | processes MB/s | compactions | errors | holds \
+             | accepted writes/s | longest lag of a watch s |\n{}|",
+            "|---".repeat(18)
         );
         let mut findings = Vec::new();
         for subject in subjects {
             let (mut search, mut next) = (Search::default(), Some(self.load));
+            let mut held = "none of these rates".to_owned();
             while let Some(factor) = next {
-                let holds = self.measure(subject, fleet, factor, duration).await;
-                next = search.after(factor, holds.context(subject.name)?).filter(|_| self.search);
+                let measured = self.measure(subject, fleet, factor, duration).await;
+                let rate = measured.context(subject.name)?;
+                held = rate.map_or(held, |rate| format!("{rate:.0} writes a second"));
+                next = search.after(factor, rate.is_some()).filter(|_| self.search);
             }
-            let rate = |factor: f64| format!("{:.0} writes a second", factor * WRITES_PER_SECOND);
-            let held = search.held.map_or("none of these rates".to_owned(), rate);
             findings.push(format!("{} holds {held}", subject.name));
         }
         if self.search {
@@ -92,14 +98,14 @@ impl Giant {
         Ok(())
     }
 
-    /// Runs the load on a new cluster. Returns whether the subject holds the rate.
+    /// Runs the load on a new cluster. Returns the rate, if the subject holds it.
     async fn measure(
         &self,
         subject: &Subject,
         fleet: &Options,
         factor: f64,
         duration: Duration,
-    ) -> Result<bool> {
+    ) -> Result<Option<f64>> {
         let (name, mut subject) = (subject.name, subject.clone());
         let store = (!subject.is_etcd()).then(|| stores::name(0));
         if store.is_some() {
@@ -115,13 +121,14 @@ impl Giant {
         }
         eprintln!("{name}: filling");
         let (pids, began) = (running.pids(), Instant::now());
-        let load = Load::fill(running.dialer(), store, self.pods, self.event_seconds).await?;
+        let objects = (self.pods, self.node_leases);
+        let load = Load::fill(running.dialer(), store, objects, self.event_seconds).await?;
         eprintln!("{name}: filled in {:.1?}; waiting for the merges", began.elapsed());
         await_merges(&pids, QUIET.min(duration)).await?;
         load.list(0).await;
         load.list(1).await;
         let idle = load.tally.take();
-        let _watches = load.watch();
+        let _watches = load.watch()?;
 
         eprintln!("{name}: measuring for {duration:?}, processes {pids:?}");
         let written = || [process::written_bytes(running.dir()), process::dirtied_bytes(&pids)];
@@ -181,17 +188,19 @@ impl Giant {
             });
         let memory = largest_memory(running.cluster.servers())?;
         let holds = errors == 0 && backlog < BACKLOG_MAX;
+        let rate = factor * load.writes_per_second();
         println!(
-            "| {name} | {:.0} | {p50:.1} | {p99:.1} | {:.1} | {pages} | {stream} \
+            "| {name} | {rate:.0} | {p50:.1} | {p99:.1} | {:.1} | {pages} | {stream} \
              | {idle_pages} · {idle_stream} | {cores:.2} | {} · {} | {memory} | {device} \
-             | {processes} | {compactions} | {errors} | {} |",
-            factor * WRITES_PER_SECOND,
+             | {processes} | {compactions} | {errors} | {} | {:.0} | {:.2} |",
             event_ms[1],
             process::resident_bytes(&pids)?.into_iter().max().unwrap_or(0) / 1_000_000,
             process::peak_bytes(&pids)? / 1_000_000,
             if holds { "yes" } else { "no" },
+            counts.accepted as f64 / seconds,
+            load.longest_lag().as_secs_f64(),
         );
-        Ok(holds)
+        Ok(holds.then_some(rate))
     }
 }
 
