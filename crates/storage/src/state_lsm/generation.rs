@@ -140,7 +140,10 @@ impl Generation {
             // part of the index.
             .index_block_partitioning_policy(PinningPolicy::all(true))
             .index_block_pinning_policy(PinningPolicy::new([true, true, false]))
-            .filter_block_pinning_policy(PinningPolicy::new([true, false]))
+            // The cache has four shards for each core, and a whole filter would not fit into one.
+            // So split new filters, and keep the whole ones of older tables out of the cache.
+            .filter_block_partitioning_policy(PinningPolicy::all(true))
+            .filter_block_pinning_policy(PinningPolicy::all(true))
             .open()
             .map_err(from_read)?;
         // The tree does not store its sequence counter, so continue after the newest item.

@@ -522,3 +522,27 @@ fn a_replaced_generation_is_refused_even_if_its_files_are_left() {
     assert!(matches!(engine.store(GROUP, 2), Err(StateError::NoGeneration(2))));
     assert!(current.exists());
 }
+
+/// The cache has four shards for each core. This one has shards of 64 KiB, as 16 MiB have on 64
+/// cores.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_get_reads_little_although_the_shards_of_the_cache_are_small() {
+    const KEYS: u32 = 100_000;
+    let read_bytes = || -> u64 {
+        let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.split_whitespace().nth(1).unwrap().parse().unwrap()
+    };
+    let shards = (4 * std::thread::available_parallelism().unwrap().get()).next_power_of_two();
+    let (directory, cache_bytes) = (TempDir::new().unwrap(), (shards as u64) << 16);
+    let engine = LsmEngine::open(directory.path(), &LsmOptions { cache_bytes }).unwrap();
+    let store = engine.store(GROUP, 0).unwrap();
+    let pair = |key: u32| (Bytes::copy_from_slice(&key.to_be_bytes()), Some(Bytes::new()));
+    store.ingest(checkpoint(1), &mut (0..KEYS).map(pair)).unwrap();
+    let before = read_bytes();
+    for key in (0..KEYS).step_by(KEYS as usize / 100) {
+        assert!(store.get(&key.to_be_bytes()).unwrap().is_some());
+    }
+    let each = (read_bytes() - before) / 100;
+    assert!(each < 10_000, "a get reads {each} bytes");
+}
