@@ -201,15 +201,14 @@ impl Lease for LeaseService {
         self.0.admit(request.metadata(), false)?;
         let credentials = Credentials::of(&request);
         let LeaseTimeToLiveRequest { id, keys } = *request.get_ref();
-        let left = self.0.backend.lease_left(id).await?;
+        // The leader knows the time, but this member may not have applied the grant yet.
+        let (left, barrier) = tokio::join!(self.0.backend.lease_left(id), self.0.read_barrier());
         let reader = self.0.backend.reader();
         let mut response =
             LeaseTimeToLiveResponse { id, ttl: -1, ..LeaseTimeToLiveResponse::default() };
-        if let Some(left) = left {
+        if let Some(left) = left? {
+            barrier?;
             self.0.load().await?;
-            // The leader knows the lease. Wait for a read barrier, because this member may not have
-            // applied the grant of the lease yet.
-            self.0.read_barrier().await?;
             if let Some(lease) = reader.lease(id) {
                 (response.ttl, response.granted_ttl) = (left, lease.ttl_seconds);
                 if keys {

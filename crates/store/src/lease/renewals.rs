@@ -8,7 +8,7 @@ use conclave_membership::calls;
 use conclave_platform::task::spawn;
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
-    time::{Duration, Instant, sleep, sleep_until, timeout, timeout_at},
+    time::{Duration, Instant, sleep, timeout, timeout_at},
 };
 
 use super::{
@@ -20,10 +20,10 @@ use crate::storage::DATA;
 /// Maximum number of concurrent requests to the leader. At this limit, new renewals wait until one
 /// of the requests ends.
 const QUESTIONS_MAX: usize = 4;
-/// Minimum time between two requests to the leader, so that renewals are sent in batches. Batches
-/// save work: a request costs about twelve thread switches, regardless of the number of leases in
-/// it. The delay does no harm, because leases last for seconds.
-const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// The next request to the leader waits for the answer to the last one, so that renewals under load
+/// travel in batches. A request costs about twelve thread switches, however many leases it has. A
+/// lease that is in doubt can delay an answer, so the wait has this limit.
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(10);
 /// Pause before the retry of a request that the leader could not answer yet.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -154,31 +154,20 @@ impl Leases {
         }
     }
 
-    /// Sends the waiting renewals to the leader in batches, until the task is aborted. Requests are
-    /// at least [`BATCH_INTERVAL`] apart. If this interval has already passed since the last
-    /// request, a new renewal is sent at once.
+    /// Sends the waiting renewals to the leader in batches, until the task is aborted.
     pub(super) async fn serve_renewals(
         self: Arc<Self>,
         mut pending: mpsc::Receiver<PendingRenewal>,
     ) {
         let in_progress = Arc::new(Semaphore::new(QUESTIONS_MAX));
         let mut batch: Vec<PendingRenewal> = Vec::new();
-        let mut next = Instant::now();
         loop {
             let Ok(permit) = Arc::clone(&in_progress).acquire_owned().await else { return };
             if pending.recv_many(&mut batch, QUESTION_LEASES_MAX).await == 0 {
                 return;
             }
-            if Instant::now() < next {
-                sleep_until(next).await;
-                batch.extend(
-                    std::iter::from_fn(|| pending.try_recv().ok())
-                        .take(QUESTION_LEASES_MAX - batch.len()),
-                );
-            }
-            next = Instant::now() + BATCH_INTERVAL;
             let (leases, batch) = (Arc::clone(&self), std::mem::take(&mut batch));
-            spawn(async move {
+            let question = spawn(async move {
                 let _permit = permit;
                 let renew = batch.iter().map(|(id, _)| *id).collect();
                 let peer_request = PeerRequest { renew, ..PeerRequest::default() };
@@ -189,6 +178,7 @@ impl Leases {
                     let _ = answer.send(seconds.filter(|seconds| *seconds != LATER));
                 }
             });
+            let _ = timeout(BATCH_WAIT_MAX, question).await;
         }
     }
 }
