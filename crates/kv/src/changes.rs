@@ -43,6 +43,8 @@ use crate::{
 const SLICE_CHANGES: usize = 1024;
 /// Estimated memory overhead of each change. The key and the value are counted separately.
 const CHANGE_COST_BYTES: usize = 128;
+/// The names of changes fill only this part of a page, as a divisor. The rest is for their values.
+const NAMES_SHARE: usize = 8;
 
 /// Receives a notification when readers can see a new revision. The apply thread calls the
 /// observer without the lock of the state. The next command waits, so the call must be short.
@@ -76,8 +78,9 @@ pub enum HistoryError {
 /// The state of a key before a change.
 #[derive(Clone, Debug)]
 pub(crate) enum Before {
-    /// The state of the key is only in the state engine, and was not read yet.
-    Unread,
+    /// The state of the key is only in the state engine, and was not read yet. The number is
+    /// [`HeadEntry::replaced`].
+    Unread(i64),
     /// The key did not exist, or its previous state is compacted.
     Nothing,
     Memory(HeadEntry),
@@ -88,7 +91,7 @@ impl Before {
     /// The previous key-value pair, or `None` if it does not exist or was not read yet.
     pub(crate) fn kv(&self) -> Option<KeyValue> {
         match self {
-            Self::Unread | Self::Nothing => None,
+            Self::Unread(_) | Self::Nothing => None,
             Self::Memory(entry) => Some(whole(entry)),
             Self::Read(kv) => Some(kv.clone()),
         }
@@ -133,7 +136,7 @@ impl Change {
     }
 
     pub(crate) fn lacks_before(&self) -> bool {
-        matches!(self.before, Before::Unread)
+        matches!(self.before, Before::Unread(_))
     }
 
     /// The key-value pair of the event. For a deletion, the pair has only the key and the revision.
@@ -153,7 +156,7 @@ impl Change {
         let before = match &self.before {
             Before::Memory(entry) => entry.value().len(),
             Before::Read(kv) => kv.value.len(),
-            Before::Unread | Before::Nothing => 0,
+            Before::Unread(_) | Before::Nothing => 0,
         };
         let payload = match &self.payload {
             Payload::Memory(entry) => entry.payload.len(),
@@ -220,7 +223,8 @@ impl Changes {
 
     fn with_names(self, names: Vec<history::Name>) -> Self {
         let changes = names.into_iter().map(|name| {
-            Change::new(name.revision, name.is_deletion, Payload::Named(name.key), Before::Unread)
+            let before = Before::Unread(name.replaced);
+            Change::new(name.revision, name.is_deletion, Payload::Named(name.key), before)
         });
         Self { changes: changes.collect(), is_from_engine: true, ..self }
     }
@@ -328,7 +332,7 @@ impl Reader {
     /// # Errors
     /// `Compacted` if part of the data was removed, and errors of the state engine.
     pub fn complete(&self, page: &mut Changes, Needs(needs): &Needs) -> Result<(), HistoryError> {
-        self.shared.complete_page(page, needs, usize::MAX)
+        self.shared.complete_page(page, needs, usize::MAX.into())
     }
 }
 
@@ -385,6 +389,7 @@ impl Shared {
         size: PageSize,
     ) -> Result<Changes, HistoryError> {
         self.still_there(span, from)?;
+        let size = PageSize { bytes: size.bytes / NAMES_SHARE, ..size };
         let (names, through) = history::names(&*self.store, from, to, size)?;
         self.still_there(span, from)?;
         Ok(Changes::nothing(span, from, through).with_names(names))
@@ -495,7 +500,7 @@ fn before_in_memory(head: &Head, entry: &HeadEntry) -> Before {
     // The key's previous state must come from an earlier revision. So skip other changes of the key
     // within the same revision.
     match older.find(|older| older.numbers.modified < entry.numbers.modified) {
-        None => Before::Unread,
+        None => Before::Unread(entry.replaced),
         Some(before) if before.numbers.is_deletion() => Before::Nothing,
         Some(before) => Before::Memory(before.clone()),
     }

@@ -114,13 +114,14 @@ impl Job for CheckpointJob {
         garbage.begin(&record);
         let checkpoint = Checkpoint { meta, record: record.encode_to_vec().into() };
         let newest = entries.first().map_or(i64::MAX, |entry| entry.numbers.modified);
-        let blocks = Blocks::new(history::open_block(&*store, newest)?, &entries, superseded);
+        let open = history::open_block(&*store, newest)?;
+        let blocks = Blocks::new(open, &entries, superseded, &superfluous);
         // The engine needs keys in ascending order. So the history blocks to remove come first:
         // they are older than the blocks to write.
         let sorted = || Sorted::new(&entries, &order, stores_once);
         let mut run = Generations::new(sorted(), generations, moved)
             .chain(superfluous.into_iter().map(|key| (key, None)))
-            .chain(blocks.map(|(key, block)| (key, Some(block))))
+            .chain(blocks)
             .chain(Index(sorted()))
             .chain(outcomes.pairs())
             .chain(leases)

@@ -419,5 +419,8 @@ fn compact(state: &mut State, request: &CompactionRequest) -> Result<Reply, KvEr
         return Err(EtcdError::FutureRev.into());
     }
     state.compacted = request.revision;
+    if request.physical {
+        state.awaited_removal = request.revision;
+    }
     Ok(Reply::Compaction(CompactionResponse { header: header(state.readable) }))
 }

@@ -22,9 +22,6 @@ use crate::layout::Numbers;
 
 /// A sentinel position, which means that the generation is not in the [`Head`].
 pub(crate) const NOWHERE: u64 = u64::MAX;
-/// A position with this bit is not in the [`Head`] either. The other bits are the revision of the
-/// generation, so a reader finds it in the engine with one lookup.
-pub(crate) const IN_ENGINE: u64 = 1 << 63;
 
 /// The head expects at most this many entries until the next checkpoint, even after a huge delete.
 const EXPECTED_ENTRIES_MAX: usize = 1 << 18;
@@ -38,8 +35,11 @@ pub(crate) struct HeadEntry {
     /// The index of the change within its transaction.
     pub(crate) index: u32,
     pub(crate) numbers: Numbers,
-    /// The position of the key's previous generation. See also [`NOWHERE`] and [`IN_ENGINE`].
+    /// The position of the key's previous generation, or [`NOWHERE`].
     pub(crate) previous: u64,
+    /// The revision of the value that the key had before this revision. Zero if it had none, or if
+    /// this is unknown.
+    pub(crate) replaced: i64,
 }
 
 impl HeadEntry {
@@ -49,12 +49,6 @@ impl HeadEntry {
 
     pub(crate) fn value(&self) -> &[u8] {
         &self.payload[self.key_bytes as usize..]
-    }
-
-    /// The revision of the key's previous generation, if this generation was only in the engine.
-    pub(crate) fn previous_revision(&self) -> Option<i64> {
-        let revision = self.previous.checked_sub(IN_ENGINE)?.cast_signed();
-        (revision < self.numbers.modified).then_some(revision)
     }
 
     fn size_bytes(&self) -> usize {
@@ -92,11 +86,8 @@ impl Head {
     /// The generation at a position, or `None` if a completed checkpoint has written it to the
     /// engine.
     pub(crate) fn get(&self, position: u64) -> Option<&HeadEntry> {
-        if position >= IN_ENGINE {
-            return None;
-        }
         if let Some(at) = position.checked_sub(self.active_at) {
-            return self.active.get(at as usize);
+            return self.active.get(usize::try_from(at).ok()?);
         }
         let frozen = self.frozen.as_ref()?;
         let at = position.checked_sub(self.active_at - frozen.len() as u64)?;
@@ -199,7 +190,8 @@ mod tests {
 
     fn entry(revision: i64, previous: u64) -> HeadEntry {
         let numbers = Numbers { modified: revision, ..Numbers::default() };
-        HeadEntry { payload: Arc::from(&b"k"[..]), key_bytes: 1, index: 0, numbers, previous }
+        let payload = Arc::from(&b"k"[..]);
+        HeadEntry { payload, key_bytes: 1, index: 0, numbers, previous, replaced: 0 }
     }
 
     #[test]

@@ -16,10 +16,22 @@
 //! key changes several times in one revision, the block contains only the last change, because the
 //! engine stores only that change.
 //!
+//! A block's *links* name the revision of the value that each change has replaced. A reader finds
+//! that value with one lookup. Without a link, it must search each run of the engine.
+//!
+//! ```text
+//! key    the block's key, with `i` in place of `h`
+//! value  for each change: revisions since the replaced value, or 0. Zeros at the end are left out
+//! ```
+//! Links need no feature level, because each may be missing, and older versions ignore them.
+//!
 //! A compaction makes blocks obsolete if all their changes are older than the compaction revision.
 //! Each checkpoint removes some of the obsolete blocks, oldest first.
 
-use std::{collections::BTreeSet, ops::Bound};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Bound,
+};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_storage::{StateError, StateStore};
@@ -29,13 +41,14 @@ use crate::{changes::PageSize, head::HeadEntry, keymap::common_bytes, layout::da
 
 /// The first byte of every block's key.
 pub(crate) const HISTORY: u8 = b'h';
+const LINKS: u8 = b'i';
 /// Length in bytes at which a block is complete. New changes go into the last block until it
 /// reaches this length.
 const BLOCK_BYTES: usize = 1 << 10;
 /// Maximum number of blocks that one checkpoint removes.
 pub(crate) const REMOVED_MAX: usize = 16 << 10;
 /// Estimated memory of a [`Name`] in addition to its key.
-const NAME_COST_BYTES: usize = 56;
+const NAME_COST_BYTES: usize = 64;
 
 /// One change, without its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +56,8 @@ pub(crate) struct Name {
     pub(crate) revision: i64,
     pub(crate) key: Bytes,
     pub(crate) is_deletion: bool,
+    /// See [`HeadEntry::replaced`].
+    pub(crate) replaced: i64,
 }
 
 fn block_key(revision: i64, index: u32) -> Bytes {
@@ -51,6 +66,10 @@ fn block_key(revision: i64, index: u32) -> Bytes {
     key.put_i64(revision);
     key.put_u32(index);
     key.freeze()
+}
+
+fn links_key(block_key: &[u8]) -> Bytes {
+    [&[LINKS], &block_key[1..]].concat().into()
 }
 
 fn split_block_key(key: &[u8]) -> Result<(i64, u32), StateError> {
@@ -65,6 +84,8 @@ fn split_block_key(key: &[u8]) -> Result<(i64, u32), StateError> {
 pub(crate) struct OpenBlock {
     key: Bytes,
     block: Bytes,
+    /// The encoded links, with the zeros at the end.
+    links: Vec<u8>,
     /// The revision of the last change.
     revision: i64,
     before: Vec<u8>,
@@ -81,15 +102,17 @@ pub(crate) fn open_block(
     if block.len() >= BLOCK_BYTES {
         return Ok(None);
     }
-    let mut names = Names::new(&key, block.clone())?;
-    while names.step()?.is_some() {}
+    let (mut names, mut links) = (Names::read(store, &key, block.clone())?, Vec::new());
+    while names.step()?.is_some() {
+        encode_varint(names.link, &mut links);
+    }
     if !(0..=newest).contains(&names.revision) {
         return Err(damaged("a history block contains a revision above the newest one"));
     }
-    Ok(Some(OpenBlock { key, block, revision: names.revision, before: names.before }))
+    Ok(Some(OpenBlock { key, block, links, revision: names.revision, before: names.before }))
 }
 
-/// Iterates in order over the blocks of the history that a checkpoint writes.
+/// Iterates in order over the blocks that a checkpoint writes, and then over the changes of links.
 pub(crate) struct Blocks<'a> {
     open: Option<OpenBlock>,
     entries: &'a [HeadEntry],
@@ -97,15 +120,19 @@ pub(crate) struct Blocks<'a> {
     /// revision and key.
     superseded: BTreeSet<u32>,
     at: usize,
+    links: VecDeque<(Bytes, Option<Bytes>)>,
 }
 
 impl<'a> Blocks<'a> {
+    /// `removed` has the keys of the blocks that the checkpoint removes.
     pub(crate) fn new(
         open: Option<OpenBlock>,
         entries: &'a [HeadEntry],
         superseded: BTreeSet<u32>,
+        removed: &[Bytes],
     ) -> Self {
-        Self { open, entries, superseded, at: 0 }
+        let links = removed.iter().map(|key| (links_key(key), None)).collect();
+        Self { open, entries, superseded, at: 0, links }
     }
 
     fn entry(&mut self) -> Option<&'a HeadEntry> {
@@ -119,11 +146,12 @@ impl<'a> Blocks<'a> {
 }
 
 impl Iterator for Blocks<'_> {
-    type Item = (Bytes, Bytes);
+    type Item = (Bytes, Option<Bytes>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let first = self.entry()?;
+        let Some(first) = self.entry() else { return self.links.pop_front() };
         let open = self.open.take();
+        let mut links = open.as_ref().map_or_else(Vec::new, |open| open.links.clone());
         let mut block = open.as_ref().map_or_else(BytesMut::new, |open| open.block.as_ref().into());
         let (mut revision, mut before): (i64, &[u8]) = open
             .as_ref()
@@ -138,27 +166,48 @@ impl Iterator for Blocks<'_> {
             encode_varint((key.len() - shared) as u64, &mut block);
             block.put_slice(&key[shared..]);
             (revision, before) = (entry.numbers.modified, key);
+            let is_linked = (1..revision).contains(&entry.replaced);
+            encode_varint(
+                if is_linked { revision.abs_diff(entry.replaced) } else { 0 },
+                &mut links,
+            );
             next = if block.len() < BLOCK_BYTES { self.entry() } else { None };
         }
         let key = open.as_ref().map_or_else(
             || block_key(first.numbers.modified, first.index),
             |open| open.key.clone(),
         );
-        Some((key, block.freeze()))
+        // The last byte of any other varint is not zero.
+        while links.pop_if(|byte| *byte == 0).is_some() {}
+        if !links.is_empty() {
+            self.links.push_back((links_key(&key), Some(links.into())));
+        }
+        Some((key, Some(block.freeze())))
     }
 }
 
 /// Decodes the changes in a block.
 struct Names {
     block: Bytes,
+    links: Bytes,
     revision: i64,
     before: Vec<u8>,
+    /// The link of the current change.
+    link: u64,
 }
 
 impl Names {
-    fn new(key: &[u8], block: Bytes) -> Result<Self, StateError> {
+    /// The links can be of a later checkpoint than `block`, which has only added to them.
+    fn read(store: &dyn StateStore, key: &[u8], block: Bytes) -> Result<Self, StateError> {
         let (revision, _) = split_block_key(key)?;
-        Ok(Self { block, revision, before: Vec::new() })
+        let links = store.get(&links_key(key))?.unwrap_or_default();
+        Ok(Self { block, links, revision, before: Vec::new(), link: 0 })
+    }
+
+    fn name(&self, is_deletion: bool) -> Name {
+        let Self { revision, link, .. } = *self;
+        let replaced = if link == 0 { 0 } else { revision.saturating_sub_unsigned(link).max(0) };
+        Name { revision, key: Bytes::copy_from_slice(&self.before), is_deletion, replaced }
     }
 
     /// Moves to the next change. Returns the revision of the change, and whether the change is a
@@ -178,7 +227,12 @@ impl Names {
             return Err(cut_off());
         }
         self.before.truncate(shared);
-        self.before.extend_from_slice(&self.block.split_to(rest));
+        self.before.extend_from_slice(&self.block[..rest]);
+        self.block.advance(rest);
+        self.link = match self.links.is_empty() {
+            true => 0,
+            false => decode_varint(&mut self.links).map_err(|_| cut_off())?,
+        };
         let passed = i64::try_from(gap >> 1).ok().and_then(|gap| self.revision.checked_add(gap));
         self.revision =
             passed.ok_or_else(|| damaged("a revision in a history block is out of range"))?;
@@ -202,7 +256,7 @@ pub(crate) fn names(
     let mut size_bytes = 0;
     for pair in store.scan(Bound::Included(&start), Bound::Excluded(&block_key(to, 0)), false) {
         let (key, block) = pair?;
-        let mut names = Names::new(&key, block)?;
+        let mut names = Names::read(store, &key, block)?;
         while let Some((revision, is_deletion)) = names.step()? {
             if revision < from {
                 continue;
@@ -221,7 +275,7 @@ pub(crate) fn names(
                 return Ok((found, revision - 1));
             }
             size_bytes += names.before.len() + NAME_COST_BYTES;
-            found.push(Name { revision, key: Bytes::copy_from_slice(&names.before), is_deletion });
+            found.push(names.name(is_deletion));
         }
     }
     Ok((found, to - 1))
@@ -251,15 +305,11 @@ pub(crate) fn names_of(
         if size_bytes > bytes_max {
             return Ok((found, Some(key)));
         }
-        let mut names = Names::new(&key, block)?;
+        let mut names = Names::read(store, &key, block)?;
         while let Some((at, is_deletion)) = names.step()? {
             if at == revision {
                 size_bytes += names.before.len() + NAME_COST_BYTES;
-                found.push(Name {
-                    revision,
-                    key: Bytes::copy_from_slice(&names.before),
-                    is_deletion,
-                });
+                found.push(names.name(is_deletion));
             }
         }
     }
@@ -317,6 +367,7 @@ mod tests {
             index,
             numbers,
             previous: NOWHERE,
+            replaced: if revision % 7 < 3 { 0 } else { revision / 2 },
         }
     }
 
@@ -325,6 +376,7 @@ mod tests {
             revision: entry.numbers.modified,
             key: Bytes::copy_from_slice(entry.key()),
             is_deletion: entry.numbers.is_deletion(),
+            replaced: entry.replaced,
         }
     }
 
@@ -359,9 +411,18 @@ mod tests {
         let checkpoint =
             Checkpoint { meta: conclave_consensus::SnapshotMeta::default(), record: Bytes::new() };
         let open = open_block(store, i64::MAX).unwrap();
-        let mut run =
-            Blocks::new(open, entries, BTreeSet::new()).map(|(key, block)| (key, Some(block)));
-        store.ingest(checkpoint, &mut run).unwrap();
+        store.ingest(checkpoint, &mut Blocks::new(open, entries, BTreeSet::new(), &[])).unwrap();
+    }
+
+    #[test]
+    fn links_keep_their_places_after_a_version_without_links_has_continued_the_block() {
+        let entries = Vec::from_iter([4, 5, 6].map(|revision| entry(revision, 0, "key", false)));
+        let store = store_of(&entries[..1]);
+        let older = Blocks::new(open_block(&*store, 9).unwrap(), &entries[1..2], [].into(), &[]);
+        store.ingest(store.checkpoint().unwrap(), &mut older.take(1)).unwrap();
+        add(&*store, &entries[2..]);
+        let (names, _) = names(&*store, 0, 9, usize::MAX.into()).unwrap();
+        assert_eq!(Vec::from_iter(names.iter().map(|name| name.replaced)), [2, 0, 3]);
     }
 
     #[test]
@@ -382,8 +443,7 @@ mod tests {
                 }
             }
             let all = |store: &dyn StateStore| {
-                let pairs =
-                    store.scan(Bound::Included(&[HISTORY]), Bound::Excluded(&[HISTORY + 1]), false);
+                let pairs = store.scan(Bound::Unbounded, Bound::Unbounded, false);
                 pairs.collect::<Result<Vec<_>, _>>().unwrap()
             };
             assert_eq!(all(&*parts), all(&*whole), "checkpoints of {step}");
@@ -456,7 +516,7 @@ mod tests {
     #[test]
     fn invalid_blocks_are_reported_as_damage() {
         assert!(split_block_key(b"h1234567").is_err() && split_block_key(b"").is_err());
-        let key = block_key(7, 0);
+        let (store, key) = (store_of(&[]), block_key(7, 0));
         for block in [
             &b"\x02"[..],
             b"\x02\x00\x05abc",
@@ -464,7 +524,7 @@ mod tests {
             b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x00\x01a",
             b"\x02\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x01a",
         ] {
-            let mut names = Names::new(&key, Bytes::copy_from_slice(block)).unwrap();
+            let mut names = Names::read(&*store, &key, Bytes::copy_from_slice(block)).unwrap();
             let outcome = names.step();
             assert!(
                 outcome.is_err() || matches!(outcome, Ok(Some(_)) if block.len() > 9),

@@ -6,6 +6,7 @@
 //!   it is tag 1, operation index, creation revision, version, lease, and then the key's value.
 //! - `h`, revision, operation index: a list of changed keys that starts with the change of this
 //!   operation. See [`history`](crate::history).
+//! - `i`, revision, operation index: the revisions of the values that these changes have replaced.
 //! - `n`, escaped key: the newest generation of a key that exists. The value has one of three
 //!   forms:
 //!   - tag 1, modification revision, creation revision, version, lease;

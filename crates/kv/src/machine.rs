@@ -445,6 +445,11 @@ impl StateMachine for Machine {
         self.shared.state.peek().is_removing()
     }
 
+    fn is_checkpoint_awaited(&self) -> bool {
+        let state = self.shared.state.peek();
+        state.removed_to < state.awaited_removal
+    }
+
     fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>> {
         assert_eq!(meta.slot, self.applied, "a checkpoint must be taken at the last applied slot");
         let mut state = self.shared.state.write();

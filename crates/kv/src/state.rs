@@ -142,6 +142,8 @@ pub(crate) struct State {
     pub(crate) compacted: i64,
     /// The compaction revision up to which the state engine has removed all compacted data.
     pub(crate) removed_to: i64,
+    /// The revision of the last physical compaction. Its client waits for `removed_to`.
+    pub(crate) awaited_removal: i64,
     /// The revision of the newest deletion that the map has dropped. The map drops a deleted key
     /// [some time](deleted) after the state engine has stored the deletion. A read at a revision
     /// below `forgotten` must also search the state engine, because a dropped key may have existed
@@ -231,6 +233,7 @@ impl State {
             readable: record.readable_revision,
             compacted: record.compact_revision,
             removed_to,
+            awaited_removal: NEVER_COMPACTED,
             forgotten: record.last_deletion_revision,
             last_deletion: record.last_deletion_revision,
             incarnation,
@@ -323,12 +326,13 @@ impl State {
         } else {
             Payload::elsewhere(value.len())
         };
-        let entry = |numbers, previous| HeadEntry {
+        let entry = |numbers, previous, replaced| HeadEntry {
             payload,
             key_bytes: key.len() as u32,
             index,
             numbers,
             previous,
+            replaced,
         };
         if let Some(newest) = self.keys.get_mut(key) {
             self.leases.attach(key, newest.numbers.lease, lease);
@@ -342,12 +346,13 @@ impl State {
                 Numbers { created, modified: revision, version: version + 1, lease }
             };
             self.cached_bytes -= newest.cached_bytes(&self.head);
-            let position = self.head.push(entry(numbers, newest.link(&self.head)));
+            let replaced = newest.replaced_at(revision, &self.head);
+            let position = self.head.push(entry(numbers, newest.position, replaced));
             *newest = Newest { numbers, position, payload: kept };
         } else {
             self.leases.attach(key, 0, lease);
             self.live_keys += 1;
-            let position = self.head.push(entry(created, NOWHERE));
+            let position = self.head.push(entry(created, NOWHERE, 0));
             self.key_bytes += key.len();
             self.keys.insert(key, Newest { numbers: created, position, payload: kept });
         }
@@ -506,7 +511,8 @@ fn delete(head: &mut Head, key: &[u8], newest: &mut Newest, revision: i64, index
         key_bytes: key.len() as u32,
         index,
         numbers,
-        previous: newest.link(head),
+        previous: newest.position,
+        replaced: newest.replaced_at(revision, head),
     };
     *newest = Newest { numbers, position: head.push(entry), payload: Payload::elsewhere(0) };
 }

@@ -25,8 +25,8 @@ use super::lists::Parts;
 
 /// A physical compaction times out after this time, as on a full disk. The removal goes on.
 const REMOVAL_MAX: Duration = Duration::from_secs(600);
-/// Time between two looks at a removal.
-const REMOVAL_PAUSE: Duration = Duration::from_millis(20);
+/// The pause between two looks at a removal is this part of the time so far.
+const REMOVAL_PAUSE_SHARE: u32 = 16;
 
 /// Serves `etcdserverpb.KV` for one store.
 pub struct KvService(pub Arc<ServiceContext>);
@@ -40,7 +40,7 @@ impl KvService {
             if began.elapsed() > REMOVAL_MAX {
                 return Err(EtcdError::Timeout);
             }
-            sleep(REMOVAL_PAUSE).await;
+            sleep(Duration::from_millis(1).max(began.elapsed() / REMOVAL_PAUSE_SHARE)).await;
         }
         Ok(())
     }

@@ -137,6 +137,12 @@ pub trait StateMachine: Send + fmt::Debug {
         false
     }
 
+    /// Whether a client waits for the [needed checkpoints](Self::needs_checkpoint). The host then
+    /// takes them without pauses. The default is false.
+    fn is_checkpoint_awaited(&self) -> bool {
+        false
+    }
+
     /// Freezes the state at `meta.slot`, the last applied slot, and returns the job that makes this
     /// state durable. Returns `None` while an earlier checkpoint is running. The call is cheap: the
     /// job runs on another thread while `apply` continues.

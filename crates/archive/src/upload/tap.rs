@@ -287,6 +287,10 @@ impl<M: Archived> StateMachine for Tap<M> {
             || self.to.as_ref().is_some_and(|(_, replica)| replica.tail.lock().needs_checkpoint())
     }
 
+    fn is_checkpoint_awaited(&self) -> bool {
+        self.machine.is_checkpoint_awaited()
+    }
+
     fn unload(&mut self) {
         self.machine.unload();
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use conclave_api::mvccpb::KeyValue;
 use conclave_storage::StateStore;
 
-use super::{Before, Change, Changes, HistoryError, Need, Payload, Span};
+use super::{Before, Change, Changes, HistoryError, Need, PageSize, Payload, Span};
 use crate::{
     generations::{generation_at, newest_at},
     layout::damaged,
@@ -13,21 +13,22 @@ use crate::{
 };
 
 impl Shared {
-    /// Reads the missing data of a page. After `bytes_max` bytes, [cuts](Changes::cut) the page.
+    /// Reads the missing data of a page. [Cuts](Changes::cut) the page where this data has `size`.
     pub(crate) fn complete_page(
         &self,
         page: &mut Changes,
         needs: &[Need],
-        bytes_max: usize,
+        size: PageSize,
     ) -> Result<(), HistoryError> {
-        let mut size_bytes = 0;
+        let (mut size_bytes, mut last) = (0, i64::MAX);
         for need in needs {
             let Some(change) = page.changes.get_mut(need.at) else { continue };
-            if size_bytes > bytes_max {
-                let revision = change.revision;
+            let revision = change.revision;
+            if size_bytes > if last < revision { size.bytes } else { size.cut_bytes } {
                 page.cut(revision);
                 break;
             }
+            last = revision;
             self.complete_change(page.span, change, need.before)?;
             size_bytes += change.size_bytes();
         }
@@ -48,9 +49,9 @@ impl Shared {
             self.count_engine_reads(1);
             change.payload = Payload::Read(self.generation(&*self.store, span, change)?);
         }
-        if before && change.lacks_before() {
+        if before && let Before::Unread(replaced) = change.before {
             self.count_engine_reads(1);
-            change.before = self.before(&*self.store, span, change)?;
+            change.before = self.before(&*self.store, span, change, replaced)?;
         }
         Ok(())
     }
@@ -77,6 +78,7 @@ impl Shared {
         store: &dyn StateStore,
         span: Span,
         change: &Change,
+        replaced: i64,
     ) -> Result<Before, HistoryError> {
         let is_creation =
             matches!(&change.payload, Payload::Read(kv) if kv.create_revision == kv.mod_revision);
@@ -84,12 +86,14 @@ impl Shared {
             return Ok(Before::Nothing);
         }
         let key = change.key();
-        let mut previous = None;
-        if let Payload::Memory(entry) = &change.payload
-            && let Some(revision) = entry.previous_revision()
-        {
-            previous = generation_at(store, key, revision)?;
-        }
+        // A lookup asks the filters of the engine's runs, but a search reads each run.
+        let known = match &change.payload {
+            _ if (1..change.revision).contains(&replaced) => Some(replaced),
+            Payload::Read(kv) if kv.version == 2 => Some(kv.create_revision),
+            _ => None,
+        };
+        let mut previous =
+            known.map_or(Ok(None), |revision| generation_at(store, key, revision))?;
         if previous.is_none() {
             previous = newest_at(store, key, change.revision - 1)?;
         }

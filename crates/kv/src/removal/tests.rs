@@ -32,6 +32,7 @@ impl Store {
             index: 0,
             numbers: Numbers { modified, version: bytes.map_or(0, |_| 1), ..Numbers::default() },
             previous: NOWHERE,
+            replaced: 0,
         });
         let record = CheckpointRecord {
             format: FORMAT_OF_SNAPSHOTS,

@@ -445,6 +445,7 @@ impl Parts<'_> {
             index,
             numbers,
             previous: NOWHERE,
+            replaced: 0,
         });
         Ok(())
     }

@@ -75,6 +75,7 @@ impl State {
             readable: _,
             compacted: _,
             removed_to: _,
+            awaited_removal: _,
             forgotten: _,
             last_deletion: _,
             live_keys: _,

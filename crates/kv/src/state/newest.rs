@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 
 use super::State;
 use crate::{
-    head::{Head, IN_ENGINE, NOWHERE},
+    head::{Head, NOWHERE},
     layout::{INDEXED_BYTES_MAX, Numbers},
 };
 
@@ -38,15 +38,15 @@ impl Payload {
 }
 
 impl Newest {
-    /// The value of [`HeadEntry::previous`](crate::head::HeadEntry::previous) for the key's next
-    /// generation.
-    pub(super) fn link(&self, head: &Head) -> u64 {
-        if !self.has_left(head) {
-            self.position
+    /// [`HeadEntry::replaced`](crate::head::HeadEntry::replaced) for the key's next generation,
+    /// which has this revision.
+    pub(super) fn replaced_at(&self, revision: i64, head: &Head) -> i64 {
+        if self.numbers.modified >= revision {
+            head.get(self.position).map_or(0, |entry| entry.replaced)
         } else if self.numbers.is_deletion() {
-            NOWHERE
+            0
         } else {
-            IN_ENGINE | self.numbers.modified.cast_unsigned()
+            self.numbers.modified
         }
     }
 

@@ -49,6 +49,11 @@ impl Cohorts {
         }
     }
 
+    /// All watches, the farthest behind first.
+    pub(super) fn watches(&self) -> impl Iterator<Item = u32> {
+        self.by_revision.values().flatten().copied()
+    }
+
     /// Takes all watches whose next revision is in this range, including both ends.
     pub(super) fn take(&mut self, from: i64, through: i64) -> Vec<(i64, u32)> {
         let mut taken = Vec::new();

@@ -72,7 +72,11 @@ impl Courier {
     ) -> Result<Delivery, StateError> {
         let work = self.unfinished().unwrap_or(work);
         match self.try_step(hub, reader, work, may_wait) {
-            Ok(delivery) => Ok(delivery),
+            Ok(delivery) => {
+                // Old changes that wait for memory must not hold up the newest ones.
+                hub.is_turn_of_history &= delivery != Delivery::LacksMemory;
+                Ok(delivery)
+            }
             Err(HistoryError::Compacted(oldest)) => {
                 hub.lost(work, oldest);
                 Ok(Delivery::Advanced)
@@ -109,8 +113,8 @@ impl Courier {
         }
         let needs = hub.needs(work, &page);
         // After an error, `step` repeats the read and reports the error.
-        let is_complete = reader.shared.complete_page(&mut page, &needs.0, size.cut_bytes).is_ok()
-            && page.through >= from;
+        let is_complete =
+            reader.shared.complete_page(&mut page, &needs.0, size).is_ok() && page.through >= from;
         if is_complete {
             hub.advance(work, page);
         }
@@ -151,7 +155,7 @@ impl Courier {
             let mut page = reader.changes_in(work.span(), work.from(), size)?;
             hub.limit_matches(work, &mut page);
             let needs = hub.needs(work, &page);
-            reader.shared.complete_page(&mut page, &needs.0, size.cut_bytes)?;
+            reader.shared.complete_page(&mut page, &needs.0, size)?;
             if page.through < page.from && page.from <= reader.revision() {
                 self.wide = begin(no_room());
             } else {

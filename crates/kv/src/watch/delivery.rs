@@ -58,6 +58,7 @@ impl Hub {
                 if let Some(watch) = self.watches.get(number)
                     && concerns(watch.next, work, change)
                     && watch.wishes.wants(change.is_deletion)
+                    && self.has_room(StreamId(watch.stream))
                 {
                     value |= lacks_value;
                     before |= lacks_before && watch.wishes.before;
@@ -71,6 +72,7 @@ impl Hub {
 
     /// Delivers a page that [`work`](Self::work) requested.
     pub fn advance(&mut self, work: Work, mut page: Changes) {
+        self.is_turn_of_history = matches!(work, Work::Newest(_));
         let cohort = match work {
             Work::Newest(from) => {
                 // Ignore the page unless it starts right after `cursor`, the last delivered
@@ -189,6 +191,9 @@ impl Hub {
             Outgoing { number, id: watch.id, stream: watch.stream, ..Outgoing::default() };
         let (before, fragments) = (watch.wishes.before, watch.wishes.fragments);
         let revision_of = |at: &(u32, u32), changes: &[Change]| changes[at.1 as usize].revision;
+        if !self.has_room(StreamId(watch.stream)) {
+            return Reached::Full(revision_of(&of_watch[0], changes));
+        }
         let mut rest = of_watch;
         while let Some(first) = rest.first() {
             let revision = revision_of(first, changes);

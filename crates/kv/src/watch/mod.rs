@@ -37,9 +37,10 @@
 //!    stream are [`create`](Hub::create), [`cancel`](Hub::cancel) and
 //!    [`ask_progress`](Hub::ask_progress).
 //! 2. As long as [`work`](Hub::work) requests a page, read and deliver this page with an
-//!    [`Errand`]. The hub requests the newest changes before older ones. So the watches that are
-//!    behind delay a synced watch by at most the time to handle one page. A server uses a
-//!    [`Courier`] instead, which also limits the time and the memory for a huge revision.
+//!    [`Errand`]. Pages of the newest changes and of older ones alternate. So the watches that are
+//!    behind delay a page of the synced ones by at most one page, and constant writes cannot keep
+//!    them behind. A server uses a [`Courier`] instead, which also limits the time and the memory
+//!    for a huge revision.
 //! 3. [`ready`](Hub::ready) returns the streams that have frames to [`take`](Hub::take).
 //!
 //! # Deviations from etcd
@@ -60,6 +61,7 @@ mod listing;
 mod progress;
 mod request;
 mod slab;
+mod slowest;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -76,6 +78,7 @@ use self::{
     index::{Index, Target},
     request::Wishes,
     slab::Slab,
+    slowest::Slowest,
     stream::Stream,
 };
 pub use self::{
@@ -198,6 +201,7 @@ struct Watch {
     /// Whether the watch received no events since the last call of
     /// [`tell_progress`](Hub::tell_progress) for its stream.
     is_quiet: bool,
+    was_synced: bool,
 }
 
 /// All streams and watches of a store.
@@ -210,6 +214,9 @@ pub struct Hub {
     synced: Index,
     behind: Index,
     cohorts: Cohorts,
+    /// Whether the last page had the newest changes.
+    is_turn_of_history: bool,
+    slowest: Option<Slowest>,
     /// Streams that received frames since the last call of [`ready`](Self::ready).
     ready: Vec<StreamId>,
     /// Streams with an unanswered progress request, each after its `due_at`. A stream is absent
@@ -234,6 +241,8 @@ impl Hub {
             synced: Index::default(),
             behind: Index::default(),
             cohorts: Cohorts::default(),
+            is_turn_of_history: false,
+            slowest: None,
             ready: Vec::new(),
             asking: BTreeSet::new(),
             pending_events: 0,
@@ -356,6 +365,7 @@ impl Hub {
             wishes,
             place: WatchState::Synced,
             is_quiet: true,
+            was_synced: false,
         };
         self.watch_bytes += watch.target.watch_bytes();
         let number = self.watches.insert(watch);
@@ -385,14 +395,13 @@ impl Hub {
     /// the page to [`advance`](Self::advance). Until then, this method can request the same page
     /// again.
     pub fn work(&mut self, revision: i64) -> Option<Work> {
-        if self.cursor < revision {
-            if !self.synced.is_empty() {
-                return Some(Work::Newest(self.cursor + 1));
-            }
+        if self.cursor < revision && self.synced.is_empty() {
             self.cursor = revision;
             self.answer_progress();
         }
-        self.cohorts.turn().map(Work::History)
+        let newest = (self.cursor < revision).then_some(Work::Newest(self.cursor + 1));
+        let history = self.cohorts.turn().map(Work::History);
+        if self.is_turn_of_history { history.or(newest) } else { newest.or(history) }
     }
 
     /// Appends to `ready` each stream that has received frames since the last call.
@@ -471,6 +480,7 @@ impl Hub {
             }
         }
         watch.place = place;
+        watch.was_synced |= place == WatchState::Synced;
         if place == WatchState::Behind {
             self.cohorts.insert(next, number);
         }
@@ -478,6 +488,7 @@ impl Hub {
 
     /// Makes a watch wait until the queue of its stream has room.
     fn park(&mut self, number: u32, next: i64) {
+        self.forget_slowest(number);
         let next = if mutant!(StarvedWatchLoses) { self.cursor + 1 } else { next };
         let Some(watch) = self.watches.get_mut(number) else { return };
         let Some(stream) = self.streams.get_mut(watch.stream) else { return };
@@ -505,6 +516,7 @@ impl Hub {
 
     fn remove(&mut self, number: u32) -> Option<(i64, u32)> {
         let watch = self.watches.remove(number)?;
+        self.forget_slowest(number);
         self.watch_bytes -= watch.target.watch_bytes();
         match watch.place {
             WatchState::Synced => self.synced.remove(&watch.target, number),

@@ -15,6 +15,7 @@ mod feature;
 mod following;
 mod garbage;
 mod harness;
+mod history_cost;
 mod install;
 mod keeper;
 mod leases;

@@ -537,6 +537,41 @@ fn a_slow_client_is_parked_and_reads_the_history_later() {
 }
 
 #[test]
+fn a_watch_catches_up_although_each_page_finds_a_new_revision() {
+    let mut plain = Plain::new(Options::default());
+    plain.replica.set("a", "old");
+    plain.create(&watch("b", "", 0));
+    plain.create(&watch("a", "", 1));
+    for _ in 0..10 {
+        plain.replica.set("b", "new");
+        page(&mut plain.hub, &plain.replica.reader, 1 << 20);
+    }
+    assert!(plain.told().iter().any(|told| told.ends_with("a=old@2")));
+}
+
+#[test]
+fn only_a_current_watch_that_waits_for_the_hub_can_be_the_slowest() {
+    let mut plain = Plain::new(Options { queue_bytes_max: 200, ..Options::default() });
+    let reached = |plain: &mut Plain| plain.hub.choose_slowest();
+    let large = "v".repeat(300);
+    plain.replica.set("a", &large);
+    plain.create(&watch("a", "", 1));
+    assert_eq!(reached(&mut plain), None, "it has never been synced");
+    plain.pump();
+    for _ in 0..3 {
+        plain.replica.set("a", &large);
+    }
+    assert_eq!(reached(&mut plain), Some(2));
+    plain.pump();
+    assert_eq!(reached(&mut plain), None, "it waits for its client");
+    plain.take();
+    assert_eq!(reached(&mut plain), Some(2));
+    while page(&mut plain.hub, &plain.replica.reader, 1) {}
+    plain.take();
+    assert_eq!(plain.hub.slowest_reached(), None, "it has waited for its client meanwhile");
+}
+
+#[test]
 fn a_parked_watch_ends_if_its_next_change_is_compacted() {
     let options = Options { queue_bytes_max: 300, ..Options::default() };
     let mut plain = Plain::new(options);

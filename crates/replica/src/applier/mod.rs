@@ -272,7 +272,7 @@ impl Applier {
     /// - An applied command has waited too long for a checkpoint. The limit is one minute, plus up
     ///   to another minute that `spread` derives from the group's id.
     /// - The state machine [asks for a checkpoint](StateMachine::needs_checkpoint), and the pause
-    ///   after the last checkpoint is over.
+    ///   after the last checkpoint is over, or a client waits.
     ///
     /// `now` must come from the same clock as the time that is passed to `Host::step`.
     pub fn due_checkpoint(&mut self, now: Time) -> Option<Box<dyn Job>> {
@@ -296,7 +296,8 @@ impl Applier {
         }
         let is_due = is_late
             || (is_unsaved && self.is_at_limit())
-            || (needs_checkpoint && now >= self.rests_until);
+            || (needs_checkpoint
+                && (now >= self.rests_until || self.machine.is_checkpoint_awaited()));
         let job = if is_due { self.checkpoint() } else { None };
         self.began = job.is_some().then_some(now);
         job

@@ -14,6 +14,7 @@ struct Bytewise {
     bytes: usize,
     needed: usize,
     checkpoint_bytes_min: usize,
+    is_awaited: bool,
 }
 
 #[derive(Debug)]
@@ -40,6 +41,10 @@ impl StateMachine for Bytewise {
 
     fn needs_checkpoint(&self) -> bool {
         self.needed > 0
+    }
+
+    fn is_checkpoint_awaited(&self) -> bool {
+        self.is_awaited
     }
 
     fn checkpoint(&mut self, _: SnapshotMeta) -> Option<Box<dyn Job>> {
@@ -217,6 +222,17 @@ fn a_machine_gets_the_checkpoints_that_it_needs_with_pauses_and_without_entries(
         applier.checkpointed();
         assert!(!is_due(&mut applier, end) && !is_due(&mut applier, next - 1), "{next}");
     }
+}
+
+#[test]
+fn awaited_checkpoints_have_no_pauses() {
+    let machine = Bytewise { needed: 2, is_awaited: true, ..Bytewise::default() };
+    let mut applier = applier_of(machine, CheckpointPolicy::default());
+    for _ in 0..2 {
+        assert!(applier.due_checkpoint(Time(0)).is_some());
+        applier.checkpointed();
+    }
+    assert!(applier.due_checkpoint(Time(0)).is_none());
 }
 
 /// A state machine that always returns these replies.

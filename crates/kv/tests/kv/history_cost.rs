@@ -1,0 +1,130 @@
+//! Counts what a watch of old changes reads from the state engine.
+
+use std::{
+    ops::Bound,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use conclave_api::etcdserverpb::WatchCreateRequest;
+use conclave_fair::Account;
+use conclave_kv::{
+    Machine,
+    watch::{Courier, Hub, Options},
+};
+use conclave_storage::{Checkpoint, Scan, StateBuilder, StateError, StateStore, StateView};
+
+use crate::{
+    harness::{Replica, bytes},
+    watch_model::events,
+};
+
+#[derive(Debug)]
+struct Counting {
+    store: Arc<dyn StateStore>,
+    lookups: AtomicUsize,
+    scans: AtomicUsize,
+}
+
+impl StateStore for Counting {
+    fn checkpoint(&self) -> Option<Checkpoint> {
+        self.store.checkpoint()
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StateError> {
+        self.lookups.fetch_add(1, Relaxed);
+        self.store.get(key)
+    }
+
+    fn scan(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, reverse: bool) -> Scan<'static> {
+        self.scans.fetch_add(1, Relaxed);
+        self.store.scan(from, to, reverse)
+    }
+
+    fn ingest(
+        &self,
+        _: Checkpoint,
+        _: &mut dyn Iterator<Item = (Bytes, Option<Bytes>)>,
+    ) -> Result<(), StateError> {
+        Err(StateError::Closed)
+    }
+
+    fn view(&self) -> Arc<dyn StateView> {
+        self.store.view()
+    }
+
+    fn built(&self, _: u64) -> Result<Arc<dyn StateView>, StateError> {
+        Err(StateError::Closed)
+    }
+
+    fn build(&self, _: u64) -> Result<Box<dyn StateBuilder>, StateError> {
+        Err(StateError::Closed)
+    }
+
+    fn switch(&self, _: u64) -> Result<(), StateError> {
+        Err(StateError::Closed)
+    }
+
+    fn generation(&self) -> u64 {
+        self.store.generation()
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.store.size_bytes()
+    }
+}
+
+/// A scan reads each run of the engine, and a lookup reads one.
+#[test]
+fn an_old_event_with_its_previous_value_takes_two_lookups_and_no_scan() {
+    const KEYS: usize = 500;
+    let (mut replica, value) = (Replica::new(), "v".repeat(2_000));
+    for round in 0..4 {
+        for key in (0..KEYS).map(|at| format!("key-{at}")) {
+            if round < 3 {
+                replica.set(&key, &value);
+            } else {
+                replica.delete(&key, "");
+            }
+        }
+        replica.checkpoint();
+    }
+    let store = Counting { store: replica.store.clone(), lookups: 0.into(), scans: 0.into() };
+    let store = Arc::new(store);
+    let (_machine, reader) = Machine::open(store.clone(), replica.options.clone()).unwrap();
+    let mut hub = Hub::new(Options::default(), reader.revision());
+    let (mut courier, stream) = (Courier::new(&mut hub, Account::default()), hub.open());
+    let request = WatchCreateRequest {
+        key: bytes("k"),
+        range_end: bytes("l"),
+        start_revision: 2 + 2 * KEYS as i64,
+        prev_kv: true,
+        ..WatchCreateRequest::default()
+    };
+    hub.create(stream, &request, reader.now());
+    let mut with_previous = 0;
+    while let Some(work) = hub.work(reader.revision()) {
+        courier.step(&mut hub, &reader, work, true).unwrap();
+        while let Some(frame) = hub.take(stream) {
+            with_previous += events(&frame).iter().filter(|it| it.prev_kv.is_some()).count();
+        }
+    }
+    let (lookups, scans) = (store.lookups.load(Relaxed), store.scans.load(Relaxed));
+    assert_eq!(with_previous, 2 * KEYS);
+    assert!(lookups < 4 * KEYS && scans < KEYS / 10, "{lookups} lookups, {scans} scans");
+}
+
+#[test]
+fn a_compaction_removes_the_links_with_their_blocks() {
+    let mut replica = Replica::new();
+    for at in 0..100 {
+        replica.set(&format!("{}{:01100}", at % 2, 0), "");
+    }
+    replica.checkpoint();
+    replica.compact(replica.reader.revision()).unwrap();
+    (0..3).for_each(|_| replica.checkpoint());
+    assert_eq!(replica.store.scan(Bound::Included(b"h"), Bound::Excluded(b"j"), false).count(), 2);
+}
