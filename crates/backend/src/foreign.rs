@@ -108,6 +108,8 @@ impl ReplicaProgress for ForeignBackend {
         self.raft().leader.is_none()
     }
 
+    fn limit_writes(&self, _: u64) {}
+
     fn late(&self, _: Duration) -> EtcdError {
         match self.raft().leader {
             Some(_) => EtcdError::Timeout,

@@ -50,6 +50,10 @@ pub trait ReplicaProgress {
 
     /// The error to send to a client whose command has timed out.
     fn late(&self, waited: Duration) -> EtcdError;
+
+    /// Lets all members pass on only `room` further writes, because this member's watches cannot
+    /// take more. The limit ends with the next call, or after a second.
+    fn limit_writes(&self, room: u64);
 }
 
 /// Which store a replica belongs to, and how its node runs it.

@@ -165,7 +165,7 @@ impl ServiceContext {
         let budget = backend.budget().unwrap_or_else(|| memory::budget(config.memory_limit));
         let account = budget.account(backend.store_id());
         Self {
-            watches: Watches::first(config, backend.reader(), &account),
+            watches: Watches::first(config, &backend, &account),
             auth: Authenticator::new(config, backend.reader(), &account, backend.tokens()),
             backend,
             metrics: Metrics::default(),
@@ -208,7 +208,7 @@ impl ServiceContext {
     ) -> Self {
         let account = self.budget.account(backend.store_id());
         Self {
-            watches: self.watches.of_store(config, backend.reader(), &account),
+            watches: self.watches.of_store(config, &backend, &account),
             auth: self.auth.of_store(config, backend.reader(), &account, backend.tokens()),
             backend,
             metrics: Metrics::default(),

@@ -421,6 +421,10 @@ impl ReplicaProgress for ReplicatedBackend {
             && (!contact.has_begun() || contact.is_lost_for(limit))
     }
 
+    fn limit_writes(&self, room: u64) {
+        self.store.group.handle.limit_writes(self.store.group.id(), room);
+    }
+
     /// Returns the error for a command that has timed out. As in etcd, the error names the cause:
     /// the leader has failed, the connection was lost, or the cluster is slow.
     fn late(&self, waited: Duration) -> EtcdError {

@@ -12,8 +12,9 @@ use tokio::time::{sleep, timeout};
 use crate::{
     cluster::{Cluster, SECOND, items},
     drills::{Drill, run_alone},
-    go_client::GoClient,
+    go_client::{GoClient, KEY},
     operator::Operator,
+    plain::{self, Watching},
     service::Promise,
 };
 
@@ -181,6 +182,43 @@ async fn a_pause_of_all_disks_is_no_overload() -> Result<()> {
     let (written, ()) =
         tokio::join!(join_all((0..8).map(|_| put(&client, BULK_VALUE_BYTES))), pause);
     ensure!(written == [true; 8], "{written:?}");
+    Ok(())
+}
+
+/// The pump of one member reads 10 to 45 of these writes a second, and another member gets 60.
+#[testbed::test]
+async fn writers_at_all_members_give_way_to_slow_watches() -> Result<()> {
+    const OFFERED: u32 = 600;
+    let directory = tempfile::tempdir()?;
+    let (cluster, [client, _]) = plain::start(3, "raft", &directory).await?;
+    let mut watch = Watching::open(&client.plain_at(0), plain::of_key(KEY)).await?;
+    set_speed(cluster.nodes[0].machine(), Work::Watch, Speed::delay(SECOND / 5));
+    let writer = client.only_at(1);
+    // The pump reads only the keys. With fewer, the apply thread would do its work.
+    let puts = (0..6).map(|key| {
+        let put = pb::PutRequest { key: vec![b'0' + key; 5_000].into(), ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+    });
+    let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
+    let writes = (0..OFFERED).map(async |number| {
+        sleep(number * SECOND / 60).await;
+        KvClient::new(writer.channel()).txn(writer.request(txn.clone())).await.is_ok()
+    });
+    let lags = async {
+        let mut longest = Duration::ZERO;
+        sleep(4 * SECOND).await;
+        for _ in 0..4 {
+            sleep(SECOND / 2).await;
+            writer.put().await?;
+            let answered = elapsed();
+            watch.next().await?;
+            longest = longest.max(elapsed() - answered);
+        }
+        anyhow::Ok(longest)
+    };
+    let (written, lag) = tokio::join!(join_all(writes), lags);
+    let (written, lag) = (written.into_iter().filter(|it| *it).count(), lag?);
+    ensure!(lag < 2 * SECOND && written > 120, "{written} writes, and a lag of {lag:?}");
     Ok(())
 }
 

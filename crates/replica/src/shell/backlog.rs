@@ -11,7 +11,7 @@
 //! 2. The open writes fit into [`LOG_TURNS`] turns at the log.
 //! 3. The open writes are few, or none of them is overdue. This covers slow links, and the disks of
 //!    other nodes.
-//! 4. The write is within the [reach](super::reach) of a quorum.
+//! 4. The write is within the [reach](super::reach) of a quorum, and within the room of each node.
 
 use std::{
     collections::BTreeMap,
@@ -133,6 +133,10 @@ impl Backlog {
         });
     }
 
+    pub(super) fn applied_slot(&self) -> Slot {
+        self.state.lock().applied
+    }
+
     /// Lets the first write of each line check its conditions again.
     pub(super) fn wake(&self) {
         self.changed.notify_waiters();
@@ -188,13 +192,16 @@ impl Arrival<'_> {
         let state = &mut *self.group.backlog.state.lock();
         let slot = Slot(state.applied.0 + state.open_count() as u64 + 1);
         let line = &mut state.lines[self.line()];
+        // Each line can use the room, or large writes could take all of a small room.
+        let slot_in_line = Slot(state.applied.0 + line.open.len() as u64 + 1);
         let age = line.expire(now);
         let turn_bytes = self.handle.shared.turn_bytes.load(Ordering::Relaxed);
         let enters = (self.is_in_line || line.waiting == 0)
             && pace::work(line.open.len(), line.open_bytes) <= state.work_max
             && line.open_bytes <= LOG_TURNS * turn_bytes
             && (line.open_bytes <= FEW_BYTES || !self.is_overdue(age))
-            && self.group.quorum_reaches(slot, now);
+            && self.group.quorum_reaches(slot, now)
+            && self.group.has_room_for(slot_in_line, now);
         if enters {
             line.open.insert(self.id.sequence, (self.bytes, now));
             line.open_bytes += self.bytes;
@@ -233,7 +240,7 @@ impl Arrival<'_> {
                 let latency = Duration::from_millis(shared.log_latency_ms.load(Ordering::Relaxed));
                 let left =
                     arrived.after(WAIT_MAX + 2 * latency + pauses * SECOND).since(clock::now());
-                let applied = backlog.state.lock().applied;
+                let applied = backlog.applied_slot();
                 if timeout(left.min(SECOND), &mut entering).await.is_ok() {
                     break true;
                 }

@@ -38,6 +38,7 @@ pub(super) struct Group {
     pub(super) window: Window,
     pub(super) backlog: Backlog,
     pub(super) reaches: Mutex<Reaches>,
+    pub(super) rooms: Mutex<Reaches>,
     pub(super) unapplied: Unapplied,
     /// Whether a checkpoint can become due without new work.
     pub(super) is_watched: AtomicBool,
@@ -82,6 +83,7 @@ impl Group {
             window,
             backlog: Backlog::new(setup.state.slot),
             reaches: Mutex::default(),
+            rooms: Mutex::default(),
             unapplied: Unapplied::new(setup.state.slot),
             is_watched: AtomicBool::new(false),
             is_active: AtomicBool::new(false),

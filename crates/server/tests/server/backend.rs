@@ -336,6 +336,8 @@ impl ReplicaProgress for Fake {
         self.raft().leader.is_none()
     }
 
+    fn limit_writes(&self, _: u64) {}
+
     fn late(&self, _: Duration) -> EtcdError {
         match self.raft().leader {
             Some(_) => EtcdError::Timeout,

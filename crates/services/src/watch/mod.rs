@@ -8,8 +8,10 @@
 //! ```
 //! A stream has no separate task: its connection polls it. The connection reads the stream's next
 //! request only if the stream's queue has room. The pumps of all stores take turns on one pool of
-//! threads. Within a store, watches that are up to date go before those that read the history.
+//! threads. Within a store, watches that are up to date alternate with those that read the history.
 //! If the pump is idle, the apply thread itself delivers a few events.
+//!
+//! If the pump cannot keep up, it slows the store's writers. A client that reads slowly does not.
 //!
 //! Watches and unsent events count in the store's account. If the account has no room, the store's
 //! events wait in the history, and the streams of clients that do not read end.
@@ -24,6 +26,7 @@
 mod codec;
 mod details;
 mod outbox;
+mod pace;
 mod pool;
 mod pump;
 mod responses;

@@ -22,6 +22,7 @@ use tonic::Status;
 use super::MARK;
 use super::details::Details;
 use super::outbox::Outbox;
+use super::pace::Pace;
 
 /// Number of groups into which streams are divided. Each group gets its progress notifications at a
 /// different time, to spread the load.
@@ -110,6 +111,7 @@ pub(super) struct Pump {
     unmarked: Vec<StreamId>,
     wakers: Vec<Waker>,
     lack: Option<Lack>,
+    pace: Pace,
     progress_pause: Duration,
     progress_part: usize,
     progress_at: Instant,
@@ -137,6 +139,7 @@ impl Pump {
             unmarked: Vec::new(),
             wakers: Vec::new(),
             lack: None,
+            pace: Pace::default(),
             progress_pause: interval / PROGRESS_PARTS as u32,
             progress_part: 0,
             progress_at: now,
@@ -277,6 +280,11 @@ impl Pump {
         has_work && !is_blocked
     }
 
+    /// See [`Pace::room`]. `has_work` is the result of [`advance`](Self::advance).
+    pub(super) fn room_for_writes(&mut self, has_work: bool, now: Instant) -> Option<u64> {
+        self.pace.room(&mut self.hub, has_work, self.reader.revision(), now)
+    }
+
     /// Gives each stream that takes marks one mark after each compaction.
     fn mark(&mut self, oldest: i64) {
         if std::mem::replace(&mut self.oldest, oldest) != oldest {
@@ -303,6 +311,7 @@ impl Pump {
     /// Delivers the newest changes if this is short work. Returns whether nothing is left to do.
     pub(super) fn advance_briefly(&mut self, now: Instant) -> bool {
         self.lack.is_none()
+            && !self.pace.is_limiting()
             && self.paused_until <= now
             && self.oldest == self.reader.now().oldest
             && self.unsent_bytes() < GRANTED_BYTES

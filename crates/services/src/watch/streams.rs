@@ -9,10 +9,11 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use conclave_api::etcdserverpb::ResponseHeader;
+use conclave_backend::ServedStore;
 use conclave_config::Config;
 use conclave_fair::Account;
+use conclave_kv::RevisionObserver;
 use conclave_kv::watch::{OpenWatch, Stats};
-use conclave_kv::{Reader, RevisionObserver};
 use conclave_load::Connected;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -35,6 +36,7 @@ struct Shared {
     this: Weak<Self>,
     pool: Arc<Pool>,
     account: Account,
+    backend: Weak<dyn ServedStore>,
     pump: Mutex<(Pump, Option<Reminder>)>,
     /// Each stream [limits](Outbox::takes_requests) its own orders.
     orders: Mutex<VecDeque<(Arc<Mutex<Outbox>>, Order)>>,
@@ -99,7 +101,13 @@ impl Shared {
             // The metrics must count a watch before its client can read the confirmation.
             *self.stats.lock() = pump.stats();
         }
-        pump.advance(now) || !self.orders.lock().is_empty()
+        let has_work = pump.advance(now);
+        if let Some(room) = pump.room_for_writes(has_work, now)
+            && let Some(backend) = self.backend.upgrade()
+        {
+            backend.limit_writes(room);
+        }
+        has_work || !self.orders.lock().is_empty()
     }
 }
 
@@ -136,20 +144,36 @@ impl Task for Shared {
 
 impl Watches {
     /// Creates the watches of a node's first store.
-    pub(crate) fn first(config: &Config, reader: &Reader, account: &Account) -> Self {
-        Self::in_pool(Arc::default(), config, reader, account)
+    pub(crate) fn first(
+        config: &Config,
+        backend: &Arc<dyn ServedStore>,
+        account: &Account,
+    ) -> Self {
+        Self::in_pool(Arc::default(), config, backend, account)
     }
 
     /// Creates the watches of another store, which shares the threads.
-    pub(crate) fn of_store(&self, config: &Config, reader: &Reader, account: &Account) -> Self {
-        Self::in_pool(Arc::clone(&self.shared.pool), config, reader, account)
+    pub(crate) fn of_store(
+        &self,
+        config: &Config,
+        backend: &Arc<dyn ServedStore>,
+        account: &Account,
+    ) -> Self {
+        Self::in_pool(Arc::clone(&self.shared.pool), config, backend, account)
     }
 
-    fn in_pool(pool: Arc<Pool>, config: &Config, reader: &Reader, account: &Account) -> Self {
+    fn in_pool(
+        pool: Arc<Pool>,
+        config: &Config,
+        backend: &Arc<dyn ServedStore>,
+        account: &Account,
+    ) -> Self {
+        let reader = backend.reader();
         let shared = Arc::new_cyclic(|this| Shared {
             this: this.clone(),
             pool,
             account: account.clone(),
+            backend: Arc::downgrade(backend),
             pump: Mutex::new((Pump::new(config, reader, account), None)),
             orders: Mutex::default(),
             stats: Mutex::default(),

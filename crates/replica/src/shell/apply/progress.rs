@@ -55,9 +55,6 @@ impl Applying {
     fn report_reach(&mut self, shared: &Shared, applied: Slot, reported: Option<Reported>) {
         self.reported = reported;
         let reach = reported.map(|(allowed, _)| Slot(applied.0 + allowed as u64));
-        for (to, packet) in reach::reports(shared.node, &self.group, reach) {
-            // With `send`, the report overtakes the entries that wait for the lane.
-            shared.transport().send(to, &mut vec![packet]);
-        }
+        reach::report(shared, &self.group, reach);
     }
 }
