@@ -49,7 +49,6 @@ impl Cohorts {
         }
     }
 
-    /// All watches, the farthest behind first.
     pub(super) fn watches(&self) -> impl Iterator<Item = u32> {
         self.by_revision.values().flatten().copied()
     }

@@ -72,7 +72,9 @@ impl Hub {
 
     /// Delivers a page that [`work`](Self::work) requested.
     pub fn advance(&mut self, work: Work, mut page: Changes) {
-        self.is_turn_of_history = matches!(work, Work::Newest(_));
+        let was_synced = |number| self.watches.get(number).is_some_and(|watch| watch.was_synced);
+        self.is_turn_of_history = matches!(work, Work::Newest(_))
+            && (page.through >= self.revision || self.cohorts.watches().any(was_synced));
         let cohort = match work {
             Work::Newest(from) => {
                 // Ignore the page unless it starts right after `cursor`, the last delivered

@@ -37,10 +37,10 @@
 //!    stream are [`create`](Hub::create), [`cancel`](Hub::cancel) and
 //!    [`ask_progress`](Hub::ask_progress).
 //! 2. As long as [`work`](Hub::work) requests a page, read and deliver this page with an
-//!    [`Errand`]. Pages of the newest changes and of older ones alternate. So the watches that are
-//!    behind delay a page of the synced ones by at most one page, and constant writes cannot keep
-//!    them behind. A server uses a [`Courier`] instead, which also limits the time and the memory
-//!    for a huge revision.
+//!    [`Errand`]. Pages of the newest changes and of older ones alternate, so constant writes
+//!    cannot keep a watch behind. While the synced watches have a backlog, only a watch that was
+//!    synced before causes such a turn. A server uses a [`Courier`] instead, which also limits the
+//!    time and the memory for a huge revision.
 //! 3. [`ready`](Hub::ready) returns the streams that have frames to [`take`](Hub::take).
 //!
 //! # Deviations from etcd
@@ -61,7 +61,6 @@ mod listing;
 mod progress;
 mod request;
 mod slab;
-mod slowest;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -78,7 +77,6 @@ use self::{
     index::{Index, Target},
     request::Wishes,
     slab::Slab,
-    slowest::Slowest,
     stream::Stream,
 };
 pub use self::{
@@ -214,9 +212,9 @@ pub struct Hub {
     synced: Index,
     behind: Index,
     cohorts: Cohorts,
-    /// Whether the last page had the newest changes.
     is_turn_of_history: bool,
-    slowest: Option<Slowest>,
+    /// The store's revision at the last call of [`work`](Self::work).
+    revision: i64,
     /// Streams that received frames since the last call of [`ready`](Self::ready).
     ready: Vec<StreamId>,
     /// Streams with an unanswered progress request, each after its `due_at`. A stream is absent
@@ -242,7 +240,7 @@ impl Hub {
             behind: Index::default(),
             cohorts: Cohorts::default(),
             is_turn_of_history: false,
-            slowest: None,
+            revision,
             ready: Vec::new(),
             asking: BTreeSet::new(),
             pending_events: 0,
@@ -395,6 +393,7 @@ impl Hub {
     /// the page to [`advance`](Self::advance). Until then, this method can request the same page
     /// again.
     pub fn work(&mut self, revision: i64) -> Option<Work> {
+        self.revision = revision;
         if self.cursor < revision && self.synced.is_empty() {
             self.cursor = revision;
             self.answer_progress();
@@ -488,7 +487,6 @@ impl Hub {
 
     /// Makes a watch wait until the queue of its stream has room.
     fn park(&mut self, number: u32, next: i64) {
-        self.forget_slowest(number);
         let next = if mutant!(StarvedWatchLoses) { self.cursor + 1 } else { next };
         let Some(watch) = self.watches.get_mut(number) else { return };
         let Some(stream) = self.streams.get_mut(watch.stream) else { return };
@@ -516,7 +514,6 @@ impl Hub {
 
     fn remove(&mut self, number: u32) -> Option<(i64, u32)> {
         let watch = self.watches.remove(number)?;
-        self.forget_slowest(number);
         self.watch_bytes -= watch.target.watch_bytes();
         match watch.place {
             WatchState::Synced => self.synced.remove(&watch.target, number),

@@ -550,25 +550,16 @@ fn a_watch_catches_up_although_each_page_finds_a_new_revision() {
 }
 
 #[test]
-fn only_a_current_watch_that_waits_for_the_hub_can_be_the_slowest() {
-    let mut plain = Plain::new(Options { queue_bytes_max: 200, ..Options::default() });
-    let reached = |plain: &mut Plain| plain.hub.choose_slowest();
-    let large = "v".repeat(300);
-    plain.replica.set("a", &large);
-    plain.create(&watch("a", "", 1));
-    assert_eq!(reached(&mut plain), None, "it has never been synced");
-    plain.pump();
+fn a_new_watch_of_the_past_waits_while_the_synced_ones_have_a_backlog() {
+    let mut plain = Plain::new(Options::default());
+    plain.replica.set("a", "old");
+    plain.create(&watch("b", "", 0));
+    plain.create(&watch("a", "", 2));
     for _ in 0..3 {
-        plain.replica.set("a", &large);
+        plain.replica.set("b", "new");
     }
-    assert_eq!(reached(&mut plain), Some(2));
-    plain.pump();
-    assert_eq!(reached(&mut plain), None, "it waits for its client");
-    plain.take();
-    assert_eq!(reached(&mut plain), Some(2));
     while page(&mut plain.hub, &plain.replica.reader, 1) {}
-    plain.take();
-    assert_eq!(plain.hub.slowest_reached(), None, "it has waited for its client meanwhile");
+    assert!(plain.told()[5].ends_with("a=old@2"));
 }
 
 #[test]

@@ -22,7 +22,7 @@ use tonic::Status;
 use super::MARK;
 use super::details::Details;
 use super::outbox::Outbox;
-use super::pace::Pace;
+use super::pace::{Pace, Position};
 
 /// Number of groups into which streams are divided. Each group gets its progress notifications at a
 /// different time, to spread the load.
@@ -112,6 +112,8 @@ pub(super) struct Pump {
     wakers: Vec<Waker>,
     lack: Option<Lack>,
     pace: Pace,
+    /// The store's revision at the last search for work.
+    seen: i64,
     progress_pause: Duration,
     progress_part: usize,
     progress_at: Instant,
@@ -140,6 +142,7 @@ impl Pump {
             wakers: Vec::new(),
             lack: None,
             pace: Pace::default(),
+            seen: reader.revision(),
             progress_pause: interval / PROGRESS_PARTS as u32,
             progress_part: 0,
             progress_at: now,
@@ -280,9 +283,9 @@ impl Pump {
         has_work && !is_blocked
     }
 
-    /// See [`Pace::room`]. `has_work` is the result of [`advance`](Self::advance).
-    pub(super) fn room_for_writes(&mut self, has_work: bool, now: Instant) -> Option<u64> {
-        self.pace.room(&mut self.hub, has_work, self.reader.revision(), now)
+    /// See [`Pace::room`].
+    pub(super) fn room_for_writes(&mut self, now: Instant) -> Option<u64> {
+        self.pace.room(Position { cursor: self.hub.cursor(), revision: self.seen, now })
     }
 
     /// Gives each stream that takes marks one mark after each compaction.
@@ -311,7 +314,7 @@ impl Pump {
     /// Delivers the newest changes if this is short work. Returns whether nothing is left to do.
     pub(super) fn advance_briefly(&mut self, now: Instant) -> bool {
         self.lack.is_none()
-            && !self.pace.is_limiting()
+            && self.pace.limits_until.is_none()
             && self.paused_until <= now
             && self.oldest == self.reader.now().oldest
             && self.unsent_bytes() < GRANTED_BYTES
@@ -340,7 +343,8 @@ impl Pump {
     }
 
     fn work(&mut self) -> Option<Work> {
-        self.courier.unfinished().or_else(|| self.hub.work(self.reader.revision()))
+        self.seen = self.reader.revision();
+        self.courier.unfinished().or_else(|| self.hub.work(self.seen))
     }
 
     /// The memory that the store keeps even if all clients read their events.
@@ -443,6 +447,7 @@ impl Pump {
             (self.stats().streams > 0).then_some(self.progress_at),
             (!self.full.is_empty() || !self.unmarked.is_empty()).then_some(self.sweep_at),
             self.lack.map(|_| now + MEMORY_INTERVAL),
+            self.pace.limits_until.filter(|until| now < *until),
             (now < self.paused_until).then_some(self.paused_until),
         ];
         times.into_iter().flatten().min()

@@ -102,7 +102,7 @@ impl Shared {
             *self.stats.lock() = pump.stats();
         }
         let has_work = pump.advance(now);
-        if let Some(room) = pump.room_for_writes(has_work, now)
+        if let Some(room) = pump.room_for_writes(now)
             && let Some(backend) = self.backend.upgrade()
         {
             backend.limit_writes(room);
