@@ -4,7 +4,7 @@
 #   docker build --file deploy/Dockerfile --tag conclave .
 
 # The version of Rust in rust-toolchain.toml.
-FROM rust:1.95.0-slim-bookworm AS build
+FROM rust:1.100.1-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 # The program is linked statically, because an empty image has no shared libraries.

@@ -1,7 +1,7 @@
 // The etcd server and its command-line tools, for side-by-side measurements and tests.
 module conclave/benches/peers
 
-go 1.26.0
+go 1.27.0
 
 require (
 	go.etcd.io/etcd/client/pkg/v3 v3.7.5

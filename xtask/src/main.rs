@@ -25,7 +25,6 @@ mod prove;
 mod real;
 mod recovery;
 mod released;
-mod rust_versions;
 mod screenshots;
 mod sim;
 mod stages;

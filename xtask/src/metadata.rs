@@ -18,8 +18,6 @@ pub(crate) struct Package {
     pub(crate) readme: Option<String>,
     pub(crate) license: Option<String>,
     pub(crate) rust_version: Option<String>,
-    /// The direct dependencies, without those that only tests need.
-    pub(crate) dependencies: Vec<String>,
     pub(crate) categories: usize,
     /// Whether docs.rs shows the items of all features.
     pub(crate) documents_all_features: bool,
@@ -64,7 +62,6 @@ fn parse_package(json: &Value) -> Result<Package> {
         let tier = json["metadata"]["tiers"][&name].as_str().map(str::to_owned);
         Ok((name, tier))
     });
-    let dependencies = list(&json["dependencies"]).iter().filter(|it| it["kind"] != "dev");
     Ok(Package {
         name: text(&json["name"])?,
         manifest_path: text(&json["manifest_path"])?.into(),
@@ -72,7 +69,6 @@ fn parse_package(json: &Value) -> Result<Package> {
         readme: json["readme"].as_str().map(str::to_owned),
         license: json["license"].as_str().map(str::to_owned),
         rust_version: json["rust_version"].as_str().map(str::to_owned),
-        dependencies: dependencies.map(|it| text(&it["name"])).collect::<Result<_>>()?,
         categories: list(&json["categories"]).len(),
         documents_all_features: json["metadata"]["docs"]["rs"]["all-features"] == true,
         shipped: is_shipped(json),

@@ -10,7 +10,7 @@ use xtask::{command, workspace};
 pub(crate) fn run() -> Result<()> {
     if workspace::on_path("go").is_none() {
         bail!(
-            "no Go on the PATH: install Go 1.26 or later, or put etcd's programs of version 3.7 \
+            "no Go on the PATH: install Go 1.27 or later, or put etcd's programs of version 3.7 \
              on the PATH"
         );
     }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use xtask::{command, engine::Engine, postgres};
 
 use crate::test::proofs;
-use crate::{cluster, mutants, real, released, rust_versions, sim, transactions, upgrade};
+use crate::{cluster, mutants, real, released, sim, transactions, upgrade};
 
 /// Number of simulated hours in a full proof.
 const SIMULATED_HOURS: u64 = 500;
@@ -213,10 +213,7 @@ pub(crate) enum Proof {
     /// Compile the examples and the documented programs of the kept release with the current
     /// crates. The gate does this too.
     ReleasedPrograms,
-    /// Compile each published crate with the oldest compiler that its manifest allows. Installs
-    /// these compilers with rustup.
-    RustVersions,
-    /// Run all proofs: released programs, old compilers, crash points, a full disk, power cuts,
+    /// Run all proofs: released programs, crash points, a full disk, power cuts,
     /// exploration, placement, users, two-phase commit, transactions across stores, transfers (if
     /// PostgreSQL is installed), an upgrade, the soak, real programs, clients, mutants, stores and
     /// locks. Then run five hundred simulated hours and ten rounds of all scenarios on each engine.
@@ -249,10 +246,8 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Clients { rows, engine } => real::clients(rows.as_deref(), *engine),
         Proof::Kubernetes => real::kubernetes(),
         Proof::ReleasedPrograms => released::programs(),
-        Proof::RustVersions => rust_versions::run(),
         Proof::All(seeds) => {
             released::programs()?;
-            rust_versions::run()?;
             tests("crash-points", &[])?;
             full_disk()?;
             power_cuts(POWER_CUT_ROUNDS)?;

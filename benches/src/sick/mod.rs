@@ -125,7 +125,7 @@ impl Sick {
 }
 
 fn build_programs(dir: &Path) -> Result<()> {
-    let go = workspace::on_path("go").context("--only sick needs Go 1.26 or later on the PATH")?;
+    let go = workspace::on_path("go").context("--only sick needs Go 1.27 or later on the PATH")?;
     std::fs::create_dir_all(dir)?;
     let mut build = Command::new(go);
     build.current_dir(workspace::root().join("benches/peers")).env("CGO_ENABLED", "0");

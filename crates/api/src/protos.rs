@@ -30,7 +30,7 @@ pub(crate) fn read(folder: &Path) -> io::Result<BTreeMap<String, String>> {
 pub(crate) fn hash(protos: &BTreeMap<String, String>) -> u64 {
     let lines =
         protos.iter().flat_map(|(path, text)| [path.as_str()].into_iter().chain(text.lines()));
-    lines.flat_map(|line| line.bytes().chain([b'\n'])).fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+    lines.flat_map(|line| line.bytes().chain(*b"\n")).fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }

@@ -238,11 +238,11 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             Ok(tenant)
         })?;
         explain_home(arguments);
-        shown::print(tenant, format)?;
+        let code = shown::print(tenant, format)?;
         if format == Format::Table {
             print(&credentials.instructions())?;
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(code)
     };
     if arguments.typed("from").is_some() {
         if arguments.text(SNAPSHOT).is_some() || bump_revision > 0 {

@@ -265,7 +265,7 @@ impl Reservation {
                 && (self.is_oversized || oversized.load(Relaxed) == 0),
         };
         let mut outcome = Err(Limit::Memory);
-        let _ = totals.counted_bytes.fetch_update(Relaxed, Relaxed, |counted| {
+        let _ = totals.counted_bytes.try_update(Relaxed, Relaxed, |counted| {
             let counted = counted.saturating_add(bytes);
             let used = counted.saturating_add(totals.uncounted_bytes.load(Relaxed));
             outcome = wish.decide(used, totals.limit_bytes);

@@ -112,7 +112,7 @@ fn fill(nodes: &[Node], size: u64) -> Vec<u16> {
 
 /// The first prime number that is at least `number`.
 fn prime_from(number: u64) -> u64 {
-    let prime = |n: u64| n >= 2 && (2..).take_while(|d| d * d <= n).all(|d| n % d != 0);
+    let prime = |n: u64| n >= 2 && (2..).take_while(|d| d * d <= n).all(|d| !n.is_multiple_of(d));
     (number.max(2)..).find(|n| prime(*n)).unwrap_or(2)
 }
 

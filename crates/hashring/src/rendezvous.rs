@@ -87,9 +87,9 @@ impl Rendezvous {
         // Keep two maxima, one for even indices and one for odd indices. The CPU can then run the
         // two comparisons in parallel.
         let mut best = [(0_u64, 0_usize); 2];
-        let mut pairs = self.seeds.chunks_exact(2);
+        let (pairs, rest) = self.seeds.as_chunks::<2>();
         let mut index = 0;
-        for pair in &mut pairs {
+        for pair in pairs {
             for (side, seed) in pair.iter().enumerate() {
                 let drawn = draw(key.0, *seed);
                 if drawn > best[side].0 {
@@ -98,7 +98,7 @@ impl Rendezvous {
             }
             index += 2;
         }
-        if let [seed] = pairs.remainder() {
+        if let [seed] = rest {
             let drawn = draw(key.0, *seed);
             if drawn > best[0].0 {
                 best[0] = (drawn, index);

@@ -331,7 +331,7 @@ impl upload::Node for Uploader {
     fn encryption(&self, group: GroupId) -> Option<Encryption> {
         // A purge removes the store's own recipients, so the store must still exist after the read.
         let catalog = &self.catalog.get()?.reader;
-        Some(catalog.encryption(group)).filter(|_| group < FIRST || catalog.store(group).is_some())
+        (group < FIRST || catalog.store(group).is_some()).then(|| catalog.encryption(group))
     }
 
     fn advance(&self, group: GroupId) -> BoxFuture<'_, ()> {

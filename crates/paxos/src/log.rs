@@ -16,7 +16,6 @@
 
 use std::collections::VecDeque;
 
-use conclave_consensus::parts::{pop_back_if, pop_front_if};
 use conclave_consensus::{Ballot, Entries, Entry, Slot, SnapshotMeta, mutant};
 
 /// Entries at successive slots. Never empty.
@@ -209,7 +208,7 @@ impl Log {
         is_void: impl Fn(Ballot) -> bool,
     ) -> Vec<Entry> {
         let (mut forgotten, mut kept) = (Vec::new(), VecDeque::new());
-        while let Some(run) = pop_back_if(&mut self.runs, |run| run.last() > slot) {
+        while let Some(run) = self.runs.pop_back_if(|run| run.last() > slot) {
             if !is_void(run.ballot) {
                 kept.push_front(run);
                 continue;
@@ -298,7 +297,7 @@ impl Log {
 
     /// Releases from memory the run that [`front`](Self::front) returns. The durable log keeps it.
     pub(crate) fn release_front(&mut self) {
-        if let Some(run) = pop_front_if(&mut self.runs, |run| run.first == self.base.next()) {
+        if let Some(run) = self.runs.pop_front_if(|run| run.first == self.base.next()) {
             self.bytes -= run.entries.size_bytes();
             self.base = run.last();
             self.last = self.last.max(self.base);
@@ -316,7 +315,7 @@ impl Log {
         self.first = meta.slot.next();
         self.base = self.base.max(meta.slot);
         let base = self.base;
-        while let Some(run) = pop_front_if(&mut self.runs, |run| run.first <= base) {
+        while let Some(run) = self.runs.pop_front_if(|run| run.first <= base) {
             self.bytes -= run.entries.size_bytes();
             if let Some(rest) = run.part(base.next(), run.last()) {
                 self.bytes += rest.entries.size_bytes();

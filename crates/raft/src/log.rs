@@ -11,7 +11,6 @@
 
 use std::collections::VecDeque;
 
-use conclave_consensus::parts::{pop_back_if, pop_front_if};
 use conclave_consensus::{Ballot, Entries, Entry, Slot, SnapshotMeta, mutant};
 
 #[derive(Clone, Debug)]
@@ -167,7 +166,7 @@ impl Log {
         let (run, kept) = place;
         self.runs.truncate(run + 1);
         self.runs[run].entries.truncate(kept);
-        pop_back_if(&mut self.runs, |run| run.entries.is_empty());
+        self.runs.pop_back_if(|run| run.entries.is_empty());
         removed
     }
 
@@ -223,7 +222,7 @@ impl Log {
         (self.base, self.base_ballot) = (entry.slot, entry.ballot);
         front.first = self.base.next();
         front.entries.advance(1);
-        pop_front_if(&mut self.runs, |run| run.entries.is_empty());
+        self.runs.pop_front_if(|run| run.entries.is_empty());
     }
 
     /// Records that the durable log no longer holds slots below `slot`.

@@ -6,7 +6,6 @@
 
 use std::collections::VecDeque;
 
-use conclave_consensus::parts::pop_front_if;
 use conclave_consensus::{Slot, mutant};
 
 #[derive(Clone, Debug)]
@@ -46,7 +45,7 @@ impl Persisted {
 
     /// Records that `batch` and all earlier batches are durable.
     pub(crate) fn complete(&mut self, batch: u64) {
-        while let Some(write) = pop_front_if(&mut self.pending, |write| write.written <= batch) {
+        while let Some(write) = self.pending.pop_front_if(|write| write.written <= batch) {
             self.slot = self.slot.max(write.upto);
         }
     }

@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use conclave_platform::clock;
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::{AlgorithmIdentifier, CertificateDer, CertificateRevocationListDer};
-use x509_cert::certificate::{CertificateInner, Raw, Version};
+use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner, Version};
 use x509_cert::crl::RevokedCert;
 use x509_cert::der::asn1::{Any, AnyRef, BmpString, ObjectIdentifier};
 use x509_cert::der::oid::db::{DB, rfc5912};
@@ -54,12 +54,15 @@ impl Certificate {
         Self::parse(&chain[0]).map_err(|error| files::malformed(path, &error))
     }
 
+    fn fields(&self) -> &TbsCertificateInner<Raw> {
+        self.0.tbs_certificate()
+    }
+
     /// The common name of the subject. `None` if the name is missing or empty. If the subject has
     /// several common names, returns the last one, as Go does.
     #[must_use]
     pub fn common_name(&self) -> Option<String> {
-        let mut parts = self.0.tbs_certificate.subject.0.iter().flat_map(|names| names.0.iter());
-        let last = parts.rfind(|part| part.oid == COMMON_NAME)?;
+        let last = self.fields().subject().iter().filter(|part| part.oid == COMMON_NAME).last()?;
         let text = match last.value.tag() {
             Tag::BmpString => BmpString::from_ucs2(last.value.value()).ok()?.to_string(),
             Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::TeletexString => {
@@ -75,7 +78,7 @@ impl Certificate {
     /// # Errors
     /// Fails if the certificate has a malformed list of names.
     pub fn hosts(&self) -> Result<(Vec<String>, Vec<IpAddr>), der::Error> {
-        let names = self.0.tbs_certificate.get::<SubjectAltName>()?;
+        let names = self.fields().get_extension::<SubjectAltName>()?;
         let (mut hosts, mut addresses) = (Vec::new(), Vec::new());
         for name in names.map(|(_, names)| names.0).unwrap_or_default() {
             match name {
@@ -95,28 +98,29 @@ impl Certificate {
     /// The owner of the certificate, for example `CN=alice,O=example`.
     #[must_use]
     pub fn subject(&self) -> String {
-        self.0.tbs_certificate.subject.to_string()
+        self.fields().subject().to_string()
     }
 
     pub(crate) fn subject_and_issuer(&self) -> String {
-        format!("{} from {}", self.subject(), self.0.tbs_certificate.issuer)
+        format!("{} from {}", self.subject(), self.fields().issuer())
     }
 
     /// Identifies the public key of the certificate.
     #[must_use]
     pub fn key_id(&self) -> KeyId {
-        key_id(&self.0.tbs_certificate.subject_public_key_info.to_der().unwrap_or_default())
+        key_id(&self.fields().subject_public_key_info().to_der().unwrap_or_default())
     }
 
     /// Whether `other` has signed this certificate. Checks no dates and no constraints.
     #[must_use]
     pub fn is_issued_by(&self, other: &Self) -> bool {
-        let key = &other.0.tbs_certificate.subject_public_key_info;
-        let (bytes, signature) = (key.subject_public_key.raw_bytes(), self.0.signature.raw_bytes());
+        let key = other.fields().subject_public_key_info();
+        let (bytes, signature) =
+            (key.subject_public_key.raw_bytes(), self.0.signature().raw_bytes());
         self.has_issuer(other)
-            && self.0.tbs_certificate.to_der().is_ok_and(|signed| {
+            && self.fields().to_der().is_ok_and(|signed| {
                 ALGORITHMS.all.iter().any(|known| {
-                    is_same(&self.0.signature_algorithm, known.signature_alg_id())
+                    is_same(self.0.signature_algorithm(), known.signature_alg_id())
                         && is_same(&key.algorithm, known.public_key_alg_id())
                         && known.verify_signature(bytes, &signed, signature).is_ok()
                 })
@@ -125,34 +129,38 @@ impl Certificate {
 
     /// The name of the issuer in DER form, and the identifier of the issuer's key.
     pub(crate) fn issuer(&self) -> (Vec<u8>, Option<Vec<u8>>) {
-        let fields = &self.0.tbs_certificate;
-        let found = fields.get::<AuthorityKeyIdentifier>().ok().flatten();
-        let identifier = found.and_then(|(_, found)| Some(found.key_identifier?.into_bytes()));
-        (fields.issuer.to_der().unwrap_or_default(), identifier)
+        let fields = self.fields();
+        let found = fields.get_extension::<AuthorityKeyIdentifier>().ok().flatten();
+        let identifier =
+            found.and_then(|(_, found)| Some(found.key_identifier?.as_bytes().to_vec()));
+        (fields.issuer().to_der().unwrap_or_default(), identifier)
     }
 
     /// The result of [`issuer`](Self::issuer) for the certificates that this one signs.
     pub(crate) fn as_issuer(&self) -> (Vec<u8>, Option<Vec<u8>>) {
-        let fields = &self.0.tbs_certificate;
-        let found = fields.get::<SubjectKeyIdentifier>().ok().flatten();
-        (fields.subject.to_der().unwrap_or_default(), found.map(|(_, found)| found.0.into_bytes()))
+        let fields = self.fields();
+        let found = fields.get_extension::<SubjectKeyIdentifier>().ok().flatten();
+        (
+            fields.subject().to_der().unwrap_or_default(),
+            found.map(|(_, found)| found.0.as_bytes().to_vec()),
+        )
     }
 
     /// Whether the subject of `other` is the issuer of this certificate. Checks no signature.
     pub(crate) fn has_issuer(&self, other: &Self) -> bool {
-        self.0.tbs_certificate.issuer == other.0.tbs_certificate.subject
+        self.fields().issuer() == other.fields().subject()
     }
 
     /// Whether the certificate says `CA:TRUE`.
     pub(crate) fn has_ca_flag(&self) -> bool {
-        let constraints = self.0.tbs_certificate.get::<BasicConstraints>();
+        let constraints = self.fields().get_extension::<BasicConstraints>();
         constraints.is_ok_and(|found| found.is_some_and(|(_, constraints)| constraints.ca))
     }
 
     /// The reason why the key or the signature of the certificate is not supported. Callers put the
     /// certificate's name before this text.
     pub(crate) fn why_unsupported(&self) -> Option<String> {
-        let kind = &self.0.signature_algorithm;
+        let kind = self.0.signature_algorithm();
         // Nobody verifies the signature of a self-signed certificate.
         let is_supported = self.has_issuer(self)
             || ALGORITHMS.all.iter().any(|known| is_same(kind, known.signature_alg_id()));
@@ -168,7 +176,7 @@ impl Certificate {
 
     /// The reason why the key of the certificate is not supported.
     pub(crate) fn why_unsupported_key(&self) -> Option<String> {
-        let key = &self.0.tbs_certificate.subject_public_key_info;
+        let key = self.fields().subject_public_key_info();
         let (kind, bytes) = (&key.algorithm, key.subject_public_key.raw_bytes());
         let name = if !ALGORITHMS.all.iter().any(|known| is_same(kind, known.public_key_alg_id())) {
             match kind.parameters.as_ref().and_then(|curve| curve.decode_as().ok()) {
@@ -191,22 +199,22 @@ impl Certificate {
     /// version 1 has no CA flag, so a version 1 certificate counts as a CA if its subject equals
     /// its issuer.
     pub(crate) fn may_sign(&self) -> bool {
-        let fields = &self.0.tbs_certificate;
-        if fields.version == Version::V1 {
-            return fields.subject == fields.issuer;
+        let fields = self.fields();
+        if fields.version() == Version::V1 {
+            return fields.subject() == fields.issuer();
         }
-        let usage = fields.get::<KeyUsage>();
+        let usage = fields.get_extension::<KeyUsage>();
         self.has_ca_flag()
             && usage.is_ok_and(|found| found.is_none_or(|(_, usage)| usage.key_cert_sign()))
     }
 
     pub(crate) fn serial(&self) -> &[u8] {
-        self.0.tbs_certificate.serial_number.as_bytes()
+        self.fields().serial_number().as_bytes()
     }
 
     /// The start and the end of the time in which the certificate is valid.
     pub(crate) fn validity(&self) -> [SystemTime; 2] {
-        let validity = &self.0.tbs_certificate.validity;
+        let validity = self.fields().validity();
         [validity.not_before, validity.not_after].map(|time| time.to_system_time())
     }
 
@@ -220,7 +228,7 @@ impl Certificate {
     /// Callers put the certificate's name before this text to form a message.
     #[must_use]
     pub fn why_not_now(&self) -> Option<String> {
-        let (now, validity) = (clock::wall(), &self.0.tbs_certificate.validity);
+        let (now, validity) = (clock::wall(), self.fields().validity());
         if now > validity.not_after.to_system_time() {
             Some(format!("expired at {}", validity.not_after))
         } else if now < validity.not_before.to_system_time() {
@@ -265,7 +273,9 @@ impl Revoked {
     ) -> Result<(), der::Error> {
         // `CertificateList` of `x509-cert` cannot read a list of version 1, which `openssl ca`
         // makes. Such a list has no field for its version.
-        let [signed, _algorithm, _signature] = <[AnyRef<'_>; 3]>::from_der(list)?;
+        let [signed, _algorithm, _signature] = Vec::<AnyRef<'_>>::from_der(list)?[..] else {
+            return Err(Tag::Sequence.value_error().into());
+        };
         let fields: Vec<AnyRef<'_>> = signed.decode_as()?;
         let is_date =
             |field: &AnyRef<'_>| matches!(field.tag(), Tag::UtcTime | Tag::GeneralizedTime);

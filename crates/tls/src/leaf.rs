@@ -21,9 +21,10 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error, OtherError};
 use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyUsage};
 use x509_cert::certificate::{CertificateInner, Raw, Version};
-use x509_cert::der::asn1::AnyRef;
+use x509_cert::der::asn1::{Any, AnyRef};
 use x509_cert::der::oid::db::rfc5280::{ID_CE_BASIC_CONSTRAINTS, ID_CE_CERTIFICATE_POLICIES};
-use x509_cert::der::{Decode, Encode, Reader, SliceReader, Tag};
+use x509_cert::der::{Decode, Encode, Reader, SliceReader, Tag, TagNumber, Tagged};
+use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::BasicConstraints;
 
 use crate::algorithms::ALGORITHMS;
@@ -95,25 +96,38 @@ impl<'a> Leaf<'a> {
 }
 
 fn copy_of(original: &[u8]) -> Option<CertificateDer<'static>> {
-    let mut copy = CertificateInner::<Raw>::from_der(original).ok()?;
-    let fields = &mut copy.tbs_certificate;
-    let is_authority = fields.get::<BasicConstraints>().ok()?.is_some_and(|(_, found)| found.ca);
-    match (fields.version, &mut fields.extensions) {
-        (Version::V1, None) => fields.version = Version::V3,
-        (Version::V3, Some(extensions)) => {
-            let before = extensions.len();
-            extensions.retain(|extension| match extension.extn_id {
-                ID_CE_BASIC_CONSTRAINTS => !is_authority,
-                ID_CE_CERTIFICATE_POLICIES => !extension.critical,
-                _ => true,
-            });
-            if extensions.len() == before {
-                return None;
-            }
+    let parsed = CertificateInner::<Raw>::from_der(original).ok()?;
+    let known = parsed.tbs_certificate();
+    let constraints = known.get_extension::<BasicConstraints>().ok()?;
+    let is_authority = constraints.is_some_and(|(_, found)| found.ca);
+    let is_kept = |extension: &&Extension| match extension.extn_id {
+        ID_CE_BASIC_CONSTRAINTS => !is_authority,
+        ID_CE_CERTIFICATE_POLICIES => !extension.critical,
+        _ => true,
+    };
+    // `x509_cert` cannot change a certificate, so the copy is made from the encoded fields.
+    let mut parts = Vec::<Any>::from_der(original).ok()?;
+    let mut fields: Vec<Any> = parts.first()?.decode_as().ok()?;
+    match (known.version(), known.extensions()) {
+        (Version::V1, None) => {
+            let version = tagged(0, &Version::V3)?;
+            fields.retain(|field| field.tag() != version.tag());
+            fields.insert(0, version);
+        }
+        (Version::V3, Some(extensions)) if !extensions.iter().all(|it| is_kept(&it)) => {
+            let kept = Vec::from_iter(extensions.iter().filter(is_kept).cloned());
+            *fields.last_mut()? = tagged(3, &kept)?;
         }
         _ => return None,
     }
-    Some(copy.to_der().ok()?.into())
+    parts[0] = Any::encode_from(&fields).ok()?;
+    Some(parts.to_der().ok()?.into())
+}
+
+/// The optional field of a certificate that has this number.
+fn tagged(number: u32, value: &impl Encode) -> Option<Any> {
+    let tag = Tag::ContextSpecific { constructed: true, number: TagNumber(number) };
+    Any::new(tag, value.to_der().ok()?).ok()
 }
 
 /// The bytes of a certificate that its issuer signs.

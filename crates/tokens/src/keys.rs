@@ -66,7 +66,7 @@ pub(super) fn public(family: Family, pem: &[u8]) -> Option<Vec<u8>> {
         Err(_) => {
             let certificate = CertificateDer::from_pem_slice(pem).ok()?;
             let certificate = CertificateInner::<Raw>::from_der(&certificate).ok()?;
-            certificate.tbs_certificate.subject_public_key_info
+            certificate.tbs_certificate().subject_public_key_info().clone()
         }
     };
     let curve = info.algorithm.parameters.as_ref();
@@ -113,11 +113,11 @@ impl Elliptic {
     fn parse(encoded: &[u8]) -> der::Result<Self> {
         SliceReader::new(encoded)?.sequence(|fields| {
             let _version: u8 = fields.decode()?;
-            let number: OctetStringRef<'_> = fields.decode()?;
+            let number: &OctetStringRef = fields.decode()?;
             let _curve: Option<ObjectIdentifier> =
-                fields.context_specific(TagNumber::N0, TagMode::Explicit)?;
+                fields.context_specific(TagNumber(0), TagMode::Explicit)?;
             let public: Option<BitStringRef<'_>> =
-                fields.context_specific(TagNumber::N1, TagMode::Explicit)?;
+                fields.context_specific(TagNumber(1), TagMode::Explicit)?;
             let public = public.and_then(|public| public.as_bytes()).unwrap_or_default();
             Ok(Self { number: number.as_bytes().to_vec(), public: public.to_vec() })
         })
@@ -129,7 +129,7 @@ fn inner(encoded: &[u8]) -> der::Result<&[u8]> {
     SliceReader::new(encoded)?.sequence(|fields| {
         let _version: u8 = fields.decode()?;
         let _algorithm: AnyRef<'_> = fields.decode()?;
-        let key: OctetStringRef<'_> = fields.decode()?;
+        let key: &OctetStringRef = fields.decode()?;
         // Skip the remaining fields, which can contain attributes.
         let _ = fields.read_slice(fields.remaining_len())?;
         Ok(key.as_bytes())

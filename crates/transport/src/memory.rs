@@ -12,7 +12,6 @@ use std::{
 };
 
 use conclave_consensus::NodeId;
-use conclave_consensus::parts::pop_front_if;
 use conclave_platform::thread::{self, Condvar, JoinHandle};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -231,7 +230,7 @@ impl Route {
 
     fn arrived(&mut self, now: Instant) -> Vec<Packet> {
         let mut due = Vec::new();
-        while let Some((_, packets)) = pop_front_if(&mut self.under_way, |(at, _)| *at <= now) {
+        while let Some((_, packets)) = self.under_way.pop_front_if(|(at, _)| *at <= now) {
             self.under_way_packets -= packets.len();
             due.extend(packets);
         }

@@ -55,7 +55,7 @@ pub(crate) fn watches() -> Result<PathBuf> {
 
 /// Builds a program with the Go module in `benches/peers`. `source` is a path from there.
 pub(crate) fn build_go(program: &Path, source: &str) -> Result<()> {
-    let mut build = Command::new(required("go", "Go 1.26 or later")?);
+    let mut build = Command::new(required("go", "Go 1.27 or later")?);
     build.current_dir(workspace::root().join("benches/peers")).env("CGO_ENABLED", "0");
     command::run(build.args(["build", "-trimpath", "-o"]).arg(program).arg(source))
 }

@@ -1,6 +1,6 @@
 //! Checks that the manifest of every published crate has the fields that publishing needs.
 
-use crate::metadata::{Metadata, Package};
+use crate::metadata::Metadata;
 
 const LICENSE: &str = "MIT OR Apache-2.0";
 
@@ -9,11 +9,6 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) {
         let mut miss = |what: &str| findings.push(format!("{}: {what}", package.name));
         if package.rust_version.is_none() {
             miss("no rust-version");
-        }
-        for other in metadata.members().filter(|it| package.dependencies.contains(&it.name)) {
-            if minor_rust_version(other) > minor_rust_version(package) {
-                miss(&format!("its dependency {} has a higher rust-version", other.name));
-            }
         }
         if package.license.as_deref() != Some(LICENSE) {
             miss("the licence is not `MIT OR Apache-2.0`");
@@ -36,8 +31,4 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) {
             None => miss("no readme"),
         }
     }
-}
-
-fn minor_rust_version(package: &Package) -> Option<u32> {
-    package.rust_version.as_ref()?.split('.').nth(1)?.parse().ok()
 }

@@ -204,7 +204,7 @@ impl Guard {
         let enter = |entries| (entries < REENTRIES_MAX).then_some(entries + 1);
         self.hold
             .entries
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, enter)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, enter)
             .map_err(|_| TooManyReentries)?;
         Ok(Self { hold: Arc::clone(&self.hold) })
     }
@@ -229,7 +229,7 @@ impl Drop for Guard {
         // `entries` is the number of guards minus one. So it is already zero if this is the last
         // guard.
         let leave = |entries: u32| entries.checked_sub(1);
-        let _ = self.hold.entries.fetch_update(Ordering::Relaxed, Ordering::Relaxed, leave);
+        let _ = self.hold.entries.try_update(Ordering::Relaxed, Ordering::Relaxed, leave);
     }
 }
 

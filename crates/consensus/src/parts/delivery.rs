@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 
-use super::ends::pop_front_if;
 use crate::{
     Entries, Entry, LogReadId, LogSlice, Settings, Slot, SlotRange, StepError, mutant,
     parts::Outbox,
@@ -151,7 +150,7 @@ impl Delivery {
     /// limit until the state machine has applied all of its entries.
     pub fn advance(&mut self, slot: Slot) {
         self.applied = self.applied.max(slot);
-        while let Some((_, bytes)) = pop_front_if(&mut self.open, |(last, _)| *last <= slot) {
+        while let Some((_, bytes)) = self.open.pop_front_if(|(last, _)| *last <= slot) {
             self.open_bytes -= bytes;
         }
     }

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use super::ends::{pop_back_if, pop_front_if};
 use crate::{Settings, Slot};
 
 /// The messages that carry entries to one follower and are not acknowledged yet.
@@ -52,7 +51,7 @@ impl Inflight {
     /// slots.
     pub fn acknowledge(&mut self, is_held: impl Fn(Slot, Slot) -> bool) {
         while let Some((_, _, bytes)) =
-            pop_front_if(&mut self.messages, |(first, last, _)| is_held(*first, *last))
+            self.messages.pop_front_if(|(first, last, _)| is_held(*first, *last))
         {
             self.bytes -= bytes;
         }
@@ -60,9 +59,7 @@ impl Inflight {
 
     /// Forgets the entries at slot `from` and above, because the leader is going to resend them.
     pub fn forget_from(&mut self, from: Slot) {
-        while let Some((_, _, bytes)) =
-            pop_back_if(&mut self.messages, |(first, ..)| *first >= from)
-        {
+        while let Some((_, _, bytes)) = self.messages.pop_back_if(|(first, ..)| *first >= from) {
             self.bytes -= bytes;
         }
         if let Some((_, last, _)) = self.messages.back_mut() {

@@ -29,7 +29,6 @@
 mod backlog;
 mod contact;
 mod delivery;
-mod ends;
 mod fetch;
 mod followers;
 mod inflight;
@@ -49,7 +48,6 @@ mod transfers;
 pub use backlog::Backlog;
 pub use contact::Contact;
 pub use delivery::Delivery;
-pub use ends::{pop_back_if, pop_front_if};
 pub use fetch::Fetch;
 pub use followers::{LiveFollower, check_promotions, due_promotions, preferred_voter};
 pub use inflight::Inflight;

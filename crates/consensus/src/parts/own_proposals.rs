@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 
-use super::ends::{pop_back_if, pop_front_if};
 use crate::{Entry, ProposalId, Slot};
 
 /// The slots of the open proposals that this replica has made since its boot. A proposal is open
@@ -45,11 +44,11 @@ impl OwnProposals {
 
     /// Records that every slot up to `upto` is delivered.
     pub fn delivered(&mut self, upto: Slot) {
-        while pop_front_if(&mut self.runs, |(_, last)| *last <= upto).is_some() {}
+        while self.runs.pop_front_if(|(_, last)| *last <= upto).is_some() {}
         if let Some((first, _)) = self.runs.front_mut() {
             *first = (*first).max(upto.next());
         }
-        while pop_front_if(&mut self.released, |(slot, _)| *slot <= upto).is_some() {}
+        while self.released.pop_front_if(|(slot, _)| *slot <= upto).is_some() {}
     }
 
     /// Forgets the proposal at one slot.
@@ -69,7 +68,7 @@ impl OwnProposals {
 
     /// Forgets the proposals at all slots above `slot`.
     pub fn forget_above(&mut self, slot: Slot) {
-        while pop_back_if(&mut self.runs, |(first, _)| *first > slot).is_some() {}
+        while self.runs.pop_back_if(|(first, _)| *first > slot).is_some() {}
         if let Some((_, last)) = self.runs.back_mut() {
             *last = (*last).min(slot);
         }

@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 
 use super::Question;
-use super::ends::pop_front_if;
 use crate::{Effect, ReadError, ReadId, ReplicaId, Settings, Slot, StepError, Time, node_mutant};
 
 /// Maximum number of unanswered questions that a leader keeps for each follower. The leader drops
@@ -180,7 +179,7 @@ impl ReadRounds {
         &mut self,
         are_enough: impl FnOnce(&[ReplicaId]) -> bool,
     ) -> Option<(Slot, Vec<Reader>)> {
-        let round = pop_front_if(&mut self.open, |round| are_enough(&round.answered))?;
+        let round = self.open.pop_front_if(|round| are_enough(&round.answered))?;
         self.locals -=
             round.readers.iter().filter(|reader| matches!(reader, Reader::Local(_))).count();
         (self.quickest, self.late_at) = (round.answered, None);

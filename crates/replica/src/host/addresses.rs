@@ -25,7 +25,7 @@ const REMEMBERED_MAX: usize = MEMBERS_MAX;
 pub(super) struct Addresses {
     /// Members of the current configuration. The host searches this list for each message. With
     /// many groups, a list on the heap would cost a cache miss each time.
-    in_force: SmallVec<[(ReplicaId, NodeId); 3]>,
+    in_force: SmallVec<(ReplicaId, NodeId), 3>,
     /// Members of earlier configurations.
     former: VecDeque<(ReplicaId, NodeId)>,
     /// Replicas that sent messages but are in no known configuration.

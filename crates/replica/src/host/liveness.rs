@@ -32,7 +32,6 @@ use std::{
     time::Duration,
 };
 
-use conclave_consensus::parts::pop_front_if;
 use conclave_consensus::{Epoch, GroupId, Input, Mark, NodeId, StepError, Time};
 use conclave_transport::Packet;
 
@@ -268,9 +267,7 @@ impl Host {
     pub(super) fn tick_nodes(&mut self) {
         let now = self.now;
         let Some(every) = self.nodes.every else { return };
-        while let Some((_, group, nodes)) =
-            pop_front_if(&mut self.nodes.removed, |(at, ..)| *at <= now)
-        {
+        while let Some((_, group, nodes)) = self.nodes.removed.pop_front_if(|(at, ..)| *at <= now) {
             // Do not announce the removal if the group has been added again.
             if self.groups.get(group).is_none() {
                 self.send_removal(group, &nodes);

@@ -8,7 +8,6 @@
 
 use std::time::Duration;
 
-use conclave_consensus::parts::pop_front_if;
 use conclave_consensus::{
     Ballot, GroupId, Input, MembershipChange, NodeId, Outcome, Proposal, ProposalId, ReadError,
     ReadId, ReadMode, ReplicaId, StepError, Time,
@@ -114,7 +113,7 @@ impl Host {
     pub(super) fn drop_overdue(&mut self, group: GroupId) {
         let now = self.now;
         let Some(g) = self.groups.get_mut(group) else { return };
-        while let Some(parked) = pop_front_if(&mut g.parked, |parked| parked.until <= now) {
+        while let Some(parked) = g.parked.pop_front_if(|parked| parked.until <= now) {
             g.parked_count -= parked.batch.len();
             g.parked_bytes -= bytes_of(&parked.batch);
             self.counters.proposals_failed += parked.batch.len() as u64;

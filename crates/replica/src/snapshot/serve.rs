@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use conclave_consensus::parts::pop_front_if;
 use conclave_consensus::{NodeId, Slot, mutant};
 use conclave_storage::{SnapshotSource, StateError};
 use conclave_transport::SnapshotPrefix;
@@ -250,7 +249,7 @@ impl Stream {
     }
 
     fn forget_before(&mut self, piece: u64) {
-        while let Some(kept) = pop_front_if(&mut self.kept, |kept| kept.after.pieces < piece) {
+        while let Some(kept) = self.kept.pop_front_if(|kept| kept.after.pieces < piece) {
             self.kept_bytes -= kept.body.len();
         }
     }

@@ -330,7 +330,7 @@ fn nodes_are_served_in_turn_within_one_limit() {
         }
     }
     assert_eq!(served[..7], [1, 2, 3, TO.0, 1, 2, 3]);
-    assert!(served[4..].chunks_exact(3).all(|turn| turn == [1, 2, 3]), "{served:?}");
+    assert!(served[4..].as_chunks().0.iter().all(|turn| *turn == [1, 2, 3]), "{served:?}");
     // At 100 bytes per second, each piece of two bytes delays the next one by 20 ms.
     assert_eq!(now.since(began), Duration::from_millis(20 * (PIECES - 1)));
 }

@@ -85,7 +85,7 @@ pub(crate) fn encode(ops: &[Op]) -> Bytes {
 }
 
 fn decode(part: &Bytes) -> impl Iterator<Item = Op> + '_ {
-    part.chunks_exact(OP_BYTES).map(|op| {
+    part.as_chunks::<OP_BYTES>().0.iter().map(|op| {
         let key = u32::from_be_bytes([op[1], op[2], op[3], op[4]]);
         let value = i64::from_be_bytes([op[5], op[6], op[7], op[8], op[9], op[10], op[11], op[12]]);
         match op[0] {
@@ -102,11 +102,8 @@ fn decode(part: &Bytes) -> impl Iterator<Item = Op> + '_ {
 /// an [`Op::Scan`].
 #[must_use]
 pub(crate) fn reads(vote: &Bytes) -> Vec<Vec<i64>> {
-    let mut numbers = vote.get(1..).unwrap_or_default().chunks_exact(8).map(|number| {
-        let mut bytes = [0; 8];
-        bytes.copy_from_slice(number);
-        i64::from_be_bytes(bytes)
-    });
+    let mut numbers =
+        vote.get(1..).unwrap_or_default().as_chunks().0.iter().copied().map(i64::from_be_bytes);
     let mut lists = Vec::new();
     while let Some(len) = numbers.next() {
         lists.push(numbers.by_ref().take(len as usize).collect());
