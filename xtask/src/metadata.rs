@@ -1,6 +1,6 @@
 //! Parses the output of `cargo metadata`. Keeps only the fields that xtask uses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -90,4 +90,13 @@ fn text(json: &Value) -> Result<String> {
     json.as_str()
         .map(str::to_owned)
         .with_context(|| format!("expected a string in cargo metadata, found {json}"))
+}
+
+/// The flags with which rustc finds the dependencies of a build, from cargo's messages in JSON.
+/// Cargo gives each crate a folder of its own.
+pub(crate) fn search_paths(messages: &str) -> BTreeSet<String> {
+    let messages = Vec::<Value>::from_iter(messages.lines().flat_map(serde_json::from_str));
+    let files = messages.iter().flat_map(|message| list(&message["filenames"]));
+    let folders = files.filter_map(|file| Path::new(file.as_str()?).parent());
+    folders.map(|folder| format!("-Ldependency={}", folder.display())).collect()
 }

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use xtask::{command, skipped, workspace};
 
-use crate::metadata::list;
+use crate::metadata::{list, search_paths};
 
 /// The commit of the release whose programs, commands and members must keep working.
 pub(crate) const KEPT: &str = "1b99059a";
@@ -81,12 +81,12 @@ fn tracked(source: &Path, patterns: [&str; 2]) -> Result<Vec<PathBuf>> {
     Ok(listed.lines().map(|file| source.join(file)).collect())
 }
 
-/// Builds the libraries of the workspace. Returns their files and those of their dependencies, by
-/// the names of the crates.
-fn libraries() -> Result<BTreeMap<String, String>> {
+/// Builds the libraries of the workspace. Returns the flags with which rustc finds them and their
+/// dependencies.
+fn libraries() -> Result<Vec<String>> {
     let mut build = workspace::build_command("--lib --message-format=json-render-diagnostics");
-    let mut libraries = Vec::new();
-    for line in command::output(&mut build)?.lines() {
+    let (messages, mut libraries) = (command::output(&mut build)?, Vec::new());
+    for line in messages.lines() {
         let message: Value = serde_json::from_str(line)?;
         let mut files = list(&message["filenames"]).iter().filter_map(Value::as_str);
         if let Some(file) = files.find(|file| file.ends_with(".rmeta")) {
@@ -97,17 +97,18 @@ fn libraries() -> Result<BTreeMap<String, String>> {
     // Cargo builds `serde` a second time for macros, with fewer features. The map keeps the last
     // file of each name.
     libraries.sort();
-    Ok(libraries.into_iter().map(|(_, name, file)| (name, file)).collect())
+    let libraries = BTreeMap::from_iter(libraries.into_iter().map(|(_, name, file)| (name, file)));
+    let named = libraries.iter().map(|(name, file)| format!("--extern={name}={file}"));
+    Ok(named.chain(search_paths(&messages)).collect())
 }
 
 /// Checks a program as `cargo check` does, and prints its errors.
-fn compiles(program: &Path, libraries: &BTreeMap<String, String>) -> Result<bool> {
+fn compiles(program: &Path, libraries: &[String]) -> Result<bool> {
     let mut rustc = Command::new("rustc");
     rustc.current_dir(workspace::root()).env("CARGO_MANIFEST_DIR", folder());
     rustc.args(["--edition=2024", "--emit=metadata", "--cap-lints=allow"]).arg(program);
     rustc.arg("-o").arg(folder().join("checked.rmeta"));
-    rustc.arg(format!("-Ldependency={}", workspace::target().join("debug/deps").display()));
-    rustc.args(libraries.iter().map(|(name, file)| format!("--extern={name}={file}")));
+    rustc.args(libraries);
     Ok(rustc.status().context("starting rustc")?.success())
 }
 

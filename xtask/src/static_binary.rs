@@ -5,13 +5,15 @@
 //! `main.rs` again, and links the program statically. A build with other flags would compile all
 //! crates again.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use xtask::server::Launch;
 use xtask::{command, skipped, workspace};
+
+use crate::metadata::search_paths;
 
 /// Whether the machine has the static C library. macOS does not have this library, and some Linux
 /// distributions have it in a separate package.
@@ -27,7 +29,7 @@ pub(crate) fn run() -> Result<()> {
         skipped::record("this machine has no static C library: a static node was not tested");
         return Ok(());
     }
-    let program = link(&library()?)?;
+    let program = link(&library_flags()?)?;
     let segments = Command::new("readelf").arg("--program-headers").arg(&program).output()?;
     ensure!(segments.status.success(), "readelf cannot read the program");
     // The ELF segment `INTERP` names the program that loads shared libraries.
@@ -38,10 +40,11 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Builds the node's library and returns its path.
-fn library() -> Result<PathBuf> {
+/// Builds the node's library and returns the flags with which rustc finds it.
+fn library_flags() -> Result<Vec<String>> {
     let mut build = workspace::build_command("--bin conclave");
     let messages = command::output(build.arg("--message-format=json-render-diagnostics"))?;
+    let paths = search_paths(&messages);
     let messages = messages.lines().filter_map(|line| serde_json::from_str(line).ok());
     let file = |message: Value| {
         let is_library = message["target"]["name"] == "conclave_node";
@@ -52,18 +55,19 @@ fn library() -> Result<PathBuf> {
             .find(|file| file.ends_with(".rlib"))
             .map(PathBuf::from)
     };
-    messages.filter_map(file).next_back().context("cargo names no library of the node")
+    let file =
+        messages.filter_map(file).next_back().context("cargo names no library of the node")?;
+    Ok(paths.into_iter().chain([format!("--extern=conclave_node={}", file.display())]).collect())
 }
 
-fn link(library: &Path) -> Result<PathBuf> {
+fn link(library_flags: &[String]) -> Result<PathBuf> {
     let program = workspace::target().join("debug").join("conclave-static");
     let mut compiler = Command::new("rustc");
     compiler.current_dir(workspace::root()).arg("crates/node/src/main.rs");
     // In a build by cargo, the build script of the node sets this variable.
     compiler.env("BUILD_COMMIT", "");
     compiler.args(["--edition=2024", "--crate-name=conclave", "-Ctarget-feature=+crt-static"]);
-    compiler.arg(format!("--extern=conclave_node={}", library.display()));
-    compiler.arg(format!("-Ldependency={}", workspace::target().join("debug/deps").display()));
+    compiler.args(library_flags);
     command::run(compiler.arg("-o").arg(&program))?;
     Ok(program)
 }
