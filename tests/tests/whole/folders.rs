@@ -1,11 +1,18 @@
 //! Keeps old copies of a cluster's folder, as colleagues do, and runs commands in them.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context as _, Result};
 use tokio::time::sleep;
 
-use crate::{cluster::SECOND, faults::files, operator::Operator};
+use crate::{
+    cluster::{SECOND, items},
+    faults::files,
+    operator::Operator,
+};
 
 fn swap(one: &Path, other: &Path) -> Result<()> {
     let aside = other.with_extension("aside");
@@ -39,7 +46,14 @@ impl Operator {
 
     /// If the command succeeds, this copy is the cluster's folder from then on.
     async fn try_old_folder(&mut self, at: usize, words: &str) -> Result<bool> {
-        let copies = self.clusters[at].old_folders.clone();
+        let cluster = &self.clusters[at];
+        let knows_a_member = |copy: &&PathBuf| {
+            let plan = fs::read_to_string(copy.join("cluster.json")).unwrap_or_default();
+            let plan: serde_json::Value = plan.parse().unwrap_or_default();
+            let is_member = |port| cluster.ports.iter().any(|ports| port == ports.peer);
+            items(&plan["nodes"]).iter().any(|node| is_member(node["peer_port"].clone()))
+        };
+        let copies = Vec::from_iter(cluster.old_folders.iter().filter(knows_a_member).cloned());
         // If no member answers, no command can know that a copy is old.
         let (Some(copy), None) = (self.any(&copies), self.fault) else { return Ok(false) };
         tracing::info!("a colleague uses the old folder {}", copy.display());

@@ -51,8 +51,10 @@ impl Operator {
         let outline = if is_calm { cluster.outline().await? } else { Vec::new() };
         let said = cluster.run(words).await;
         if !said.is_ok() {
-            // Beside a fault, a command can also fail halfway.
-            let is_refusal = reason_of(&said)?.contains("--give-up") || is_calm;
+            // Beside a fault, a command can also fail halfway. A removal stops if a sickness shows
+            // while the replicas move.
+            let is_halfway = said.text.contains("replicas that must still leave");
+            let is_refusal = reason_of(&said)?.contains("--give-up") && !is_halfway || is_calm;
             let has_changed = cluster.folder_contents()? != folder
                 || is_calm && cluster.outline().await? != outline;
             ensure!(!is_refusal || !has_changed, "check commands: a refusal has effects: {said:?}");
