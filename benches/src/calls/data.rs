@@ -75,6 +75,20 @@ impl Data {
         write(store, (0..events).map(|event| vec![self.put(event * STRIDE, event + 1)])).await
     }
 
+    /// Rewrites keys in transactions of 100. Returns the first revision.
+    pub(super) async fn change_in_batches(&self, store: &Connection) -> Result<i64> {
+        let last = |value: &'static str| {
+            let put = PutRequest { key: last_key(0), value: value.into(), ..<_>::default() };
+            write(store, [vec![op(put)]].into_iter())
+        };
+        let before = last("").await?;
+        let width = self.keys.min(100);
+        let batch = |first| (first..first + width).map(|it| self.put(it * STRIDE, it)).collect();
+        write(store, (0..self.events).step_by(width).map(batch)).await?;
+        last(LAST).await?;
+        Ok(before + 1)
+    }
+
     fn put(&self, index: usize, seed: usize) -> RequestOp {
         objects::put(self.key(index), self.value_bytes, &mut random_of((index + seed) as u64))
     }

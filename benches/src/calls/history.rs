@@ -42,6 +42,23 @@ pub(super) async fn resume(site: &Site) -> Result<()> {
     Ok(())
 }
 
+/// etcd sends 1,000 old revisions every 100 ms, so it is much faster with few large ones.
+pub(super) async fn resume_batches(site: &Site) -> Result<()> {
+    let from = site.data.change_in_batches(&site.caller.grpc).await?;
+    site.settle().await;
+    for (options, prev_kv) in [
+        ("20,000 old events in 200 revisions", false),
+        ("20,000 old events in 200 revisions, prev_kv", true),
+    ] {
+        let watch = site.caller.prepare(WATCH, &create(prefix(REGISTRY), from, prev_kv))?;
+        for _ in site.rounds() {
+            let all = async { site.caller.open(&watch).await?.until_last().await };
+            site.timed((WATCH, options), all).await?;
+        }
+    }
+    Ok(())
+}
+
 pub(super) async fn follow(site: &Site) -> Result<()> {
     let caller = &site.caller;
     let watch = create(prefix("/live/"), 0, false);

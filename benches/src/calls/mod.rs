@@ -56,11 +56,12 @@ type Run = for<'a> fn(&'a mut Site) -> LocalBoxFuture<'a, Result<()>>;
 
 /// The groups in their order, and whether the stored keys matter to each. `compaction` removes the
 /// history, and `members` changes the cluster.
-const GROUPS: [(&str, bool, Run); 12] = [
+const GROUPS: [(&str, bool, Run); 13] = [
     ("history", true, |site| history::resume(site).boxed_local()),
     ("reads", true, |site| keys::read(site).boxed_local()),
     ("checks", true, |site| cluster::check(site).boxed_local()),
     ("writes", true, |site| keys::write(site).boxed_local()),
+    ("batches", true, |site| history::resume_batches(site).boxed_local()),
     ("compaction", true, |site| history::compact(site).boxed_local()),
     ("watches", false, |site| history::follow(site).boxed_local()),
     ("leases", false, |site| coordination::leases(site).boxed_local()),
