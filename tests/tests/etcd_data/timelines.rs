@@ -180,22 +180,38 @@ async fn a_lost_store_names_its_last_partner_and_repeats_no_revision() -> Result
 
 #[testbed::test]
 async fn a_rewind_goes_on_while_a_member_is_down_and_says_what_is_missing() -> Result<()> {
+    let said = rewind_while_a_member_is_down(3).await?;
+    ensure!(said.contains("without 1 of"), "{said}");
+    Ok(())
+}
+
+#[testbed::test]
+async fn a_rewind_takes_a_drained_node_rather_than_lack_a_replica() -> Result<()> {
+    let said = rewind_while_a_member_is_down(4).await?;
+    ensure!(!said.contains("without"), "{said}");
+    Ok(())
+}
+
+/// A fourth node is drained. Returns what the command has printed.
+async fn rewind_while_a_member_is_down(nodes: usize) -> Result<String> {
     let operator = Operator::new()?;
-    let (mut trial, [_, bank]) = start(&operator).await?;
+    let setup = operator.setup(Setup { nodes: (nodes == 3).then_some(3), ..Setup::default() });
+    let mut trial = Trial::start(&setup).await?;
+    operator.run(&trial, "store create bank")?;
+    let bank = trial.client()?.in_store("bank")?.with_timeout(PATIENCE);
     bank.put("n", "1").await?;
     let time = operator.archived(&trial, "bank").await?;
     bank.put("n", "2").await?;
     let old_id = cluster_id(&trial, "bank", &[0]).await?;
     trial.cluster.servers_mut()[1].kill()?;
     ensure!(number(&bank).await? == 2);
-    // If the drained fourth node received the snapshot, it would be a third replica.
     let endpoints = trial.endpoints()[..3].join(",");
     let words = format!("archive rewind URL --store=bank --at={time} --endpoints={endpoints}");
     let said = operator.run(&trial, &words)?;
-    ensure!(!said.contains("restart") && said.contains("without 1 of"), "{said}");
-    ensure!(number(&bank).await? == 1 && replicas(&trial, "bank").await?.0 >= 2);
+    ensure!(!said.contains("restart"), "{said}");
+    ensure!(number(&bank).await? == 1 && replicas(&trial, "bank").await?.0 >= nodes - 1);
     ensure!(cluster_id(&trial, "bank", &[0, 2]).await? != old_id);
-    Ok(())
+    Ok(said)
 }
 
 #[testbed::test]

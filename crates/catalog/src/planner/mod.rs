@@ -6,8 +6,8 @@
 //! 1. No replica moves to a node whose disk has no room for it (`space`).
 //! 2. Replicas leave the nodes that are draining, gone or [lost](Node::lost). But a store keeps its
 //!    number of replicas. It shrinks only for a node that is gone or [departs](Node::is_departing).
-//! 3. A [stuck](Sickness::Stuck) node gets a new replica only if no other node can take it. It keeps
-//!    the replicas that it has.
+//! 3. A [stuck](Sickness::Stuck) node gets a new replica only if no other node can take it. It
+//!    keeps the replicas that it has.
 //! 4. The replicas of a store are in its pool. If the pool cannot take them, other nodes do.
 //! 5. They are in different zones, or spread over the zones as evenly as possible. A node without a
 //!    zone counts as its own zone.
