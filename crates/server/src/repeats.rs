@@ -20,12 +20,13 @@ use super::retries::WAIT_MAX;
 /// members, a call then makes eight attempts in five seconds.
 const PAUSE_MIN: Duration = Duration::from_millis(400);
 /// Without a deadline, a client that polls looks like one that repeats. Its pauses grow only by
-/// this part, and up to [`WAIT_MAX`]. A hundred attempts then last for minutes.
+/// this part of the time in which no refused call has stayed away, and up to [`WAIT_MAX`]. A hundred
+/// attempts then last for minutes.
 const SLOW_GROWTH: u32 = 8;
 /// The network can shift the deadline of a repeat by this much.
 const SHIFT_MAX: Duration = Duration::from_millis(100);
 const CALLS_MAX: usize = 4_096;
-/// The number of calls that [`State::leads`] looks back on.
+/// The number of calls that [`Evidence::lead`] looks back on.
 const LEAD_MAX: u8 = 32;
 
 /// The calls that this member has refused recently.
@@ -39,12 +40,37 @@ type Key = (u64, Option<Instant>);
 struct State {
     /// Equal calls with one deadline share an entry.
     calls: BTreeMap<Key, Refused>,
-    /// By store: how many more first attempts than repeats there were recently.
+    by_store: BTreeMap<String, Evidence>,
+}
+
+/// Shows that other members serve the calls of a store.
+#[derive(Default)]
+struct Evidence {
+    /// How many more first attempts than repeats there were recently.
     ///
     /// A client chooses its endpoints in turn for all its calls together. So a busy client can
     /// return by chance, although other members would serve it. While most refused calls stay away,
     /// a call therefore does not pause in its first moments.
-    leads: BTreeMap<String, u8>,
+    lead: u8,
+    /// A call that has not returned yet, and the time until which it may.
+    awaited: Option<(Key, Instant)>,
+    /// When such a call has last stayed away.
+    stayed_away_at: Option<Instant>,
+}
+
+impl Evidence {
+    fn note(&mut self, key: Key, is_repeat: bool, arrived: Instant) {
+        if let Some((_, until)) = self.awaited.take_if(|(_, until)| *until <= arrived) {
+            self.stayed_away_at = Some(until);
+        }
+        if is_repeat {
+            self.lead = self.lead.saturating_sub(1);
+            self.awaited.take_if(|(awaited, _)| *awaited == key);
+        } else {
+            self.lead = LEAD_MAX.min(self.lead + 1);
+            self.awaited.get_or_insert((key, arrived + 5 * PAUSE_MIN / 2));
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -88,12 +114,15 @@ impl Repeats {
         }
         let found = state.find(key, arrived);
         let (key, first) = found.unwrap_or((key, arrived));
-        let (lead, age) = (state.leads.entry(call.0.to_owned()).or_default(), arrived - first);
-        *lead = if found.is_some() { lead.saturating_sub(1) } else { LEAD_MAX.min(*lead + 1) };
-        let is_chance = *lead > 0 && age < PAUSE_MIN;
+        let evidence = state.by_store.entry(call.0.to_owned()).or_default();
+        evidence.note(key, found.is_some(), arrived);
+        let age = arrived - first;
+        let is_chance = evidence.lead > 0 && age < PAUSE_MIN;
+        let unserved = evidence.stayed_away_at.map_or(age, |at| age.min(arrived - at));
         let pause = match key.1 {
             _ if found.is_none() || is_chance => Duration::ZERO,
             Some(_) => age.max(PAUSE_MIN).min(pause_max),
+            None if unserved < age => (unserved.max(PAUSE_MIN) / SLOW_GROWTH).min(WAIT_MAX),
             None => (age / SLOW_GROWTH).clamp(PAUSE_MIN, WAIT_MAX),
         };
         let expected_until = key.1.unwrap_or(arrived + 5 * pause.max(PAUSE_MIN / 2));
@@ -174,6 +203,20 @@ mod tests {
         let end = attempts.fold(began, |at, member| at + member.pause(CALL, at, None, MAX) + MILLI);
         assert!(end - began > 120 * SECOND);
         assert!(members[0].pause(CALL, end + 11 * SECOND, None, MAX).is_zero(), "a new call");
+    }
+
+    #[test]
+    fn the_pause_of_a_poll_without_a_deadline_does_not_grow_while_other_calls_stay_away() {
+        let (repeats, began) = (Repeats::default(), Instant::now());
+        for turn in 0..100 {
+            let now = began + u32::from(turn) * SECOND / 2;
+            repeats.pause(("red", 2, &[turn]), now, None, MAX);
+            let pause = repeats.pause(CALL, now, None, MAX);
+            assert!(turn < 3 || pause < PAUSE_MIN / 2, "{pause:?} in turn {turn}");
+        }
+        let alone = began + 50 * SECOND;
+        let end = (0..100).fold(alone, |at, _| at + repeats.pause(CALL, at, None, MAX) + MILLI);
+        assert!(end - alone > 100 * SECOND, "the attempts of a single call still last");
     }
 
     #[test]
