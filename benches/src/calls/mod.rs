@@ -1,6 +1,6 @@
 //! Times each method of the API, with its important options, and prints the worst ratios first.
 //!
-//! One client makes one call at a time, at a follower. Each [`Setup`] differs from the first one in
+//! One client makes one call at a time, at a follower. Each setup differs from the first one in
 //! one thing, and gets a new cluster of each system.
 
 mod caller;
