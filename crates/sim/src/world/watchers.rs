@@ -366,9 +366,11 @@ impl Watchers {
     /// watches whose start revision is above `last + 1`.
     fn catch_up(&mut self, context: &mut Context, members: &[u64], last: i64) {
         self.is_ending = true;
-        // Make the members read changes faster, because a client that is far behind needs many
-        // small steps.
-        context.options.watch.step = MS / 50;
+        // A client that is far behind needs many pages. With faster steps instead of larger pages,
+        // their number would count as a storm.
+        let options = &mut context.options.watch;
+        options.step = MS / 5;
+        options.hub.page_bytes = options.hub.page_bytes.max(32 << 10);
         for watcher in 0..self.all.len() as u32 {
             let future = |_: &i64, live: &mut Live| live.watched.next() > last + 1;
             let future = self.all[watcher as usize].watches.extract_if(.., future);
