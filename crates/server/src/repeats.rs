@@ -4,7 +4,8 @@
 //! last two seconds. So a member that is cut off lets a repeat wait before it refuses it again.
 //!
 //! A *repeat* has the bytes and the deadline of a refused call. Its connection can differ, because
-//! the member asks the client to connect again.
+//! the member asks the client to connect again. Without a deadline, a repeat must also follow the
+//! refusal at once. So only one member lets it pause, and most clients that poll do not look like it.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -19,10 +20,11 @@ use super::retries::WAIT_MAX;
 /// The pause of the first repeat. A later one pauses for as long as its call has lasted. With three
 /// members, a call then makes eight attempts in five seconds.
 const PAUSE_MIN: Duration = Duration::from_millis(400);
-/// Without a deadline, a client that polls looks like one that repeats. Its pauses grow only by
-/// this part of the time in which no refused call has stayed away, and up to [`WAIT_MAX`]. A hundred
-/// attempts then last for minutes.
-const SLOW_GROWTH: u32 = 8;
+/// A call without a deadline returns within this time, if all other members refuse it at once.
+const RETURN_MAX: Duration = Duration::from_millis(150);
+/// A client that polls very often still looks like such a call. So its pause is at most this part
+/// of the time in which no refused call has stayed away, and at most [`WAIT_MAX`].
+const SLOW_GROWTH: u32 = 4;
 /// The network can shift the deadline of a repeat by this much.
 const SHIFT_MAX: Duration = Duration::from_millis(100);
 const CALLS_MAX: usize = 4_096;
@@ -33,13 +35,13 @@ const LEAD_MAX: u8 = 32;
 #[derive(Default)]
 pub(super) struct Repeats(Mutex<State>);
 
-/// The hash of the bytes of a call, and its deadline.
-type Key = (u64, Option<Instant>);
+/// The hash of a call, and its deadline. A call without one has the time of its refusal instead.
+type Key = (u64, Instant);
 
 #[derive(Default)]
 struct State {
-    /// Equal calls with one deadline share an entry.
-    calls: BTreeMap<Key, Refused>,
+    /// The arrival of each call's first attempt. Equal calls with one deadline share an entry.
+    calls: BTreeMap<Key, Instant>,
     by_store: BTreeMap<String, Evidence>,
 }
 
@@ -52,32 +54,25 @@ struct Evidence {
     /// return by chance, although other members would serve it. While most refused calls stay away,
     /// a call therefore does not pause in its first moments.
     lead: u8,
-    /// A call that has not returned yet, and the time until which it may.
-    awaited: Option<(Key, Instant)>,
+    /// The hash of a call that has not returned yet, and the time until which it may.
+    awaited: Option<(u64, Instant)>,
     /// When such a call has last stayed away.
     stayed_away_at: Option<Instant>,
 }
 
 impl Evidence {
-    fn note(&mut self, key: Key, is_repeat: bool, arrived: Instant) {
+    fn note(&mut self, hash: u64, is_repeat: bool, arrived: Instant) {
         if let Some((_, until)) = self.awaited.take_if(|(_, until)| *until <= arrived) {
             self.stayed_away_at = Some(until);
         }
+        self.awaited.take_if(|(awaited, _)| *awaited == hash);
         if is_repeat {
             self.lead = self.lead.saturating_sub(1);
-            self.awaited.take_if(|(awaited, _)| *awaited == key);
         } else {
             self.lead = LEAD_MAX.min(self.lead + 1);
-            self.awaited.get_or_insert((key, arrived + 5 * PAUSE_MIN / 2));
+            self.awaited.get_or_insert((hash, arrived + WAIT_MAX + RETURN_MAX));
         }
     }
-}
-
-#[derive(Clone, Copy)]
-struct Refused {
-    first: Instant,
-    /// Until then, the other members may hold the call back.
-    expected_until: Instant,
 }
 
 /// The time after which the client of a call gives up.
@@ -105,46 +100,50 @@ impl Repeats {
         timeout: Option<Duration>,
         pause_max: Duration,
     ) -> Duration {
+        let deadline = timeout.and_then(|timeout| arrived.checked_add(timeout));
         let mut hasher = DefaultHasher::new();
-        call.hash(&mut hasher);
-        let key = (hasher.finish(), timeout.and_then(|timeout| arrived.checked_add(timeout)));
+        (call, deadline.is_some()).hash(&mut hasher);
+        let key = (hasher.finish(), deadline.unwrap_or(arrived));
         let state = &mut *self.0.lock();
         if state.calls.len() >= CALLS_MAX {
             *state = State::default();
         }
-        let found = state.find(key, arrived);
+        let found = match deadline {
+            Some(_) => state.with_deadline(key, arrived),
+            None => state.take_just_refused(key),
+        };
         let (key, first) = found.unwrap_or((key, arrived));
         let evidence = state.by_store.entry(call.0.to_owned()).or_default();
-        evidence.note(key, found.is_some(), arrived);
+        evidence.note(key.0, found.is_some(), arrived);
         let age = arrived - first;
         let is_chance = evidence.lead > 0 && age < PAUSE_MIN;
-        let unserved = evidence.stayed_away_at.map_or(age, |at| age.min(arrived - at));
-        let pause = match key.1 {
+        let pause = match (deadline, evidence.stayed_away_at.filter(|at| first < *at)) {
             _ if found.is_none() || is_chance => Duration::ZERO,
-            Some(_) => age.max(PAUSE_MIN).min(pause_max),
-            None if unserved < age => (unserved.max(PAUSE_MIN) / SLOW_GROWTH).min(WAIT_MAX),
-            None => (age / SLOW_GROWTH).clamp(PAUSE_MIN, WAIT_MAX),
+            (Some(_), _) => age.max(PAUSE_MIN).min(pause_max),
+            (None, Some(at)) => ((arrived - at) / (2 * SLOW_GROWTH)).min(WAIT_MAX),
+            (None, None) => (age / SLOW_GROWTH).clamp(PAUSE_MIN, WAIT_MAX),
         };
-        let expected_until = key.1.unwrap_or(arrived + 5 * pause.max(PAUSE_MIN / 2));
-        state.calls.insert(key, Refused { first, expected_until });
+        state.calls.insert(if deadline.is_some() { key } else { (key.0, arrived + pause) }, first);
         pause
     }
 }
 
+/// Both methods return the entry of a call that looks like this one.
 impl State {
-    /// The entry of a call that looks like this one, and the arrival of its first attempt.
-    fn find(&self, key: Key, arrived: Instant) -> Option<(Key, Instant)> {
-        let is_earlier = |((hash, deadline), refused): &(&Key, &Refused)| {
+    fn with_deadline(&self, key: Key, arrived: Instant) -> Option<(Key, Instant)> {
+        let is_earlier = |((hash, deadline), first): &(Key, Instant)| {
             // The deadline of a client that polls moves with the time.
-            let shift_max = SHIFT_MAX.min((arrived - refused.first) / 2);
-            let has_same_deadline = match (*deadline, key.1) {
-                (Some(one), Some(other)) => one.max(other) - one.min(other) <= shift_max,
-                (one, other) => one == other,
-            };
-            *hash == key.0 && arrived < refused.expected_until && has_same_deadline
+            let shift_max = SHIFT_MAX.min((arrived - *first) / 2);
+            let shift = key.1.max(*deadline) - key.1.min(*deadline);
+            *hash == key.0 && arrived < *deadline && shift <= shift_max
         };
         let nearest = [self.calls.range(..=key).next_back(), self.calls.range(key..).next()];
-        nearest.into_iter().flatten().find(is_earlier).map(|(key, refused)| (*key, refused.first))
+        nearest.into_iter().flatten().map(|(key, first)| (*key, *first)).find(is_earlier)
+    }
+
+    fn take_just_refused(&mut self, (hash, arrived): Key) -> Option<(Key, Instant)> {
+        let recent = (hash, arrived.checked_sub(RETURN_MAX)?)..(hash, arrived);
+        self.calls.extract_if(recent, |_, _| true).next()
     }
 }
 
@@ -197,26 +196,41 @@ mod tests {
     }
 
     #[test]
-    fn the_attempts_of_a_call_without_a_deadline_last_for_minutes() {
+    fn the_attempts_of_a_call_without_a_deadline_last_for_most_of_a_minute() {
         let (members, began) = ([(); 3].map(|()| Repeats::default()), Instant::now());
         let attempts = members.iter().cycle().take(100);
         let end = attempts.fold(began, |at, member| at + member.pause(CALL, at, None, MAX) + MILLI);
-        assert!(end - began > 120 * SECOND);
+        assert!(end - began > 45 * SECOND, "{:?}", end - began);
         assert!(members[0].pause(CALL, end + 11 * SECOND, None, MAX).is_zero(), "a new call");
     }
 
     #[test]
-    fn the_pause_of_a_poll_without_a_deadline_does_not_grow_while_other_calls_stay_away() {
-        let (repeats, began) = (Repeats::default(), Instant::now());
+    fn two_calls_without_a_deadline_are_no_evidence_for_each_other() {
+        let (members, began) = ([(); 3].map(|()| Repeats::default()), Instant::now());
+        // The time and the number of each call's next attempt. They begin at different members.
+        let mut calls = [(began, 0), (began + MILLI, 1)];
+        while let Some(call) = (0..2).filter(|it| calls[*it].1 < 100).min_by_key(|it| calls[*it]) {
+            let (at, attempt) = calls[call];
+            let pause = members[attempt % 3].pause(("red", call, b""), at, None, MAX);
+            calls[call] = (at + pause + 10 * MILLI, attempt + 1);
+        }
+        assert!(calls.iter().all(|(end, _)| *end - began > 45 * SECOND));
+    }
+
+    #[test]
+    fn polls_without_a_deadline_wait_little() {
+        let (repeats, mut now) = (Repeats::default(), Instant::now());
+        for _ in 0..100 {
+            now += SECOND / 5;
+            assert!(repeats.pause(CALL, now, None, MAX).is_zero());
+        }
+        // These polls follow each other at once, but the writes between them stay away.
         for turn in 0..100 {
-            let now = began + u32::from(turn) * SECOND / 2;
             repeats.pause(("red", 2, &[turn]), now, None, MAX);
             let pause = repeats.pause(CALL, now, None, MAX);
-            assert!(turn < 3 || pause < PAUSE_MIN / 2, "{pause:?} in turn {turn}");
+            assert!(pause < SECOND * 2 / 3, "{pause:?} in turn {turn}");
+            now += pause + 10 * MILLI;
         }
-        let alone = began + 50 * SECOND;
-        let end = (0..100).fold(alone, |at, _| at + repeats.pause(CALL, at, None, MAX) + MILLI);
-        assert!(end - alone > 100 * SECOND, "the attempts of a single call still last");
     }
 
     #[test]
