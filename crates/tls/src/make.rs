@@ -175,19 +175,17 @@ impl Authority {
     /// # Errors
     /// Fails if one of the subject's hosts is not a valid name for a certificate.
     pub fn issue(&self, subject: &Subject) -> Result<Made, TlsError> {
-        self.sign(&subject.params()?)
+        self.sign(subject.params()?)
     }
 
-    /// Makes a certificate that only a client can use. It identifies the authority's key, so that
-    /// a server finds the authority at once among many of the same name.
+    /// Makes a certificate that only a client can use.
     ///
     /// # Errors
     /// Fails if one of the subject's hosts is not a valid name for a certificate.
     pub fn issue_client(&self, subject: &Subject) -> Result<Made, TlsError> {
         let mut params = subject.params()?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        params.use_authority_key_identifier_extension = true;
-        self.sign(&params)
+        self.sign(params)
     }
 
     /// Makes a certificate for an existing private key. Both are in PEM form.
@@ -207,7 +205,10 @@ impl Authority {
         Ok(params.signed_by(&KeyPair::from_pem(key)?, &self.0)?.pem())
     }
 
-    fn sign(&self, params: &CertificateParams) -> Result<Made, TlsError> {
+    /// The certificate identifies the authority's key. Python requires this, and a server then finds
+    /// the authority at once among many of the same name.
+    fn sign(&self, mut params: CertificateParams) -> Result<Made, TlsError> {
+        params.use_authority_key_identifier_extension = true;
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.0)?;
         Ok(Made { certificate: certificate.pem(), key: key.serialize_pem() })

@@ -55,6 +55,18 @@ fn tries(issuers: &Issuers, made: &Made) -> usize {
     issuers.candidates(&chain, usize::MAX).len()
 }
 
+/// A certificate of an authority with the name `etcd-ca` that does not identify the authority's key.
+fn issue_bare(authority: &Authority) -> Made {
+    let mut own = CertificateParams::default();
+    own.distinguished_name = rcgen::DistinguishedName::new();
+    own.distinguished_name.push(DnType::OrganizationName, "conclave");
+    own.distinguished_name.push(DnType::CommonName, "etcd-ca");
+    let issuer = rcgen::Issuer::new(own, rcgen::KeyPair::from_pem(&authority.key()).unwrap());
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = CertificateParams::default().signed_by(&key, &issuer).unwrap();
+    Made { certificate: certificate.pem(), key: key.serialize_pem() }
+}
+
 /// `webpki` alone gives up after 100 signatures.
 #[tokio::test]
 async fn a_handshake_tries_one_of_many_authorities_with_the_same_name() {
@@ -64,15 +76,14 @@ async fn a_handshake_tries_one_of_many_authorities_with_the_same_name() {
     let (trust, _file) = trusting(&all[121].certificate());
     let trust = Trust { names: Names::Common(vec!["operator".to_owned()]), ..trust };
     let issuers = Arc::new(Issuers::default().updated(first(120), []));
-    let (usual, bare) =
-        (all[119].issue_client(&subject()).unwrap(), all[119].issue(&subject()).unwrap());
-    let stranger = all[120].issue(&subject()).unwrap();
+    let (usual, bare) = (all[119].issue(&subject()).unwrap(), issue_bare(&all[119]));
+    let stranger = issue_bare(&all[120]);
     assert_eq!([&usual, &bare, &stranger].map(|made| tries(&issuers, made)), [1, 120, 120]);
     let certificate = bare.certificate.clone() + &all[119].certificate().repeat(2);
     for made in [&usual, &bare, &bare, &Made { certificate, ..bare.clone() }] {
         assert_eq!(shake(&trust, &issuers, made, true).await, Ok(Some(key(&ders[119]))));
     }
-    for made in [&stranger, &all[121].issue(&subject()).unwrap()] {
+    for made in [&stranger, &issue_bare(&all[121])] {
         assert!(shake(&trust, &issuers, made, true).await.is_err());
     }
     assert_eq!([&usual, &bare, &stranger].map(|made| tries(&issuers, made)), [1, 1, 0]);
