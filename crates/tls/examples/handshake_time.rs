@@ -7,11 +7,24 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use conclave_tls::{
-    Authority, Client, ClientSettings, Issuers, KeyPair, Protocol, Server, ServerSettings, Subject,
-    Trust,
+    Authority, Client, ClientSettings, Issuers, KeyPair, Made, Protocol, Server, ServerSettings,
+    Subject, Trust,
 };
+use rcgen::{CertificateParams, DistinguishedName, DnType};
 
 const ROUNDS: usize = 301;
+
+/// A certificate that does not identify the key of its authority.
+fn issue_bare(authority: &Authority) -> Result<Made, rcgen::Error> {
+    let mut own = CertificateParams::default();
+    own.distinguished_name = DistinguishedName::new();
+    own.distinguished_name.push(DnType::OrganizationName, "conclave");
+    own.distinguished_name.push(DnType::CommonName, "etcd-ca");
+    let issuer = rcgen::Issuer::new(own, rcgen::KeyPair::from_pem(&authority.key())?);
+    let key = rcgen::KeyPair::generate()?;
+    let certificate = CertificateParams::default().signed_by(&key, &issuer)?;
+    Ok(Made { certificate: certificate.pem(), key: key.serialize_pem() })
+}
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -28,8 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (ders, last): (Vec<_>, _) = (all.iter().map(Authority::der).collect(), &all[1999]);
     let set = |ders: &[Vec<u8>]| Issuers::default().updated(ders.iter().map(Vec::as_slice), []);
     let sets = [set(&ders[1999..]), set(&ders)].map(Arc::new);
-    for (kind, made) in [("with", last.issue_client(&subject)?), ("without", last.issue(&subject)?)]
-    {
+    for (kind, made) in [("with", last.issue_client(&subject)?), ("without", issue_bare(last)?)] {
         let (key_pair, protocol) = (Some(KeyPair::Made(made.into())), Protocol::default());
         let settings = ClientSettings { key_pair, servers: None, server_name: None, protocol };
         let client = Client::new(settings, &[])?;

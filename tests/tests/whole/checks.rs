@@ -89,7 +89,12 @@ impl Operator {
         if cluster.wishes.is_empty() {
             return Ok(());
         }
-        let listed = cluster.must("node list").await?.json;
+        let mut listed = cluster.must("node list").await?.json;
+        // A member that has just started learns the names of the others within seconds.
+        if items(&listed["nodes"]).iter().any(|shown| shown["name"] == "") {
+            sleep(3 * SECOND).await;
+            listed = cluster.must("node list").await?.json;
+        }
         for ((node, field), wanted) in &cluster.wishes {
             let name = &cluster.names[*node];
             let shown = items(&listed["nodes"]).iter().find(|shown| shown["name"] == *name);
