@@ -5,7 +5,8 @@
 //!
 //! A *repeat* has the bytes and the deadline of a refused call. Its connection can differ, because
 //! the member asks the client to connect again. Without a deadline, a repeat must also follow the
-//! refusal at once. So only one member lets it pause, and most clients that poll do not look like it.
+//! refusal at once. So only one member lets it pause, and most clients that poll do not look like
+//! a repeat.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

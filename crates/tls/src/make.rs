@@ -205,8 +205,8 @@ impl Authority {
         Ok(params.signed_by(&KeyPair::from_pem(key)?, &self.0)?.pem())
     }
 
-    /// The certificate identifies the authority's key. Python requires this, and a server then finds
-    /// the authority at once among many of the same name.
+    /// The certificate identifies the authority's key. Python requires this, and a server then
+    /// finds the authority at once among many of the same name.
     fn sign(&self, mut params: CertificateParams) -> Result<Made, TlsError> {
         params.use_authority_key_identifier_extension = true;
         let key = new_key()?;

@@ -55,7 +55,7 @@ fn tries(issuers: &Issuers, made: &Made) -> usize {
     issuers.candidates(&chain, usize::MAX).len()
 }
 
-/// A certificate of an authority with the name `etcd-ca` that does not identify the authority's key.
+/// A certificate from an authority named `etcd-ca`. It does not identify the authority's key.
 fn issue_bare(authority: &Authority) -> Made {
     let mut own = CertificateParams::default();
     own.distinguished_name = rcgen::DistinguishedName::new();
