@@ -18,10 +18,10 @@ use conclave_transport::{
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::Instant};
 
-use crate::peering::{OPEN_LIMIT, Peering, PeeringError};
+use crate::peering::{CONNECT_LIMIT, Peering, PeeringError};
 
 /// A connection to a peer is replaced after it was silent for this time, or for two election
-/// timeouts if these are longer.
+/// timeouts if these are longer. A TLS handshake gets the same time.
 const SILENCE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Serves the calls that other members forward to this member.
@@ -95,6 +95,7 @@ impl Network {
             }
         }
         let doorkeeper = Arc::new(DeferredDoorkeeper::default());
+        let silence_limit = SILENCE_LIMIT.max(2 * config.election_timeout);
         let options = TcpOptions {
             incarnation: bootstrap.incarnation,
             doorkeeper: Arc::clone(&doorkeeper) as _,
@@ -102,8 +103,8 @@ impl Network {
             inbound_max: open_files::PEERS_RESERVE,
             connector: Arc::clone(peering) as _,
             acceptor: Arc::clone(peering) as _,
-            dial_timeout: OPEN_LIMIT,
-            write_timeout: SILENCE_LIMIT.max(2 * config.election_timeout),
+            dial_timeout: CONNECT_LIMIT + silence_limit,
+            write_timeout: silence_limit,
             ..TcpOptions::new(NodeId(member_id), ClusterId(cluster_id), listen)
         };
         let thread = Thread::start("conclave-net").map_err(PeeringError::Threads)?;

@@ -10,7 +10,7 @@ use conclave_api::etcdserverpb::{
 use conclave_tests::access::{PASSWORD, ROOT, is_repeated, is_unsent};
 use futures::{future::try_join_all, stream};
 use serde_json::json;
-use testbed::{Process, Speed, Work, elapsed, set_speed};
+use testbed::{Process, Speed, Stall, Work, elapsed, set_link_speed, set_speed};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -158,6 +158,23 @@ async fn a_go_client_keeps_its_attempts_while_all_members_refuse() -> Result<()>
     let equal = try_join_all((0..8).map(|_| read_like_go(&client)));
     let attempts = tokio::join!(equal, outage).0?;
     ensure!(attempts.iter().all(|count| *count <= 15), "{attempts:?} attempts");
+    Ok(())
+}
+
+/// etcd gives up a silent handshake after five seconds.
+#[testbed::test]
+async fn the_members_do_not_wait_long_for_handshakes_that_a_proxy_has_stalled() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (cluster, [client, _]) = start(3, "raft", &directory).await?;
+    let step = SECOND / 200;
+    cluster.links().for_each(|(from, to)| set_link_speed(from, to, Speed::delay(step)));
+    for _ in 0..800 {
+        cluster.links().for_each(|(from, to)| testbed::stall(from, to, Stall::Proxy));
+        sleep(step).await;
+    }
+    let began = elapsed();
+    read_like_go(&client).await?;
+    ensure!(elapsed() - began < 5 * SECOND, "the quorum returns after {:?}", elapsed() - began);
     Ok(())
 }
 

@@ -31,8 +31,8 @@ use conclave_config::{Config, url::Url};
 use conclave_platform::{net::TcpStream, task::spawn_in_on};
 use conclave_runtime::{refusals::Refusals, thread::Thread};
 use conclave_tls::{
-    Certificate, Client, ClientSettings, ClientStream, Failure, HANDSHAKE_LIMIT, Issuers, KeyPair,
-    Server, ServerSettings, Subject, TlsError, Trust, client_certificate, self_signed,
+    Certificate, Client, ClientSettings, ClientStream, Failure, Issuers, KeyPair, Server,
+    ServerSettings, Subject, TlsError, Trust, client_certificate, self_signed,
 };
 use conclave_transport::{Acceptor, Connector, Plain, Stream, StreamFuture};
 use socket2::SockRef;
@@ -50,10 +50,7 @@ pub use self::revoked::RevokedKeys;
 const HANDSHAKE: u8 = 0x16;
 
 /// Maximum time to resolve a name and open a TCP connection. The TLS handshake comes later.
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
-
-/// Maximum time to open a connection, including the TLS handshake.
-pub(crate) const OPEN_LIMIT: Duration = CONNECT_LIMIT.saturating_add(HANDSHAKE_LIMIT);
+pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 /// Why this member cannot connect to other members.
 #[derive(Debug, Error)]
