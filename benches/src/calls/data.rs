@@ -77,15 +77,14 @@ impl Data {
 
     /// Rewrites keys in transactions of 100. Returns the first revision.
     pub(super) async fn change_in_batches(&self, store: &Connection) -> Result<i64> {
-        let last = |value: &'static str| {
-            let put = PutRequest { key: last_key(0), value: value.into(), ..<_>::default() };
-            write(store, [vec![op(put)]].into_iter())
-        };
-        let before = last("").await?;
+        let before = self.change(store, 1).await?;
         let width = self.keys.min(100);
         let batch = |first| (first..first + width).map(|it| self.put(it * STRIDE, it)).collect();
         write(store, (0..self.events).step_by(width).map(batch)).await?;
-        last(LAST).await?;
+        // The key is new, because a previous version would follow the value that ends the watch.
+        let key = format!("{REGISTRY}the-end").into();
+        let last = PutRequest { key, value: LAST.into(), ..PutRequest::default() };
+        write(store, [vec![op(last)]].into_iter()).await?;
         Ok(before + 1)
     }
 
