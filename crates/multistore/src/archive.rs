@@ -331,7 +331,8 @@ impl upload::Node for Uploader {
     fn encryption(&self, group: GroupId) -> Option<Encryption> {
         // A purge removes the store's own recipients, so the store must still exist after the read.
         let catalog = &self.catalog.get()?.reader;
-        (group < FIRST || catalog.store(group).is_some()).then(|| catalog.encryption(group))
+        let encryption = catalog.encryption(group);
+        (group < FIRST || catalog.store(group).is_some()).then_some(encryption)
     }
 
     fn advance(&self, group: GroupId) -> BoxFuture<'_, ()> {
