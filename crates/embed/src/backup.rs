@@ -10,7 +10,7 @@ use std::{
     path::{self, Path},
 };
 
-use tokio::task::spawn_blocking;
+use conclave_platform::task::spawn_blocking;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{BackupError, Machine, Node, SaveError, identity::random_id, saved::Saved};

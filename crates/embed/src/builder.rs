@@ -3,8 +3,10 @@
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use conclave_consensus::{NodeId, Settings};
+use conclave_platform::task::spawn_in_on;
 use conclave_replica::CheckpointPolicy;
 use conclave_transport::{Acceptor, ClusterId, Connector, Doorkeeper, Plain, TcpOptions};
+use tokio::task::JoinSet;
 
 use crate::{
     Engine, Machine, Node, StartError, disk::WRITE_BYTES_MAX, launch::launch, node::Limits,
@@ -166,9 +168,11 @@ impl Builder {
     async fn run<M: Machine>(self, machine: M, founds: bool) -> Result<Node<M>, StartError> {
         self.check()?;
         let network = Network::new().map_err(StartError::Threads)?;
-        let starting = network.handle().spawn(launch(self, machine, founds));
-        // If the caller drops this future, `network` is dropped too, which ends the task.
-        let launched = starting.await.map_err(|why| StartError::Threads(why.into()))??;
+        // If the caller drops this future, the set is dropped too, which ends the task.
+        let mut starting = JoinSet::new();
+        spawn_in_on(&mut starting, &network.handle(), launch(self, machine, founds));
+        let launched = starting.join_next().await.expect("the set has one task");
+        let launched = launched.map_err(|why| StartError::Threads(why.into()))??;
         Ok(launched.into_node(network))
     }
 
@@ -242,7 +246,7 @@ mod tests {
     #[test]
     fn the_clock_can_represent_every_timeout() {
         let builder = builder().request_timeout(Duration::MAX).start_timeout(Duration::MAX);
-        let now = std::time::Instant::now();
+        let now = tokio::time::Instant::now();
         assert!(now.checked_add(builder.request_timeout).is_some());
         assert!(now.checked_add(builder.start_timeout).is_some());
     }

@@ -14,13 +14,17 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use conclave_consensus::{NodeId, Slot};
+use conclave_platform::task::spawn_blocking;
 use conclave_transport::Connector;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use crate::{Failure, Machine, door::ask, replicated::Shared};
 

@@ -10,8 +10,8 @@ use std::{
 use conclave_consensus::{Epoch, NodeId};
 use conclave_replica::begin_epoch;
 use conclave_storage::{
-    DirectoryLock, HOST_GROUP, LogStore, LsmEngine, LsmOptions, RealDisk, StateError, StateStore,
-    Wal, WalOptions, open_state,
+    DirectoryLock, HOST_GROUP, LogStore, LsmEngine, LsmOptions, RealDisk, Simulation, StateError,
+    StateStore, Wal, WalOptions, open_state,
 };
 use tokio::time::{Instant, sleep};
 
@@ -85,9 +85,9 @@ impl Disk {
     ) -> Result<Self, StartError> {
         let in_use = || StartError::InUse(directory.to_owned());
         let state = directory.join(STATE);
-        let disk = match RealDisk::open(directory.join(LOG)) {
+        let disk = match open_log_disk(&directory.join(LOG), &state) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Err(in_use()),
-            disk => disk.map_err(|why| unusable(directory, why))?.with_neighbour(&state),
+            disk => disk.map_err(|why| unusable(directory, why))?,
         };
         let engine = match LsmEngine::open(state, &LsmOptions { cache_bytes: CACHE_BYTES }) {
             Err(StateError::Locked(_)) => return Err(in_use()),
@@ -95,7 +95,7 @@ impl Disk {
         };
         let log_id = assignment.group ^ identity.node.rotate_left(32);
         let options = WalOptions { log_id, segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
-        let log = Arc::new(Wal::open(Arc::new(disk), options)?);
+        let log = Arc::new(Wal::open(disk, options)?);
         // A node that has lost its log has forgotten its votes, so it must not start.
         if !is_new && log.state(HOST_GROUP).meta.is_empty() {
             return Err(StartError::LogMissing(directory.to_owned()));
@@ -115,6 +115,14 @@ impl Files {
         while self.0.iter().any(|directory| DirectoryLock::is_held(directory)) {
             sleep(Duration::from_millis(1)).await;
         }
+    }
+}
+
+/// Opens the directory of the log. A simulation has its own disk, which loses unsynced writes.
+fn open_log_disk(log: &Path, state: &Path) -> io::Result<Arc<dyn conclave_storage::Disk>> {
+    match Simulation::current() {
+        Some(simulation) => (simulation.open_log_disk)(log),
+        None => Ok(Arc::new(RealDisk::open(log)?.with_neighbour(state))),
     }
 }
 

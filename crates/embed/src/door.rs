@@ -11,9 +11,10 @@ use std::{
 
 use bytes::Bytes;
 use conclave_consensus::{Membership, NodeId, ReplicaId};
+use conclave_platform::task::spawn_blocking;
 use conclave_transport::{AnswerFuture, ClusterId, Connector, Doorkeeper, Enquiry, enquire};
 use serde::{Deserialize, Serialize};
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 
 use crate::{
     Engine,

@@ -10,7 +10,6 @@
 
 use std::{
     fs::{self, File},
-    hash::{BuildHasher as _, Hasher as _, RandomState},
     io::{self, Write as _},
     path::{Path, PathBuf},
 };
@@ -172,7 +171,7 @@ fn has_other_files(directory: &Path) -> io::Result<bool> {
 
 /// A random number that is never zero.
 pub(crate) fn random_id() -> u64 {
-    RandomState::new().build_hasher().finish().max(1)
+    conclave_platform::random_bits().max(1)
 }
 
 #[cfg(test)]

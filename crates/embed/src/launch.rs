@@ -9,13 +9,14 @@ use std::{
 };
 
 use conclave_consensus::{Epoch, NodeId, ReplicaId, SnapshotMeta};
+use conclave_platform::task::spawn_in;
 use conclave_replica::{
     CheckpointPolicy, Fatal, GroupSetup, Handle, HostConfig, Prepared, ShellConfig, boot_group,
     boot_time,
 };
 use conclave_storage::DirectoryLock;
 use conclave_transport::{ClusterId, TcpTransport};
-use tokio::sync::watch;
+use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
     Builder, Failure, Machine, Node, StartError,
@@ -124,12 +125,11 @@ pub(crate) async fn launch<M: Machine>(
     let watching = watch_for_failure(handle, Arc::clone(&shared), failure.clone());
     let connector = Arc::clone(&builder.connector);
     let comparing = compare(Arc::clone(&shared), own, connector, failure.clone());
-    let tasks = vec![
-        tokio::spawn(upkeep.run()),
-        tokio::spawn(watching),
-        tokio::spawn(comparing),
-        tokio::spawn(reporting),
-    ];
+    let mut tasks = JoinSet::new();
+    spawn_in(&mut tasks, upkeep.run());
+    spawn_in(&mut tasks, watching);
+    spawn_in(&mut tasks, comparing);
+    spawn_in(&mut tasks, reporting);
     let running = Running { shell, transport, tasks, files, lock, network: None };
     Ok(Launched { running, shared, builder, group, failure, reports })
 }

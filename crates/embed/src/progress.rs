@@ -3,14 +3,17 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use conclave_consensus::{MEMBERS_MAX, NodeId, Status};
 use conclave_replica::Handle;
 use conclave_transport::{Inbound, Packet};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 use crate::{
     Machine, Node, RequestError,

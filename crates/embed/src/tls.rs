@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use conclave_platform::net;
 use conclave_tls::{
     Client, ClientSettings, KeyPair, Protocol, Server, ServerSettings, TlsError, Trust,
 };
@@ -55,8 +56,12 @@ impl Connector for Secure<Client> {
 
 impl Acceptor for Secure<Server> {
     fn accept(&self, connection: TcpStream) -> StreamFuture<'_> {
+        self.accept_on_platform(net::TcpStream::System(connection))
+    }
+
+    fn accept_on_platform(&self, connection: net::TcpStream) -> StreamFuture<'_> {
         Box::pin(async move {
-            Plain::prepare(&connection)?;
+            connection.set_options(Plain::prepare)?;
             Ok(Box::new(self.0.accept(connection).await?) as _)
         })
     }
