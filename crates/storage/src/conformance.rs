@@ -3,7 +3,9 @@
 //!
 //! A suite panics at the first violation and reports the expected result.
 
+mod state_machine;
 mod state_store;
 
 pub use conclave_wal::conformance::{LogBoot, LogContents, log_contents, log_store};
+pub use state_machine::{OpenedMachine, state_machine};
 pub use state_store::state_store;

@@ -40,6 +40,8 @@ impl PartLimits {
 ///
 /// The host calls the state machine from one thread at a time, but not always from the same thread.
 /// The state machine itself decides which data it shares with readers in other threads.
+///
+/// Test your implementation with [`conformance::state_machine`](crate::conformance::state_machine).
 pub trait StateMachine: Send + fmt::Debug {
     /// Applies entries, continuing directly after the entries of the previous call. Entries that
     /// are not commands change no data.
@@ -146,6 +148,8 @@ pub trait StateMachine: Send + fmt::Debug {
     /// Freezes the state at `meta.slot`, the last applied slot, and returns the job that makes this
     /// state durable. Returns `None` while an earlier checkpoint is running. The call is cheap: the
     /// job runs on another thread while `apply` continues.
+    ///
+    /// Store the whole `meta` atomically with the state. The next start needs it.
     fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>>;
 
     /// The host's apply thread calls this when the job of a checkpoint is complete. The state
@@ -166,11 +170,15 @@ pub trait StateMachine: Send + fmt::Debug {
     }
 
     /// A consistent view of the last completed checkpoint, for a transfer to another replica.
-    /// `None` if there is no checkpoint.
+    /// `None` if there is no checkpoint. An installed snapshot counts as a checkpoint.
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>>;
 
     /// Starts to receive a snapshot. The received state gets the number `generation`, which
     /// distinguishes it from the replica's other states. The current state stays unchanged.
+    ///
+    /// A start must open the generation that the log [names](crate::open_state), and not the newest
+    /// one. The node can crash before or after its log has recorded a finished snapshot. In the
+    /// first case, the next snapshot gets the same number.
     ///
     /// # Errors
     /// Errors of the state engine.
@@ -212,7 +220,9 @@ pub trait SnapshotSource: Send + fmt::Debug {
     /// The log position of the snapshot.
     fn meta(&self) -> SnapshotMeta;
 
-    /// The next piece of about `bytes_max` bytes, or `None` after the last piece.
+    /// The next piece of about `bytes_max` bytes, or `None` after the last piece. A snapshot has at
+    /// least one piece, and no piece is empty. The call may take long, for example to copy a
+    /// file. But this node serves no other snapshot and no lagging replica meanwhile.
     ///
     /// # Errors
     /// Errors of the state engine.
