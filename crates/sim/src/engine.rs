@@ -79,7 +79,7 @@ impl Engine {
     pub(crate) fn boot(self, boot: Boot, options: &Options) -> Result<Box<dyn Consensus>, String> {
         let node = &options.node;
         // Messages must be much shorter than half a log segment. A follower writes the entries of a
-        // message to its log, and the log refuses any write that is longer than half a segment.
+        // message to its log, and the segments grow if a write is longer than half a segment.
         let (message_bytes_max, inflight_bytes_max) =
             (node.segment_bytes as usize / 16, node.segment_bytes as usize / 8);
         let cache_kept_bytes = node.cache_kept_bytes.min(node.cache_bytes_max);

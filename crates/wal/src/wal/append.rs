@@ -14,6 +14,7 @@ use super::{
     Shared, State, frame,
     index::{GroupLog, RecordLocation},
     record,
+    segment::SEGMENT_BYTES_MAX,
 };
 use crate::{Appended, HOST_GROUP, LogError, disk_space::is_full};
 
@@ -149,16 +150,14 @@ impl Shared {
         let mut appended = 0;
         'elements: for (group, ops) in batch {
             let size_bytes_max = element_bytes_max(ops);
-            if size_bytes_max as u64 > self.options.segment_bytes / 2 - ELEMENT_MARGIN_BYTES {
-                return Err(LogError::Misuse("an element larger than half a segment"));
-            }
+            state.grow_segments_for(size_bytes_max)?;
             let is_new = !state.groups.contains_key(group);
             let size_bytes_max =
                 size_bytes_max + if is_new { record::state_bytes_max(&[], None) } else { 0 };
             let mut rotations = 0;
             while !state.has_room(buffer, size_bytes_max + state.bytes_left(share_left(ops))) {
                 // Fail only after `ROTATIONS_MAX` switches to the next segment. A few switches are
-                // normal. After a restart with a larger segment size, up to two prepared segments
+                // normal. After the size of segments has grown, up to two prepared segments
                 // still have the old size, which can be too small for the element.
                 if rotations == ROTATIONS_MAX {
                     return Err(LogError::Misuse("the groups' records leave no room in a segment"));
@@ -238,6 +237,19 @@ impl Shared {
 }
 
 impl State {
+    /// Makes new segments so large that an element of this size fits into half of one. An element
+    /// is atomic, so the log cannot split it between segments.
+    fn grow_segments_for(&mut self, element_bytes: usize) -> Result<(), LogError> {
+        let needed_bytes = 2 * (element_bytes as u64 + ELEMENT_MARGIN_BYTES);
+        if needed_bytes > SEGMENT_BYTES_MAX {
+            return Err(LogError::Misuse("an element has 512 MiB or more"));
+        }
+        if needed_bytes > self.segment_bytes {
+            self.segment_bytes = needed_bytes.next_power_of_two();
+        }
+        Ok(())
+    }
+
     pub(super) fn has_room(&self, buffer: &[u8], size_bytes: usize) -> bool {
         self.offset + (buffer.len() + size_bytes) as u64 <= self.active().size_bytes
     }

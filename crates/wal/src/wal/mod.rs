@@ -112,8 +112,8 @@ pub struct WalOptions {
     /// The id of a new log. Choose a random number, because the id must be unique. An existing log
     /// keeps its id. Every checksum includes the id, so that the log rejects files of other logs.
     pub log_id: u64,
-    /// Size of a segment, between 2 KiB and 1 GiB. Default 32 MiB. An element of a batch must fit
-    /// into half a segment.
+    /// Size of a segment, between 2 KiB and 1 GiB. Default 32 MiB. If an element of a batch does
+    /// not fit into half a segment, the log uses larger segments until it is opened again.
     pub segment_bytes: u64,
     /// Maximum number of segments in use before the log starts to copy old live entries to the
     /// newest segment. Default 4, minimum 1.
@@ -208,6 +208,8 @@ struct State {
     usage: Usage,
     /// The segments in order and without gaps. The last one is active.
     segments: VecDeque<Arc<Segment>>,
+    /// The size of new segments: [`WalOptions::segment_bytes`], or more after a large element.
+    segment_bytes: u64,
     /// The offset of the next write into the active segment.
     offset: u64,
     /// The LSN of the next frame.

@@ -82,7 +82,7 @@ pub(super) fn recover(disk: &dyn Disk, options: &WalOptions) -> Result<(u64, Sta
         disk.sync_names().map_err(io("sync of names"))?;
         replay
     };
-    replay.finish(segments).map(|state| (log_id, state))
+    replay.finish(segments, options).map(|state| (log_id, state))
 }
 
 /// Returns the numbers of all segments. The numbers must have no gaps. Also returns the names of
@@ -351,7 +351,11 @@ impl Replay {
 
     /// Removes the *torn tail* (an incomplete write at the end of the log), makes the rest of the
     /// log durable, and creates the state of the running log.
-    fn finish(self, mut segments: Vec<Arc<Segment>>) -> Result<State, LogError> {
+    fn finish(
+        self,
+        mut segments: Vec<Arc<Segment>>,
+        options: &WalOptions,
+    ) -> Result<State, LogError> {
         let io = |operation| move |error| LogError::from_io(operation, error);
         let end = self.end.ok_or(LogError::Misuse("a log without a segment"))?;
         let mut tail_bytes_cut = 0;
@@ -384,6 +388,7 @@ impl Replay {
             groups: self.groups,
             usage: self.usage,
             segments: segments.into(),
+            segment_bytes: options.segment_bytes,
             offset: end.offset as u64,
             next_lsn: end.lsn,
             durable_upto: end.lsn - 1,

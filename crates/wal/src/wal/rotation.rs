@@ -52,6 +52,11 @@ enum Job {
 }
 
 impl State {
+    /// Whether the file of a released segment can become a new segment.
+    fn can_reuse(&self, segment: &Segment) -> bool {
+        segment.size_bytes == self.segment_bytes && segment.number > self.scrub.condemned
+    }
+
     /// The live entries of all groups in a segment.
     fn entries_in(&self, segment: u32) -> Vec<(GroupId, Slot, RecordLocation)> {
         let all = self
@@ -345,7 +350,7 @@ impl Shared {
         });
         // The removal of a spare needs no sync, because a boot removes all spares.
         while state.is_low && state.spares.len() > 1
-            || state.spares.first().is_some_and(|(_, spare)| spare.number <= state.scrub.condemned)
+            || state.spares.first().is_some_and(|(_, spare)| !state.can_reuse(spare))
         {
             let spare = state.spares.remove(0);
             if MutexGuard::unlocked(state, || self.disk.remove(&spare.0)).is_err() {
@@ -381,28 +386,22 @@ impl Shared {
             let exhausted = io::Error::other("segment numbers are exhausted");
             LogError::from_io("preparation of a segment", exhausted)
         })?;
-        let condemned = state.scrub.condemned;
-        let spare = state.spares.pop_if(|(_, spare)| spare.number > condemned);
-        let recycled = spare.is_some();
+        let segment_bytes = state.segment_bytes;
+        let has_spare = state.spares.last().is_some_and(|(_, spare)| state.can_reuse(spare));
+        let spare = if has_spare { state.spares.pop() } else { None };
         // A gentle preparation can take a second on a busy machine. If the log waited for it, all
         // groups would stop, and their leaders would step down.
-        let urgent_from = state.offset + self.options.segment_bytes / 2;
+        let urgent_from = state.offset + segment_bytes / 2;
         let is_urgent = || {
             let state = self.state.lock();
             state.awaits_next || state.offset >= urgent_from
         };
         let segment = MutexGuard::unlocked(state, || {
             let spare = spare.map(|(name, segment)| (name, Arc::clone(&segment.file)));
-            segment::create(
-                &*self.disk,
-                self.stamp(number),
-                self.options.segment_bytes,
-                spare,
-                &is_urgent,
-            )
+            segment::create(&*self.disk, self.stamp(number), segment_bytes, spare, &is_urgent)
         })?;
         state.prepared.push_back(Arc::new(segment));
-        state.stats.segments_recycled += u64::from(recycled);
+        state.stats.segments_recycled += u64::from(has_spare);
         Ok(())
     }
 
@@ -416,8 +415,7 @@ impl Shared {
         let is_ample = MutexGuard::unlocked(state, || self.disk.own_space())
             .is_some_and(|space| space.has_room_for(AMPLE_SEGMENTS * segment.size_bytes));
         let reusable = state.spares.len() < if is_ample { SPARES_MAX } else { 1 }
-            && segment.size_bytes == self.options.segment_bytes
-            && segment.number > state.scrub.condemned
+            && state.can_reuse(&segment)
             && Arc::strong_count(&segment) == 1;
         let spare = reusable.then(|| segment::spare_name(segment.number));
         let operation = "removal of a segment";

@@ -90,7 +90,7 @@ impl Shared {
         for (group, (slot, place)) in all.filter(|(_, (_, place))| place.segment == oldest) {
             let cost_bytes = u64::from(place.len) + frame::OVERHEAD_BYTES_MAX as u64;
             // An entry from a run with larger segments stays until its group cuts it.
-            if left_bytes == 0 || cost_bytes > self.options.segment_bytes / 2 {
+            if left_bytes == 0 || cost_bytes > state.segment_bytes / 2 {
                 break;
             }
             left_bytes = left_bytes.saturating_sub(cost_bytes);

@@ -83,6 +83,27 @@ fn a_power_cut_loses_no_synced_entry() {
     }
 }
 
+#[test]
+fn a_power_cut_while_the_segments_grow_loses_no_synced_entry() {
+    let sizes = [600; 12].into_iter().chain([1_500, 600, 600, 9_000]).chain([3_000; 24]);
+    let batch = |(slot, size): (u64, usize)| {
+        let ops = vec![put(slot, 1, size), LogOp::CutBelow(Slot(slot))];
+        (vec![(GroupId(1), ops)], true)
+    };
+    let workload = Workload::of((1..).zip(sizes).map(batch).collect());
+    let elements = workload.elements();
+    let (whole, synced, _) = run_until_cut(&workload, u64::MAX);
+    assert_eq!(synced, elements.len());
+    for cut_at in 0..whole.operations() {
+        let (disk, synced, begun) = run_until_cut(&workload, cut_at);
+        for outcome in OUTCOMES {
+            let disk = disk.after_power_cut(outcome);
+            let held = reopen(&workload, &disk, synced, begun, &(cut_at, outcome));
+            finish(&workload, &open(&disk).unwrap(), &elements[held..]);
+        }
+    }
+}
+
 fn finish(workload: &Workload, log: &Wal, rest: &[Element]) {
     for element in rest {
         log.append(std::slice::from_ref(element)).unwrap();

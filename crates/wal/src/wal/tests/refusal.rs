@@ -176,13 +176,14 @@ fn a_full_disk_has_its_own_error() {
 }
 
 #[test]
-fn an_element_too_large_for_a_segment_is_refused() {
+fn an_element_too_large_for_the_largest_segment_is_refused() {
     let disk = FaultDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[(GROUP, vec![put(1, 1, 10)])]).unwrap();
     log.sync().unwrap();
     let before = log_contents(&log);
-    assert!(matches!(log.append(&[(GROUP, vec![put(2, 1, 1500)])]), Err(LogError::Misuse(_))));
+    let element = vec![put(2, 1, 1 << 20); 512];
+    assert!(matches!(log.append(&[(GROUP, element)]), Err(LogError::Misuse(_))));
     drop(log);
     assert_eq!(log_contents(&open(&disk).unwrap()), before);
 }

@@ -223,6 +223,19 @@ fn the_size_of_segments_can_change_at_a_restart() {
 }
 
 #[test]
+fn after_the_segments_have_grown_the_small_files_go_and_the_large_ones_are_reused() {
+    let disk = FaultDisk::default();
+    let log = open(&disk).unwrap();
+    write(&log, 1..60, 3);
+    log.append(&[(BUSY, vec![put(60, 1, 3000)])]).unwrap();
+    let recycled = log.stats().segments_recycled;
+    write(&log, 61..400, 3);
+    log.try_append(&[]).unwrap();
+    assert_eq!(log.size_bytes(), disk.files().len() as u64 * 8192);
+    assert!(log.stats().segments_recycled > recycled);
+}
+
+#[test]
 fn segments_are_prepared_in_the_background() {
     let directory = tempfile::tempdir().unwrap();
     let disk = Arc::new(RealDisk::open(directory.path()).unwrap());
