@@ -113,7 +113,8 @@ pub struct SlotRange {
 pub enum LogOp {
     /// Replaces the core's small durable record (term, vote, promises).
     Meta(Bytes),
-    /// Writes entries. Paxos can write slots out of order, and can overwrite entries.
+    /// Writes entries. Paxos can write slots out of order, and can overwrite entries. The log
+    /// ignores an entry below its [first slot](LogState::first).
     Put(Entries),
     /// Writes entries that were all accepted in one ballot. The log must store this ballot, but the
     /// state machine must not see it. Because the ballot is a separate field, the log and the state
@@ -124,15 +125,19 @@ pub enum LogOp {
         /// The entries.
         entries: Entries,
     },
-    /// Removes the entry at this slot and all later entries (Raft's conflict rule).
+    /// Removes the entry at this slot and all later entries (Raft's conflict rule). The first slot
+    /// stays.
     TruncateFrom(Slot),
-    /// Allows the log to delete the entries below the slot, because a durable checkpoint contains
-    /// their effects.
+    /// Removes the entries below the slot, because a durable checkpoint contains their effects. The
+    /// slot becomes the [first slot](LogState::first), unless that is already higher. It can be
+    /// beyond the last entry. The log may free the space later.
     CutBelow(Slot),
-    /// A snapshot was installed, so the log now starts after `meta.slot`.
+    /// A snapshot was installed. The first slot becomes `meta.slot + 1`, even if it was higher.
     ///
     /// - If the entry at `meta.slot` has the ballot `meta.ballot`, the log keeps the later entries.
-    /// - If that entry is missing or has another ballot, the log drops all entries.
+    /// - It also keeps them if the last `Reset` had the same slot and ballot, and the log still
+    ///   begins right after that slot. A node can repeat a `Reset` after a crash.
+    /// - Otherwise the log drops all entries.
     ///
     /// Boxed because this operation is rare, and the other operations are small.
     Reset(Box<SnapshotMeta>),
@@ -163,9 +168,9 @@ pub struct LogState {
     pub meta: Bytes,
     /// The last [`LogOp::Reset`]. `None` if there was no `Reset`.
     pub reset: Option<SnapshotMeta>,
-    /// The lowest slot that the log can hold. A new log starts at slot 1. Each [`LogOp::CutBelow`]
-    /// and each `Reset` can raise this slot.
+    /// The lowest slot that the log can hold. A new log starts at slot 1. A [`LogOp::CutBelow`]
+    /// can raise this slot, and a `Reset` sets it.
     pub first: Slot,
-    /// The last slot that was written and not truncated. `first - 1` if there is none.
+    /// The highest slot that has an entry. `first - 1` if there is none.
     pub last: Slot,
 }

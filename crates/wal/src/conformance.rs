@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use conclave_consensus::{
     Ballot, Entry, GroupId, Kind, LogOp, LogSlice, LogState, Membership, NodeId, ProposalId,
-    ReplicaId, Slot, SlotRange, SnapshotMeta,
+    ReplicaId, Settings, Slot, SlotRange, SnapshotMeta,
 };
 
 use crate::{HOST_GROUP, LogError, LogStore, destruction, is_destroyed};
@@ -18,8 +18,7 @@ pub type LogBoot<'a> = Box<dyn FnMut() -> Arc<dyn LogStore> + 'a>;
 pub type LogContents = BTreeMap<GroupId, (LogState, Vec<Entry>)>;
 
 /// Tests a log against the contract of [`LogStore`]. Each call of `fresh` must return a function
-/// that opens a new, empty log. If the log limits the size of a batch element, the limit must be at
-/// least 16 KiB.
+/// that opens a new, empty log.
 ///
 /// # Panics
 /// At the first violation.
@@ -38,6 +37,7 @@ pub fn log_store<'a>(fresh: &dyn Fn() -> LogBoot<'a>) {
     a_destroyed_log_stays_destroyed_until_it_is_forgotten(fresh());
     a_group_can_return_after_its_log_was_forgotten(fresh());
     large_entries_are_kept(fresh());
+    an_element_can_be_as_large_as_a_core_makes_it(fresh());
     reads_and_writes_can_run_together(fresh());
     random_operations_agree_with_a_model(fresh());
 }
@@ -380,6 +380,7 @@ fn a_group_can_return_after_its_log_was_forgotten(mut boot: LogBoot<'_>) {
             log = boot();
         }
         assert!(log.forget(GROUP));
+        assert_eq!(log.groups(), [], "`forget` must delete the group, which its default does not");
     }
 }
 
@@ -395,6 +396,16 @@ fn large_entries_are_kept(mut boot: LogBoot<'_>) {
     }
     drop(log);
     assert_eq!(entries(&*boot(), GROUP), (37..=40).map(large).collect::<Vec<_>>());
+}
+
+fn an_element_can_be_as_large_as_a_core_makes_it(mut boot: LogBoot<'_>) {
+    let payload = Bytes::from(vec![7; Settings::default().entry_bytes_max]);
+    let large = [1, 2].map(|slot| Entry { payload: payload.clone(), ..entry(slot, 1) });
+    let log = boot();
+    write(&log, large.iter().map(|entry| LogOp::Put(entry.clone().into())).collect());
+    drop(log);
+    // `assert_eq!` would print 16 MiB.
+    assert!(entries(&*boot(), GROUP) == large, "two entries of the largest size survive");
 }
 
 fn reads_and_writes_can_run_together(mut boot: LogBoot<'_>) {

@@ -11,16 +11,27 @@ use crate::{disk_space::is_full, is_destroyed};
 /// same time.
 ///
 /// Group 0 ([`HOST_GROUP`]) belongs to the host. Its `Meta` record contains the node's own data.
+///
+/// [`LogOp`] says what each operation does. Every method that reads sees all completed appends,
+/// whether they are synced or not. Test your implementation with
+/// [`conformance::log_store`](crate::conformance::log_store).
 pub trait LogStore: Send + Sync + fmt::Debug {
-    /// All groups that have written to the log, ordered by id.
+    /// All groups that have written to the log, ordered by id. An element without operations writes
+    /// nothing.
     fn groups(&self) -> Vec<GroupId>;
 
     /// The state of a group's log after the last append. Before the first append, the result is the
     /// state that the log had when it was opened.
+    ///
+    /// An unknown group has `first: Slot(1)` and `last: Slot(0)`. This differs from
+    /// `LogState::default()`.
     fn state(&self, group: GroupId) -> LogState;
 
     /// Appends operations in order. Each element of the batch has the operations of one group, and
     /// is atomic. The operations are durable only after [`sync`](Self::sync).
+    ///
+    /// Accept elements of any size, because an error stops the node. With the default settings, an
+    /// element has up to about 8 MiB of entries.
     ///
     /// # Errors
     /// After an error the log refuses all calls, because it is unknown how much was written.
@@ -45,11 +56,19 @@ pub trait LogStore: Send + Sync + fmt::Debug {
     /// After any other error, the log refuses all calls permanently.
     fn sync(&self) -> Result<(), LogError>;
 
-    /// Reads consecutive entries, starting at `range.from`: at most `bytes_max` bytes, but at least
-    /// one entry.
+    /// Reads consecutive entries, starting at `range.from`. The result ends before `range.to`, at
+    /// the first slot without an entry, or where the sum of
+    /// [`Entry::size_bytes`](conclave_consensus::Entry::size_bytes) would exceed `bytes_max`. It has
+    /// at least one entry.
+    ///
+    /// Returns [`LogSlice::Compacted`] if `range.from` is below the group's
+    /// [first slot](LogState::first). This is no error: the log was cut while the read waited, and
+    /// the replica that needs the entries fetches a snapshot.
     ///
     /// # Errors
-    /// If the read finds damage, or if there is no entry at `range.from`.
+    /// * [`LogError::Misuse`] if the group is unknown, if the range is empty, or if `range.from` is
+    ///   not below the first slot and has no entry. The log stays usable.
+    /// * Other errors if the read fails or finds damage. The node then stops.
     fn read(
         &self,
         group: GroupId,
@@ -79,8 +98,10 @@ pub trait LogStore: Send + Sync + fmt::Debug {
 
     /// Forgets a [destroyed](crate::destruction()) log, so that no trace of the group remains.
     /// Returns false if the group has a log that is not destroyed. If the node restarts soon after
-    /// this call, the destroyed log can reappear. In that case, repeat the call. The default
-    /// implementation deletes nothing.
+    /// this call, the destroyed log can reappear. In that case, repeat the call.
+    ///
+    /// The default implementation deletes nothing, so the group's id can never be used again. Such
+    /// a log fails one case of the test suite. Implement this method to pass it.
     fn forget(&self, group: GroupId) -> bool {
         !self.groups().contains(&group) || is_destroyed(&self.state(group))
     }
