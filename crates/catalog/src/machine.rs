@@ -104,6 +104,10 @@ impl StateMachine for Machine {
         }
     }
 
+    fn begins_equal(&self) -> bool {
+        true
+    }
+
     fn last_applied(&self) -> Option<Slot> {
         Some(self.applied)
     }

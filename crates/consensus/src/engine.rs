@@ -575,6 +575,12 @@ pub trait Consensus: Send + fmt::Debug {
         let _ = self.step(now, Input::Suspect(node));
     }
 
+    /// The size of the largest payload that this core accepts as a leader. A host refuses a larger
+    /// command at once, on any node. The default is no limit.
+    fn entry_bytes_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// The size of the entries that the core keeps in memory. The default is 0.
     fn memory_bytes(&self) -> usize {
         0

@@ -41,8 +41,9 @@ pub struct Settings {
     /// larger than this limit gets its own write. Logs limit the size of a write, because each
     /// write is atomic. Default 8 MiB.
     pub batch_bytes_max: usize,
-    /// Maximum payload size of one proposal. The leader refuses larger proposals with `TooLarge`.
-    /// Default 4 MiB.
+    /// Maximum payload size of one proposal. Larger proposals fail with `TooLarge`. Give all
+    /// replicas the same value: a follower whose value is higher than the leader's reports the
+    /// leader's refusal as `Busy`. The transport must be able to carry an entry. Default 4 MiB.
     pub entry_bytes_max: usize,
     /// Maximum number of read barriers that wait on this replica. The replica refuses further read
     /// barriers with `Busy`. Default 65,536.

@@ -212,6 +212,11 @@ impl<M: Machine> StateMachine for Replicated<M> {
         let _ = self.shared.changes.send(());
     }
 
+    /// A node that joins fetches the group's first state before it starts.
+    fn begins_equal(&self) -> bool {
+        true
+    }
+
     fn last_applied(&self) -> Option<Slot> {
         Some(self.applied)
     }

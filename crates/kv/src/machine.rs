@@ -402,6 +402,10 @@ impl StateMachine for Machine {
         std::mem::take(&mut self.late)
     }
 
+    fn begins_equal(&self) -> bool {
+        true
+    }
+
     fn last_applied(&self) -> Option<Slot> {
         Some(self.applied)
     }

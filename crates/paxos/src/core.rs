@@ -100,7 +100,7 @@ pub(crate) struct BallotState {
     pub(crate) leaving: Vec<Leaving>,
 }
 
-/// One Multi-Paxos replica of one group. See the [crate's documentation](crate).
+/// One Multi-Paxos replica of one group. See [how to drive it](crate::docs::driving).
 #[derive(Clone, Debug)]
 pub struct Paxos {
     pub(crate) id: ReplicaId,
@@ -569,6 +569,10 @@ impl Consensus for Paxos {
     /// and get it chosen.
     fn loss_rule(&self) -> Option<LossRule> {
         self.is_leader().then(|| LossRule::SlotBySlot(self.log.last()))
+    }
+
+    fn entry_bytes_max(&self) -> usize {
+        self.settings.entry_bytes_max
     }
 
     fn memory_bytes(&self) -> usize {

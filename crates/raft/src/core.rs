@@ -96,7 +96,7 @@ pub(crate) struct TermState {
     pub(crate) leaving: Vec<Leaving>,
 }
 
-/// One Raft replica of one group. See the [crate's documentation](crate).
+/// One Raft replica of one group. See [how to drive it](crate::docs::driving).
 #[derive(Clone, Debug)]
 pub struct Raft {
     pub(crate) id: ReplicaId,
@@ -472,6 +472,10 @@ impl Consensus for Raft {
             Role::Leader(leader) => Some(LossRule::At(leader.protocol.began_at)),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => None,
         }
+    }
+
+    fn entry_bytes_max(&self) -> usize {
+        self.settings.entry_bytes_max
     }
 
     fn memory_bytes(&self) -> usize {

@@ -95,6 +95,16 @@ pub trait StateMachine: Send + fmt::Debug {
         None
     }
 
+    /// Whether every replica has the same state before the first entry, for example an empty one. A
+    /// new member can then build its state from the log alone.
+    ///
+    /// The default is false, because the first replica may have begun with an existing database. A
+    /// new member then always begins with a snapshot, unless [`receive`](Self::receive) fails at
+    /// its start.
+    fn begins_equal(&self) -> bool {
+        false
+    }
+
     /// Size of the changes in memory that are not in a durable checkpoint yet. The host uses this
     /// number to decide when to take the next checkpoint.
     fn pending_bytes(&self) -> usize;

@@ -254,6 +254,10 @@ impl<M: Archived> StateMachine for Tap<M> {
         self.machine.take_late_replies()
     }
 
+    fn begins_equal(&self) -> bool {
+        self.machine.begins_equal()
+    }
+
     fn last_applied(&self) -> Option<Slot> {
         self.machine.last_applied()
     }

@@ -103,6 +103,11 @@ impl Core {
         self.ask(|core| core.loss_rule()).flatten()
     }
 
+    #[inline]
+    pub(super) fn entry_bytes_max(&self) -> usize {
+        self.ask(|core| core.entry_bytes_max()).unwrap_or(usize::MAX)
+    }
+
     /// Counts the core's entries in `share`, and tells the core how much it may hold.
     pub(super) fn keep_within(&mut self, now: Time, share: &mut Share) {
         if let Some(bytes) = self.ask(|core| core.memory_bytes()) {

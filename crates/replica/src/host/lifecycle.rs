@@ -64,6 +64,8 @@ impl Host {
             fetch: None,
             kept_fetch: None,
             fetch_after: Time(0),
+            fetch_warning_at: None,
+            needs_first_state: false,
             generation,
             unknown_node: None,
             unpark_at: None,

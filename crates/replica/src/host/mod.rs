@@ -166,6 +166,11 @@ struct Group {
     kept_fetch: Option<(Box<Fetch>, Time)>,
     /// After a failed fetch, the next fetch does not start before this time.
     fetch_after: Time,
+    /// From this time on, a failed fetch causes a warning.
+    fetch_warning_at: Option<Time>,
+    /// Whether the replica takes no entries until it has a snapshot. See
+    /// [`Host::begin_with_snapshot`].
+    needs_first_state: bool,
     generation: u64,
     unknown_node: Option<UnknownNode>,
     /// The time at which the host proposes the parked commands again. Set if commands are parked
@@ -298,10 +303,7 @@ impl Host {
                     self.packet(from, packet);
                 }
             }
-            HostInput::Propose { group, batch } => {
-                let until = self.now.after(self.config.parked_for);
-                self.propose(group, batch, until);
-            }
+            HostInput::Propose { group, batch } => self.propose_new(group, batch),
             HostInput::ProposeIn { group, ballot, proposal } => {
                 self.propose_in(group, ballot, proposal)
             }
@@ -501,11 +503,19 @@ impl Host {
             return;
         }
         let named = g.addresses.names(replica);
-        if self.offer(group, Input::Message(message))
-            && !named
-            && let Some(g) = self.groups.get_mut(group)
-        {
+        let needs_first_state = g.needs_first_state;
+        // To the cores, this is a lost message. The leader's heartbeats have no entries.
+        if needs_first_state && !message.entries.is_empty() {
+            return;
+        }
+        if !self.offer(group, Input::Message(message)) {
+            return;
+        }
+        if !named && let Some(g) = self.groups.get_mut(group) {
             g.addresses.heard(replica, from);
+        }
+        if needs_first_state {
+            self.fetch(group, Slot(1), &[replica]);
         }
     }
 

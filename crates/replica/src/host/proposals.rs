@@ -20,6 +20,18 @@ use crate::{HostEffect, ProposeError, ReconfigureError};
 const UNPARK_AFTER: Duration = Duration::from_millis(50);
 
 impl Host {
+    /// Proposes the commands of this node's clients. A command that is too large fails here. The
+    /// leader would refuse it too, but together with the other clients' commands in its batch.
+    pub(super) fn propose_new(&mut self, group: GroupId, mut batch: Vec<Proposal>) {
+        let bytes_max = self.groups.get(group).map_or(usize::MAX, |g| g.core.entry_bytes_max());
+        for large in batch.extract_if(.., |proposal| proposal.payload.len() > bytes_max) {
+            self.fail(large.id, ProposeError::TooLarge);
+        }
+        if !batch.is_empty() {
+            self.propose(group, batch, self.now.after(self.config.parked_for));
+        }
+    }
+
     /// Proposes a batch. The batch fails if no leader is found by the time `until`.
     pub(super) fn propose(&mut self, group: GroupId, batch: Vec<Proposal>, until: Time) {
         let Some(g) = self.groups.get_mut(group) else {

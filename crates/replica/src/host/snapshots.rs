@@ -22,6 +22,10 @@ const UNKNOWN_NODE_PAUSE: Duration = Duration::from_secs(10);
 /// just the space that the failed fetch had used.
 const FULL_PAUSE: u32 = 40;
 
+/// The host warns about a failed fetch only after it has needed a snapshot for this long, and then
+/// again at this interval. A first refusal is normal: the source begins a checkpoint then.
+const WARN_AFTER: Duration = Duration::from_secs(20);
+
 /// A node that fetches a snapshot, but is not a known member of the group.
 #[derive(Debug)]
 pub(super) struct UnknownNode {
@@ -32,6 +36,15 @@ pub(super) struct UnknownNode {
 }
 
 impl Host {
+    /// Makes a new member of a group begin with a snapshot, even if the leader still has the whole
+    /// log. The log lacks the data with which the group's first replica began. Call this right
+    /// after [`add_group`](Self::add_group), for a replica with an empty log and no checkpoint.
+    pub fn begin_with_snapshot(&mut self, group: GroupId) {
+        if let Some(g) = self.groups.get_mut(group) {
+            g.needs_first_state = true;
+        }
+    }
+
     /// Fetches a snapshot for the core. If a fetch is already running, only adds more sources to
     /// that fetch.
     pub(super) fn fetch(&mut self, group: GroupId, at_least: Slot, from: &[ReplicaId]) {
@@ -70,6 +83,7 @@ impl Host {
         let (now, timeout) = (self.now, self.config.piece_timeout);
         let Some(g) = self.groups.get_mut(group) else { return };
         self.fetches += 1;
+        g.fetch_warning_at.get_or_insert(now.after(WARN_AFTER));
         // Each fetch stores its data in a new state directory (a *generation*). So late writes of
         // an abandoned fetch cannot affect a later fetch.
         g.generation += 1;
@@ -121,6 +135,15 @@ impl Host {
                     return;
                 }
                 FetchStep::GiveUp => {
+                    if g.fetch_warning_at.is_some_and(|at| at <= self.now) {
+                        g.fetch_warning_at = Some(self.now.after(WARN_AFTER));
+                        tracing::warn!(
+                            %group,
+                            pieces = have.pieces,
+                            "cannot fetch a snapshot, because no node sends the next piece; the \
+                             replica keeps trying: see the log of the leader"
+                        );
+                    }
                     if have.pieces > 0 {
                         let until = self.now.after(self.config.piece_timeout * KEPT_FOR);
                         g.kept_fetch = g.fetch.take().map(|fetch| (fetch, until));
@@ -149,6 +172,8 @@ impl Host {
     pub(super) fn end_fetch(&mut self, group: GroupId) {
         let Some(g) = self.groups.get_mut(group) else { return };
         self.touched.add(group, g);
+        g.needs_first_state = false;
+        g.fetch_warning_at = None;
         let kept = g.kept_fetch.take().map(|(fetch, _)| fetch);
         for fetch in g.fetch.take().into_iter().chain(kept) {
             self.effects.push(HostEffect::ForgetFetch { group, fetch: fetch.id() });

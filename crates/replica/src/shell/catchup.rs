@@ -3,7 +3,7 @@
 //! Each read and each piece has about 1 MiB, and a group has only a few reads at a time. The thread
 //! does all waiting reads, serves one piece, and looks for jobs again. So all groups take turns.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use conclave_consensus::{GroupId, LogReadId, NodeId, SlotRange, Time};
 use conclave_fair::Resource;
@@ -18,6 +18,9 @@ use super::{
     upkeep::Chore,
 };
 use crate::{HostInput, PieceRequest, SnapshotTransfers, SnapshotTurn, isolation};
+
+/// The thread logs a warning if a piece takes this long. By default, a fetch gives up then.
+const SLOW_PIECE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) enum CatchupJob {
@@ -94,6 +97,15 @@ fn serve(shared: &Shared, transfers: &mut SnapshotTransfers, opened: &mut Opened
     };
     if let Packet::SnapshotPiece { group, fetch, after, body, last } = &packet {
         add_work(shared, *group, Resource::Snapshots, began);
+        let took = clock::now().since(began);
+        if took >= SLOW_PIECE {
+            tracing::warn!(
+                %group,
+                piece = after.pieces,
+                ?took,
+                "a piece of a snapshot took long to read; lagging replicas have waited for it"
+            );
+        }
         if let Some(error) = error {
             tracing::warn!(%group, %error, "snapshot cannot be read");
         } else if body.is_empty() && after.pieces == 0 {
@@ -108,7 +120,7 @@ fn serve(shared: &Shared, transfers: &mut SnapshotTransfers, opened: &mut Opened
             piece = after.pieces,
             bytes = body.len(),
             last,
-            took = ?clock::now().since(began),
+            ?took,
             "snapshot piece served"
         );
     }

@@ -117,13 +117,17 @@ async fn step_on(shared: &Arc<Shared>, mut host: Host, mut groups: Groups<Arc<Gr
                 // Sending fails if the caller has given up.
                 ShellInput::Status { group, answer } => drop(answer.send(host.status(group))),
                 ShellInput::Add(added) => {
-                    let Added { group, core, generation, applier, answer } = *added;
+                    let Added { group, core, generation, needs_first_state, applier, answer } =
+                        *added;
                     // Proposals for an earlier replica of the group must not reach the new one. The
                     // host does not have the group yet, so it refuses them.
                     if let Some(stale) = proposals.remove(group.id) {
                         host.step(now, stale);
                     }
                     host.add_isolated_group(group.id, core, generation);
+                    if needs_first_state {
+                        host.begin_with_snapshot(group.id);
+                    }
                     host.deliver_early(now, group.id);
                     host.share_memory(group.id, shared.entries_share(&group));
                     apply::add(shared, Arc::clone(&group), applier);

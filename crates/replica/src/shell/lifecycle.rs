@@ -72,6 +72,7 @@ impl Handle {
             shared.groups.remove(&group);
             return Err(AddError::Destroyed(group.id));
         }
+        let needs_first_state = setup.needs_first_state();
         let GroupSetup { core, machine, state, .. } = setup;
         if let Some(greetings) = shared.greetings.get() {
             greetings.add_replica(&*core);
@@ -80,7 +81,14 @@ impl Handle {
         let applier = Applier::new(machine, state, shared.checkpoint).spread(group.id);
         let (answer, is_added) = oneshot::channel();
         let applier = Box::new(applier);
-        let added = Added { group: Arc::clone(&group), core, generation, applier, answer };
+        let added = Added {
+            group: Arc::clone(&group),
+            core,
+            generation,
+            needs_first_state,
+            applier,
+            answer,
+        };
         shared.inbox.push(ShellInput::Add(Box::new(added)));
         is_added.await.map_err(|_| {
             shared.groups.remove(&group);

@@ -20,6 +20,31 @@ pub struct GroupSetup {
     pub state: SnapshotMeta,
 }
 
+impl GroupSetup {
+    /// Whether the replica is a new member that must
+    /// [begin with a snapshot](crate::Host::begin_with_snapshot).
+    pub(super) fn needs_first_state(&self) -> bool {
+        let status = self.core.status();
+        let is_new_member = status.last == Slot(0)
+            && self.state.slot == Slot(0)
+            && !self.state.config.nodes.contains_key(&status.replica);
+        if !is_new_member || self.machine.begins_equal() {
+            return false;
+        }
+        // A machine without snapshots can only replay the log. Dropping the sink deletes its data.
+        let sink = self.machine.receive(self.state.generation + 1);
+        if let Err(error) = &sink {
+            tracing::warn!(
+                group = %self.group,
+                %error,
+                "the state machine cannot receive a snapshot, so this new member replays the log; \
+                 it must begin with the same state as the group's first replica"
+            );
+        }
+        sink.is_ok()
+    }
+}
+
 /// The reason why a shell does not start with the given groups.
 /// [`Prepared::start`](super::Prepared::start) returns this error inside an [`io::Error`] of the
 /// kind `InvalidInput`.

@@ -175,6 +175,7 @@ pub(super) struct Added {
     pub(super) group: Arc<Group>,
     pub(super) core: Box<dyn Consensus>,
     pub(super) generation: u64,
+    pub(super) needs_first_state: bool,
     pub(super) applier: Box<Applier>,
     /// The host's task answers on this channel as soon as the group is running.
     pub(super) answer: oneshot::Sender<()>,

@@ -74,8 +74,13 @@ impl Prepared {
         let _ = shared.transport.set(transport);
         let _ = shared.log.set(Arc::clone(&log));
         let mut host = Host::new(config.host);
-        for GroupSetup { group, core, machine, state } in groups {
+        for setup in groups {
+            let needs_first_state = setup.needs_first_state();
+            let GroupSetup { group, core, machine, state } = setup;
             host.add_group(group, core, state.generation);
+            if needs_first_state {
+                host.begin_with_snapshot(group);
+            }
             let Some(known) = shared.groups.read(group, Arc::clone) else { continue };
             host.share_memory(group, shared.entries_share(&known));
             apply::add(&shared, known, Box::new(Applier::new(machine, state, config.checkpoint)));

@@ -12,6 +12,9 @@ use super::{BYTES_INFLIGHT_MAX, Chain, PIECES_INFLIGHT_MAX, REPLAY_BYTES};
 /// Maximum number of streams of a group. Each stream sends the snapshot to one replica. If one more
 /// replica starts to fetch, the server drops the stream that it has used least recently.
 const STREAMS_MAX: usize = 4;
+/// A stream passes to a later fetch of its node only until this many sweeps have happened. After
+/// that, a node that cannot use the stream's checkpoint gets the newest one.
+const SWEEPS_TO_PASS_ON: u8 = 2;
 /// Target size of a piece.
 pub(super) const PIECE_BYTES: usize = 1 << 20;
 
@@ -84,7 +87,7 @@ impl SnapshotServer {
         request: PieceRequest,
         open: &mut dyn FnMut() -> Option<Box<dyn SnapshotSource>>,
     ) -> Result<Served, StateError> {
-        let found = self.streams.iter().position(|s| s.to == to && s.fetch == request.fetch);
+        let found = self.streams.iter().position(|stream| stream.can_serve(to, request));
         let mut stream = match found {
             Some(at) => self.streams.remove(at),
             None => {
@@ -105,9 +108,9 @@ impl SnapshotServer {
         Ok(served)
     }
 
-    /// Whether the server can continue this fetch without opening a checkpoint.
-    pub(super) fn has_stream(&self, to: NodeId, fetch: u64) -> bool {
-        self.streams.iter().any(|stream| stream.to == to && stream.fetch == fetch)
+    /// Whether the server can answer this request without opening a checkpoint.
+    pub(super) fn has_stream(&self, to: NodeId, request: PieceRequest) -> bool {
+        self.streams.iter().any(|stream| stream.can_serve(to, request))
     }
 
     /// Whether no replica is fetching.
@@ -123,7 +126,10 @@ impl SnapshotServer {
 
     /// Drops the streams that have had no request since the last call. Call this method regularly.
     pub fn sweep(&mut self) {
-        self.streams.retain_mut(|stream| std::mem::take(&mut stream.asked));
+        self.streams.retain_mut(|stream| {
+            stream.sweeps = stream.sweeps.saturating_add(1);
+            std::mem::take(&mut stream.asked)
+        });
     }
 }
 
@@ -147,6 +153,7 @@ struct Stream {
     kept_bytes: usize,
     /// Whether the receiver has requested a piece since the last call of [`SnapshotServer::sweep`].
     asked: bool,
+    sweeps: u8,
 }
 
 #[derive(Debug)]
@@ -179,11 +186,24 @@ impl Stream {
             kept: VecDeque::new(),
             kept_bytes: 0,
             asked: true,
+            sweeps: 0,
         }))
     }
 
+    /// A stream serves its fetch, and also a later fetch of the same node while it still has its
+    /// first piece. If that piece takes a minute to read, the fetch that asked for it has ended
+    /// long before. With a new stream for each fetch, the node would never get a piece.
+    fn can_serve(&self, to: NodeId, request: PieceRequest) -> bool {
+        let can_begin = request.have.pieces == 0
+            && self.sweeps < SWEEPS_TO_PASS_ON
+            && self.kept.front().is_some_and(|kept| kept.after.pieces == 0)
+            && self.chain.prefix().slot >= request.at_least.0;
+        self.to == to && (self.fetch == request.fetch || can_begin)
+    }
+
     fn serve(&mut self, request: PieceRequest, piece_bytes: usize) -> Result<Served, StateError> {
-        let PieceRequest { piece, have, .. } = request;
+        let PieceRequest { fetch, piece, have, .. } = request;
+        self.fetch = fetch;
         self.asked = true;
         if have.pieces > self.chain.prefix().pieces {
             // The receiver got some pieces from another source, or from this source before a

@@ -213,6 +213,28 @@ fn unused_streams_are_dropped_and_at_most_four_nodes_are_served() {
     assert_eq!(server.askers(), [5]);
 }
 
+#[test]
+fn a_later_fetch_gets_the_first_piece_that_was_read_for_an_earlier_one() {
+    let (old, new) = (small(9, 1, 30), small(12, 2, 30));
+    let slot_of_second_fetch = |at_least, sweeps| {
+        let mut server = SnapshotServer::default();
+        let first = Receiver::default().asks(0);
+        serve(&mut server, &old, first);
+        for _ in 0..sweeps {
+            server.sweep();
+            serve(&mut server, &old, first);
+        }
+        match serve(&mut server, &new, PieceRequest { fetch: 2, at_least: Slot(at_least), ..first })
+        {
+            Served::Piece { after, .. } => after.slot,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(slot_of_second_fetch(9, 1), 9);
+    assert_eq!(slot_of_second_fetch(10, 1), 12, "the node needs a later slot");
+    assert_eq!(slot_of_second_fetch(9, 2), 12, "the node has had its chance to use the stream");
+}
+
 /// The receiver switches between two sources whose snapshots have the same slot but different data.
 /// The sources also restart, and pieces arrive late. The stored data must always be the start of
 /// one of the two snapshots.

@@ -133,8 +133,9 @@ impl SnapshotTransfers {
         is_open: impl Fn(GroupId) -> bool,
     ) -> Option<GroupId> {
         self.sweep(now);
-        self.turns.pause_next_if(|to, group, fetch| {
-            !is_open(group) && !self.servers.get(&group).is_some_and(|of| of.has_stream(to, fetch))
+        self.turns.pause_next_if(|to, group, request| {
+            !is_open(group)
+                && !self.servers.get(&group).is_some_and(|server| server.has_stream(to, request))
         })
     }
 

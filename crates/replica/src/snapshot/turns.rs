@@ -41,14 +41,14 @@ impl Turns {
         self.paused.retain(|place| place.group != group);
     }
 
-    /// Pauses the next node if `must_wait` accepts its fetch. Returns the group of this fetch.
+    /// Pauses the next node if `must_wait` accepts its request. Returns the request's group.
     pub(super) fn pause_next_if(
         &mut self,
-        must_wait: impl FnOnce(NodeId, GroupId, u64) -> bool,
+        must_wait: impl FnOnce(NodeId, GroupId, PieceRequest) -> bool,
     ) -> Option<GroupId> {
         let next = self.ready.front()?;
         let group =
-            must_wait(next.to, next.group, next.requests.front()?.fetch).then_some(next.group)?;
+            must_wait(next.to, next.group, *next.requests.front()?).then_some(next.group)?;
         self.paused.extend(self.ready.pop_front());
         Some(group)
     }

@@ -13,6 +13,8 @@ mod checkpoints;
 mod fixture;
 mod groups;
 mod isolation;
+mod joining;
+mod large_commands;
 mod lifecycle;
 mod lost_logs;
 mod membership;
