@@ -13,8 +13,8 @@ const CONFORMANCE: &str = "crates/consensus/src/conformance";
 pub(super) fn check(findings: &mut Vec<String>) -> Result<()> {
     for protocol in PROTOCOLS {
         let folder = workspace::root().join("crates").join(protocol);
-        let docs =
-            std::fs::read_to_string(folder.join("src/lib.rs")).context("reading the rules")?;
+        let docs = std::fs::read_to_string(folder.join("src/docs/rules.rs"))
+            .context("reading the rules")?;
         let tests = [folder.join("tests/suite"), workspace::root().join(CONFORMANCE)];
         let shown = |name: &str| tests.iter().any(|folder| has_test(folder, name));
         findings.extend(wrong(&docs, shown).into_iter().map(|why| format!("{protocol}: {why}")));

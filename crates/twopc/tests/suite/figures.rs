@@ -1,14 +1,14 @@
 //! Counts the messages and durable writes of a transaction until its caller has the answer. Checks
-//! that the table in the README shows the same numbers.
+//! that the table in the overview shows the same numbers.
 
 use std::fmt::Write as _;
 
 use super::group::{Costs, run};
 
-const README: &str = include_str!("../../README.md");
+const OVERVIEW: &str = include_str!("../../src/docs/overview.rs");
 
 #[test]
-fn the_readme_table_matches_the_code() {
+fn the_documented_table_matches_the_code() {
     let mut table = String::from(
         "| transaction | messages | durable writes | messages in a row | writes in a row \
          |\n|---|---|---|---|---|\n",
@@ -29,5 +29,5 @@ fn the_readme_table_matches_the_code() {
         let (hops, syncs) = (in_messages.time, in_writes.time);
         writeln!(table, "| {name} | {messages} | {writes} | {hops} | {syncs} |").unwrap();
     }
-    assert!(README.contains(&table), "README.md should say:\n{table}");
+    assert!(OVERVIEW.replace("//! ", "").contains(&table), "the overview should say:\n{table}");
 }

@@ -1,5 +1,5 @@
 //! Tests each rule of the protocol, also with invalid input. Compares the locks with a simple
-//! model, and checks the costs that the README states.
+//! model, and checks the costs that the overview states.
 
 #![allow(clippy::unwrap_used)] // A failed unwrap shows where the test failed.
 

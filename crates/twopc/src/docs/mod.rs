@@ -1,0 +1,4 @@
+//! The guide to this crate. These modules contain no code.
+
+pub mod overview;
+pub mod rules;
