@@ -14,7 +14,7 @@ use crate::metadata::Metadata;
 const LINES_MAX: usize = 800;
 /// The only crates with unsafe code. The storage needs some operations on memory and files that the
 /// standard library lacks. The testbed switches stacks, and replaces functions of the C library.
-const MAY_BE_UNSAFE: [&str; 2] = ["conclave-storage", "testbed"];
+const MAY_BE_UNSAFE: [&str; 2] = ["conclave-storage", "conclave-testbed"];
 /// Functions that only the platform and tests may call, each with the reason.
 const FORBIDDEN: [(&str, &str); 3] = [
     (concat!("std::process::", "exit("), "it skips destructors: return an ExitCode from main"),
@@ -188,7 +188,7 @@ fn rust_source(file: &str, text: &str, findings: &mut Vec<String>) {
             if code.contains(call)
                 && number < lines
                 && !file.contains("tests")
-                && !is_in(&["crates/platform/"])
+                && !is_in(&["crates/platform/", "crates/embed-test/"])
             {
                 findings.push(format!("{file}:{}: do not use `{call}`: {why}", number + 1));
             }

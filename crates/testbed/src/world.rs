@@ -141,7 +141,8 @@ pub fn run_test<T: Outcome>(test: impl AsyncFnOnce() -> T + Send + 'static) -> T
         return Runtime::with_threads(2).expect("a runtime starts").block_on(test());
     }
     let name = thread::current().name().unwrap_or_default().to_owned();
-    let command = format!("CONCLAVE_SEED={} cargo xtask test {name}", seed());
+    let runner = env::var("CONCLAVE_TEST_RUNNER").unwrap_or_else(|_| "cargo test".to_owned());
+    let command = format!("CONCLAVE_SEED={} {runner} {name}", seed());
     Run { seed: seed(), limit: Duration::from_secs(1_800), command }.execute(test)
 }
 
@@ -169,10 +170,10 @@ impl Run {
         result.lock().take().expect("the main function has returned")
     }
 
+    #[allow(clippy::disallowed_methods, reason = "the platform itself needs a real thread")]
     fn execute_erased(self, main: Box<dyn FnOnce() -> u8 + Send>) {
-        static HOOKS: Once = Once::new();
-        HOOKS.call_once(|| {
-            log::install();
+        static HOOK: Once = Once::new();
+        HOOK.call_once(|| {
             let previous = panic::take_hook();
             panic::set_hook(Box::new(move |panic| {
                 previous(panic);
@@ -187,7 +188,9 @@ impl Run {
         }
     }
 
+    #[allow(clippy::disallowed_methods, reason = "this is the runtime of the platform")]
     fn on_this_thread(&self, main: Box<dyn FnOnce() -> u8 + Send>) -> Result<(), &'static str> {
+        let _collecting = log::collect();
         STATE.set(Some(State { random: self.seed, elapsed: Duration::ZERO, trace: 0, events: 0 }));
         storage().install();
         conclave_ports::simulate();

@@ -7,7 +7,8 @@ use std::{
 
 use conclave_platform::process::Output;
 use tracing::{
-    Event, Level, Metadata, Subscriber,
+    Dispatch, Event, Level, Metadata, Subscriber,
+    dispatcher::{self, DefaultGuard},
     field::{Field, Visit},
     span::{Attributes, Id, Record},
 };
@@ -52,9 +53,14 @@ pub(crate) fn print_end() {
     }
 }
 
-pub(crate) fn install() {
-    tracing::subscriber::set_global_default(ToProcess)
-        .expect("no test has a subscriber of its own");
+/// Collects the events of the calling thread, until the result is dropped. The global subscriber
+/// stays free for the other tests of the program.
+pub(crate) fn collect() -> DefaultGuard {
+    // While only one subscriber exists, `tracing` lets the first thread that reaches an event
+    // decide for all threads. A thread without a subscriber would switch the event off for good.
+    static SUBSCRIBERS: LazyLock<[Dispatch; 2]> =
+        LazyLock::new(|| [Dispatch::new(ToProcess), Dispatch::new(ToProcess)]);
+    dispatcher::set_default(&SUBSCRIBERS[0])
 }
 
 /// Writes each event to the standard error of its process, as JSON.

@@ -1,0 +1,82 @@
+//! Changes the members during the faults of a round, as an operator would.
+
+use std::{fs, rc::Rc};
+
+use conclave_embed::{Machine, MemberError, Node};
+
+use crate::{
+    group::{Group, Member},
+    story,
+};
+
+/// A node with an empty directory joins the group.
+pub(crate) struct Change<M: Machine> {
+    joins: Rc<Member<M>>,
+    /// `None` if the node replaces itself, because it has lost its directory.
+    leaves: Option<Rc<Member<M>>>,
+}
+
+impl<M: Machine> Change<M> {
+    /// Chooses a change for about every other round, and starts its node. The group must be whole.
+    pub(crate) async fn begin(group: &Group<M>) -> Option<Self> {
+        let victim = group.victim();
+        let change = match group.draw(0..4) {
+            // Of two members, one alone is no quorum.
+            0 if group.simulation.nodes >= 3 => {
+                story::event(&format!("{} crashes, and loses its directory", victim.name));
+                victim.kill().await;
+                fs::remove_dir_all(&victim.directory).expect("the directory can be removed");
+                Self { joins: victim, leaves: None }
+            }
+            1 => Self { joins: group.new_member(), leaves: Some(victim) },
+            _ => return None,
+        };
+        group.start(&change.joins);
+        Some(change)
+    }
+
+    /// Repeats `add`, and then `remove`, until each has succeeded.
+    pub(crate) async fn carry_out(&self, group: &Group<M>) {
+        group.pause(0..2_000).await;
+        repeat(group, "add", &self.joins, async |node, address| node.add(&address).await).await;
+        let Some(leaves) = &self.leaves else { return };
+        leaves.expect_removal();
+        repeat(group, "remove", leaves, async |node, address| match node.remove(&address).await {
+            Err(MemberError::NotMember { .. }) => Ok(()),
+            outcome => outcome,
+        })
+        .await;
+    }
+
+    /// Takes the removed member's machine away.
+    pub(crate) async fn finish(self, group: &Group<M>) {
+        let Some(leaves) = self.leaves else { return };
+        leaves.kill().await;
+        group.members.borrow_mut().retain(|member| !Rc::ptr_eq(member, &leaves));
+    }
+}
+
+/// Makes a request on random other members, until it succeeds.
+async fn repeat<M: Machine>(
+    group: &Group<M>,
+    verb: &str,
+    subject: &Rc<Member<M>>,
+    request: impl AsyncFnOnce(Node<M>, String) -> Result<(), MemberError> + Copy + Send + 'static,
+) {
+    story::event(&format!("the operator begins to {verb} {}", subject.name));
+    loop {
+        let address = subject.address.clone();
+        if let Some(member) = group.any_running()
+            && !Rc::ptr_eq(&member, subject)
+            && let Some(asking) = member.run(async move |node| request(node, address).await)
+            && let Ok(Some(outcome)) = asking.await
+        {
+            let text = format!("{verb}({}) on {} returns {outcome:?}", subject.name, member.name);
+            match outcome {
+                Ok(()) => return story::event(&text),
+                Err(_) => story::call(&text),
+            }
+        }
+        group.pause(100..500).await;
+    }
+}

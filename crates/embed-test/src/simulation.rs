@@ -1,0 +1,179 @@
+//! The description of a program and of its test.
+
+use std::{fmt, fmt::Debug, ops::Range, path::PathBuf, sync::Arc, time::Duration};
+
+use conclave_embed::{Builder, Machine, Node};
+use futures::{FutureExt as _, future::LocalBoxFuture};
+
+use crate::{Call, difference::difference, rounds, seeds};
+
+/// A round usually takes less than a second.
+const ROUND_REAL_TIME_MAX: Duration = Duration::from_secs(60);
+
+pub(crate) type Client<M> =
+    Arc<dyn Fn(Node<M>, Call) -> LocalBoxFuture<'static, String> + Send + Sync>;
+type Work<M> = Box<dyn Fn(Node<M>) -> LocalBoxFuture<'static, String> + Send + Sync>;
+type Check<M> = Box<dyn Fn(&M) + Send + Sync>;
+/// Returns the differing parts of two states, as texts.
+type Compare<M> = Box<dyn Fn(&M, &M) -> Option<[String; 2]> + Send + Sync>;
+
+/// A test of a program under faults. See the [crate's documentation](crate).
+#[must_use = "a simulation does nothing until `run`"]
+pub struct Simulation<M: Machine> {
+    pub(crate) first_state: Box<dyn Fn() -> M + Send + Sync>,
+    pub(crate) compare: Compare<M>,
+    pub(crate) configure: Box<dyn Fn(Builder) -> Builder + Send + Sync>,
+    pub(crate) clients: Vec<Client<M>>,
+    pub(crate) work: Vec<Work<M>>,
+    pub(crate) invariants: Vec<Check<M>>,
+    pub(crate) quiet_checks: Vec<Check<M>>,
+    pub(crate) nodes: usize,
+    pub(crate) rounds: u32,
+    seeds: Range<u64>,
+}
+
+impl<M: Machine> Simulation<M> {
+    /// A simulation that compares the states of the nodes with `==`.
+    ///
+    /// Each start of a node calls `first_state`. Create a new value each time: the clones of a
+    /// `HashMap` share their order, which would hide a mistake.
+    pub fn new(first_state: impl Fn() -> M + Send + Sync + 'static) -> Self
+    where
+        M: PartialEq + Debug,
+    {
+        Self::with_view(first_state, M::clone)
+    }
+
+    /// Like [`new`](Self::new), but compares only what `view` returns. Use this if the state has a
+    /// cache that may differ between nodes, or if it lacks `PartialEq` or `Debug`.
+    pub fn with_view<V: PartialEq + Debug>(
+        first_state: impl Fn() -> M + Send + Sync + 'static,
+        view: impl Fn(&M) -> V + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            first_state: Box::new(first_state),
+            compare: Box::new(move |one, other| difference(&view(one), &view(other))),
+            configure: Box::new(|builder| builder),
+            clients: Vec::new(),
+            work: Vec::new(),
+            invariants: Vec::new(),
+            quiet_checks: Vec::new(),
+            nodes: 3,
+            rounds: 4,
+            seeds: 1..21,
+        }
+    }
+
+    /// Adds `count` clients. Each client makes one call after the other, with short pauses. Call
+    /// this method again to add clients of another kind.
+    ///
+    /// A call runs in the process of a random node, like the handler of a request. If the node
+    /// stops, the call ends at its current `await`. The same happens 30 s after the end of a round.
+    /// The report shows the result of a call, but only a panic fails the test.
+    pub fn clients<T: Debug>(
+        mut self,
+        count: usize,
+        call: impl AsyncFn(Node<M>, Call) -> T + Send + Sync + 'static,
+    ) -> Self {
+        let call = Arc::new(call);
+        let client: Client<M> = Arc::new(move |node, facts| {
+            let call = Arc::clone(&call);
+            async move { format!("{:?}", call(node, facts).await) }.boxed_local()
+        });
+        self.clients.extend(vec![client; count]);
+        self
+    }
+
+    /// Adds work that runs on every node, such as a loop for the leader's work. The work begins
+    /// with each round and with each start of the node, and is dropped at the end of the round.
+    pub fn on_each_node<T: Debug>(
+        mut self,
+        work: impl AsyncFn(Node<M>) -> T + Send + Sync + 'static,
+    ) -> Self {
+        let work = Arc::new(work);
+        self.work.push(Box::new(move |node| {
+            let work = Arc::clone(&work);
+            async move { format!("{:?}", work(node).await) }.boxed_local()
+        }));
+        self
+    }
+
+    /// Adds a check that must hold for every state, and that panics otherwise. Each node calls it
+    /// after its state has changed. Several commands can pass between two calls.
+    pub fn invariant(mut self, check: impl Fn(&M) + Send + Sync + 'static) -> Self {
+        self.invariants.push(Box::new(check));
+        self
+    }
+
+    /// Adds a check for the end of each round. No call runs then, and the state contains every
+    /// acknowledged command. So the check can compare the state with what the clients have counted.
+    pub fn when_quiet(mut self, check: impl Fn(&M) + Send + Sync + 'static) -> Self {
+        self.quiet_checks.push(Box::new(check));
+        self
+    }
+
+    /// Changes the settings of each node, for example its engine. The builder already has the
+    /// directory and the addresses. It also saves the state often and keeps a short log, so that
+    /// nodes need snapshots.
+    pub fn configure(self, change: impl Fn(Builder) -> Builder + Send + Sync + 'static) -> Self {
+        Self { configure: Box::new(change), ..self }
+    }
+
+    /// The number of members. While a member is replaced, the group has one more. Default 3.
+    ///
+    /// # Panics
+    /// If the number is not between 1 and 9.
+    pub fn nodes(self, nodes: usize) -> Self {
+        assert!((1..=9).contains(&nodes), "a simulation has 1 to 9 nodes, not {nodes}");
+        Self { nodes, ..self }
+    }
+
+    /// The number of rounds of faults in each seed. Default 4.
+    ///
+    /// # Panics
+    /// If the number is 0.
+    pub fn rounds(self, rounds: u32) -> Self {
+        assert!(rounds > 0, "a simulation needs at least one round");
+        Self { rounds, ..self }
+    }
+
+    /// The seeds to try. Default `1..21`. The variables `CONCLAVE_SEED=7` and
+    /// `CONCLAVE_SEED=1..1000` replace this range.
+    pub fn seeds(self, seeds: Range<u64>) -> Self {
+        Self { seeds, ..self }
+    }
+
+    /// Runs the seeds on all cores, until one fails.
+    ///
+    /// Each seed gets a new process, which runs the calling test again, up to this call. That
+    /// process skips the test's earlier simulations, and ends inside this call.
+    ///
+    /// # Panics
+    /// If a seed fails. The message has the seed, the reason and what happened.
+    #[track_caller]
+    pub fn run(self) {
+        if !cfg!(feature = "testing") {
+            panic!("add `features = [\"testing\"]` to the dev-dependency `conclave-embed-test`");
+        }
+        assert!(
+            !self.clients.is_empty() || !self.work.is_empty(),
+            "the simulation would propose no command; add `clients` or `on_each_node`"
+        );
+        let seeds = self.seeds.clone();
+        let real_time_max = ROUND_REAL_TIME_MAX * self.rounds;
+        let run_seed = |seed, directory: PathBuf| rounds::run(self, seed, directory);
+        if let Err(why) = seeds::run(seeds, real_time_max, run_seed) {
+            panic!("{why}");
+        }
+    }
+}
+
+impl<M: Machine> Debug for Simulation<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Simulation")
+            .field("nodes", &self.nodes)
+            .field("rounds", &self.rounds)
+            .field("seeds", &self.seeds)
+            .finish_non_exhaustive()
+    }
+}
