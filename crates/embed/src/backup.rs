@@ -1,23 +1,58 @@
 //! Writes a state to a file, and reads it again.
 //!
-//! The file has `MAGIC`, the state's version (4 bytes), the saved state, and the XXH3 hash of all
-//! earlier bytes (8 bytes). The numbers are big-endian.
+//! Each back-up is a [sealed] file whose first line names the kind of the state. For
+//! a `Machine`, the state's version (4 bytes, big-endian) and the saved state follow. The other
+//! kinds have a [snapshot](crate::snapshot_file).
 
 use std::{
     fs::{self, File},
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
-    path::{self, Path},
+    io::{self, BufRead as _, BufReader},
+    path::Path,
 };
 
 use conclave_platform::task::spawn_blocking;
+use conclave_storage::SnapshotSource;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{BackupError, Machine, Node, SaveError, identity::random_id, saved::Saved};
+use crate::{
+    BackupError, Machine, Node, RequestError, SaveError, State,
+    entry::WAKE_UP,
+    saved::Saved,
+    sealed::{self, Draft},
+    snapshot_file,
+    state::Form,
+    upkeep::GROUP,
+};
 
-const MAGIC: &[u8] = b"conclave-embed state, format 1\n";
+/// The first line of a back-up.
+pub(crate) fn magic(form: Form) -> &'static [u8] {
+    match form {
+        Form::Machine => b"conclave-embed state, format 1\n",
+        Form::InFile => b"conclave-embed file, format 1\n",
+        Form::OnDisk => b"conclave-embed snapshot, format 1\n",
+    }
+}
 
-/// The content of a file with a state.
+/// Copies a back-up, checks the copy, and returns its hash.
+pub(crate) fn copy(from: &Path, to: &Path, form: Form) -> Result<u64, BackupError> {
+    let mut file = BufReader::new(File::open(from).map_err(BackupError::file(from))?);
+    let head = file.fill_buf().map_err(BackupError::file(from))?;
+    let mut forms = [Form::Machine, Form::InFile, Form::OnDisk].into_iter();
+    match forms.find(|form| head.starts_with(magic(*form))) {
+        None => return Err(BackupError::Damaged(from.into())),
+        Some(found) if found != form => {
+            let why = format!("{} has the kind `{found:?}`, not `{form:?}`", from.display());
+            return Err(BackupError::State(SaveError::new(why)));
+        }
+        Some(_) => {}
+    }
+    let failed = BackupError::file(to);
+    let mut draft = Draft::of(to).map_err(failed)?;
+    io::copy(&mut file, &mut draft).map_err(failed)?;
+    draft.keep_if_sealed().map_err(failed)?.ok_or_else(|| BackupError::Damaged(from.into()))
+}
+
+/// The content of a file with the state of a `Machine`.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Image {
     pub(crate) version: u32,
@@ -45,35 +80,21 @@ impl Image {
     }
 
     /// `None` if the bytes are damaged.
-    pub(crate) fn decode(file: &[u8]) -> Option<Self> {
-        let (content, hash) = file.split_last_chunk()?;
-        let (version, state) = content.strip_prefix(MAGIC)?.split_first_chunk()?;
-        let is_intact = xxh3_64(content) == u64::from_be_bytes(*hash);
-        is_intact.then(|| Self { version: u32::from_be_bytes(*version), state: state.to_vec() })
+    fn decode(file: &[u8]) -> Option<Self> {
+        let content = sealed::content(file)?.strip_prefix(magic(Form::Machine))?;
+        let (version, state) = content.split_first_chunk()?;
+        Some(Self { version: u32::from_be_bytes(*version), state: state.to_vec() })
     }
 
     pub(crate) fn read(path: &Path) -> Result<Self, BackupError> {
-        let file = fs::read(path).map_err(|why| BackupError::File { path: path.into(), why })?;
+        let file = fs::read(path).map_err(BackupError::file(path))?;
         Self::decode(&file).ok_or_else(|| BackupError::Damaged(path.into()))
     }
 
     pub(crate) fn write(&self, path: &Path) -> Result<(), BackupError> {
-        let mut file = [MAGIC, &self.version.to_be_bytes(), &self.state].concat();
-        file.extend(xxh3_64(&file).to_be_bytes());
-        let draft = path.with_extension(format!("{:x}.partial", random_id()));
-        replace(path, &draft, &file).map_err(|why| {
-            let _ = fs::remove_file(draft);
-            BackupError::File { path: path.into(), why }
-        })
+        let parts = [magic(Form::Machine), &self.version.to_be_bytes(), &self.state];
+        sealed::write(path, &parts).map_err(BackupError::file(path))
     }
-}
-
-fn replace(path: &Path, draft: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(draft)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(draft, path)?;
-    File::open(path::absolute(path)?.with_file_name(""))?.sync_all()
 }
 
 /// Writes a state to a file that only its owner can read. Replaces an existing file atomically, and
@@ -94,16 +115,43 @@ pub fn read_backup<M: Machine>(path: impl AsRef<Path>) -> Result<M, BackupError>
     Image::read(path.as_ref())?.restore().map_err(BackupError::State)
 }
 
-impl<M: Machine> Node<M> {
-    /// Writes the state to a file, like [`write_backup`]. The file contains every command that was
-    /// acknowledged before this call. The node pauses only while it clones its state.
+impl<S: State> Node<S> {
+    /// Writes the state to a file, for [`Builder::restore`](crate::Builder::restore). The file
+    /// contains every command that was acknowledged before this call. Only its owner can read it.
+    /// It replaces an existing file atomically, and is durable when the call returns.
+    ///
+    /// With a [`Machine`], the node pauses while it clones its state, and the file is that of
+    /// [`write_backup`]. A state on disk takes a checkpoint, and streams it to the file.
     ///
     /// # Errors
     /// The errors of [`read`](Self::read) and of [`write_backup`].
     pub async fn back_up(&self, path: impl AsRef<Path>) -> Result<(), BackupError> {
         let path = path.as_ref().to_owned();
-        let state = self.read(M::clone).await?;
-        let writing = spawn_blocking(move || write_backup(path, &state));
+        self.barrier().await?;
+        let writing = if let Some(image) = self.inner.reader.copy() {
+            spawn_blocking(move || image().map_err(BackupError::State)?.write(&path))
+        } else {
+            let source = self.snapshot().await?;
+            let form = self.inner.form;
+            spawn_blocking(move || snapshot_file::write(&path, form, source).map(drop))
+        };
         writing.await.map_err(|why| BackupError::State(SaveError::new(why.to_string())))?
+    }
+
+    /// A snapshot with all commands that this node has applied.
+    async fn snapshot(&self) -> Result<Box<dyn SnapshotSource>, BackupError> {
+        let applied = self.handle()?.applied(GROUP);
+        let snapshot = self.inner.shared.want_snapshot(applied);
+        while let Err(why) = self.replicate(WAKE_UP, None).await {
+            if !matches!(why, RequestError::Unknown) {
+                return Err(why.into());
+            }
+        }
+        tokio::select! {
+            source = snapshot => source.ok().flatten().ok_or_else(|| {
+                BackupError::State(SaveError::new("the state machine has offered no snapshot"))
+            }),
+            why = self.failed() => Err(RequestError::Stopped(why).into()),
+        }
     }
 }

@@ -1,6 +1,11 @@
 //! The settings of a node.
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use conclave_consensus::{NodeId, Settings};
 use conclave_platform::task::spawn_in_on;
@@ -9,8 +14,16 @@ use conclave_transport::{Acceptor, ClusterId, Connector, Doorkeeper, Plain, TcpO
 use tokio::task::JoinSet;
 
 use crate::{
-    Engine, Machine, Node, StartError, disk::WRITE_BYTES_MAX, launch::launch, node::Limits,
+    Engine, FileMachine, InFile, Machine, Node, StartError, State, backup,
+    claim::Claim,
+    disk::WRITE_BYTES_MAX,
+    first_state::Origin,
+    in_file::snapshot_of_file,
+    launch::launch,
+    node::Limits,
     running::Network,
+    snapshot_file,
+    state::{Adapter, Form},
 };
 
 /// Default maximum size of the entries that the log writes in one step.
@@ -122,6 +135,8 @@ impl Builder {
     ///   case applies only if the total size of the unsaved commands is at least an eighth of the
     ///   state's size.
     ///
+    /// A state on disk saves only its changes, so its size does not count in these rules.
+    ///
     /// The first save after each start comes earlier. For this save, the size limit and the limit
     /// on the number of commands are reduced to the percentage `first_percent`. With the default of
     /// 0, each node chooses a different percentage, so that the nodes do not all save at the same
@@ -132,23 +147,29 @@ impl Builder {
         self
     }
 
-    /// Starts the node. If the directory has a saved state, the node continues with that state. If
-    /// not, the node applies all commands to `machine`, which is the state before the first
-    /// command. It must be the same on all nodes. To begin with existing data, use
-    /// [`found`](Self::found).
+    /// Starts the node with any kind of [`State`]. If the directory has a saved state, the node
+    /// continues with that state.
     ///
-    /// The node stores this first state. If `machine` differs from it at a later start, or on a
-    /// node that joins, the node logs a warning, and uses the stored state.
+    /// For a [`Machine`], `state` is the state before the first command. It must be the same on all
+    /// founders. They refuse to start if their saved forms show a difference. The order of a
+    /// `HashMap` is none. In any case, all founders take the first state of the lowest address. To
+    /// begin with the data of one node, use [`found`](Self::found).
+    ///
+    /// The node stores this first state. If `state` differs from it at a later start, or on a node
+    /// that joins, the node logs a warning, and uses the stored state.
     ///
     /// At its first start, a node waits for answers from all its listed peers before it creates a
     /// group. So a node that has lost its directory does not create a second group. The node finds
     /// the existing group instead, provided that `peers` names another current member. At later
     /// starts, a node does not wait for its peers.
     ///
+    /// It is safe to drop the future, for example after a timeout. The next start in this process
+    /// waits until the cancelled one has released its directory and its port.
+    ///
     /// # Errors
     /// See [`StartError`].
-    pub async fn start<M: Machine>(self, machine: M) -> Result<Node<M>, StartError> {
-        self.run(machine, false).await
+    pub async fn start<S: State>(self, state: S) -> Result<Node<S>, StartError> {
+        self.run(state.adapter(), Origin::Start).await
     }
 
     /// Starts the node, and creates a new group that begins with `state`. Use this to
@@ -162,18 +183,59 @@ impl Builder {
     /// [`StartError::Founding`] if this node or a peer already belongs to a group, or if the state
     /// cannot be saved. See also [`StartError`].
     pub async fn found<M: Machine>(self, state: M) -> Result<Node<M>, StartError> {
-        self.run(state, true).await
+        self.run(state.adapter(), Origin::Given).await
     }
 
-    async fn run<M: Machine>(self, machine: M, founds: bool) -> Result<Node<M>, StartError> {
+    /// Like [`found`](Self::found), for every kind of state: the group begins with the state in
+    /// the file `backup`, from [`Node::back_up`] or [`rescue_to`](Self::rescue_to). Pass the same
+    /// `state` as to [`start`](Self::start).
+    ///
+    /// # Errors
+    /// [`StartError::FirstState`] if the file cannot be used, and the errors of `found`.
+    pub async fn restore<S: State>(
+        self,
+        state: S,
+        backup: impl Into<PathBuf>,
+    ) -> Result<Node<S>, StartError> {
+        let backup = backup.into();
+        let adapter = state.adapter();
+        let form = adapter.form();
+        let copy = move |first_state: &Path| backup::copy(&backup, first_state, form);
+        self.run(adapter, Origin::File(Box::new(copy))).await
+    }
+
+    /// Like [`found`](Self::found), for a [`FileMachine`]: the group begins with a copy of an
+    /// existing file, such as a database that was not replicated so far. The method opens `file`
+    /// with [`FileMachine::open`], and applies no command to it.
+    ///
+    /// # Errors
+    /// [`StartError::FirstState`] if the file cannot be used, and the errors of `found`.
+    pub async fn import<F: FileMachine>(
+        self,
+        file: impl Into<PathBuf>,
+    ) -> Result<Node<InFile<F>>, StartError> {
+        let file = file.into();
+        let convert = move |first_state: &Path| {
+            let source = snapshot_of_file::<F>(&file, first_state)?;
+            snapshot_file::write(first_state, Form::InFile, source)
+        };
+        self.run(InFile::new().adapter(), Origin::File(Box::new(convert))).await
+    }
+
+    async fn run<S: State>(
+        self,
+        adapter: Box<dyn Adapter<S>>,
+        origin: Origin,
+    ) -> Result<Node<S>, StartError> {
         self.check()?;
+        let (claim, owner) = Claim::take(&self.directory, self.listen_address()).await?;
         let network = Network::new().map_err(StartError::Threads)?;
         // If the caller drops this future, the set is dropped too, which ends the task.
         let mut starting = JoinSet::new();
-        spawn_in_on(&mut starting, &network.handle(), launch(self, machine, founds));
+        spawn_in_on(&mut starting, &network.handle(), launch(self, adapter, origin, claim));
         let launched = starting.join_next().await.expect("the set has one task");
         let launched = launched.map_err(|why| StartError::Threads(why.into()))??;
-        Ok(launched.into_node(network))
+        Ok(launched.into_node(network, owner))
     }
 
     fn check(&self) -> Result<(), StartError> {
@@ -200,13 +262,17 @@ impl Builder {
         Ok(())
     }
 
+    pub(crate) fn listen_address(&self) -> &str {
+        self.listen.as_ref().unwrap_or(&self.address)
+    }
+
     pub(crate) fn transport_options(
         &self,
         node: NodeId,
         group: ClusterId,
         doorkeeper: Arc<dyn Doorkeeper>,
     ) -> TcpOptions {
-        let listen = self.listen.as_ref().unwrap_or(&self.address).clone();
+        let listen = self.listen_address().to_owned();
         TcpOptions {
             doorkeeper,
             advertised: vec![self.address.clone()],
@@ -220,6 +286,7 @@ impl Builder {
         Limits {
             request_timeout: self.request_timeout,
             command_bytes_max: self.settings.entry_bytes_max,
+            hand_over_timeout: self.settings.timing.election.saturating_mul(2).min(TIMEOUT_MAX),
         }
     }
 }
@@ -232,8 +299,6 @@ mod tests {
         Builder::new("unused", "a:1", ["a:1"])
     }
 
-    /// The log fails if a single write exceeds the size limit for writes. Every node would attempt
-    /// the same write, so one node after another would stop.
     #[test]
     fn settings_that_the_log_cannot_write_are_refused() {
         assert!(builder().settings(|change| change.entry_bytes_max = 6 << 20).check().is_ok());

@@ -26,7 +26,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Failure, Machine, door::ask, replicated::Shared};
+use crate::{Failure, Machine, door::ask, replicated::Shared, state::Reader};
 
 /// Pause between two comparisons.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -111,6 +111,14 @@ impl Digests {
         }
     }
 
+    /// Takes a digest at the last slot, unless there is one.
+    pub(crate) fn take_if_missing(&self, machine: &impl Machine) {
+        let slot = self.applied.load(Relaxed);
+        if self.samples().newest() != Some(slot) {
+            self.take(slot, machine);
+        }
+    }
+
     fn take(&self, slot: u64, machine: &impl Machine) {
         let began = Instant::now();
         if let Some(digest) = machine.state_digest() {
@@ -121,20 +129,25 @@ impl Digests {
 }
 
 /// Compares this node with the other members, and stops it if its state cannot be trusted.
-pub(crate) async fn compare<M: Machine>(
-    shared: Arc<Shared<M>>,
+pub(crate) async fn compare<V: 'static>(
+    shared: Arc<Shared>,
+    digests: Arc<Digests>,
+    reader: Arc<dyn Reader<V>>,
     own: NodeId,
     connector: Arc<dyn Connector>,
     failure: watch::Sender<Option<Failure>>,
 ) {
-    let (digests, mut confirmed, mut doubts) = (&shared.digests, None, 0);
+    let mut confirmed = None;
+    let mut doubts = 0;
     loop {
         let rest = Duration::from_micros(digests.cost_micros.load(Relaxed) * REST_FACTOR);
         sleep(rest.saturating_sub(PAUSE)).await;
         let before = digests.applied.load(Relaxed);
         sleep(PAUSE).await;
         if digests.applied.load(Relaxed) == before {
-            take_now(&shared).await;
+            // The thread of the network must not do this work, because heartbeats would wait.
+            let reader = Arc::clone(&reader);
+            let _ = spawn_blocking(move || reader.take_digest()).await;
         }
         let newest = digests.samples().newest();
         if newest == confirmed {
@@ -164,29 +177,14 @@ pub(crate) async fn compare<M: Machine>(
                 "{why}; check that `apply` is deterministic, and that all nodes have the same \
                  program and the same first state"
             );
-            tracing::error!("the node has stopped: {why}");
-            let _ = shared.failure.set(why);
-            failure.send_replace(Some(shared.machine_failure()));
+            shared.verdict.record(why);
+            failure.send_replace(Some(shared.verdict.failure()));
             return;
         }
         if !differing.is_empty() {
             tracing::warn!("{why}");
         }
     }
-}
-
-/// Takes a digest at the last slot, unless there is one. The thread of the network must not do this
-/// work itself, because heartbeats would wait.
-async fn take_now<M: Machine>(shared: &Arc<Shared<M>>) {
-    let shared = Arc::clone(shared);
-    let taking = spawn_blocking(move || {
-        let Ok(machine) = shared.machine.read() else { return };
-        let slot = shared.digests.applied.load(Relaxed);
-        if shared.digests.samples().newest() != Some(slot) {
-            shared.digests.take(slot, &*machine);
-        }
-    });
-    let _ = taking.await;
 }
 
 #[cfg(test)]

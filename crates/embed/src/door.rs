@@ -17,13 +17,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::{
-    Engine,
+    Builder, Engine,
+    claim::Claim,
     digests::{Digests, Samples},
     first_state,
     identity::Assignment,
     machine::{decode, encode},
     progress::Reports,
     roster::Roster,
+    state::Form,
 };
 
 /// Maximum time to wait for the answer of another node.
@@ -33,6 +35,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct About {
     pub(crate) engine: Engine,
+    #[serde(default)]
+    pub(crate) form: Form,
     /// The list of peers with which the node was started.
     pub(crate) peers: BTreeSet<String>,
     /// `None` if the node does not belong to a group yet.
@@ -74,14 +78,15 @@ pub(crate) struct GroupInfo {
 impl GroupInfo {
     /// The [`Assignment`] of a node in this group, if the node is a member.
     pub(crate) fn assignment_of(&self, node: u64) -> Option<Assignment> {
-        let Assignment { group, engine, founders, founded_from, .. } = self.assignment.clone();
+        let Assignment { group, engine, form, founders, founded_from, .. } =
+            self.assignment.clone();
         if founders.has_node(NodeId(node)) {
-            let founder = Assignment::of_founder(group, engine, founders, node);
+            let founder = Assignment::of_founder(group, engine, form, founders, node);
             return Some(Assignment { founded_from, ..founder });
         }
         let (replica, _) = *self.replicas.iter().find(|(_, at)| *at == node)?;
         let members = self.roster.clone();
-        Some(Assignment { group, engine, replica, founders, members, founded_from })
+        Some(Assignment { group, engine, form, replica, founders, members, founded_from })
     }
 
     /// Whether the group has removed this replica.
@@ -128,7 +133,7 @@ pub(crate) struct Live {
     pub(crate) assignment: Assignment,
     pub(crate) roster: watch::Receiver<Roster>,
     pub(crate) membership: watch::Receiver<Membership>,
-    pub(crate) digests: Arc<Digests>,
+    pub(crate) digests: Option<Arc<Digests>>,
     pub(crate) directory: PathBuf,
     pub(crate) reports: Reports,
 }
@@ -147,11 +152,32 @@ impl Live {
 
 #[derive(Debug)]
 pub(crate) struct Door {
-    pub(crate) engine: Engine,
-    pub(crate) peers: BTreeSet<String>,
-    pub(crate) first_state: FirstState,
+    engine: Engine,
+    form: Form,
+    peers: BTreeSet<String>,
+    first_state: FirstState,
     /// Empty until the node runs its replica.
     pub(crate) live: OnceLock<Live>,
+    /// The transport holds the door as long as it has the port.
+    _claim: Arc<Claim>,
+}
+
+impl Door {
+    pub(crate) fn new(
+        builder: &Builder,
+        form: Form,
+        first_state: FirstState,
+        claim: &Arc<Claim>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            engine: builder.engine,
+            form,
+            peers: builder.peers.clone(),
+            first_state,
+            live: OnceLock::new(),
+            _claim: Arc::clone(claim),
+        })
+    }
 }
 
 impl Doorkeeper for Door {
@@ -182,11 +208,11 @@ impl Doorkeeper for Door {
                 roster: live.roster.borrow().clone(),
                 replicas: replicas.collect(),
                 next_replica: membership.next_replica.0,
-                digests: live.digests.samples().clone(),
+                digests: live.digests.as_ref().map(|own| own.samples().clone()).unwrap_or_default(),
             }
         });
-        let first_state = self.first_state;
-        let about = About { engine: self.engine, peers: self.peers.clone(), group, first_state };
+        let Self { engine, form, first_state, .. } = *self;
+        let about = About { engine, form, peers: self.peers.clone(), group, first_state };
         // The encoding cannot fail: it only writes numbers and texts to memory.
         encode(&about).unwrap_or_default().into()
     }

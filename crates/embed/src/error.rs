@@ -1,12 +1,17 @@
 //! The errors of this crate. Each error message tells the user what to do.
 
-use std::{collections::BTreeSet, error::Error, fmt, io, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    error::Error,
+    fmt, io,
+    path::{Path, PathBuf},
+};
 
 use conclave_replica::{BootError, Fatal};
 use conclave_storage::{LogError, StateError};
 use conclave_transport::BindError;
 
-use crate::{Engine, SaveError};
+use crate::{Engine, SaveError, StorageError};
 
 /// The reason why a node does not start.
 #[derive(thiserror::Error)]
@@ -158,13 +163,16 @@ pub enum StartError {
     /// The operating system refuses to start a thread.
     #[error("cannot start a thread: {0}")]
     Threads(io::Error),
-    /// [`Builder::found`](crate::Builder::found) cannot create a group with the given state. The
-    /// text has the reason and the remedy.
+    /// No group can be created with the given state, for example because the founders have
+    /// different first states. The text has the reason and the remedy.
     #[error("cannot found a group from this state: {0}")]
     Founding(String),
-    /// The file with the group's first state cannot be written or read.
+    /// A back-up, or the file with the group's first state, cannot be written or read.
     #[error(transparent)]
-    FirstState(BackupError),
+    FirstState(#[from] BackupError),
+    /// The program's state machine does not open.
+    #[error("cannot open the state machine: {0}")]
+    Open(StorageError),
 }
 
 /// The reason why a back-up was not written or read.
@@ -188,6 +196,13 @@ pub enum BackupError {
     /// The node cannot read the current state.
     #[error(transparent)]
     Request(#[from] RequestError),
+}
+
+impl BackupError {
+    /// Converts the errors of the operating system for one file.
+    pub(crate) fn file(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
+        move |why| Self::File { path: path.to_owned(), why }
+    }
 }
 
 /// Implements `Debug` so that it prints the error's `Display` text. When `main` returns an error,
@@ -238,9 +253,16 @@ pub enum RequestError {
     /// This node does not lead in the given term. The command had no effect.
     #[error("this node does not lead in that term, so the command had no effect")]
     NotLeader,
+    /// The command of [`Node::propose_once`](crate::Node::propose_once) has taken effect once, but
+    /// this node has received the effect in a snapshot without the reply.
+    #[error(
+        "the command has taken effect, so do not repeat it; its reply is lost, because this node \
+         has caught up by a snapshot; read the result from the state"
+    )]
+    ReplyLost,
 }
 
-/// The reason why a member was not added or removed.
+/// The reason why a member was not added or removed, or has not taken over.
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
@@ -285,6 +307,12 @@ pub enum MemberError {
          members run; until then, a removed member still votes, so keep it running"
     )]
     Incomplete,
+    /// No other member has taken over the leadership.
+    #[error(
+        "no other member has taken over the leadership; check with `progress` that another voting \
+         member runs and keeps up"
+    )]
+    NoSuccessor,
     /// The request failed.
     #[error(transparent)]
     Request(#[from] RequestError),

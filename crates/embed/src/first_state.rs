@@ -3,35 +3,80 @@
 //! The log has only commands. Until the first save, a node rebuilds its state from the first state,
 //! and so does a node that joins. The file `FIRST_STATE` keeps it, and other nodes fetch this file.
 //!
-//! In a group from [`Builder::found`](crate::Builder::found), the first state is also the founders'
-//! checkpoint at slot 1. Each later member then needs a snapshot.
+//! If one node brings data, the first state is also the founders' first checkpoint. Each later
+//! member then needs a snapshot. A state on disk has the file only in this case.
 
 use std::{
     fs::File,
-    io::{self, Read as _, Seek as _, SeekFrom},
+    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
-use conclave_consensus::{Ballot, LogOp, NodeId, Slot, SnapshotMeta};
-use conclave_storage::{Job as _, LogStore as _};
 use conclave_transport::Connector;
 
 use crate::{
-    Machine, StartError,
+    BackupError, Machine, StartError, State,
     backup::Image,
-    disk::{Disk, unusable},
-    door::{Question, ask_member},
-    identity::Assignment,
-    saved::SaveJob,
-    upkeep::GROUP,
+    disk::{remove_entries, unusable},
+    door::{FirstState, Question, ask_member},
+    sealed::Draft,
+    state::Adapter,
 };
 
+const NAME: &str = "FIRST_STATE";
 /// The size of the pieces in which a node fetches the file.
 const PIECE_BYTES: usize = 256 << 10;
 
 pub(crate) fn path(directory: &Path) -> PathBuf {
-    directory.join("FIRST_STATE")
+    directory.join(NAME)
+}
+
+/// Writes a first state to a path, and returns its fingerprint.
+type WriteFile = Box<dyn FnOnce(&Path) -> Result<u64, BackupError> + Send>;
+
+/// Where the first state of a new group comes from.
+pub(crate) enum Origin {
+    /// All founders have it.
+    Start,
+    /// This node brings the value that the program has given.
+    Given,
+    /// This node brings a file.
+    File(WriteFile),
+}
+
+impl Origin {
+    pub(crate) fn founds(&self) -> bool {
+        !matches!(self, Self::Start)
+    }
+}
+
+/// Stores the first state with which a new node looks for its group.
+pub(crate) fn offer<S: State>(
+    directory: &Path,
+    adapter: &dyn Adapter<S>,
+    origin: Origin,
+) -> Result<FirstState, StartError> {
+    remove(directory)?;
+    let path = path(directory);
+    let founds = origin.founds();
+    let fingerprint = match origin {
+        Origin::File(write) => Some(write(&path)?),
+        Origin::Start | Origin::Given => match adapter.first_state() {
+            Some(Ok(image)) => {
+                image.write(&path)?;
+                Some(image.fingerprint())
+            }
+            Some(Err(why)) if founds => return Err(StartError::Founding(why.to_string())),
+            // With `start`, a state that cannot be saved stops the node only at its first save.
+            Some(Err(_)) | None => None,
+        },
+    };
+    Ok(FirstState { fingerprint, founds })
+}
+
+/// Removes the file, and the drafts that a crash has left behind.
+pub(crate) fn remove(directory: &Path) -> Result<(), StartError> {
+    remove_entries(directory, |name| name.starts_with(NAME)).map_err(|why| unusable(directory, why))
 }
 
 /// Reads the first state, if the directory has one.
@@ -47,7 +92,7 @@ pub(crate) fn store_if_missing<M: Machine>(directory: &Path, given: &M) -> Resul
     if !path.exists()
         && let Ok(image) = Image::of(given)
     {
-        image.write(&path).map_err(StartError::FirstState)?;
+        image.write(&path)?;
     }
     Ok(())
 }
@@ -83,23 +128,6 @@ pub(crate) fn choose<M: Machine>(directory: &Path, given: M) -> Result<M, StartE
     Ok(stored)
 }
 
-/// Makes the first state the checkpoint of a new founder, and lets the log begin after it.
-pub(crate) fn plant<M: Machine>(
-    image: &Image,
-    own: NodeId,
-    assignment: &Assignment,
-    disk: &Disk,
-) -> Result<(), StartError> {
-    let machine: M = image.restore().map_err(|why| StartError::Incompatible(why.to_string()))?;
-    let config = assignment.first_membership(own);
-    let meta = SnapshotMeta { slot: Slot(1), ballot: Ballot::term(1), config, generation: 0 };
-    let store = Arc::clone(&disk.state);
-    let roster = assignment.founders.clone();
-    Box::new(SaveJob::new(store, meta.clone(), roster, machine, Arc::default())).run()?;
-    disk.log.append(&[(GROUP, vec![LogOp::Reset(Box::new(meta))])])?;
-    Ok(disk.log.sync()?)
-}
-
 /// Reads a piece of the file for another node.
 pub(crate) fn piece(path: &Path, offset: u64) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
@@ -109,19 +137,27 @@ pub(crate) fn piece(path: &Path, offset: u64) -> io::Result<Vec<u8>> {
     Ok(piece)
 }
 
-/// Fetches the first state from a member of the group.
+/// Replaces this node's first state with that of a member of the group. The inner error is a
+/// failure of the member, and the outer one is a failure of this node's disk.
 pub(crate) async fn fetch(
     connector: &dyn Connector,
     address: &str,
     group: u64,
-) -> Result<Image, String> {
-    let mut file = Vec::new();
-    loop {
-        let question = Question::FirstState { offset: file.len() as u64 };
-        let piece = ask_member(connector, address, group, &question).await?;
-        file.extend_from_slice(&piece);
+    directory: &Path,
+) -> Result<Result<(), String>, StartError> {
+    let failed = |why| unusable(directory, why);
+    let mut draft = Draft::of(&path(directory)).map_err(failed)?;
+    for offset in (0..).step_by(PIECE_BYTES) {
+        let piece =
+            match ask_member(connector, address, group, &Question::FirstState { offset }).await {
+                Ok(piece) => piece,
+                Err(why) => return Ok(Err(why)),
+            };
+        draft.write_all(&piece).map_err(failed)?;
         if piece.len() < PIECE_BYTES {
-            return Image::decode(&file).ok_or_else(|| "its first state is damaged".to_owned());
+            break;
         }
     }
+    let hash = draft.keep_if_sealed().map_err(failed)?;
+    Ok(hash.map(drop).ok_or_else(|| "its first state is damaged".to_owned()))
 }

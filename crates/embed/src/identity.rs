@@ -21,6 +21,7 @@ use crate::{
     Engine, StartError,
     machine::{decode, encode},
     roster::Roster,
+    state::Form,
 };
 
 const NODE: &str = "NODE";
@@ -51,13 +52,15 @@ pub(crate) struct Identity {
 pub(crate) struct Assignment {
     pub(crate) group: u64,
     pub(crate) engine: Engine,
+    #[serde(default, skip_serializing_if = "Form::is_machine")]
+    pub(crate) form: Form,
     pub(crate) replica: u64,
     /// The first members of the group. Every node starts with this list, and then applies all
     /// changes in the log.
     pub(crate) founders: Roster,
     /// The members at the time when this node became a member.
     pub(crate) members: Roster,
-    /// The fingerprint of the first state, if the group comes from `Builder::found`.
+    /// The fingerprint of the first state, if the group has begun with the data of one node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) founded_from: Option<u64>,
 }
@@ -65,13 +68,20 @@ pub(crate) struct Assignment {
 impl Assignment {
     /// The assignment of a *founder*: one of the nodes that together create a new group. All
     /// founders compute the same first membership from their assignments.
-    pub(crate) fn of_founder(group: u64, engine: Engine, founders: Roster, node: u64) -> Self {
+    pub(crate) fn of_founder(
+        group: u64,
+        engine: Engine,
+        form: Form,
+        founders: Roster,
+        node: u64,
+    ) -> Self {
         let assignment =
             founders.listed.values().position(|listed| *listed == node).unwrap_or_default();
         let members = founders.clone();
         Self {
             group,
             engine,
+            form,
             replica: assignment as u64 + 1,
             founders,
             members,

@@ -3,117 +3,100 @@
 
 use std::{
     collections::BTreeSet,
-    io,
-    path::Path,
     sync::{Arc, Mutex},
 };
 
-use conclave_consensus::{Epoch, NodeId, ReplicaId, SnapshotMeta};
+use conclave_consensus::{Epoch, LogOp, NodeId, ReplicaId, SnapshotMeta};
 use conclave_platform::task::spawn_in;
 use conclave_replica::{
     CheckpointPolicy, Fatal, GroupSetup, Handle, HostConfig, Prepared, ShellConfig, boot_group,
     boot_time,
 };
-use conclave_storage::DirectoryLock;
+use conclave_storage::LogStore as _;
 use conclave_transport::{ClusterId, TcpTransport};
 use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
-    Builder, Failure, Machine, Node, StartError,
-    backup::Image,
+    Builder, Failure, Node, StartError, State,
+    claim::{Claim, Owner},
     digests::compare,
     disk::{Disk, unusable},
     door::{Door, FirstState, Live},
-    first_state,
+    first_state::{self, Origin},
     identity::{Assignment, Identity},
-    meeting::{Place, find_place},
+    meeting::find_place,
     node::Inner,
+    once::Calls,
     progress::{Contacts, Reports},
-    replicated::{Replicated, Shared},
-    running::{Network, Running},
+    replicated::{Access, Replicated},
+    running::{Connections, Network, Running},
+    state::{Adapter, Opened, Purpose, Site},
     upkeep::{GROUP, Upkeep},
+    verdict::Verdict,
 };
 
-/// The parts of a running node, without its runtime.
-pub(crate) struct Launched<M: Machine> {
+/// A running node that the caller of `start` has not taken yet.
+pub(crate) struct Launched<S: State> {
+    inner: Inner<S>,
     running: Running,
-    shared: Arc<Shared<M>>,
-    builder: Builder,
-    group: u64,
-    reports: Reports,
-    failure: watch::Sender<Option<Failure>>,
 }
 
-impl<M: Machine> Launched<M> {
-    pub(crate) fn into_node(self, network: Network) -> Node<M> {
-        let Self { mut running, shared, builder, group, failure, reports } = self;
-        running.network = Some(network);
-        let (limits, running) = (builder.limits(), Mutex::new(Some(running)));
-        Node::new(Inner {
-            shared,
-            address: builder.address,
-            group,
-            limits,
-            failure,
-            reports,
-            running,
-        })
+impl<S: State> Launched<S> {
+    pub(crate) fn into_node(self, network: Network, owner: Owner) -> Node<S> {
+        let running = Running { lent: Some((network, owner)), ..self.running };
+        Node::new(Inner { running: Mutex::new(Some(running)), ..self.inner })
     }
 }
 
 /// Starts all parts of a node on the current tokio runtime.
-pub(crate) async fn launch<M: Machine>(
+pub(crate) async fn launch<S: State>(
     builder: Builder,
-    mut machine: M,
-    founds: bool,
-) -> Result<Launched<M>, StartError> {
+    adapter: Box<dyn Adapter<S>>,
+    origin: Origin,
+    claim: Arc<Claim>,
+) -> Result<Launched<S>, StartError> {
     let directory = &builder.directory;
-    let lock = lock(directory)?;
-    let (identity, assignment, disk) = open(&builder, &machine, founds).await?;
-    if disk.state.checkpoint().is_none() {
-        machine = first_state::choose(directory, machine)?;
-        if assignment.founded_from.is_none() {
-            first_state::store_if_missing(directory, &machine)?;
-        }
-    }
+    let verdict = Verdict::default();
+    let (own, assignment, disk, opened) = open(&builder, adapter, origin, &claim, &verdict).await?;
     // A node with a checkpoint needs the file only for other nodes, so damage must not stop it.
     let fingerprint =
         assignment.founded_from.or_else(|| Some(first_state::read(directory).ok()??.fingerprint()));
-    let first_state = FirstState { fingerprint, founds: false };
-    let own = NodeId(identity.node);
-    let (replicated, shared) =
-        Replicated::open(Arc::clone(&disk.state), machine, &assignment.founders)?;
-    let setup = boot(&builder, own, &assignment, &disk, replicated)?;
+    let saved = opened.saved.clone();
+    let digests = opened.digests.clone();
+    let calls = Calls::new(own.0, disk.epoch.0);
+    let (replicated, Access { codec, reader }) =
+        Replicated::new(opened, verdict.clone(), calls, Arc::clone(&claim));
+    let shared = Arc::clone(&replicated.shared);
+    let setup = boot(&builder, own, &assignment, &disk, saved, replicated)?;
 
-    let (engine, peers) = (builder.engine, builder.peers.clone());
-    let door = Arc::new(Door { engine, peers, first_state, live: Default::default() });
-    let options =
-        builder.transport_options(own, ClusterId(assignment.group), Arc::clone(&door) as _);
+    let Assignment { group, form, .. } = assignment;
+    let door = Door::new(&builder, form, FirstState { fingerprint, founds: false }, &claim);
+    let options = builder.transport_options(own, ClusterId(group), Arc::clone(&door) as _);
     let transport = Arc::new(TcpTransport::bind(options).await?);
     let config = shell_config(&builder, &assignment, own, disk.epoch);
     let prepared = Prepared::new(config, vec![setup], None);
-    let (inbound, files) = (prepared.inbound(), disk.files);
+    let inbound = prepared.inbound();
+    let runtime = tokio::runtime::Handle::current();
     let shell = prepared
-        .start(disk.log, Arc::clone(&transport) as _, &tokio::runtime::Handle::current())
+        .start(Arc::clone(&disk.log) as _, Arc::clone(&transport) as _, &runtime)
         .map_err(StartError::Threads)?;
 
-    let (handle, roster) = (shell.handle(), shared.roster.subscribe());
+    let handle = shell.handle();
+    let roster = shared.roster.subscribe();
     let membership = handle.membership(GROUP).expect("the shell has this group");
-    let digests = Arc::clone(&shared.digests);
     let contacts = Arc::new(Contacts::new(inbound));
     let (reports, reporting) = Reports::new(own, handle.clone(), Arc::clone(&contacts));
     let live = Live {
         assignment: assignment.clone(),
         roster: roster.clone(),
         membership,
-        digests,
+        digests: digests.clone(),
         directory: directory.clone(),
         reports: reports.clone(),
     };
     door.live.set(live).expect("the value is set only here");
     transport.start(contacts);
     let failure = watch::Sender::new(None);
-    let group = assignment.group;
     let upkeep = Upkeep {
         handle: handle.clone(),
         transport: Arc::clone(&transport),
@@ -122,69 +105,99 @@ pub(crate) async fn launch<M: Machine>(
         own,
         failure: failure.clone(),
     };
-    let watching = watch_for_failure(handle, Arc::clone(&shared), failure.clone());
-    let connector = Arc::clone(&builder.connector);
-    let comparing = compare(Arc::clone(&shared), own, connector, failure.clone());
     let mut tasks = JoinSet::new();
     spawn_in(&mut tasks, upkeep.run());
-    spawn_in(&mut tasks, watching);
-    spawn_in(&mut tasks, comparing);
+    spawn_in(&mut tasks, watch_for_failure(handle, verdict, failure.clone()));
     spawn_in(&mut tasks, reporting);
-    let running = Running { shell, transport, tasks, files, lock, network: None };
-    Ok(Launched { running, shared, builder, group, failure, reports })
+    if let Some(digests) = digests {
+        let connector = Arc::clone(&builder.connector);
+        let reader = Arc::clone(&reader);
+        let comparing =
+            compare(Arc::clone(&shared), digests, reader, own, connector, failure.clone());
+        spawn_in(&mut tasks, comparing);
+    }
+    let running = Running {
+        shell,
+        transport: Connections(transport),
+        tasks,
+        log: disk.log,
+        directory: directory.clone(),
+        lent: None,
+    };
+    let limits = builder.limits();
+    let address = builder.address;
+    let inner = Inner {
+        shared,
+        form,
+        codec,
+        reader,
+        address,
+        group,
+        limits,
+        reports,
+        failure,
+        running: Mutex::default(),
+    };
+    Ok(Launched { inner, running })
 }
 
-pub(crate) fn lock(directory: &Path) -> Result<DirectoryLock, StartError> {
-    DirectoryLock::acquire(directory).map_err(|why| match why.kind() {
-        io::ErrorKind::ResourceBusy => StartError::InUse(directory.to_owned()),
-        _ => unusable(directory, why),
-    })
-}
-
-/// Opens the directory. If the node does not belong to a group yet, first finds a group for it.
-async fn open<M: Machine>(
+/// Opens the log and the state. If the node does not belong to a group yet, first finds one.
+async fn open<S: State>(
     builder: &Builder,
-    machine: &M,
-    founds: bool,
-) -> Result<(Identity, Assignment, Disk), StartError> {
+    adapter: Box<dyn Adapter<S>>,
+    origin: Origin,
+    claim: &Arc<Claim>,
+    verdict: &Verdict,
+) -> Result<(NodeId, Assignment, Disk, Opened<S>), StartError> {
     let directory = &builder.directory;
     let mut identity = Identity::open(directory, &builder.address)?;
     identity.check(directory, &builder.address, builder.engine)?;
-    if let Some(assignment) = identity.assignment.clone() {
-        if founds {
+    let own = NodeId(identity.node);
+    let form = adapter.form();
+    let is_new = identity.assignment.is_none();
+    let assignment = match identity.assignment.clone() {
+        Some(_) if origin.founds() => {
             return Err(StartError::Founding(format!(
                 "{} already belongs to a group; call `start` to continue with this group, or use \
                  an empty directory",
                 directory.display()
             )));
         }
-        let disk = Disk::open(directory, &identity, &assignment, false).await?;
-        return Ok((identity, assignment, disk));
-    }
-    let own = NodeId(identity.node);
-    let given = match Image::of(machine) {
-        Err(why) if founds => return Err(StartError::Founding(why.to_string())),
-        // With `start`, a state that cannot be saved stops the node only at its first save.
-        given => given.ok(),
-    };
-    let first_state = FirstState { fingerprint: given.as_ref().map(Image::fingerprint), founds };
-    let Place { assignment, fetched } = find_place(&identity, builder, first_state).await?;
-    let disk = Disk::open(directory, &identity, &assignment, true).await?;
-    let is_planted = assignment.founded_from.is_some() && assignment.founders.has_node(own);
-    // A later member of a group from `found` gets a snapshot, and has no first state to offer.
-    if let Some(image) = fetched.or(given)
-        && (is_planted || assignment.founded_from.is_none())
-    {
-        image.write(&first_state::path(directory)).map_err(StartError::FirstState)?;
-        if is_planted {
-            first_state::plant::<M>(&image, own, &assignment, &disk)?;
+        Some(assignment) => assignment,
+        None => {
+            let first_state = first_state::offer(directory, &*adapter, origin)?;
+            find_place(&identity, builder, form, first_state, claim).await?
         }
+    };
+    form.check(assignment.form)?;
+    let purpose = match assignment.founded_from {
+        _ if !is_new => Purpose::Resume,
+        None => Purpose::Begin,
+        Some(_) if assignment.founders.has_node(own) => {
+            Purpose::Plant(assignment.first_membership(own))
+        }
+        Some(_) => {
+            // A later member of such a group gets a snapshot, and has no first state to offer.
+            first_state::remove(directory)?;
+            Purpose::Begin
+        }
+    };
+    let disk = Disk::open(directory, &identity, &assignment, is_new).await?;
+    let generation = disk.generation();
+    let site =
+        Site { directory, generation, assignment: &assignment, purpose, verdict: verdict.clone() };
+    let opened = adapter.open(&site)?;
+    if let (Purpose::Plant(_), Some(planted)) = (&site.purpose, &opened.saved) {
+        disk.log.append(&[(GROUP, vec![LogOp::Reset(Box::new(planted.clone()))])])?;
+        disk.log.sync()?;
     }
-    // Write the assignment to the file `NODE` only after the log exists. With this order, an
-    // assignment without a log always means that the log was lost.
-    identity.assignment = Some(assignment.clone());
-    identity.write(directory).map_err(|why| unusable(directory, why))?;
-    Ok((identity, assignment, disk))
+    if is_new {
+        // Write the assignment to the file `NODE` only after the log exists. With this order, an
+        // assignment without a log always means that the log was lost.
+        identity.assignment = Some(assignment.clone());
+        identity.write(directory).map_err(|why| unusable(directory, why))?;
+    }
+    Ok((own, assignment, disk, opened))
 }
 
 /// Checks that the directory and the given peers belong to the same group. `members` are the
@@ -207,21 +220,21 @@ fn check_peers(
 
 /// Checks the given peers with `check_peers`, and then creates the consensus engine from the data
 /// on disk.
-fn boot<M: Machine>(
+fn boot(
     builder: &Builder,
     own: NodeId,
     assignment: &Assignment,
     disk: &Disk,
-    machine: Replicated<M>,
+    checkpoint: Option<SnapshotMeta>,
+    machine: Replicated,
 ) -> Result<GroupSetup, StartError> {
-    let checkpoint = disk.state.checkpoint().map(|last| last.meta);
     // The seed differs on each node and after each start.
     let seed = own.0 ^ disk.epoch.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let (log, replica) = (disk.log.as_ref(), ReplicaId(assignment.replica));
     let first = assignment.first_membership(own);
     let boot = boot_group(log, GROUP, replica, checkpoint, &first, boot_time(), seed)?;
     check_peers(builder, assignment, machine.addresses(&boot.state.config, &boot.entries))?;
-    let state = SnapshotMeta { generation: disk.generation, ..boot.state.clone() };
+    let state = SnapshotMeta { generation: disk.generation(), ..boot.state.clone() };
     let core = builder.engine.boot(boot, builder.settings)?;
     Ok(GroupSetup { group: GROUP, core, machine: Box::new(machine), state })
 }
@@ -249,14 +262,14 @@ fn shell_config(
 }
 
 /// Waits until the shell (the node's threads) fails, and reports the failure to the node's callers.
-async fn watch_for_failure<M: Machine>(
+async fn watch_for_failure(
     handle: Handle,
-    shared: Arc<Shared<M>>,
+    verdict: Verdict,
     failure: watch::Sender<Option<Failure>>,
 ) {
     let why = match handle.failed().await {
         Fatal::Removed { .. } => Failure::Removed,
-        Fatal::Panicked("apply") => shared.machine_failure(),
+        Fatal::Panicked("apply") => verdict.failure(),
         other => Failure::Fatal(other),
     };
     tracing::error!("the node has stopped: {why}");
@@ -266,12 +279,12 @@ async fn watch_for_failure<M: Machine>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Engine, roster::Roster};
+    use crate::{Engine, roster::Roster, state::Form};
 
     #[test]
     fn the_node_chooses_first_percent_only_if_the_program_does_not() {
         let founders = Roster::of([("a:1".to_owned(), 1), ("b:1".to_owned(), 2)]);
-        let assignment = Assignment::of_founder(1, Engine::Raft, founders, 1);
+        let assignment = Assignment::of_founder(1, Engine::Raft, Form::Machine, founders, 1);
         let first_percent = |builder: Builder| {
             shell_config(&builder, &assignment, NodeId(1), Epoch(1)).checkpoint.first_percent
         };

@@ -4,8 +4,9 @@ use std::fmt;
 
 use conclave_consensus::Ballot;
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
-use crate::{Machine, Node, RequestError, upkeep::GROUP};
+use crate::{Node, RequestError, State, node::PAUSE, upkeep::GROUP};
 
 /// Identifies the time in which one node leads. Each later leader of the group has a higher term,
 /// so a term is a fencing token. Terms of different groups are not comparable.
@@ -36,23 +37,28 @@ pub struct Leader {
 
 /// The changes of the leader, from [`Node::leaders`]. This value keeps the node running.
 #[non_exhaustive]
-pub struct Leaders<M: Machine> {
-    node: Node<M>,
+pub struct Leaders<S: State> {
+    node: Node<S>,
     reported: Option<Leader>,
+    /// The last term in which this node has led, and has applied the log of its predecessors.
+    caught_up: Option<Term>,
 }
 
-impl<M: Machine> Node<M> {
+impl<S: State> Node<S> {
     /// Follows the leader, as far as this node knows it.
     #[must_use]
-    pub fn leaders(&self) -> Leaders<M> {
-        Leaders { node: self.clone(), reported: None }
+    pub fn leaders(&self) -> Leaders<S> {
+        Leaders { node: self.clone(), reported: None, caught_up: None }
     }
 }
 
-impl<M: Machine> Leaders<M> {
+impl<S: State> Leaders<S> {
     /// Waits until the leader or its term differs from the last result. The first call waits until
     /// there is a leader. `None` means that the node has lost its leader. A slow caller gets only
     /// the newest change. It is safe to drop the future.
+    ///
+    /// This node counts as the leader only after it has applied all commands of earlier leaders.
+    /// Until then, the result is `None`. A new leader can therefore decide from its local state.
     ///
     /// # Errors
     /// [`RequestError::Stopped`] if the node stops.
@@ -65,14 +71,11 @@ impl<M: Machine> Leaders<M> {
             let now = *role.borrow_and_update();
             let members = roster.borrow_and_update().all();
             let found = members.into_iter().find(|(_, id)| now.leader == Some(*id));
+            let term = Term(now.ballot);
+            let is_ready = now.serving && self.caught_up == Some(term);
             let leader = found.and_then(|(address, _)| {
                 let is_local = address == node.address();
-                // A new leader accepts commands only after it has committed an entry.
-                (now.serving || !is_local).then_some(Leader {
-                    address,
-                    term: Term(now.ballot),
-                    is_local,
-                })
+                (is_ready || !is_local).then_some(Leader { address, term, is_local })
             });
             if leader != self.reported {
                 self.reported.clone_from(&leader);
@@ -83,12 +86,26 @@ impl<M: Machine> Leaders<M> {
                 why = node.failed() => return Err(RequestError::Stopped(why)),
                 Ok(()) = role.changed() => {}
                 Ok(()) = roster.changed() => {}
+                () = catch_up(node), if now.serving && !is_ready => self.caught_up = Some(term),
             }
         }
     }
 }
 
-impl<M: Machine> fmt::Debug for Leaders<M> {
+/// Waits until the node has applied all committed entries. There is no time limit, because a
+/// restarted node can have a long log.
+async fn catch_up<S: State>(node: &Node<S>) {
+    loop {
+        if let Ok(handle) = node.handle()
+            && handle.read_barrier(GROUP).await.is_ok()
+        {
+            return;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+impl<S: State> fmt::Debug for Leaders<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Leaders").field("reported", &self.reported).finish_non_exhaustive()
     }

@@ -2,10 +2,9 @@
 
 use std::{error::Error, fmt};
 
-use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
-use crate::lossless;
+use crate::{ReplyFormat, lossless};
 
 /// The replicated state of a program. Every node has a copy, and applies the same commands in the
 /// same order.
@@ -51,13 +50,20 @@ use crate::lossless;
 pub trait Machine: Save + Clone + Send + Sync + 'static {
     /// A change of the state.
     type Command: Serialize + DeserializeOwned + Send;
-    /// The result of a command, for the caller that proposed it. The reply never leaves the node.
+    /// The result of a command, for the caller that proposed it.
     type Reply: Send + 'static;
 
     /// The version of the state's type. Start with 1, and raise it whenever you add, rename or
     /// remove a field. A node refuses a saved state of a higher version, and one with a field that
     /// its type lacks. With the default of 0, it drops such a field, and only logs a warning.
     const STATE_VERSION: u32 = 0;
+
+    /// Lets a snapshot carry the replies to [`Node::propose_once`](crate::Node::propose_once). If
+    /// the reply has serde's traits, set this to `Some(ReplyFormat::SERDE)`.
+    ///
+    /// With the default, a reply never leaves its node. If a node catches up by a snapshot during a
+    /// call, the call can then end with [`ReplyLost`](crate::RequestError::ReplyLost).
+    const REPLY_FORMAT: Option<ReplyFormat<Self::Reply>> = None;
 
     /// Applies a command. The reply goes to the caller of [`Node::propose`](crate::Node::propose).
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
@@ -179,61 +185,21 @@ impl Error for SaveError {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>, SaveError> {
+    encode_onto(Vec::new(), value)
+}
+
+/// Appends the encoded value to `bytes`.
+pub(crate) fn encode_onto(
+    mut bytes: Vec<u8>,
+    value: &impl Serialize,
+) -> Result<Vec<u8>, SaveError> {
     lossless::check(value).map_err(SaveError::new)?;
-    rmp_serde::to_vec_named(value).map_err(SaveError::new)
+    rmp_serde::encode::write_named(&mut bytes, value).map_err(SaveError::new)?;
+    Ok(bytes)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, SaveError> {
     let mut rest = bytes;
     let value = rmp_serde::from_read(&mut rest).map_err(SaveError::new)?;
     if rest.is_empty() { Ok(value) } else { Err(SaveError::new("it is followed by other data")) }
-}
-
-/// The first byte of a log entry that holds one of the program's commands.
-const COMMAND: u8 = 0;
-/// The first byte of a log entry that holds a change of the members.
-const MEMBERS: u8 = 1;
-
-/// A decoded log entry.
-pub(crate) enum Decoded<C, M> {
-    Command(C),
-    Members(M),
-}
-
-pub(crate) fn encode_command<C: Serialize + DeserializeOwned>(
-    command: &C,
-) -> Result<Bytes, SaveError> {
-    let payload = with_kind(COMMAND, command)?;
-    // Before the command reaches the log, check that it can be decoded. An unreadable command would
-    // stop every node, and would do so again after each restart.
-    decode::<C>(&payload[1..])?;
-    Ok(payload)
-}
-
-pub(crate) fn encode_members(change: &impl Serialize) -> Result<Bytes, SaveError> {
-    with_kind(MEMBERS, change)
-}
-
-fn with_kind(kind: u8, value: &impl Serialize) -> Result<Bytes, SaveError> {
-    lossless::check(value).map_err(SaveError::new)?;
-    let mut payload = vec![kind];
-    let mut serializer = rmp_serde::Serializer::new(&mut payload).with_struct_map();
-    value.serialize(&mut serializer).map_err(SaveError::new)?;
-    Ok(payload.into())
-}
-
-pub(crate) fn decode_entry<C: DeserializeOwned, M: DeserializeOwned>(
-    payload: &[u8],
-) -> Result<Decoded<C, M>, SaveError> {
-    match payload.split_first() {
-        Some((&COMMAND, command)) => decode(command).map(Decoded::Command),
-        Some((&MEMBERS, change)) => decode(change).map(Decoded::Members),
-        _ => Err(SaveError::new("its kind is unknown")),
-    }
-}
-
-/// Decodes a log entry if it is a change of the members.
-pub(crate) fn decode_members<M: DeserializeOwned>(payload: &[u8]) -> Option<M> {
-    let (kind, change) = payload.split_first()?;
-    if *kind == MEMBERS { decode(change).ok() } else { None }
 }

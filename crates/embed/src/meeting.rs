@@ -9,31 +9,30 @@
 //! 2. Only the node with the lowest address creates the group. It chooses the group's random id and
 //!    first members. The other nodes get the id and the members from the node that created the
 //!    group. If some nodes bring a state for [`Builder::found`], the lowest of these creates it.
-//! 3. A node that is not a member waits until a member [adds](crate::Node::add) it.
+//! 3. All members begin with the first state of the node that created the group. Unless a node
+//!    brings a state, no group is created while two first states are known to differ.
+//! 4. A node that is not a member waits until a member [adds](crate::Node::add) it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use conclave_consensus::NodeId;
 use conclave_transport::{ClusterId, Connector, Inbound, Packet, TcpTransport};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Builder, Engine, StartError,
-    backup::Image,
+    Builder, StartError,
+    claim::Claim,
     door::{Answer, Door, FirstState, ask},
     first_state,
     identity::{Assignment, Identity, random_id},
     roster::Roster,
+    state::Form,
 };
 
 /// Pause before the other nodes are asked again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long this node keeps answering after it finds that another node has a different list of
-/// peers. The delay lets the other node notice the difference too.
+/// How long this node keeps answering after it finds that another node has other peers or another
+/// state. The delay lets the other node notice this too.
 const FAREWELL: Duration = Duration::from_secs(1);
 /// Interval between log lines that give the reason why this node still waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,34 +45,29 @@ impl Inbound for Ignore {
     fn receive(&self, _: NodeId, _: Vec<Packet>) {}
 }
 
-/// The place of a new node in its group.
-pub(crate) struct Place {
-    pub(crate) assignment: Assignment,
-    /// The group's first state, if it replaces the node's own.
-    pub(crate) fetched: Option<Image>,
-}
-
 /// Finds the [`Assignment`] of a node that does not belong to a group yet. Meanwhile, this node
-/// answers when other nodes ask which group it belongs to.
+/// answers when other nodes ask which group it belongs to. If the node needs the group's first
+/// state, that state replaces the node's own.
 ///
 /// # Errors
 /// See [`StartError`]. If the time limit expires, the error says what the node was waiting for.
 pub(crate) async fn find_place(
     identity: &Identity,
     builder: &Builder,
+    form: Form,
     first_state: FirstState,
-) -> Result<Place, StartError> {
-    let (engine, peers) = (builder.engine, &builder.peers);
-    let door = Door { engine, peers: peers.clone(), first_state, live: Default::default() };
+    claim: &Arc<Claim>,
+) -> Result<Assignment, StartError> {
+    let door = Door::new(builder, form, first_state, claim);
     let node = NodeId(identity.node);
-    let options = builder.transport_options(node, ClusterId(0), Arc::new(door));
+    let options = builder.transport_options(node, ClusterId(0), door);
     let transport = TcpTransport::bind(options).await?;
     transport.start(Arc::new(Ignore));
     let until = Instant::now() + builder.start_timeout;
     let mut log_at = Instant::now() + LOG_INTERVAL;
     let found = loop {
-        match meet(identity, peers, engine, first_state, transport.connector()).await {
-            Ok(place) => break Ok(place),
+        match meet(identity, builder, form, first_state, transport.connector()).await {
+            Ok(assignment) => break Ok(assignment),
             Err(Obstacle::Final(why)) => break Err(why),
             Err(Obstacle::Wait(why)) if Instant::now() >= until => break Err(why),
             Err(Obstacle::Wait(why)) => {
@@ -85,7 +79,10 @@ pub(crate) async fn find_place(
             }
         }
     };
-    if matches!(found, Err(StartError::Disagree { .. } | StartError::Founding(_))) {
+    if let Err(
+        StartError::Disagree { .. } | StartError::Founding(_) | StartError::Incompatible(_),
+    ) = found
+    {
         sleep(FAREWELL).await;
     }
     transport.shutdown().await;
@@ -102,11 +99,12 @@ enum Obstacle {
 /// Asks each of the other nodes once which group it belongs to.
 async fn meet(
     identity: &Identity,
-    peers: &BTreeSet<String>,
-    engine: Engine,
+    builder: &Builder,
+    form: Form,
     first_state: FirstState,
     connector: &dyn Connector,
-) -> Result<Place, Obstacle> {
+) -> Result<Assignment, Obstacle> {
+    let Builder { ref peers, ref directory, engine, .. } = *builder;
     let own = &identity.address;
     let mut nodes = Roster::of([(own.clone(), identity.node)]);
     let (mut silent, mut group, mut disagreement) = (None, None, None);
@@ -118,6 +116,7 @@ async fn meet(
                     let found = about.engine;
                     return Err(Obstacle::Final(StartError::OtherEngine { found, engine }));
                 }
+                form.check(about.form).map_err(Obstacle::Final)?;
                 states.insert(address, about.first_state);
                 if let Some(group) = &about.group
                     && first_state.founds
@@ -132,12 +131,14 @@ async fn meet(
                 if let Some(assignment) =
                     about.group.as_ref().and_then(|g| g.assignment_of(identity.node))
                 {
-                    if !needs_first_state(identity, &assignment, first_state, about.first_state) {
-                        return Ok(Place { assignment, fetched: None });
+                    if !needs_first_state(identity, &assignment, about.first_state) {
+                        return Ok(assignment);
                     }
-                    match first_state::fetch(connector, address, assignment.group).await {
-                        Ok(image) => return Ok(Place { assignment, fetched: Some(image) }),
-                        Err(why) => {
+                    match first_state::fetch(connector, address, assignment.group, directory).await
+                    {
+                        Ok(Ok(())) => return Ok(assignment),
+                        Err(why) => return Err(Obstacle::Final(why)),
+                        Ok(Err(why)) => {
                             silent = Some(StartError::Absent { address: address.clone(), why })
                         }
                     }
@@ -174,48 +175,47 @@ async fn meet(
     if let Some(silent) = silent {
         return Err(Obstacle::Wait(silent));
     }
-    let first = bringer(&states)?.or(peers.first()).unwrap_or(own);
+    let first = creator(&states)?;
     if first != own {
         let why = "it has not founded the group yet".to_owned();
         return Err(Obstacle::Wait(StartError::Absent { address: first.clone(), why }));
     }
-    let mut assignment = Assignment::of_founder(random_id(), engine, nodes, identity.node);
+    let mut assignment = Assignment::of_founder(random_id(), engine, form, nodes, identity.node);
     if first_state.founds {
         assignment.founded_from = first_state.fingerprint;
     }
-    Ok(Place { assignment, fetched: None })
+    Ok(assignment)
 }
 
 /// Whether a new member must fetch the first state from the member that has described `theirs`.
-fn needs_first_state(
-    identity: &Identity,
-    assignment: &Assignment,
-    own: FirstState,
-    theirs: FirstState,
-) -> bool {
-    let is_founder = assignment.founders.has_node(NodeId(identity.node));
-    if assignment.founded_from.is_some() {
-        return is_founder;
+fn needs_first_state(identity: &Identity, assignment: &Assignment, theirs: FirstState) -> bool {
+    match assignment.founded_from {
+        // A later member gets a snapshot.
+        Some(_) => assignment.founders.has_node(NodeId(identity.node)),
+        // Equal fingerprints prove nothing, so even a founder with the same one fetches the state.
+        None => theirs.fingerprint.is_some(),
     }
-    if is_founder && theirs.fingerprint.is_some() && theirs.fingerprint != own.fingerprint {
-        tracing::error!(
-            "the nodes have different first states; to give the state of one node to all, delete \
-             their directories, and create the group with `Builder::found`"
-        );
-    }
-    !is_founder && theirs.fingerprint.is_some()
 }
 
-/// The lowest address whose node brings a state for the group.
-fn bringer<'a>(states: &BTreeMap<&'a String, FirstState>) -> Result<Option<&'a String>, Obstacle> {
-    let mut bringers = states.iter().filter(|(_, state)| state.founds);
-    let Some((first, state)) = bringers.next() else { return Ok(None) };
-    if let Some((other, _)) = bringers.find(|(_, other)| other.fingerprint != state.fingerprint) {
-        return Err(refusal(format!(
+/// The node that creates the group: the lowest address that brings a state, or else the lowest
+/// address.
+fn creator<'a>(states: &BTreeMap<&'a String, FirstState>) -> Result<&'a String, Obstacle> {
+    let has_bringer = states.values().any(|state| state.founds);
+    let mut deciding = states.iter().filter(|(_, state)| state.founds == has_bringer);
+    let (first, state) = deciding.next().expect("the node's own state is in the map");
+    let differs = |other: &FirstState| {
+        other.fingerprint.zip(state.fingerprint).is_some_and(|(theirs, ours)| theirs != ours)
+    };
+    match deciding.find(|(_, other)| differs(other)) {
+        None => Ok(*first),
+        Some((other, _)) if has_bringer => Err(refusal(format!(
             "{first} and {other} have different states; call `found` on only one node"
-        )));
+        ))),
+        Some((other, _)) => Err(refusal(format!(
+            "{first} and {other} have different first states; pass the same state to `start` on \
+             every node, or call `found` on the one node whose state the group shall have"
+        ))),
     }
-    Ok(Some(*first))
 }
 
 fn refusal(why: String) -> Obstacle {

@@ -6,9 +6,9 @@ use conclave_consensus::{MEMBERS_MAX, Membership, NodeId};
 use tokio::time::timeout;
 
 use crate::{
-    Machine, MemberError, Node, RequestError,
+    MemberError, Node, RequestError, State,
     door::ask,
-    machine::encode_members,
+    entry::encode_members,
     roster::{Roster, RosterChange, has},
     upkeep::GROUP,
 };
@@ -28,7 +28,7 @@ pub struct Member {
     pub leaves: bool,
 }
 
-impl<M: Machine> Node<M> {
+impl<S: State> Node<S> {
     /// The members of the group, as far as this node knows, ordered by address. A removed member
     /// stays in this list until its removal is complete.
     #[must_use]
@@ -169,7 +169,7 @@ impl<M: Machine> Node<M> {
     /// The current members. If any node has acknowledged a change before this call, the result
     /// includes that change.
     async fn newest_members(&self) -> Result<(Roster, Membership), RequestError> {
-        self.read(|_| ()).await?;
+        self.barrier().await?;
         self.known_members()
     }
 

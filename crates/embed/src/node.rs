@@ -8,28 +8,38 @@ use std::{
 
 use bytes::Bytes;
 use conclave_replica::{BarrierError, Handle, ProposeError};
+use conclave_storage::Wal;
 use conclave_transport::TcpTransport;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
 use crate::{
-    Failure, Machine, RequestError, Term, machine::encode_command, progress::Reports,
-    replicated::Shared, running::Running, upkeep::GROUP,
+    Failure, RequestError, State, Term,
+    commands::Codec,
+    entry::command_header,
+    progress::Reports,
+    replicated::Shared,
+    running::Running,
+    state::{Form, Reader},
+    upkeep::GROUP,
 };
 
 /// Pause before the node retries a request that had no effect.
-const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const PAUSE: Duration = Duration::from_millis(20);
 
 /// A running node of a group. Clones of this handle use the same node. Dropping the last clone
 /// stops the node without waiting, as if the process had ended. No acknowledged command is lost.
-pub struct Node<M: Machine> {
-    pub(crate) inner: Arc<Inner<M>>,
+pub struct Node<S: State> {
+    pub(crate) inner: Arc<Inner<S>>,
 }
 
-pub(crate) struct Inner<M: Machine> {
-    pub(crate) shared: Arc<Shared<M>>,
+pub(crate) struct Inner<S: State> {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) form: Form,
+    pub(crate) codec: Arc<dyn Codec<S::Command, S::Reply>>,
+    pub(crate) reader: Arc<dyn Reader<S::View>>,
     pub(crate) address: String,
     /// The id of the group.
     pub(crate) group: u64,
@@ -44,6 +54,8 @@ pub(crate) struct Inner<M: Machine> {
 pub(crate) struct Limits {
     pub(crate) request_timeout: Duration,
     pub(crate) command_bytes_max: usize,
+    /// How long a shutdown tries to hand over the leadership.
+    pub(crate) hand_over_timeout: Duration,
 }
 
 impl Limits {
@@ -58,8 +70,8 @@ impl Limits {
     }
 }
 
-impl<M: Machine> Node<M> {
-    pub(crate) fn new(inner: Inner<M>) -> Self {
+impl<S: State> Node<S> {
+    pub(crate) fn new(inner: Inner<S>) -> Self {
         Self { inner: Arc::new(inner) }
     }
 
@@ -73,28 +85,42 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// After [`RequestError::Unknown`], the command may have taken effect, or may take effect
     /// later. After every other error, the command has no effect, now or later.
-    pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
-        self.submit(encode_command(&command)?, None).await
+    /// [`propose_once`](Self::propose_once) resolves an unknown outcome by itself.
+    pub async fn propose(&self, command: S::Command) -> Result<S::Reply, RequestError> {
+        self.submit(command, None).await
     }
 
     /// Like [`propose`](Self::propose), but only if this node leads in `term`. The command of a
     /// replaced leader fails, even if that leader does not know yet that it was replaced.
+    ///
+    /// The time limit applies only after the term has ended. Otherwise a slow leader would get
+    /// `Unknown`, would not find the command in its state yet, and would do the same work again.
     ///
     /// # Errors
     /// [`RequestError::NotLeader`], and the errors of `propose`.
     pub async fn propose_as_leader(
         &self,
         term: Term,
-        command: M::Command,
-    ) -> Result<M::Reply, RequestError> {
-        self.submit(encode_command(&command)?, Some(term)).await
+        command: S::Command,
+    ) -> Result<S::Reply, RequestError> {
+        self.submit(command, Some(term)).await
     }
 
-    async fn submit(&self, payload: Bytes, term: Option<Term>) -> Result<M::Reply, RequestError> {
-        let reply = self.replicate(payload, term).await?;
+    async fn submit(
+        &self,
+        command: S::Command,
+        term: Option<Term>,
+    ) -> Result<S::Reply, RequestError> {
+        let codec = &self.inner.codec;
+        let outcome = match codec.encode(command_header(None), command) {
+            Ok(payload) => self.replicate(payload, term).await,
+            Err(why) => Err(why.into()),
+        };
         // This node may have installed a snapshot that includes the command, instead of applying
         // the command itself. Then there is no reply.
-        self.inner.shared.replies.take(&reply).ok_or(RequestError::Unknown)
+        let outcome = outcome.and_then(|reply| codec.take(reply).ok_or(RequestError::Unknown));
+        self.inner.shared.counts.count_command(&outcome);
+        outcome
     }
 
     pub(crate) async fn replicate(
@@ -112,32 +138,53 @@ impl<M: Machine> Node<M> {
             let handle = self.handle()?;
             let payload = payload.clone();
             let outcome = match term {
-                Some(term) => timeout_at(until, handle.propose_in(GROUP, term.0, payload)).await,
-                None => timeout_at(until, handle.propose(GROUP, payload)).await,
+                Some(term) => tokio::select! {
+                    biased;
+                    outcome = handle.propose_in(GROUP, term.0, payload) => Some(outcome),
+                    () = self.outlast(&handle, term, until) => None,
+                },
+                None => timeout_at(until, handle.propose(GROUP, payload)).await.ok(),
             };
             match outcome {
-                Ok(Err(ProposeError::NoLeader | ProposeError::LeaderChanged)) if term.is_some() => {
+                Some(Err(ProposeError::NoLeader | ProposeError::LeaderChanged))
+                    if term.is_some() =>
+                {
                     return Err(RequestError::NotLeader);
                 }
-                Ok(Ok(reply)) => return Ok(reply),
-                Ok(Err(ProposeError::TooLarge)) => {
+                Some(Ok(reply)) => return Ok(reply),
+                Some(Err(ProposeError::TooLarge)) => {
                     return Err(RequestError::TooLarge { bytes, bytes_max });
                 }
-                Ok(Err(
+                Some(Err(
                     ProposeError::Busy
                     | ProposeError::NoLeader
                     | ProposeError::LeaderChanged
                     | ProposeError::NoGroup,
                 )) => {}
-                Ok(Err(ProposeError::Unknown | ProposeError::Stopped)) | Err(_) => {
+                Some(Err(ProposeError::Stopped)) => {
+                    // The node learns of its end a moment after its threads. Without this wait, a
+                    // caller that repeats after `Unknown` would spin until then.
+                    drop(handle);
+                    let _ = timeout_at(until, self.failed()).await;
                     return Err(RequestError::Unknown);
                 }
+                Some(Err(ProposeError::Unknown)) | None => return Err(RequestError::Unknown),
             }
             drop(handle);
             if Instant::now() + limits.leaderless() + PAUSE > until {
                 return Err(RequestError::Unavailable);
             }
             sleep(PAUSE).await;
+        }
+    }
+
+    /// Waits for a time, and then until this node has stopped leading in `term`.
+    async fn outlast(&self, handle: &Handle, term: Term, until: Instant) {
+        sleep_until(until).await;
+        let Some(mut role) = handle.role(GROUP) else { return };
+        tokio::select! {
+            _ = role.wait_for(|role| role.ballot != term.0 || !role.serving) => {}
+            _ = self.failed() => {}
         }
     }
 
@@ -150,12 +197,21 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// [`RequestError::Unavailable`] if no leader answers within the time limit, and
     /// [`RequestError::Stopped`] if the node has stopped.
-    pub async fn read<T>(&self, read: impl FnOnce(&M) -> T) -> Result<T, RequestError> {
+    pub async fn read<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, RequestError> {
+        let outcome = self.barrier().await.and_then(|()| self.read_local(read));
+        let counts = &self.inner.shared.counts;
+        let count = if outcome.is_ok() { &counts.reads_succeeded } else { &counts.reads_failed };
+        count.add();
+        outcome
+    }
+
+    /// Waits until this node has applied every command that was acknowledged before the call.
+    pub(crate) async fn barrier(&self) -> Result<(), RequestError> {
         let until = Instant::now() + self.inner.limits.request_timeout;
         loop {
             let handle = self.handle()?;
             match timeout_at(until, handle.read_barrier(GROUP)).await {
-                Ok(Ok(())) => return self.read_local(read),
+                Ok(Ok(())) => return Ok(()),
                 Ok(Err(BarrierError::Busy)) if Instant::now() + PAUSE < until => {}
                 Ok(Err(BarrierError::Busy)) | Err(_) => return Err(RequestError::Unavailable),
                 Ok(Err(BarrierError::Stopped | BarrierError::NoGroup)) => {
@@ -171,12 +227,17 @@ impl<M: Machine> Node<M> {
     /// works even while the group has no leader.
     ///
     /// # Errors
-    /// [`RequestError::Stopped`] if the state machine has panicked, or cannot read a command.
-    pub fn read_local<T>(&self, read: impl FnOnce(&M) -> T) -> Result<T, RequestError> {
-        match self.inner.shared.machine.read() {
-            Ok(machine) => Ok(read(&machine)),
-            Err(_) => Err(RequestError::Stopped(self.inner.shared.machine_failure())),
-        }
+    /// [`RequestError::Stopped`] if the state machine has panicked, or cannot read a command. A
+    /// state on disk gives this error after the shutdown too.
+    pub fn read_local<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, RequestError> {
+        self.inner.reader.read(read).ok_or_else(|| {
+            let verdict = &self.inner.shared.verdict;
+            let stopped = self.inner.failure.borrow().clone();
+            RequestError::Stopped(match stopped {
+                Some(why) if verdict.reason().is_none() => why,
+                _ => verdict.failure(),
+            })
+        })
     }
 
     /// Waits until `check` returns a value. The node calls `check` at once, and again after its
@@ -187,7 +248,7 @@ impl<M: Machine> Node<M> {
     /// [`RequestError::Stopped`] if the node stops.
     pub async fn wait_until<T>(
         &self,
-        mut check: impl FnMut(&M) -> Option<T>,
+        mut check: impl FnMut(&S::View) -> Option<T>,
     ) -> Result<T, RequestError> {
         let mut changes = self.inner.shared.changes.subscribe();
         loop {
@@ -219,7 +280,13 @@ impl<M: Machine> Node<M> {
 
     /// Stops the node, and waits until its directory and its port are free. All clones of this
     /// handle then return [`RequestError::Stopped`]. Calling this method again has no effect.
+    ///
+    /// A leader first [hands over](Self::hand_over), so that the group does not wait for an
+    /// election timeout. It tries this for at most two election timeouts.
     pub async fn shutdown(&self) {
+        if let Err(why) = self.hand_over_within(self.inner.limits.hand_over_timeout).await {
+            tracing::debug!("the node stops without a hand-over: {why}");
+        }
         let Some(running) = self.lock().take() else { return };
         self.inner.failure.send_if_modified(|failure| {
             let is_first = failure.is_none();
@@ -228,7 +295,7 @@ impl<M: Machine> Node<M> {
             }
             is_first
         });
-        running.stop().await;
+        running.stop(|| self.inner.reader.close()).await;
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Running>> {
@@ -248,17 +315,22 @@ impl<M: Machine> Node<M> {
     pub(crate) fn transport(&self) -> Result<Arc<TcpTransport>, RequestError> {
         let running = self.lock();
         let stopped = || RequestError::Stopped(Failure::Shutdown);
-        running.as_ref().map(|running| Arc::clone(&running.transport)).ok_or_else(stopped)
+        running.as_ref().map(|running| Arc::clone(&running.transport.0)).ok_or_else(stopped)
+    }
+
+    /// Drop the log after use, because it keeps the data directory open.
+    pub(crate) fn log(&self) -> Option<Arc<Wal>> {
+        self.lock().as_ref().map(|running| Arc::clone(&running.log))
     }
 }
 
-impl<M: Machine> Clone for Node<M> {
+impl<S: State> Clone for Node<S> {
     fn clone(&self) -> Self {
         Self { inner: Arc::clone(&self.inner) }
     }
 }
 
-impl<M: Machine> fmt::Debug for Node<M> {
+impl<S: State> fmt::Debug for Node<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node").field("address", &self.inner.address).finish_non_exhaustive()
     }

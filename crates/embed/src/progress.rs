@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    Machine, Node, RequestError,
+    Node, RequestError, State,
     door::{Question, ask_member},
     machine::decode,
     members::by_address,
@@ -40,7 +40,7 @@ pub struct Progress {
     pub last_contact: Option<Duration>,
 }
 
-impl<M: Machine> Node<M> {
+impl<S: State> Node<S> {
     /// The progress of each member, ordered by address. Any node can call this method. It asks the
     /// leader, and waits for at most 2 s.
     ///

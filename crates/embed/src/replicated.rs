@@ -1,318 +1,340 @@
-//! Runs the program's state machine as the [`StateMachine`] of a consensus group.
+//! The [`StateMachine`] of a node's consensus group. It applies this crate's own entries to the
+//! [ledger](crate::ledger), and passes the program's commands to the program's state machine.
+//!
+//! The program's machine gets every slot. An entry that is not meant for it arrives as an empty
+//! entry. The machine can be *ahead* of the ledger, for example after a restart of a database that
+//! stores each command at once. It then gets no entries until the ledger has caught up.
 
 use std::{
-    any::Any,
-    fmt,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc, OnceLock, RwLock,
-        atomic::{AtomicUsize, Ordering},
-    },
+    collections::BTreeMap,
+    fmt, mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::Bytes;
 use conclave_consensus::{Entry, Kind, Membership, ProposalId, Slot, SnapshotMeta};
 use conclave_storage::{
-    Job, PieceSink, PieceSource, Replies as RepliesToHost, SnapshotSink, SnapshotSource,
-    StateError, StateMachine, StateStore,
+    Job, LateReplies, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine,
 };
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::{
-    Failure, Machine, StartError,
-    digests::Digests,
-    machine::{Decoded, decode_entry, decode_members},
-    replies::Replies,
+    State,
+    claim::Claim,
+    commands::Codec,
+    entry::{Content, decode_entry, unreadable},
+    ledger::{CallId, Ledger},
+    metrics::Counts,
+    once::{Answer, Calls},
     roster::{Roster, RosterChange},
-    saved::{FORMAT, Record, SaveJob, check_header, load},
+    state::{Keeper, Opened, Reader, slot_of},
+    verdict::Verdict,
 };
 
-/// Maximum number of entries that the node applies while it holds the lock on the state. After this
-/// many entries, the node releases the lock, so that readers can run.
-const SLICE_ENTRIES: usize = 64;
-/// Estimated overhead of an entry in bytes, on top of its command. The node uses the estimate to
-/// decide when to save the state.
-const ENTRY_BYTES: usize = 64;
-/// A save is worth its cost only if the new commands add up to at least
-/// `state size / WORTHWHILE_PART` bytes.
-const WORTHWHILE_PART: usize = 8;
-
-/// The state that the node's callers share with the thread that applies commands.
-pub(crate) struct Shared<M: Machine> {
-    /// The lock is poisoned if `apply` has panicked. The state is then unusable.
-    pub(crate) machine: RwLock<M>,
-    pub(crate) replies: Replies<M::Reply>,
+/// What the node's callers share with the thread that applies commands.
+pub(crate) struct Shared {
     pub(crate) roster: watch::Sender<Roster>,
     /// Signals that the state may have changed.
     pub(crate) changes: watch::Sender<()>,
-    pub(crate) digests: Arc<Digests>,
-    /// Why this node can no longer apply commands.
-    pub(crate) failure: Arc<OnceLock<String>>,
+    pub(crate) verdict: Verdict,
+    pub(crate) calls: Calls,
+    pub(crate) counts: Counts,
+    wanted: Mutex<Vec<Wanted>>,
 }
 
-impl<M: Machine> Shared<M> {
-    /// Records why this node cannot continue, and stops the node. Only the thread that applies
-    /// commands can call this method.
-    fn fail(&self, why: String) -> ! {
-        tracing::error!("{why}");
-        let _ = self.failure.set(why.clone());
-        panic!("{why}");
+/// A back-up that waits for a snapshot of the program's state machine.
+struct Wanted {
+    at_least: Slot,
+    caller: oneshot::Sender<Option<Box<dyn SnapshotSource>>>,
+}
+
+impl Shared {
+    /// Asks for a snapshot that contains a slot. The node notices the request at its next entry.
+    pub(crate) fn want_snapshot(
+        &self,
+        at_least: Slot,
+    ) -> oneshot::Receiver<Option<Box<dyn SnapshotSource>>> {
+        let (caller, snapshot) = oneshot::channel();
+        self.wanted().push(Wanted { at_least, caller });
+        snapshot
     }
 
-    /// Reads a received snapshot. Stops the node if this program cannot use the snapshot.
-    fn received(&self, store: &dyn StateStore, generation: u64) -> Result<(M, Record), StateError> {
-        let incomplete = || StateError::Damaged("a snapshot has no state".to_owned());
-        let saved = load(&*store.built(generation)?)?.ok_or_else(incomplete)?;
-        match saved.restore() {
-            Ok(machine) => Ok((machine, saved.record)),
-            Err(why) => self.fail(format!(
-                "this node keeps its own state, because it cannot use the state of another node: \
-                 {why}"
-            )),
-        }
-    }
-
-    /// The reason why the state machine can no longer be used.
-    pub(crate) fn machine_failure(&self) -> Failure {
-        let why = self.failure.get().cloned();
-        Failure::Machine(why.unwrap_or_else(|| "the state machine has panicked".to_owned()))
+    fn wanted(&self) -> MutexGuard<'_, Vec<Wanted>> {
+        let mut wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner);
+        wanted.retain(|wanted| !wanted.caller.is_closed());
+        wanted
     }
 }
 
-pub(crate) struct Replicated<M: Machine> {
-    shared: Arc<Shared<M>>,
-    store: Arc<dyn StateStore>,
-    roster: Roster,
+type StoreReply = Box<dyn Fn(&Bytes) -> Option<Vec<u8>> + Send>;
+
+pub(crate) struct Replicated {
+    pub(crate) shared: Arc<Shared>,
+    keeper: Box<dyn Keeper>,
+    ledger: Ledger,
     applied: Slot,
-    /// The size of the commands that are not durably saved yet.
-    pending_bytes: usize,
-    /// How many of the `pending_bytes` are being saved right now. `None` if no save is running.
-    saving_bytes: Option<usize>,
-    /// The size of the last saved state.
-    saved_bytes: Arc<AtomicUsize>,
+    /// The program's machine already has the entries up to this slot.
+    skips_to: Slot,
+    /// The slot of the last checkpoint that has begun.
+    saving: Slot,
+    store_reply: StoreReply,
+    /// The calls of `propose_once` whose replies the program's machine still owes.
+    owed: BTreeMap<ProposalId, CallId>,
+    late: LateReplies,
+    /// The last field, so that the directory stays locked until the state is closed.
+    _claim: Arc<Claim>,
 }
 
-impl<M: Machine> Replicated<M> {
-    /// Opens the last saved state. Without a saved state, the state is `initial`, and the members
-    /// are the founders.
-    pub(crate) fn open(
-        store: Arc<dyn StateStore>,
-        initial: M,
-        founders: &Roster,
-    ) -> Result<(Self, Arc<Shared<M>>), StartError> {
-        let view = store.view();
-        let (machine, record) = match load(&*view)? {
-            Some(saved) => (saved.restore_at_start()?, saved.record),
-            None => (initial, Record { roster: founders.clone(), bytes: 0, version: 0 }),
-        };
-        let applied = view.checkpoint().map_or(Slot(0), |last| last.meta.slot);
+/// The parts of an [`Opened`] state that the callers use.
+pub(crate) struct Access<S: State> {
+    pub(crate) codec: Arc<dyn Codec<S::Command, S::Reply>>,
+    pub(crate) reader: Arc<dyn Reader<S::View>>,
+}
+
+impl Replicated {
+    pub(crate) fn new<S: State>(
+        Opened { keeper, saved, ledger, codec, reader, .. }: Opened<S>,
+        verdict: Verdict,
+        calls: Calls,
+        claim: Arc<Claim>,
+    ) -> (Self, Access<S>) {
         let shared = Arc::new(Shared {
-            digests: Arc::new(Digests::new(M::STATE_VERSION, applied)),
-            machine: RwLock::new(machine),
-            replies: Replies::default(),
-            roster: watch::Sender::new(record.roster.clone()),
+            roster: watch::Sender::new(ledger.roster.clone()),
             changes: watch::Sender::new(()),
-            failure: Arc::default(),
+            verdict,
+            calls,
+            counts: Counts::default(),
+            wanted: Mutex::default(),
         });
+        let access = Access { codec: Arc::clone(&codec), reader };
+        let applied = saved.map_or(Slot(0), |meta| meta.slot);
         let replicated = Self {
-            shared: Arc::clone(&shared),
+            shared,
+            skips_to: slot_of(keeper.machine()),
+            keeper,
+            ledger,
             applied,
-            store,
-            roster: record.roster,
-            pending_bytes: 0,
-            saving_bytes: None,
-            saved_bytes: Arc::new(AtomicUsize::new(record.bytes as usize)),
+            saving: applied,
+            store_reply: Box::new(move |live| codec.store(live)),
+            owed: BTreeMap::new(),
+            late: LateReplies::default(),
+            _claim: claim,
         };
-        Ok((replicated, shared))
+        (replicated, access)
     }
 
     /// The addresses of the members in the saved state, and of the members added by the log entries
     /// in `later`. The entries matter because members may have joined since the last save.
     pub(crate) fn addresses(&self, membership: &Membership, later: &[Entry]) -> Vec<String> {
         let commands = later.iter().filter(|entry| entry.kind == Kind::Command);
-        let added =
-            commands.filter_map(|entry| match decode_members::<RosterChange>(&entry.payload)? {
-                RosterChange::Put { address, .. } => Some(address),
-                _ => None,
-            });
-        let saved = self.roster.members(membership).into_iter().map(|(address, _)| address);
+        let added = commands.filter_map(|entry| match decode_entry(&entry.payload) {
+            Ok(Content::Members(RosterChange::Put { address, .. })) => Some(address),
+            _ => None,
+        });
+        let saved = self.ledger.roster.members(membership).into_iter().map(|(address, _)| address);
         saved.chain(added).collect()
     }
 
-    fn apply_slice(
+    /// The program's machine, and the last slot that it has.
+    pub(crate) fn program(&mut self) -> (&mut dyn StateMachine, Slot) {
+        (self.keeper.machine_mut(), self.applied.max(self.skips_to))
+    }
+
+    /// Applies an entry to the ledger, and returns the entry for the program's machine. Adds each
+    /// call of `propose_once` that the machine will not answer to `repeated`.
+    fn sort_out(&mut self, entry: &Entry, repeated: &mut Vec<CallId>) -> Option<Entry> {
+        let is_skipped = entry.slot <= self.skips_to;
+        let mut passed = entry.clone();
+        if entry.kind != Kind::Command {
+            return (!is_skipped).then_some(passed);
+        }
+        let content = decode_entry(&entry.payload)
+            .unwrap_or_else(|why| self.shared.verdict.fail(unreadable(entry.slot, &why)));
+        let command = match content {
+            Content::Command(None, command) => {
+                if is_skipped {
+                    // An empty reply would look like the machine's own. Without a reply, the caller
+                    // gets `Unknown`.
+                    self.late.postponed.push(entry.id);
+                }
+                Some(command)
+            }
+            Content::Command(Some(call), command) => {
+                let is_due = self.ledger.admit(call) && !is_skipped;
+                if is_due {
+                    self.owed.insert(entry.id, call);
+                } else {
+                    repeated.push(call);
+                }
+                is_due.then_some(command)
+            }
+            Content::Members(change) => {
+                self.ledger.change_roster(change, entry.slot);
+                self.shared.roster.send_replace(self.ledger.roster.clone());
+                None
+            }
+            Content::Empty => None,
+        };
+        if command.is_none() {
+            (passed.kind, passed.id) = (Kind::Noop, ProposalId::NONE);
+        }
+        passed.payload = command.unwrap_or_default();
+        (!is_skipped).then_some(passed)
+    }
+
+    /// Passes entries to the program's machine, and its replies to the callers.
+    fn pass_on(
         &mut self,
         entries: &[Entry],
         waits: &dyn Fn(ProposalId) -> bool,
-        replies: &mut RepliesToHost,
+        replies: &mut Replies,
     ) {
-        let shared = Arc::clone(&self.shared);
-        // Stop before the lock is taken, so that `read_local` can still show a state that differs.
-        if let Some(why) = shared.failure.get() {
-            shared.fail(why.clone());
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
+        let machine = self.keeper.machine_mut();
+        let is_awaited = |id| self.owed.contains_key(&id) || waits(id);
+        let mut given = Replies::new();
+        self.shared.verdict.guard(
+            || format!("a command in the slots {} to {}", first.slot, last.slot),
+            || machine.apply(entries, &is_awaited, &mut given),
+        );
+        let late = machine.take_late_replies();
+        replies.extend(given.into_iter().filter_map(|reply| self.settle(reply)));
+        for reply in late.replies {
+            let other = self.settle(reply);
+            self.late.replies.extend(other);
         }
-        let Ok(mut machine) = shared.machine.write() else {
-            shared.fail("the state machine has panicked before".to_owned())
-        };
-        for entry in entries {
-            shared.digests.take_if_due(self.applied, &*machine);
-            self.applied = entry.slot;
-            self.pending_bytes += entry.payload.len() + ENTRY_BYTES;
-            if entry.kind != Kind::Command {
-                continue;
-            }
-            match decode_entry::<M::Command, RosterChange>(&entry.payload) {
-                Ok(Decoded::Command(command)) => {
-                    let applied = catch_unwind(AssertUnwindSafe(|| machine.apply(command)));
-                    let reply = match applied {
-                        Ok(reply) => reply,
-                        Err(panic) => shared.fail(format!(
-                            "the state machine panicked at the command in slot {}{}; correct the \
-                             program, and start it again",
-                            entry.slot,
-                            message_of(&*panic)
-                        )),
-                    };
-                    if waits(entry.id) {
-                        replies.push((entry.id, shared.replies.keep(reply)));
-                    }
-                }
-                Ok(Decoded::Members(change)) => {
-                    self.roster.apply(change, entry.slot);
-                    shared.roster.send_replace(self.roster.clone());
-                }
-                Err(why) => shared.fail(format!(
-                    "this node cannot read the command in slot {} ({why}): another node runs a \
-                     newer version of the program; install that version here too",
-                    entry.slot
-                )),
+        // A missing reply counts as an empty one.
+        if !self.owed.is_empty() {
+            for entry in entries.iter().filter(|entry| !late.postponed.contains(&entry.id)) {
+                self.settle((entry.id, Bytes::new()));
             }
         }
-        shared.digests.set_applied(self.applied);
+        self.late.postponed.extend(late.postponed);
+    }
+
+    /// Takes a reply that belongs to a call of `propose_once`. Returns any other reply.
+    fn settle(&mut self, (id, live): (ProposalId, Bytes)) -> Option<(ProposalId, Bytes)> {
+        let Some(call) = self.owed.remove(&id) else { return Some((id, live)) };
+        self.ledger.keep_reply(call, (self.store_reply)(&live));
+        self.shared.calls.answer(call, Answer::Live(live));
+        None
+    }
+
+    /// Serves the back-ups for which the checkpoint at `saved` is new enough.
+    fn serve_backups(&self, saved: Slot) {
+        let mut wanted = self.shared.wanted();
+        for Wanted { caller, .. } in wanted.extract_if(.., |wanted| wanted.at_least <= saved) {
+            let _ = caller.send(self.keeper.machine().snapshot());
+        }
     }
 }
 
-/// The message of a panic, with a colon before it. Empty if the panic has no message.
-fn message_of(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.map(|text| format!(": {text}")).unwrap_or_default()
-}
-
-impl<M: Machine> StateMachine for Replicated<M> {
+impl StateMachine for Replicated {
     fn apply(
         &mut self,
         entries: &[Entry],
         waits: &dyn Fn(ProposalId) -> bool,
-        replies: &mut RepliesToHost,
+        replies: &mut Replies,
     ) {
-        for slice in entries.chunks(SLICE_ENTRIES) {
-            self.apply_slice(slice, waits, replies);
+        // Stop before the state changes, so that `read_local` can still show a state that differs.
+        if let Some(why) = self.shared.verdict.reason() {
+            self.shared.verdict.fail(why.to_owned());
+        }
+        let mut repeated = Vec::new();
+        let mut passed = Vec::with_capacity(entries.len());
+        for entry in entries {
+            passed.extend(self.sort_out(entry, &mut repeated));
+            self.applied = entry.slot;
+        }
+        self.pass_on(&passed, waits, replies);
+        for call in repeated {
+            if !self.owed.values().any(|owed| *owed == call)
+                && let Some(stored) = self.ledger.reply_of(call)
+            {
+                self.shared.calls.answer(call, Answer::Stored(stored.clone()));
+            }
         }
         // This fails cheaply if no caller waits.
         let _ = self.shared.changes.send(());
     }
 
-    /// A node that joins fetches the group's first state before it starts.
-    fn begins_equal(&self) -> bool {
-        true
+    fn take_late_replies(&mut self) -> LateReplies {
+        mem::take(&mut self.late)
     }
 
     fn last_applied(&self) -> Option<Slot> {
         Some(self.applied)
     }
 
-    fn pending_bytes(&self) -> usize {
-        self.pending_bytes
+    fn begins_equal(&self) -> bool {
+        self.keeper.machine().begins_equal()
     }
 
-    /// A save is expensive, because it writes the whole state. So the next save is due only when
-    /// the new commands add up to at least the size of the last saved state.
+    fn pending_bytes(&self) -> usize {
+        self.keeper.machine().pending_bytes()
+    }
+
     fn checkpoint_bytes_min(&self) -> usize {
-        self.saved_bytes.load(Ordering::Relaxed)
+        self.keeper.machine().checkpoint_bytes_min()
+    }
+
+    fn needs_checkpoint(&self) -> bool {
+        self.keeper.machine().needs_checkpoint() || !self.shared.wanted().is_empty()
+    }
+
+    fn is_checkpoint_awaited(&self) -> bool {
+        self.keeper.machine().is_checkpoint_awaited() || !self.shared.wanted().is_empty()
     }
 
     fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>> {
-        let saved_bytes = self.saved_bytes.load(Ordering::Relaxed);
-        if self.saving_bytes.is_some() || self.pending_bytes < saved_bytes / WORTHWHILE_PART {
+        if self.applied < self.skips_to {
             return None;
         }
-        let machine = self.shared.machine.read().ok()?.clone();
-        self.saving_bytes = Some(self.pending_bytes);
-        self.roster.forget_removed(&meta.config);
-        let (store, saved_bytes) = (Arc::clone(&self.store), Arc::clone(&self.saved_bytes));
-        Some(Box::new(SaveJob::new(store, meta, self.roster.clone(), machine, saved_bytes)))
+        self.ledger.roster.forget_removed(&meta.config);
+        let job = self.keeper.begin_checkpoint(meta, &self.ledger)?;
+        self.saving = self.applied;
+        Some(job)
     }
 
     fn checkpointed(&mut self) {
-        self.pending_bytes -= self.saving_bytes.take().unwrap_or(0);
+        self.keeper.end_checkpoint();
+        self.shared.counts.saves.add();
+        self.serve_backups(self.saving);
+    }
+
+    fn load(&self) -> Option<Box<dyn Job>> {
+        self.keeper.machine().load()
     }
 
     fn snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        if self.shared.failure.get().is_some() {
+        if self.shared.verdict.reason().is_some() {
             return None;
         }
-        let view = self.store.view();
-        let record = view.checkpoint()?.record;
-        let pairs = view.scan(std::ops::Bound::Unbounded);
-        let source = PieceSource::new(view, FORMAT, Ok(record), pairs)?;
-        Some(Box::new(source))
+        self.keeper.send_snapshot()
     }
 
     fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
-        let builder = self.store.build(generation)?;
-        let pieces = Box::new(PieceSink::new(builder, generation, check_header));
-        let (shared, store) = (Arc::clone(&self.shared), Arc::clone(&self.store));
-        Ok(Box::new(Arriving { pieces, shared, store }))
+        self.keeper.receive_snapshot(generation)
     }
 
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
-        let (machine, record) = self.shared.received(&*self.store, meta.generation)?;
-        self.store.switch(meta.generation)?;
-        if let Ok(mut current) = self.shared.machine.write() {
-            *current = machine;
-            self.shared.digests.restart_at(meta.slot);
-        }
-        self.shared.roster.send_replace(record.roster.clone());
-        self.roster = record.roster;
+        self.ledger = self.keeper.install_snapshot(meta)?;
         self.applied = meta.slot;
-        self.saved_bytes.store(record.bytes as usize, Ordering::Relaxed);
-        (self.pending_bytes, self.saving_bytes) = (0, None);
+        self.skips_to = slot_of(self.keeper.machine());
+        self.owed.clear();
+        self.shared.roster.send_replace(self.ledger.roster.clone());
+        self.shared.counts.snapshots_installed.add();
+        self.serve_backups(meta.slot);
         let _ = self.shared.changes.send(());
         Ok(())
     }
 }
 
-impl<M: Machine> fmt::Debug for Replicated<M> {
+impl fmt::Debug for Replicated {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replicated")
             .field("applied", &self.applied)
-            .field("pending_bytes", &self.pending_bytes)
+            .field("keeper", &self.keeper)
             .finish_non_exhaustive()
-    }
-}
-
-/// Receives a snapshot, and checks that the program can use it. A check in `install` would come too
-/// late: by then, the log has made the snapshot the state with which the node starts.
-struct Arriving<M: Machine> {
-    pieces: Box<PieceSink>,
-    shared: Arc<Shared<M>>,
-    store: Arc<dyn StateStore>,
-}
-
-impl<M: Machine> SnapshotSink for Arriving<M> {
-    fn piece(&mut self, bytes: Bytes) -> Result<(), StateError> {
-        self.pieces.piece(bytes)
-    }
-
-    fn finish(self: Box<Self>) -> Result<SnapshotMeta, StateError> {
-        let meta = self.pieces.finish()?;
-        self.shared.received(&*self.store, meta.generation)?;
-        Ok(meta)
-    }
-}
-
-impl<M: Machine> fmt::Debug for Arriving<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.pieces.fmt(f)
     }
 }

@@ -56,6 +56,11 @@ impl<R: Send + 'static> Replies<R> {
         let number = <[u8; 8]>::try_from(&ticket[..]).ok()?;
         lock(&self.0).replies.remove(&number)
     }
+
+    /// Like [`take`](Self::take), but the reply stays.
+    pub(crate) fn inspect<T>(&self, ticket: &Bytes, look: impl FnOnce(&R) -> T) -> Option<T> {
+        lock(&self.0).replies.get(ticket.as_array::<8>()?).map(look)
+    }
 }
 
 impl<R> AsRef<[u8]> for Ticket<R> {

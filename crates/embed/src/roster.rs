@@ -97,6 +97,11 @@ impl Roster {
         self.address_of(node).is_some()
     }
 
+    /// Whether the node is on the list, or its removal can still be cancelled.
+    pub(crate) fn may_stay(&self, node: u64) -> bool {
+        self.has_node(NodeId(node)) || self.leaving.get(&node).is_some_and(|node| !node.is_final)
+    }
+
     /// The address of a node on the list.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<&str> {
         let found = self.listed.iter().find(|(_, listed)| **listed == node.0);

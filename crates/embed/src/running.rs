@@ -1,14 +1,24 @@
 //! The threads, the connections and the files of a running node.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::PathBuf,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Waker},
+    time::Duration,
+};
 
 use conclave_platform::task::spawn_blocking;
 use conclave_replica::{Handle, Shell};
-use conclave_storage::DirectoryLock;
+use conclave_storage::Wal;
 use conclave_transport::TcpTransport;
 use tokio::{runtime::Runtime, task::JoinSet};
 
-use crate::disk::Files;
+use crate::{
+    claim::Owner,
+    disk::{is_closed, poll_until},
+};
 
 /// Maximum time that a shutdown waits for the disk.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
@@ -45,17 +55,30 @@ impl Drop for Network {
     }
 }
 
+/// Ends the tasks of a transport when it is dropped. They hold the shell, and the shell holds the
+/// transport, so they would never end by themselves.
+#[derive(Debug)]
+pub(crate) struct Connections(pub(crate) Arc<TcpTransport>);
+
+impl Drop for Connections {
+    fn drop(&mut self) {
+        // The first poll tells all tasks to end. Further polls would only wait for them.
+        let _ = pin!(self.0.shutdown()).poll(&mut Context::from_waker(Waker::noop()));
+    }
+}
+
 /// The parts of a running node. Dropping this value stops all parts, but does not wait for them to
 /// end.
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) shell: Shell,
-    pub(crate) transport: Arc<TcpTransport>,
+    pub(crate) transport: Connections,
     pub(crate) tasks: JoinSet<()>,
-    pub(crate) files: Files,
-    pub(crate) lock: DirectoryLock,
-    /// The runtime of the tasks. `None` only while the node starts.
-    pub(crate) network: Option<Network>,
+    pub(crate) log: Arc<Wal>,
+    pub(crate) directory: PathBuf,
+    /// The runtime of the tasks, and the sign that the program has the node. `None` only while the
+    /// node starts, because the caller of `start` has both.
+    pub(crate) lent: Option<(Network, Owner)>,
 }
 
 impl Running {
@@ -63,9 +86,10 @@ impl Running {
         self.shell.handle()
     }
 
-    /// Stops everything, and waits until the directory and the port are free.
-    pub(crate) async fn stop(self) {
-        let Self { shell, transport, mut tasks, files, lock, network } = self;
+    /// Stops everything, and waits until the directory and the port are free. `close_state`
+    /// drops the callers' handle of the state.
+    pub(crate) async fn stop(self, close_state: impl FnOnce()) {
+        let Self { shell, transport, mut tasks, log, directory, lent } = self;
         // This wait ensures that the tasks have dropped their handles of the shell.
         tasks.shutdown().await;
         // Use a blocking task, because `shell.stop` waits for threads that may be syncing the log.
@@ -73,11 +97,13 @@ impl Running {
         if tokio::time::timeout(STOP_LIMIT, stopping).await.is_err() {
             tracing::error!("a thread still waits for the disk; its writes were not acknowledged");
         }
-        transport.shutdown().await;
-        drop(transport);
-        if tokio::time::timeout(STOP_LIMIT, files.wait_until_closed()).await.is_err() {
+        transport.0.shutdown().await;
+        close_state();
+        drop((transport, log));
+        let is_free =
+            || lent.as_ref().is_none_or(|(_, owner)| owner.is_released()) && is_closed(&directory);
+        if tokio::time::timeout(STOP_LIMIT, poll_until(is_free)).await.is_err() {
             tracing::error!("a request still uses the data directory");
         }
-        drop((lock, network));
     }
 }

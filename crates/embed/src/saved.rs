@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Machine, StartError,
-    machine::{SaveError, decode, encode, restore_whole},
+    ledger::{Lanes, Ledger},
+    machine::{SaveError, decode, encode_onto, restore_whole},
     roster::Roster,
 };
 
@@ -26,12 +27,14 @@ pub(crate) const FORMAT: u32 = 2;
 /// The length of the pieces in which a state is stored. The last piece can be shorter.
 const PIECE_BYTES: usize = 64 << 10;
 /// Begins a record that has a version. MessagePack never uses this byte. So a node that does not
-/// know versions refuses the record, and cannot misread the state.
+/// know versions refuses the record, and cannot misread the state. A record with lanes
+/// begins with this byte twice. A node that does not know lanes would drop them, and would later
+/// apply a repeated command.
 const VERSIONED: u8 = 0xc1;
 
 /// Describes the state in a checkpoint. The pieces of the state are stored under the 4-byte keys 0,
 /// 1, 2 and so on.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) roster: Roster,
     /// The length of the saved state.
@@ -39,16 +42,23 @@ pub(crate) struct Record {
     /// The [`Machine::STATE_VERSION`] of the program that saved the state.
     #[serde(default)]
     pub(crate) version: u32,
+    #[serde(default, skip_serializing_if = "Lanes::is_empty")]
+    lanes: Lanes,
 }
 
 impl Record {
+    pub(crate) fn into_ledger(self) -> Ledger {
+        Ledger { roster: self.roster, lanes: self.lanes }
+    }
+
     fn read(bytes: &[u8]) -> Result<Self, StateError> {
-        decode(bytes.strip_prefix(&[VERSIONED]).unwrap_or(bytes)).map_err(unreadable)
+        let ([VERSIONED, VERSIONED, record @ ..] | [VERSIONED, record @ ..] | record) = bytes;
+        decode(record).map_err(unreadable)
     }
 
     fn write(&self) -> Result<Bytes, StateError> {
-        let mark = (self.version > 0).then_some(VERSIONED);
-        Ok(mark.into_iter().chain(encode(self).map_err(unreadable)?).collect())
+        let marks = if self.lanes.is_empty() { usize::from(self.version > 0) } else { 2 };
+        Ok(encode_onto(vec![VERSIONED; marks], self).map_err(unreadable)?.into())
     }
 
     fn pieces(&self) -> u32 {
@@ -80,7 +90,7 @@ pub(crate) struct Saved {
 impl Saved {
     /// A state without a group.
     pub(crate) fn detached(version: u32, bytes: Vec<u8>) -> Self {
-        let record = Record { roster: Roster::default(), bytes: bytes.len() as u64, version };
+        let record = Record { bytes: bytes.len() as u64, version, ..Record::default() };
         Self { record, bytes }
     }
 
@@ -135,7 +145,7 @@ pub(crate) fn load(view: &dyn StateView) -> Result<Option<Saved>, StateError> {
 pub(crate) struct SaveJob<M> {
     store: Arc<dyn StateStore>,
     meta: SnapshotMeta,
-    roster: Roster,
+    ledger: Ledger,
     /// The state to save, shared by all copies of this job. If a save fails because the disk is
     /// full, another copy of the job retries the save and reuses the encoded bytes.
     state: Arc<Mutex<Option<Unsaved<M>>>>,
@@ -151,12 +161,12 @@ impl<M: Machine> SaveJob<M> {
     pub(crate) fn new(
         store: Arc<dyn StateStore>,
         meta: SnapshotMeta,
-        roster: Roster,
+        ledger: Ledger,
         machine: M,
         saved_bytes: Arc<AtomicUsize>,
     ) -> Self {
         let state = Arc::new(Mutex::new(Some(Unsaved::Machine(machine))));
-        Self { store, meta, roster, state, saved_bytes }
+        Self { store, meta, ledger, state, saved_bytes }
     }
 
     fn convert(&self) -> Result<Bytes, StateError> {
@@ -192,11 +202,8 @@ impl<M: Machine> Job for SaveJob<M> {
             Some(last) => Record::read(&last.record)?.pieces(),
             None => 0,
         };
-        let record = Record {
-            roster: self.roster.clone(),
-            bytes: saved.len() as u64,
-            version: M::STATE_VERSION,
-        };
+        let Ledger { roster, lanes } = self.ledger.clone();
+        let record = Record { roster, lanes, bytes: saved.len() as u64, version: M::STATE_VERSION };
         let after = record.pieces();
         let record = record.write()?;
         let meta = SnapshotMeta { generation: self.store.generation(), ..self.meta.clone() };
@@ -215,7 +222,7 @@ impl<M: Machine> Job for SaveJob<M> {
         Some(Box::new(Self {
             store: Arc::clone(&self.store),
             meta: self.meta.clone(),
-            roster: self.roster.clone(),
+            ledger: self.ledger.clone(),
             state: Arc::clone(&self.state),
             saved_bytes: Arc::clone(&self.saved_bytes),
         }))
@@ -231,6 +238,7 @@ impl<M> fmt::Debug for SaveJob<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::encode;
 
     #[test]
     fn a_node_that_knows_no_versions_reads_only_version_zero() {
@@ -241,9 +249,17 @@ mod tests {
         }
         assert_eq!(Record::read(&encode(&Released::default()).unwrap()).unwrap().version, 0);
         for version in [0, 1] {
-            let record = Record { roster: Roster::default(), bytes: 0, version }.write().unwrap();
+            let record = Record { version, ..Record::default() }.write().unwrap();
             assert_eq!(Record::read(&record).unwrap().version, version);
             assert_eq!(decode::<Released>(&record).is_ok(), version == 0);
         }
+    }
+
+    #[test]
+    fn a_node_that_knows_no_lanes_refuses_a_record_with_lanes() {
+        let lanes = Lanes::from([(1, Default::default())]);
+        let record = Record { lanes, ..Record::default() }.write().unwrap();
+        assert_eq!(Record::read(&record).unwrap().lanes.len(), 1);
+        assert!(decode::<Record>(record.strip_prefix(&[VERSIONED]).unwrap()).is_err());
     }
 }

@@ -18,8 +18,8 @@ use tokio::{
 use crate::{
     Failure,
     door::ask,
+    entry::encode_members,
     identity::Assignment,
-    machine::encode_members,
     roster::{Roster, RosterChange, has},
 };
 

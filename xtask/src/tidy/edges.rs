@@ -39,7 +39,10 @@ const RULES: [(&str, &str, Rule); 10] = [
     (
         "embed",
         WITH_TESTS,
-        Rule::Only("consensus fair paxos raft replica wal storage transport tls ports platform"),
+        Rule::Only(
+            "consensus fair paxos raft replica wal storage transport tls ports platform testbed \
+             testbed-macros",
+        ),
     ),
 ];
 

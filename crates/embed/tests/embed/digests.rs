@@ -10,6 +10,8 @@ use crate::fixture::{Group, propose, shut_down, start_each, within};
 #[derive(Clone, Serialize, Deserialize)]
 struct Lottery {
     order: Vec<u64>,
+    /// Stands for a difference between the nodes' programs.
+    #[serde(skip)]
     sorts: bool,
 }
 
@@ -46,7 +48,7 @@ async fn all_nodes_stop_if_apply_iterates_over_a_hash_set() {
 #[tokio::test]
 async fn in_a_busy_group_only_the_node_that_differs_stops() {
     let group = Group::new(3, Engine::Paxos);
-    // A snapshot would copy `sorts` to another node.
+    // A snapshot would reset `sorts`.
     let builder = |nth| group.builder(nth).checkpoint(|policy| policy.entries = 1 << 30);
     let state = |nth| Lottery { order: Vec::new(), sorts: nth < 2 };
     let nodes = start_each((0..3).map(|nth| (builder(nth), state(nth)))).await;

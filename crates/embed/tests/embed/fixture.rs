@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use conclave_embed::{Builder, Engine, Machine, Node, RequestError, StartError, Timing};
+use conclave_embed::{
+    Builder, Engine, Machine, Node, ReplyFormat, RequestError, StartError, State, Timing,
+};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
+use testbed::Process;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -88,9 +91,7 @@ impl Group {
 }
 
 /// Starts nodes at the same time.
-pub(crate) async fn start_each<M: Machine>(
-    all: impl Iterator<Item = (Builder, M)>,
-) -> Vec<Node<M>> {
+pub(crate) async fn start_each<M: State>(all: impl Iterator<Item = (Builder, M)>) -> Vec<Node<M>> {
     let starting: Vec<_> = all.map(|(node, state)| tokio::spawn(node.start(state))).collect();
     let mut nodes = Vec::new();
     for node in starting {
@@ -140,8 +141,47 @@ pub(crate) async fn get(node: &Node<Words>, word: &str) -> Option<String> {
     within(node.read(|words| words.0.get(word).cloned())).await.unwrap()
 }
 
-pub(crate) async fn shut_down<M: Machine>(nodes: Vec<Node<M>>) {
+pub(crate) async fn shut_down<M: State>(nodes: Vec<Node<M>>) {
     for node in nodes {
         within(node.shutdown()).await;
+    }
+}
+
+/// Starts nodes in the testbed. Each node runs on a machine whose name is the node's number.
+pub(crate) async fn start_simulated<M: State>(
+    all: impl IntoIterator<Item = (usize, Builder, M)>,
+) -> Vec<Node<M>> {
+    let start = |(nth, builder, state): (usize, Builder, M)| {
+        Process::new(&nth.to_string()).run(async move || builder.start(state).await)
+    };
+    let starting: Vec<_> = all.into_iter().map(start).collect();
+    let mut nodes = Vec::new();
+    for node in starting {
+        nodes.push(within(node).await.unwrap().unwrap());
+    }
+    nodes
+}
+
+/// Waits until a node leads, and returns its place in `nodes`.
+pub(crate) async fn leader_of<S: State>(nodes: &[Node<S>]) -> usize {
+    let leader = || nodes.iter().position(|node| node.metrics().is_leader);
+    until(|| leader().is_some()).await;
+    leader().unwrap()
+}
+
+/// Counts its commands. The reply is the new count.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Tickets {
+    pub(crate) sold: u64,
+}
+
+impl Machine for Tickets {
+    type Command = ();
+    type Reply = u64;
+    const REPLY_FORMAT: Option<ReplyFormat<u64>> = Some(ReplyFormat::SERDE);
+
+    fn apply(&mut self, (): ()) -> u64 {
+        self.sold += 1;
+        self.sold
     }
 }

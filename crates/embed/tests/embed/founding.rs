@@ -1,10 +1,14 @@
 //! Tests groups that begin with data: first states, back-ups, and the rescue after a lost quorum.
 
-use std::fs;
+use std::{collections::HashMap, fs};
 
-use conclave_embed::{BackupError, Engine, Node, StartError, read_backup, write_backup};
+use conclave_embed::{BackupError, Engine, Machine, Node, StartError, read_backup, write_backup};
+use serde::{Deserialize, Serialize};
+use testbed::Process;
 
-use crate::fixture::{Group, Words, free_address, get, put, shut_down, start_each, within};
+use crate::fixture::{
+    Group, Tickets, Words, free_address, get, put, shut_down, start_each, within,
+};
 
 /// A state that needs two pieces.
 fn jobs() -> Words {
@@ -52,10 +56,10 @@ async fn a_directory_of_an_earlier_version_gets_its_first_state() {
 
 #[tokio::test]
 async fn a_first_state_without_a_migration_stops_the_start() {
-    #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+    #[derive(Clone, Debug, Serialize, Deserialize)]
     struct Newer(u64);
 
-    impl conclave_embed::Machine for Newer {
+    impl Machine for Newer {
         type Command = ();
         type Reply = ();
         const STATE_VERSION: u32 = 1;
@@ -153,6 +157,53 @@ async fn after_a_lost_quorum_a_new_group_has_all_commands_of_the_survivor() {
         let next = Group::new(2, engine);
         let nodes = found(&next, rescued.state).await;
         assert_eq!(nodes[0].read(|words| words.0.len()).await.unwrap(), 71);
+        shut_down(nodes).await;
+    }
+}
+
+/// Starts three founders in the testbed.
+async fn founders<M: Machine>(states: [M; 3]) -> (Group, Vec<Result<Node<M>, StartError>>) {
+    let group = Group::new(3, Engine::Raft);
+    let starting = states.into_iter().enumerate().map(|(nth, state)| {
+        let builder = group.builder(nth);
+        Process::new(&nth.to_string()).run(async move || builder.start(state).await)
+    });
+    let mut outcomes = Vec::new();
+    for node in starting.collect::<Vec<_>>() {
+        outcomes.push(node.await.unwrap());
+    }
+    (group, outcomes)
+}
+
+#[testbed::test]
+async fn founders_with_different_first_states_do_not_start() {
+    let (_group, outcomes) = founders([7, 7, 8].map(|sold| Tickets { sold })).await;
+    for outcome in outcomes {
+        let why = outcome.unwrap_err().to_string();
+        assert!(why.contains("different first states") && why.contains("`found`"), "{why}");
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Prices(HashMap<u32, u32>);
+
+impl Machine for Prices {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+}
+
+/// With the shifts 1 and 2, the states differ, but their saved forms consist of the same bytes.
+#[testbed::test]
+async fn founders_whose_first_states_differ_only_in_order_get_one_state() {
+    let prices = |shift| Prices((0..50).map(|item| (item, (item + shift) % 50)).collect());
+    for shifts in [[0, 0, 0], [0, 1, 2]] {
+        let (_group, outcomes) = founders(shifts.map(prices)).await;
+        let nodes: Vec<_> = outcomes.into_iter().map(Result::unwrap).collect();
+        for node in &nodes {
+            assert_eq!(node.read(Prices::clone).await.unwrap(), prices(0));
+        }
         shut_down(nodes).await;
     }
 }

@@ -1,6 +1,9 @@
 //! Tests mistakes in the configuration of a node.
 
+use std::time::Duration;
+
 use conclave_embed::{Builder, Engine, StartError};
+use tokio::time::timeout;
 
 use crate::fixture::{Group, Words, free_address, put, shut_down, within};
 
@@ -68,4 +71,28 @@ async fn a_port_in_use_is_refused_by_its_address() {
     let found = within(group.builder(0).start(Words::default())).await.unwrap_err();
     assert!(matches!(&found, StartError::Listen(_)), "{found}");
     assert!(found.to_string().contains(&group.addresses[0]), "{found}");
+}
+
+/// The peer never starts, so each `start` waits until it is cancelled. Every second attempt has
+/// another directory, and shares only the port with the attempt before it.
+#[tokio::test]
+async fn a_cancelled_start_leaves_its_directory_and_its_port_to_the_next() {
+    let group = Group::new(2, Engine::Raft);
+    for attempt in 0..60 {
+        let directory = (attempt / 2).to_string();
+        let builder = group.builder_at(&directory, &group.addresses[0], &group.addresses);
+        let outcome =
+            timeout(Duration::from_millis(attempt), builder.start(Words::default())).await;
+        assert!(outcome.is_err(), "attempt {attempt}: {outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_dropped_node_leaves_its_port_to_a_node_with_another_directory() {
+    let group = Group::new(1, Engine::Raft);
+    for attempt in 0..6 {
+        let directory = (attempt / 2).to_string();
+        let builder = group.builder_at(&directory, &group.addresses[0], &group.addresses);
+        drop(within(builder.start(Words::default())).await.unwrap());
+    }
 }
