@@ -2,7 +2,7 @@
 
 use std::{fs, rc::Rc};
 
-use conclave_embed::{Machine, MemberError, Node};
+use conclave_embed::{MemberError, Node, State};
 
 use crate::{
     group::{Group, Member},
@@ -10,15 +10,15 @@ use crate::{
 };
 
 /// A node with an empty directory joins the group.
-pub(crate) struct Change<M: Machine> {
-    joins: Rc<Member<M>>,
+pub(crate) struct Change<S: State> {
+    joins: Rc<Member<S>>,
     /// `None` if the node replaces itself, because it has lost its directory.
-    leaves: Option<Rc<Member<M>>>,
+    leaves: Option<Rc<Member<S>>>,
 }
 
-impl<M: Machine> Change<M> {
+impl<S: State> Change<S> {
     /// Chooses a change for about every other round, and starts its node. The group must be whole.
-    pub(crate) async fn begin(group: &Group<M>) -> Option<Self> {
+    pub(crate) async fn begin(group: &Group<S>) -> Option<Self> {
         let victim = group.victim();
         let change = match group.draw(0..4) {
             // Of two members, one alone is no quorum.
@@ -36,7 +36,7 @@ impl<M: Machine> Change<M> {
     }
 
     /// Repeats `add`, and then `remove`, until each has succeeded.
-    pub(crate) async fn carry_out(&self, group: &Group<M>) {
+    pub(crate) async fn carry_out(&self, group: &Group<S>) {
         group.pause(0..2_000).await;
         repeat(group, "add", &self.joins, async |node, address| node.add(&address).await).await;
         let Some(leaves) = &self.leaves else { return };
@@ -49,7 +49,7 @@ impl<M: Machine> Change<M> {
     }
 
     /// Takes the removed member's machine away.
-    pub(crate) async fn finish(self, group: &Group<M>) {
+    pub(crate) async fn finish(self, group: &Group<S>) {
         let Some(leaves) = self.leaves else { return };
         leaves.kill().await;
         group.members.borrow_mut().retain(|member| !Rc::ptr_eq(member, &leaves));
@@ -57,11 +57,11 @@ impl<M: Machine> Change<M> {
 }
 
 /// Makes a request on random other members, until it succeeds.
-async fn repeat<M: Machine>(
-    group: &Group<M>,
+async fn repeat<S: State>(
+    group: &Group<S>,
     verb: &str,
-    subject: &Rc<Member<M>>,
-    request: impl AsyncFnOnce(Node<M>, String) -> Result<(), MemberError> + Copy + Send + 'static,
+    subject: &Rc<Member<S>>,
+    request: impl AsyncFnOnce(Node<S>, String) -> Result<(), MemberError> + Copy + Send + 'static,
 ) {
     story::event(&format!("the operator begins to {verb} {}", subject.name));
     loop {

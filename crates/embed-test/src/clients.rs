@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, ops::Range, rc::Rc, sync::Arc, time::Duration};
 
-use conclave_embed::Machine;
+use conclave_embed::State;
 use fastrand::Rng;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -58,9 +58,9 @@ impl Call {
 }
 
 /// Runs all clients until the round has ended. `calls` counts the calls of all rounds.
-pub(crate) async fn run<M: Machine>(group: &Group<M>, calls: &Cell<u64>) {
+pub(crate) async fn run<S: State>(group: &Group<S>, calls: &Cell<u64>) {
     let clients = group.simulation.clients.iter().enumerate().map(async |(client, code)| {
-        let mut chosen: Option<Rc<Member<M>>> = None;
+        let mut chosen: Option<Rc<Member<S>>> = None;
         loop {
             group.pause(PAUSE_MS).await;
             if !*group.is_busy.borrow() {
@@ -81,7 +81,7 @@ pub(crate) async fn run<M: Machine>(group: &Group<M>, calls: &Cell<u64>) {
     join_all(clients).await;
 }
 
-async fn make<M: Machine>(group: &Group<M>, member: &Member<M>, code: Client<M>, call: Call) {
+async fn make<S: State>(group: &Group<S>, member: &Member<S>, code: Client<S>, call: Call) {
     let what = format!("call {} of client {} on {}", call.number, call.client, member.name);
     story::call(&format!("{what} begins"));
     let name = what.clone();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_embed::Machine;
+use conclave_embed::State;
 use futures::future::join_all;
 use testbed::{Loss, Process, Speed, Work};
 
@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Causes one to three faults, which add up, and then ends them all.
-pub(crate) async fn cause_and_end<M: Machine>(group: &Group<M>) {
+pub(crate) async fn cause_and_end<S: State>(group: &Group<S>) {
     group.pause(200..1_000).await;
     for _ in 0..group.draw(1..4) {
         let cuts_links = cause(group, &group.victim()).await;
@@ -28,7 +28,7 @@ pub(crate) async fn cause_and_end<M: Machine>(group: &Group<M>) {
 }
 
 /// Repairs all links and disks, and starts the nodes that are down.
-pub(crate) fn end<M: Machine>(group: &Group<M>) {
+pub(crate) fn end<S: State>(group: &Group<S>) {
     testbed::heal();
     for member in group.members() {
         // While a sync takes time, a crash can lose its writes.
@@ -40,7 +40,7 @@ pub(crate) fn end<M: Machine>(group: &Group<M>) {
 }
 
 /// Returns whether the fault cuts links.
-async fn cause<M: Machine>(group: &Group<M>, victim: &Member<M>) -> bool {
+async fn cause<S: State>(group: &Group<S>, victim: &Member<S>) -> bool {
     let name = &victim.name;
     let members = group.members();
     let others = members.iter().map(|member| member.name.as_str()).filter(|other| other != name);
@@ -90,7 +90,7 @@ async fn cause<M: Machine>(group: &Group<M>, victim: &Member<M>) -> bool {
     false
 }
 
-fn cut_links<M: Machine>(group: &Group<M>, victim: &str, mut others: Vec<&str>) {
+fn cut_links<S: State>(group: &Group<S>, victim: &str, mut others: Vec<&str>) {
     group.random.borrow_mut().shuffle(&mut others);
     let mut side = vec![victim];
     let shape = group.draw(0..5);

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_embed::{Builder, Machine, Node};
+use conclave_embed::{Builder, Node, State};
 use fastrand::Rng;
 use parking_lot::Mutex;
 use testbed::Process;
@@ -28,9 +28,9 @@ use crate::{
 /// Without faults, the group must recover and finish a change of its members within this time.
 const RECOVERY_MAX: Duration = Duration::from_secs(180);
 
-pub(crate) struct Group<M: Machine> {
-    pub(crate) simulation: Arc<Simulation<M>>,
-    pub(crate) members: RefCell<Vec<Rc<Member<M>>>>,
+pub(crate) struct Group<S: State> {
+    pub(crate) simulation: Arc<Simulation<S>>,
+    pub(crate) members: RefCell<Vec<Rc<Member<S>>>>,
     /// Whether the clients and the work of the nodes run.
     pub(crate) is_busy: watch::Sender<bool>,
     pub(crate) random: RefCell<Rng>,
@@ -40,18 +40,18 @@ pub(crate) struct Group<M: Machine> {
     save_entries: u64,
 }
 
-pub(crate) struct Member<M: Machine> {
+pub(crate) struct Member<S: State> {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) directory: PathBuf,
     pub(crate) peers: RefCell<Vec<String>>,
     /// `None` while the node is down.
     pub(crate) process: RefCell<Option<Process>>,
-    shared: Arc<Mutex<Shared<M>>>,
+    shared: Arc<Mutex<Shared<S>>>,
 }
 
-impl<M: Machine> Group<M> {
-    pub(crate) fn new(simulation: Simulation<M>, seed: u64, directory: PathBuf) -> Self {
+impl<S: State> Group<S> {
+    pub(crate) fn new(simulation: Simulation<S>, seed: u64, directory: PathBuf) -> Self {
         let mut random = Rng::with_seed(seed).fork();
         Self {
             simulation: Arc::new(simulation),
@@ -72,7 +72,7 @@ impl<M: Machine> Group<M> {
         sleep(Duration::from_millis(self.draw(milliseconds))).await;
     }
 
-    pub(crate) fn members(&self) -> Vec<Rc<Member<M>>> {
+    pub(crate) fn members(&self) -> Vec<Rc<Member<S>>> {
         self.members.borrow().clone()
     }
 
@@ -81,9 +81,9 @@ impl<M: Machine> Group<M> {
     }
 
     /// A random member. Every other time, it is the leader.
-    pub(crate) fn victim(&self) -> Rc<Member<M>> {
+    pub(crate) fn victim(&self) -> Rc<Member<S>> {
         let members = self.members();
-        let leads = |node: Node<M>| node.leader().as_deref() == Some(node.address());
+        let leads = |node: Node<S>| node.leader().as_deref() == Some(node.address());
         match members.iter().find(|member| member.node().is_some_and(leads)) {
             Some(leader) if self.draw(0..2) == 0 => Rc::clone(leader),
             _ => Rc::clone(&members[self.draw(0..members.len() as u64) as usize]),
@@ -91,14 +91,14 @@ impl<M: Machine> Group<M> {
     }
 
     /// A random member whose node runs.
-    pub(crate) fn any_running(&self) -> Option<Rc<Member<M>>> {
+    pub(crate) fn any_running(&self) -> Option<Rc<Member<S>>> {
         let mut members = self.members();
         members.retain(|member| member.node().is_some());
         self.random.borrow_mut().choice(members)
     }
 
     /// Lists a further machine. Its node does not run yet.
-    pub(crate) fn new_member(&self) -> Rc<Member<M>> {
+    pub(crate) fn new_member(&self) -> Rc<Member<S>> {
         let number = self.names_used.get() + 1;
         self.names_used.set(number);
         let name = format!("n{number}");
@@ -123,7 +123,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Starts the process of a member, unless it has one.
-    pub(crate) fn start(&self, member: &Member<M>) {
+    pub(crate) fn start(&self, member: &Member<S>) {
         if member.process.borrow().is_some() {
             return;
         }
@@ -159,9 +159,9 @@ impl<M: Machine> Group<M> {
     }
 }
 
-impl<M: Machine> Member<M> {
+impl<S: State> Member<S> {
     /// The running node. Do not keep it across an `await`, because it keeps the directory locked.
-    pub(crate) fn node(&self) -> Option<Node<M>> {
+    pub(crate) fn node(&self) -> Option<Node<S>> {
         self.process.borrow().as_ref()?;
         self.shared.lock().node.clone()
     }
@@ -169,7 +169,7 @@ impl<M: Machine> Member<M> {
     /// Runs code in the process of the running node. The code ends if the node stops.
     pub(crate) fn run<T: Send + 'static>(
         &self,
-        code: impl AsyncFnOnce(Node<M>) -> T + Send + 'static,
+        code: impl AsyncFnOnce(Node<S>) -> T + Send + 'static,
     ) -> Option<JoinHandle<Option<T>>> {
         let node = self.node()?;
         Some(self.process.borrow().as_ref()?.run(async move || {
@@ -183,7 +183,7 @@ impl<M: Machine> Member<M> {
     }
 
     /// Like `kill -9` with a power cut: the log loses its unsynced writes.
-    pub(crate) fn kill(&self) -> impl Future<Output = ()> + use<M> {
+    pub(crate) fn kill(&self) -> impl Future<Output = ()> + use<S> {
         let process = self.process.take();
         process.iter().for_each(Process::kill);
         async move {

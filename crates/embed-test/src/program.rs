@@ -2,7 +2,7 @@
 
 use std::{future::pending, sync::Arc};
 
-use conclave_embed::{Builder, Failure, Machine, Node};
+use conclave_embed::{Builder, Failure, Node, State};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -10,21 +10,21 @@ use tokio::sync::watch;
 use crate::{Simulation, story};
 
 /// What the process of a node shares with the test.
-pub(crate) struct Shared<M: Machine> {
+pub(crate) struct Shared<S: State> {
     /// `None` until the node has started, and after it has stopped.
-    pub(crate) node: Option<Node<M>>,
+    pub(crate) node: Option<Node<S>>,
     pub(crate) may_be_removed: bool,
 }
 
 /// The main function of a node's process.
-pub(crate) struct Program<M: Machine> {
-    pub(crate) simulation: Arc<Simulation<M>>,
+pub(crate) struct Program<S: State> {
+    pub(crate) simulation: Arc<Simulation<S>>,
     pub(crate) name: String,
-    pub(crate) shared: Arc<Mutex<Shared<M>>>,
+    pub(crate) shared: Arc<Mutex<Shared<S>>>,
     pub(crate) is_busy: watch::Receiver<bool>,
 }
 
-impl<M: Machine> Program<M> {
+impl<S: State> Program<S> {
     pub(crate) async fn run(self, builder: Builder) {
         let name = &self.name;
         let builder = (self.simulation.configure)(builder);
@@ -47,7 +47,7 @@ impl<M: Machine> Program<M> {
         }
     }
 
-    async fn check_invariants(&self, node: &Node<M>) {
+    async fn check_invariants(&self, node: &Node<S>) {
         let what = format!("the invariant on {}", self.name);
         let checking = node.wait_until(|state| {
             story::running(&what, || {
@@ -58,7 +58,7 @@ impl<M: Machine> Program<M> {
         let _ = checking.await;
     }
 
-    async fn record_leadership(&self, node: &Node<M>) {
+    async fn record_leadership(&self, node: &Node<S>) {
         let mut leaders = node.leaders();
         while let Ok(leader) = leaders.changed().await {
             if leader.is_some_and(|leader| leader.is_local) {
@@ -67,7 +67,7 @@ impl<M: Machine> Program<M> {
         }
     }
 
-    async fn work(&self, node: &Node<M>) {
+    async fn work(&self, node: &Node<S>) {
         let what = format!("the work on {}", self.name);
         let mut is_busy = self.is_busy.clone();
         while is_busy.wait_for(|is_busy| *is_busy).await.is_ok() {
@@ -88,7 +88,7 @@ impl<M: Machine> Program<M> {
     }
 }
 
-impl<M: Machine> Drop for Program<M> {
+impl<S: State> Drop for Program<S> {
     /// A kill drops the program too.
     fn drop(&mut self) {
         let node = self.shared.lock().node.take();

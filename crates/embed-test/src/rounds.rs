@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, path::PathBuf, pin::pin, time::Duration};
 
-use conclave_embed::{Machine, Node};
+use conclave_embed::{Node, State};
 use futures::future::{join, maybe_done};
 use testbed::Run;
 use tokio::time::sleep;
@@ -19,7 +19,7 @@ use crate::{
 const ROUND_MAX: Duration = Duration::from_secs(1_800);
 
 /// Panics if the seed fails.
-pub(crate) fn run<M: Machine>(simulation: Simulation<M>, seed: u64, directory: PathBuf) {
+pub(crate) fn run<S: State>(simulation: Simulation<S>, seed: u64, directory: PathBuf) {
     let rounds = simulation.rounds;
     let command = format!("CONCLAVE_SEED={seed} cargo test");
     Run { seed, limit: ROUND_MAX * rounds, command }.execute(async move || {
@@ -42,7 +42,7 @@ pub(crate) fn run<M: Machine>(simulation: Simulation<M>, seed: u64, directory: P
     });
 }
 
-async fn disturb<M: Machine>(group: &Group<M>) {
+async fn disturb<S: State>(group: &Group<S>) {
     let change = Change::begin(group).await;
     {
         let mut changing = pin!(maybe_done(async {
@@ -67,10 +67,10 @@ async fn disturb<M: Machine>(group: &Group<M>) {
 }
 
 /// Waits until each node has applied all acknowledged commands, and all members vote.
-async fn recover<M: Machine>(group: &Group<M>) {
+async fn recover<S: State>(group: &Group<S>) {
     let mut wanted = group.addresses();
     wanted.sort();
-    let is_well = async |member: &Member<M>| {
+    let is_well = async |member: &Member<S>| {
         let reading = member.run(async |node| node.read(|_| ()).await.map(|()| node.members()));
         let members = reading?.await.ok()??.ok()?;
         let all_vote = members.iter().all(|member| member.votes && !member.leaves);
@@ -86,7 +86,7 @@ async fn recover<M: Machine>(group: &Group<M>) {
     group.in_time("the group does not recover", waiting).await;
 }
 
-async fn check<M: Machine>(group: &Group<M>) {
+async fn check<S: State>(group: &Group<S>) {
     let member = &group.members()[0];
     let simulation = &group.simulation;
     // A command with an unknown outcome can still be on its way, and reach one node first.
@@ -95,11 +95,12 @@ async fn check<M: Machine>(group: &Group<M>) {
         recover(group).await;
     }
     let difference = disagreement(group);
-    read(member, |state| check_save(simulation, state));
+    read(member, &simulation.check_save);
     if let Some(difference) = difference {
         panic!(
             "the nodes have applied the same commands, but their states differ\n{difference}\n\
-             `apply` must not use a clock, random numbers, or the order of a `HashMap`"
+             `apply` must not use a clock, random numbers, the order of a `HashMap`, or a value \
+             that a restart loses"
         );
     }
     read(member, |state| {
@@ -108,31 +109,19 @@ async fn check<M: Machine>(group: &Group<M>) {
     });
 }
 
-fn disagreement<M: Machine>(group: &Group<M>) -> Option<String> {
+fn disagreement<S: State>(group: &Group<S>) -> Option<String> {
     let members = group.members();
     let (first, others) = members.split_first()?;
     others.iter().find_map(|other| {
-        let compare = |state: &M| read(other, |theirs| (group.simulation.compare)(state, theirs));
+        let compare =
+            |state: &S::View| read(other, |theirs| (group.simulation.compare)(state, theirs));
         let [left, right] = read(first, compare)?;
         Some(format!("  {}: {left}\n  {}: {right}", first.name, other.name))
     })
 }
 
-/// A comparison of the nodes alone would miss a field that all of them have lost.
-fn check_save<M: Machine>(simulation: &Simulation<M>, state: &M) {
-    let restored = state.save().and_then(|saved| M::restore(&saved));
-    let restored =
-        restored.unwrap_or_else(|why| panic!("the state cannot be saved and restored: {why}"));
-    if let Some([before, after]) = (simulation.compare)(state, &restored) {
-        panic!(
-            "a snapshot does not restore the state\n  saved:    {before}\n  restored: {after}\n\
-             save all that `apply` reads; to leave a cache out of the comparison, use `with_view`"
-        );
-    }
-}
-
-fn read<M: Machine, T>(member: &Member<M>, read: impl FnOnce(&M) -> T) -> T {
+fn read<S: State, T>(member: &Member<S>, read: impl FnOnce(&S::View) -> T) -> T {
     let name = &member.name;
-    let node: Node<M> = member.node().unwrap_or_else(|| panic!("{name} has stopped"));
+    let node: Node<S> = member.node().unwrap_or_else(|| panic!("{name} has stopped"));
     node.read_local(read).unwrap_or_else(|why| panic!("{name}: {why}"))
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt, fmt::Debug, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
-use conclave_embed::{Builder, Machine, Node};
+use conclave_embed::{Builder, Machine, Node, State};
 use futures::{FutureExt as _, future::LocalBoxFuture};
 
 use crate::{Call, difference::difference, rounds, seeds};
@@ -10,23 +10,26 @@ use crate::{Call, difference::difference, rounds, seeds};
 /// A round usually takes less than a second.
 const ROUND_REAL_TIME_MAX: Duration = Duration::from_secs(60);
 
-pub(crate) type Client<M> =
-    Arc<dyn Fn(Node<M>, Call) -> LocalBoxFuture<'static, String> + Send + Sync>;
-type Work<M> = Box<dyn Fn(Node<M>) -> LocalBoxFuture<'static, String> + Send + Sync>;
-type Check<M> = Box<dyn Fn(&M) + Send + Sync>;
+pub(crate) type Client<S> =
+    Arc<dyn Fn(Node<S>, Call) -> LocalBoxFuture<'static, String> + Send + Sync>;
+type Work<S> = Box<dyn Fn(Node<S>) -> LocalBoxFuture<'static, String> + Send + Sync>;
+type Check<S> = Box<dyn Fn(&<S as State>::View) + Send + Sync>;
 /// Returns the differing parts of two states, as texts.
-type Compare<M> = Box<dyn Fn(&M, &M) -> Option<[String; 2]> + Send + Sync>;
+type Compare<S> =
+    Box<dyn Fn(&<S as State>::View, &<S as State>::View) -> Option<[String; 2]> + Send + Sync>;
 
 /// A test of a program under faults. See the [crate's documentation](crate).
 #[must_use = "a simulation does nothing until `run`"]
-pub struct Simulation<M: Machine> {
-    pub(crate) first_state: Box<dyn Fn() -> M + Send + Sync>,
-    pub(crate) compare: Compare<M>,
+pub struct Simulation<S: State> {
+    pub(crate) first_state: Box<dyn Fn() -> S + Send + Sync>,
+    pub(crate) compare: Compare<S>,
+    /// Only a state in memory can be saved and restored outside a node.
+    pub(crate) check_save: Check<S>,
     pub(crate) configure: Box<dyn Fn(Builder) -> Builder + Send + Sync>,
-    pub(crate) clients: Vec<Client<M>>,
-    pub(crate) work: Vec<Work<M>>,
-    pub(crate) invariants: Vec<Check<M>>,
-    pub(crate) quiet_checks: Vec<Check<M>>,
+    pub(crate) clients: Vec<Client<S>>,
+    pub(crate) work: Vec<Work<S>>,
+    pub(crate) invariants: Vec<Check<S>>,
+    pub(crate) quiet_checks: Vec<Check<S>>,
     pub(crate) nodes: usize,
     pub(crate) rounds: u32,
     seeds: Range<u64>,
@@ -50,9 +53,38 @@ impl<M: Machine> Simulation<M> {
         first_state: impl Fn() -> M + Send + Sync + 'static,
         view: impl Fn(&M) -> V + Send + Sync + 'static,
     ) -> Self {
+        let view = Arc::new(view);
+        let shared = Arc::clone(&view);
+        let check_save = Box::new(move |state: &M| check_save(state, &*shared));
+        Self { check_save, ..Self::on_disk(first_state, move |state: &M| view(state)) }
+    }
+}
+
+/// A comparison of the nodes alone would miss a field that all of them have lost.
+fn check_save<M: Machine, V: PartialEq + Debug>(state: &M, view: impl Fn(&M) -> V) {
+    let restored = state.save().and_then(|saved| M::restore(&saved));
+    let restored =
+        restored.unwrap_or_else(|why| panic!("the state cannot be saved and restored: {why}"));
+    if let Some([before, after]) = difference(&view(state), &view(&restored)) {
+        panic!(
+            "a snapshot does not restore the state\n  saved:    {before}\n  restored: {after}\n\
+             save all that `apply` reads; to leave a cache out of the comparison, use `with_view`"
+        );
+    }
+}
+
+impl<S: State> Simulation<S> {
+    /// A simulation of an [`InFile`](conclave_embed::InFile) or an
+    /// [`OnDisk`](conclave_embed::OnDisk). Each start of a node calls `first_state`. `view` reads
+    /// the contents of a state, which must be equal on all nodes.
+    pub fn on_disk<V: PartialEq + Debug>(
+        first_state: impl Fn() -> S + Send + Sync + 'static,
+        view: impl Fn(&S::View) -> V + Send + Sync + 'static,
+    ) -> Self {
         Self {
             first_state: Box::new(first_state),
             compare: Box::new(move |one, other| difference(&view(one), &view(other))),
+            check_save: Box::new(|_| {}),
             configure: Box::new(|builder| builder),
             clients: Vec::new(),
             work: Vec::new(),
@@ -73,10 +105,10 @@ impl<M: Machine> Simulation<M> {
     pub fn clients<T: Debug>(
         mut self,
         count: usize,
-        call: impl AsyncFn(Node<M>, Call) -> T + Send + Sync + 'static,
+        call: impl AsyncFn(Node<S>, Call) -> T + Send + Sync + 'static,
     ) -> Self {
         let call = Arc::new(call);
-        let client: Client<M> = Arc::new(move |node, facts| {
+        let client: Client<S> = Arc::new(move |node, facts| {
             let call = Arc::clone(&call);
             async move { format!("{:?}", call(node, facts).await) }.boxed_local()
         });
@@ -88,7 +120,7 @@ impl<M: Machine> Simulation<M> {
     /// with each round and with each start of the node, and is dropped at the end of the round.
     pub fn on_each_node<T: Debug>(
         mut self,
-        work: impl AsyncFn(Node<M>) -> T + Send + Sync + 'static,
+        work: impl AsyncFn(Node<S>) -> T + Send + Sync + 'static,
     ) -> Self {
         let work = Arc::new(work);
         self.work.push(Box::new(move |node| {
@@ -100,14 +132,14 @@ impl<M: Machine> Simulation<M> {
 
     /// Adds a check that must hold for every state, and that panics otherwise. Each node calls it
     /// after its state has changed. Several commands can pass between two calls.
-    pub fn invariant(mut self, check: impl Fn(&M) + Send + Sync + 'static) -> Self {
+    pub fn invariant(mut self, check: impl Fn(&S::View) + Send + Sync + 'static) -> Self {
         self.invariants.push(Box::new(check));
         self
     }
 
     /// Adds a check for the end of each round. No call runs then, and the state contains every
     /// acknowledged command. So the check can compare the state with what the clients have counted.
-    pub fn when_quiet(mut self, check: impl Fn(&M) + Send + Sync + 'static) -> Self {
+    pub fn when_quiet(mut self, check: impl Fn(&S::View) + Send + Sync + 'static) -> Self {
         self.quiet_checks.push(Box::new(check));
         self
     }
@@ -168,7 +200,7 @@ impl<M: Machine> Simulation<M> {
     }
 }
 
-impl<M: Machine> Debug for Simulation<M> {
+impl<S: State> Debug for Simulation<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Simulation")
             .field("nodes", &self.nodes)

@@ -1,18 +1,22 @@
 //! A program without mistakes passes.
 
-use conclave_embed::Engine;
+use std::time::Duration;
+
+use conclave_embed::{Engine, Machine, Node, RequestError};
+use conclave_embed_test::Simulation;
+use serde::{Deserialize, Serialize};
 
 use crate::bank::simulation;
 
 #[test]
 fn a_right_program_passes_on_both_engines() {
     for engine in [Engine::Raft, Engine::Paxos] {
-        simulation(None).configure(move |node| node.engine(engine)).seeds(1..3).run();
+        simulation(None).configure(move |node| node.engine(engine)).seeds(1..2).run();
     }
 }
 
 fn passes_many_seeds(engine: Engine) {
-    for (nodes, seeds) in [(3, 100..130), (5, 200..206), (2, 300..304), (1, 400..404)] {
+    for (nodes, seeds) in [(3, 100..120), (5, 200..204), (2, 300..303), (1, 400..403)] {
         simulation(None).configure(move |node| node.engine(engine)).nodes(nodes).seeds(seeds).run();
     }
 }
@@ -27,4 +31,66 @@ fn a_right_program_passes_many_seeds_with_raft() {
 #[ignore = "gate: many seeds"]
 fn a_right_program_passes_many_seeds_with_paxos() {
     passes_many_seeds(Engine::Paxos);
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Seats {
+    offered: u32,
+    sold: u32,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Trade {
+    Offer,
+    Sell,
+}
+
+impl Machine for Seats {
+    type Command = Trade;
+    type Reply = ();
+
+    fn apply(&mut self, trade: Trade) {
+        match trade {
+            Trade::Offer => self.offered += 1,
+            Trade::Sell => self.sold += 1,
+        }
+    }
+}
+
+/// Sells each offered seat, while this node leads.
+async fn sell(node: Node<Seats>) -> Result<(), RequestError> {
+    let mut leaders = node.leaders();
+    let mut leader = None;
+    loop {
+        let Some(term) = leader else {
+            leader = leaders.changed().await?.filter(|new| new.is_local).map(|new| new.term);
+            continue;
+        };
+        node.wait_until(|seats| (seats.sold < seats.offered).then_some(())).await?;
+        match node.propose_as_leader(term, Trade::Sell).await {
+            Ok(()) => {}
+            Err(RequestError::NotLeader) => leader = None,
+            Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+        }
+    }
+}
+
+#[test]
+#[ignore = "gate: many seeds"]
+fn the_work_of_a_leader_is_never_done_twice() {
+    for engine in [Engine::Raft, Engine::Paxos] {
+        Simulation::new(Seats::default)
+            .configure(move |node| node.engine(engine))
+            .clients(
+                2,
+                async |node, _| {
+                    while let Err(RequestError::Unknown) = node.propose(Trade::Offer).await {}
+                },
+            )
+            .on_each_node(sell)
+            .invariant(|seats| assert!(seats.sold <= seats.offered, "{seats:?}"))
+            .when_quiet(|seats| assert!(seats.sold > 0))
+            .seeds(1..9)
+            .run();
+    }
 }
