@@ -6,6 +6,10 @@
 //! these watches have the same next revision and form one cohort. So a watch never has to wait
 //! until another watch has completely caught up. Also, watches with nearby revisions share the
 //! pages.
+//!
+//! With equal turns, all cohorts would keep their distances, and each would read the whole history
+//! on its own. So each second page goes to the cohort that is farthest behind. It reaches the other
+//! cohorts one by one, and takes them along.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,6 +21,8 @@ pub(super) struct Cohorts {
     /// The keys of `by_revision`, in the order in which the cohorts take turns to read the history.
     /// No revision occurs twice.
     turns: VecDeque<i64>,
+    /// Whether the next page goes to the cohort that is farthest behind, outside of `turns`.
+    is_turn_of_last: bool,
 }
 
 impl Cohorts {
@@ -42,11 +48,15 @@ impl Cohorts {
         loop {
             let next = *self.turns.front()?;
             if self.by_revision.get(&next).is_some_and(|cohort| !cohort.is_empty()) {
-                return Some(next);
+                break;
             }
             self.turns.pop_front();
             self.by_revision.remove(&next);
         }
+        if !self.is_turn_of_last {
+            return self.turns.front().copied();
+        }
+        self.by_revision.iter().find(|(_, cohort)| !cohort.is_empty()).map(|(next, _)| *next)
     }
 
     pub(super) fn watches(&self) -> impl Iterator<Item = u32> {
@@ -64,6 +74,7 @@ impl Cohorts {
             self.turns.pop_front();
             self.by_revision.remove(&from);
         }
+        self.is_turn_of_last = !self.is_turn_of_last;
         taken
     }
 }
@@ -83,17 +94,39 @@ mod tests {
         for watch in [1, 3, 4] {
             cohorts.insert(21, watch);
         }
-        // The cohort at revision 50 has its turn now, although the watches at revision 21 are
+        assert_eq!(cohorts.turn(), Some(21));
+        assert_eq!(cohorts.take(21, 30), [(21, 1), (21, 3), (21, 4)]);
+        for watch in [1, 3, 4] {
+            cohorts.insert(31, watch);
+        }
+        // The cohort at revision 50 has its turn now, although the watches at revision 31 are
         // farther behind.
         assert_eq!(cohorts.turn(), Some(50));
         assert_eq!(cohorts.take(50, 60), [(50, 2)]);
         cohorts.insert(61, 2);
+        assert_eq!(cohorts.turn(), Some(31));
+        assert_eq!(cohorts.take(31, 70), [(31, 1), (31, 3), (31, 4), (61, 2)]);
         assert_eq!(cohorts.turn(), Some(90));
         cohorts.remove(90, 5);
-        assert_eq!(cohorts.turn(), Some(21));
-        assert_eq!(cohorts.take(21, 70), [(21, 1), (21, 3), (21, 4), (61, 2)]);
         assert_eq!(cohorts.turn(), None);
         assert!(cohorts.by_revision.is_empty() && cohorts.turns.is_empty());
+    }
+
+    #[test]
+    fn a_hundred_cohorts_read_at_most_twice_as_many_pages_as_one() {
+        const PAGES: i64 = 1_000;
+        let mut cohorts = Cohorts::default();
+        (0..100).for_each(|watch| cohorts.insert(5 * i64::from(watch), watch));
+        let mut pages = 0;
+        while let Some(page) = cohorts.turn() {
+            pages += 1;
+            for (_, watch) in cohorts.take(page, page) {
+                if page + 1 < PAGES {
+                    cohorts.insert(page + 1, watch);
+                }
+            }
+        }
+        assert!(pages <= 2 * PAGES, "{pages} pages");
     }
 
     #[test]
