@@ -18,10 +18,11 @@ use std::{cmp::Ordering, iter::Peekable, ops::Bound};
 
 use bytes::Bytes;
 use conclave_storage::{Checkpoint, Pair, Scan, StateError, StateStore, StateView};
+use crc32fast::Hasher;
 
 use crate::{
     interval::Bounds,
-    layout::{self, FORMAT_WITH_ALONE, GENERATIONS, INDEX, Numbers},
+    layout::{self, FORMAT_WITH_ALONE, GENERATIONS, INDEX, INDEXED_BYTES_MAX, Numbers},
     state::read_record,
 };
 
@@ -63,9 +64,6 @@ pub(crate) fn generation_at(
     if let Some(stored) = store.get(&wanted)? {
         return generation(&stored, modified);
     }
-    if !may_be_alone(store.checkpoint().as_ref())? {
-        return Ok(None);
-    }
     let stored = match alone(store, key)? {
         Some((found, stored)) if found == wanted => Some(stored),
         // Since the first lookup, a checkpoint may have moved the generation from the index to a
@@ -104,19 +102,34 @@ pub(crate) fn newest_at(
     }
 }
 
-/// Iterates over the generations (versions) of the keys in a range, in ascending order. The
-/// iterator returns each generation in the format of a separate pair, even if it is only in the
-/// index.
-pub(crate) struct Generations {
-    index: Peekable<Indexed>,
-    own: Peekable<Scan<'static>>,
+/// A generation (version of a key) in the form in which the engine has it.
+pub(crate) enum Stored {
+    /// A separate pair.
+    Own(Pair),
+    /// The entry of the index, which is the only copy.
+    Alone(Pair),
 }
 
-/// An iterator over the index. Each item has one of two forms:
-///
-/// - For a generation that is stored only in the index: the generation, encoded as a separate pair.
-/// - For any other entry: the entry's key, with `None` as the value.
-type Indexed = Box<dyn Iterator<Item = Result<(Bytes, Option<Bytes>), StateError>> + Send>;
+impl Stored {
+    /// The generation in the format of a separate pair.
+    pub(crate) fn into_pair(self) -> Result<Pair, StateError> {
+        match self {
+            Self::Own(pair) => Ok(pair),
+            Self::Alone((key, stored)) => layout::pair_of_alone(&key, &stored)?
+                .ok_or_else(|| layout::damaged("an index entry has an unknown type")),
+        }
+    }
+}
+
+/// Iterates over the generations (versions) of the keys in a range, in ascending order. The
+/// iterator merges the separate pairs with the index.
+pub(crate) struct Generations {
+    index: Peekable<Scan<'static>>,
+    own: Peekable<Scan<'static>>,
+    /// The checksum of all places so far at which the index contradicts the separate pairs. It has
+    /// no input in a sound store. `None` unless the iterator is [checked](Self::checked).
+    pub(crate) contradictions: Option<Hasher>,
+}
 
 impl Generations {
     /// The generations of the keys between two bounds.
@@ -143,31 +156,111 @@ impl Generations {
         let to = bound(to, last, first).unwrap_or(Bound::Excluded(vec![GENERATIONS + 1]));
         let own =
             store.scan(from.as_ref().map(Vec::as_slice), to.as_ref().map(Vec::as_slice), false);
-        Ok(Self { index: indexed(index).peekable(), own: own.peekable() })
+        Ok(Self { index: index.peekable(), own: own.peekable(), contradictions: None })
     }
 
     /// All generations of a view.
     pub(crate) fn all(view: &dyn StateView) -> Result<Self, StateError> {
-        Self::after(view, &[])
-    }
-
-    /// All generations of the keys that follow `key`.
-    pub(crate) fn after(view: &dyn StateView, key: &[u8]) -> Result<Self, StateError> {
         let index: Scan<'static> = if may_be_alone(view.checkpoint().as_ref())? {
-            index_after(view, key)
+            scan_after(view, INDEX, &[INDEX])
         } else {
             Box::new(std::iter::empty())
         };
+        let own = scan_after(view, GENERATIONS, &[GENERATIONS]);
+        Ok(Self { index: index.peekable(), own: own.peekable(), contradictions: None })
+    }
+
+    /// All generations of the keys that follow `key`. The iterator also compares the newest
+    /// generation of each key with the index.
+    pub(crate) fn checked(view: &dyn StateView, key: &[u8]) -> Self {
+        let mut last = Vec::with_capacity(key.len() + 3);
+        layout::put_index_key(&mut last, key);
+        let index = scan_after(view, INDEX, &last);
         let own = scan_after(view, GENERATIONS, &layout::generation_key(key, i64::MAX));
-        Ok(Self { index: indexed(index).peekable(), own: own.peekable() })
+        Self { index: index.peekable(), own: own.peekable(), contradictions: Some(Hasher::new()) }
+    }
+
+    fn step(&mut self) -> Result<Option<Stored>, StateError> {
+        // The index advances only up to the next separate pair. Otherwise one call could read the
+        // whole index, because generations that are only in the index may be rare.
+        loop {
+            let order = match (peek(&mut self.index)?, peek(&mut self.own)?) {
+                (None, None) => return Ok(None),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+                // The first byte only says whether a pair belongs to the index.
+                (Some((entry, _)), Some((own, _))) => {
+                    entry[1..].cmp(&layout::split_generation_key(own)?.0[1..])
+                }
+            };
+            if order.is_ge() {
+                let Some(own) = self.own.next().transpose()? else { continue };
+                if order.is_eq() || self.contradictions.is_some() {
+                    self.pass_entry(&own, order.is_eq())?;
+                }
+                return Ok(Some(Stored::Own(own)));
+            }
+            let Some(entry) = self.index.next().transpose()? else { continue };
+            if layout::is_alone(&entry.1) {
+                return Ok(Some(Stored::Alone(entry)));
+            }
+            self.contradict(&entry.0, &entry.1);
+        }
+    }
+
+    /// Skips the index entry of a key after the key's last separate pair, unless the entry is a
+    /// still newer generation. `has_entry` says whether the index stands at this key.
+    fn pass_entry(&mut self, (key, stored): &Pair, has_entry: bool) -> Result<(), StateError> {
+        let (prefix, modified) = layout::split_generation_key(key)?;
+        if peek(&mut self.own)?.is_some_and(|(next, _)| next.starts_with(prefix)) {
+            return Ok(());
+        }
+        let (numbers, _, value_at) = layout::read_generation(stored, modified)?;
+        let entry = if has_entry { peek(&mut self.index)? } else { None };
+        let Some((_, entry)) = entry else {
+            if !numbers.is_deletion() {
+                self.contradict(key, &[]);
+            }
+            return Ok(());
+        };
+        let (indexed, indexed_at) = layout::read_index(entry)?;
+        if layout::is_alone(entry) && indexed.modified > modified {
+            return Ok(());
+        }
+        let value = &stored[value_at..];
+        let has_value = match indexed_at {
+            Some(at) => entry[at..] == *value,
+            None => value.len() > INDEXED_BYTES_MAX,
+        };
+        if let Some((key, entry)) = self.index.next().transpose()?
+            && (indexed != numbers || !has_value)
+        {
+            self.contradict(&key, &entry);
+        }
+        Ok(())
+    }
+
+    fn contradict(&mut self, key: &[u8], stored: &[u8]) {
+        if let Some(contradictions) = &mut self.contradictions {
+            contradictions.update(key);
+            contradictions.update(stored);
+        }
     }
 }
 
-/// The index entries of the keys that follow `key`.
-pub(crate) fn index_after(view: &dyn StateView, key: &[u8]) -> Scan<'static> {
-    let mut last = Vec::with_capacity(key.len() + 3);
-    layout::put_index_key(&mut last, key);
-    scan_after(view, INDEX, &last)
+impl Iterator for Generations {
+    type Item = Result<Stored, StateError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.step().transpose()
+    }
+}
+
+/// The next pair of a scan, which stays in the scan.
+pub(crate) fn peek<'a>(
+    scan: &'a mut Peekable<Scan<'static>>,
+) -> Result<Option<&'a Pair>, StateError> {
+    scan.peek().map(|pair| pair.as_ref().map_err(Clone::clone)).transpose()
 }
 
 /// The pairs whose keys begin with `prefix` and follow the key `last`.
@@ -191,46 +284,6 @@ fn bound(
     }
 }
 
-fn indexed(index: Scan<'static>) -> Indexed {
-    Box::new(index.map(|pair| {
-        pair.and_then(|(key, stored)| {
-            let alone = layout::pair_of_alone(&key, &stored)?;
-            Ok(alone.map_or((key, None), |(key, stored)| (key, Some(stored))))
-        })
-    }))
-}
-
-impl Iterator for Generations {
-    type Item = Result<Pair, StateError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        // Merge two scans: `index` reads the index, and `own` reads the generations that are
-        // separate pairs. Advance `index` only up to the next key of `own`. Without this limit, one
-        // call could read the whole index, because generations that are only in the index may be
-        // rare.
-        loop {
-            let order = match (self.index.peek(), self.own.peek()) {
-                // Skip the first byte, which only says whether a pair belongs to the index. Without
-                // that byte, a key's index entry sorts before the key's generations in `own`.
-                (Some(Ok((entry, _))), Some(Ok((own, _)))) => entry[1..].cmp(&own[1..]),
-                (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
-                _ => return self.own.next(),
-            };
-            if order.is_gt() {
-                return self.own.next();
-            }
-            match self.index.next()? {
-                Ok((key, Some(stored))) if order.is_lt() => return Some(Ok((key, stored))),
-                // Skip this index entry, because `own` returns the same generation. Usually the
-                // entry is `(key, None)`. It has a value only if a checkpoint moved the generation
-                // out of the index during this scan.
-                Ok(_) => {}
-                Err(error) => return Some(Err(error)),
-            }
-        }
-    }
-}
-
 /// All pairs of a view, in the layout that was used before [`FORMAT_WITH_ALONE`]. Snapshots use
 /// this layout, because replicas of every version can read it.
 pub(crate) fn exported(view: &dyn StateView) -> Scan<'static> {
@@ -244,5 +297,5 @@ pub(crate) fn exported(view: &dyn StateView) -> Scan<'static> {
             _ => Ok((key, stored)),
         })
     });
-    Box::new(generations.chain(rest))
+    Box::new(generations.map(|stored| stored?.into_pair()).chain(rest))
 }

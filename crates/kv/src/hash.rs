@@ -19,21 +19,17 @@
 
 mod mark;
 
-use std::{cmp::Ordering, iter::Peekable, sync::Arc, vec};
-
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
-use conclave_storage::{Scan, StateError, StateView};
+use conclave_storage::StateError;
 use crc32fast::Hasher;
 
 pub(crate) use self::mark::Mark;
 pub use self::mark::{CHECKSUM_FORMAT, Checksum, Checksumming};
 use crate::{
     command::KvError,
-    generations::{Generations, index_after},
-    head::HeadEntry,
-    layout::{self, INDEXED_BYTES_MAX, Numbers},
-    observable::{self, Generation},
+    layout::Numbers,
+    observable::{Generation, Merged, Moment},
     state::{Shared, State},
 };
 
@@ -41,6 +37,9 @@ use crate::{
 /// its data to the size of a *part*. A part is the range of keys that one calculation covers.
 /// Without this fixed cost, a part with many tiny versions would take too long.
 const GENERATION_BYTES: usize = 100;
+/// The hasher gets its input in blocks of about this size. It is many times slower with short
+/// inputs, such as a key or a number.
+const BLOCK_BYTES: usize = 16 << 10;
 
 /// A checksum and the revisions that it covers.
 pub(crate) struct Hashed {
@@ -73,15 +72,9 @@ pub(crate) fn history(shared: &Shared, asked: i64) -> Result<Hashed, KvError> {
 /// changes do not affect this view. As long as this value exists, the state engine keeps the data
 /// of the view.
 pub(crate) struct Hashing {
-    /// The generations that the state engine might not have yet, ordered by key and revision.
-    pending: Peekable<vec::IntoIter<HeadEntry>>,
-    engine: Engine,
     counted: Counted,
-    /// A clone of [`State::pages`]. While this clone exists, the state knows that `pending` may
-    /// still share payloads with the head.
-    ///
-    /// Keep this field last: it must be dropped after `pending`, and Rust drops fields in order.
-    _pages: Arc<()>,
+    /// Keep this field last: `counted` can share a payload with the head, and must drop it first.
+    generations: Merged,
 }
 
 impl Hashing {
@@ -94,31 +87,20 @@ impl Hashing {
         part_bytes: usize,
         choose: impl FnOnce(&State) -> Result<i64, EtcdError>,
     ) -> Result<Self, KvError> {
-        let (pages, mut pending, view, compacted, revision);
-        {
-            let state = shared.state.read_long();
-            revision = choose(&state)?;
-            compacted = state.compacted;
-            pages = Arc::clone(&state.pages);
-            // Copy the head (the newest changes, in memory) and take the view of the state engine
-            // under one lock. Without the lock, a change could move from the head to the engine
-            // between these steps, and the checksum would miss it.
-            let counts =
-                |entry: &&HeadEntry| entry.numbers.modified <= revision && entry.key() > after;
-            pending = state.head.pending().filter(counts).cloned().collect::<Vec<_>>();
-            view = shared.store.view();
-        }
-        observable::sort(&mut pending);
+        let state = shared.state.read_long();
+        let revision = choose(&state)?;
+        let moment = Moment::of(shared, &state);
+        drop(state);
         let counted = Counted {
             hasher: Hasher::new(),
-            compacted,
+            block: Vec::new(),
+            compacted: moment.compacted,
             revision,
             candidate: None,
             bytes_left: part_bytes,
             last_key: None,
         };
-        let engine = Engine::new(&*view, after)?;
-        Ok(Self { pending: pending.into_iter().peekable(), engine, counted, _pages: pages })
+        Ok(Self { counted, generations: moment.checked(after, revision) })
     }
 
     /// Adds the next generations to the checksum, about `bytes_max` bytes in total. Returns false
@@ -126,30 +108,13 @@ impl Hashing {
     pub(crate) fn advance(&mut self, bytes_max: usize) -> Result<bool, StateError> {
         let mut bytes = 0;
         while bytes < bytes_max {
-            let order = match (self.pending.peek(), &self.engine.next) {
-                (None, None) => {
-                    self.counted.last_key = None;
-                    return Ok(false);
-                }
-                (Some(_), None) => Ordering::Less,
-                (None, Some(_)) => Ordering::Greater,
-                (Some(entry), Some(stored)) => (entry.key(), entry.numbers.modified)
-                    .cmp(&(&stored.key, stored.numbers.modified)),
+            let Some(generation) = self.generations.next().transpose()? else {
+                self.counted.last_key = None;
+                return Ok(false);
             };
-            if order.is_ge() {
-                let Some(stored) = self.engine.take(&mut self.counted.hasher)? else { continue };
-                bytes += stored.key.len() + stored.value.len();
-                // A generation can be both in memory and in the state engine. Hash it only once.
-                // The overlap begins when a checkpoint writes the generation, and ends when the
-                // generation is removed from memory.
-                if order.is_gt() && !self.counted.add(&stored.key, &stored.numbers, &stored.value) {
-                    return Ok(false);
-                }
-            } else if let Some(entry) = self.pending.next() {
-                bytes += entry.payload.len();
-                if !self.counted.add(entry.key(), &entry.numbers, entry.value()) {
-                    return Ok(false);
-                }
+            bytes += generation.key().len() + generation.value().len();
+            if !self.counted.add(generation) {
+                return Ok(false);
             }
         }
         Ok(true)
@@ -159,18 +124,27 @@ impl Hashing {
     /// full, more keys may follow, so the function also returns the part's last key.
     pub(crate) fn finish(mut self) -> (u32, Option<Bytes>) {
         let last_key = self.counted.last_key.take();
-        (self.counted.finish(), last_key)
+        let mut hasher = self.counted.finish();
+        if let Some(contradictions) = &self.generations.engine.contradictions {
+            hasher.combine(contradictions);
+        }
+        // The checksum of an empty history would be 0. Return 1 instead, because answers in JSON
+        // omit fields with the value 0.
+        (hasher.finalize().max(1), last_key)
     }
 }
 
-/// Hashes only those generations that readers can observe. See [`observable`].
+/// Hashes only those generations that readers can observe. See
+/// [`observable`](crate::observable).
 struct Counted {
     hasher: Hasher,
+    /// The input that `hasher` has not got yet.
+    block: Vec<u8>,
     compacted: i64,
     revision: i64,
     /// The current key's newest generation at or below the compaction revision. The scan may still
     /// find a newer such generation. The checksum ignores all older generations of the key.
-    candidate: Option<(Bytes, Numbers, Bytes)>,
+    candidate: Option<Generation>,
     /// The number of bytes left until the current part (range of keys) is full.
     bytes_left: usize,
     /// The last key of the current part. `None` until the part has reached its size.
@@ -179,43 +153,49 @@ struct Counted {
 
 impl Counted {
     /// Adds a generation. Returns false if the part has ended before this generation.
-    fn add(&mut self, key: &[u8], numbers: &Numbers, value: &[u8]) -> bool {
-        if self.candidate.as_ref().is_some_and(|(candidate, ..)| candidate != key) {
+    fn add(&mut self, generation: Generation) -> bool {
+        let key = generation.key();
+        if self.candidate.as_ref().is_some_and(|candidate| candidate.key() != key) {
             self.count_candidate();
         }
         if self.last_key.as_ref().is_some_and(|last_key| last_key != key) {
             return false;
         }
-        if numbers.modified > self.revision {
+        if generation.numbers.modified > self.revision {
             return true;
         }
-        if numbers.modified <= self.compacted {
-            self.candidate =
-                Some((Bytes::copy_from_slice(key), *numbers, Bytes::copy_from_slice(value)));
+        if generation.numbers.modified <= self.compacted {
+            self.candidate = Some(generation);
         } else {
             self.count_candidate();
-            self.count(key, numbers, value);
+            self.count(&generation);
         }
         true
     }
 
     fn count_candidate(&mut self) {
-        if let Some((key, numbers, value)) =
-            self.candidate.take().filter(|(_, numbers, _)| !numbers.is_deletion())
+        if let Some(candidate) = self.candidate.take()
+            && !candidate.numbers.is_deletion()
         {
-            self.count(&key, &numbers, &value);
+            self.count(&candidate);
         }
     }
 
-    fn count(&mut self, key: &[u8], numbers: &Numbers, value: &[u8]) {
-        let Numbers { created, modified, version, lease } = numbers;
+    fn count(&mut self, generation: &Generation) {
+        let (key, value) = (generation.key(), generation.value());
         for bytes in [key, value] {
-            self.hasher.update(&(bytes.len() as u64).to_le_bytes());
-            self.hasher.update(bytes);
+            self.block.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
+            if self.block.len() + bytes.len() > BLOCK_BYTES {
+                self.hasher.update(&self.block);
+                self.hasher.update(bytes);
+                self.block.clear();
+            } else {
+                self.block.extend_from_slice(bytes);
+            }
         }
-        for number in [created, modified, version, lease] {
-            self.hasher.update(&number.to_le_bytes());
-        }
+        let Numbers { created, modified, version, lease } = generation.numbers;
+        let numbers = [created, modified, version, lease].map(i64::to_le_bytes);
+        self.block.extend_from_slice(numbers.as_flattened());
         let bytes = GENERATION_BYTES + key.len() + value.len();
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         if self.bytes_left == 0 && self.last_key.is_none() {
@@ -223,80 +203,9 @@ impl Counted {
         }
     }
 
-    fn finish(mut self) -> u32 {
+    fn finish(mut self) -> Hasher {
         self.count_candidate();
-        // The checksum of an empty history would be 0. Return 1 instead, because answers in JSON
-        // omit fields with the value 0.
-        self.hasher.finalize().max(1)
+        self.hasher.update(&self.block);
+        self.hasher
     }
-}
-
-/// Iterates over the generations in the state engine, in order, and compares the newest generation
-/// of each key with the index.
-struct Engine {
-    scan: Generations,
-    next: Option<Generation>,
-    index: Peekable<Scan<'static>>,
-}
-
-impl Engine {
-    /// Creates an iterator over the generations of the keys that follow `after`.
-    fn new(view: &dyn StateView, after: &[u8]) -> Result<Self, StateError> {
-        let index = index_after(view, after).peekable();
-        let mut engine = Self { scan: Generations::after(view, after)?, next: None, index };
-        engine.next = engine.read()?;
-        Ok(engine)
-    }
-
-    /// Returns the current generation and moves to the next one. Also hashes any index entries that
-    /// contradict the generations.
-    fn take(&mut self, hasher: &mut Hasher) -> Result<Option<Generation>, StateError> {
-        let next = self.read()?;
-        let taken = std::mem::replace(&mut self.next, next);
-        if let Some(newest) = taken
-            .as_ref()
-            .filter(|taken| self.next.as_ref().is_none_or(|next| next.key != taken.key))
-        {
-            self.check_index(newest, hasher)?;
-        }
-        Ok(taken)
-    }
-
-    fn read(&mut self) -> Result<Option<Generation>, StateError> {
-        self.scan.next().map(|pair| pair.and_then(observable::read)).transpose()
-    }
-
-    /// Compares the newest generation of a key with the index. If this key is the last one, the
-    /// index must have no further entries.
-    fn check_index(&mut self, newest: &Generation, hasher: &mut Hasher) -> Result<(), StateError> {
-        let mut is_found = false;
-        while let Some(pair) = self.index.peek() {
-            let (index_key, entry) = pair.as_ref().map_err(Clone::clone)?;
-            let order = layout::user_key(index_key)?.as_slice().cmp(&newest.key);
-            if order.is_gt() && self.next.is_some() {
-                break;
-            }
-            if order.is_eq() && is_entry_of(entry, newest)? {
-                is_found = true;
-            } else {
-                hasher.update(index_key);
-                hasher.update(entry);
-            }
-            self.index.next();
-        }
-        if !is_found && !newest.numbers.is_deletion() {
-            hasher.update(&newest.key);
-        }
-        Ok(())
-    }
-}
-
-/// Whether an entry of the index matches `newest`, the newest generation of its key.
-fn is_entry_of(entry: &[u8], newest: &Generation) -> Result<bool, StateError> {
-    let (numbers, value_at) = layout::read_index(entry)?;
-    let has_value = match value_at {
-        Some(at) => entry[at..] == newest.value[..],
-        None => newest.value.len() > INDEXED_BYTES_MAX,
-    };
-    Ok(numbers == newest.numbers && has_value)
 }

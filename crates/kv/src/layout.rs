@@ -170,6 +170,18 @@ pub(crate) fn user_key(prefix: &[u8]) -> Result<Vec<u8>, StateError> {
         .ok_or_else(|| damaged("a key has an invalid escape sequence"))
 }
 
+/// Like [`user_key`], but shares the memory of `prefix` if the key has no zero byte.
+pub(crate) fn into_user_key(mut prefix: Bytes) -> Result<Bytes, StateError> {
+    match &prefix[..] {
+        [_, key @ .., 0, 0] if !key.contains(&0) => {
+            prefix.truncate(prefix.len() - 2);
+            prefix.advance(1);
+            Ok(prefix)
+        }
+        escaped => user_key(escaped).map(Bytes::from),
+    }
+}
+
 /// Writes the stored value of a generation. `index` is the index of the operation within its
 /// transaction.
 pub(crate) fn put_generation(out: &mut impl BufMut, numbers: &Numbers, index: u32, value: &[u8]) {
@@ -234,6 +246,18 @@ fn read_alone(rest: &mut &[u8]) -> Result<(Numbers, u32), StateError> {
     let index =
         u32::try_from(varint(rest)?).map_err(|_| damaged("an operation index is out of range"))?;
     Ok((Numbers { created: modified, modified, version: 1, lease }, index))
+}
+
+/// Whether [`put_alone`] wrote this value of the index.
+pub(crate) fn is_alone(stored: &[u8]) -> bool {
+    stored.first() == Some(&ALONE)
+}
+
+/// Like [`read_generation`], for a value of the index that [is alone](is_alone).
+pub(crate) fn read_generation_alone(stored: &[u8]) -> Result<(Numbers, u32, usize), StateError> {
+    let mut rest = stored.get(1..).unwrap_or_default();
+    let (numbers, index) = read_alone(&mut rest)?;
+    Ok((numbers, index, stored.len() - rest.len()))
 }
 
 /// If [`put_alone`] wrote this index pair, converts it into a separate generation pair. Returns
@@ -414,6 +438,7 @@ mod tests {
                 stored.push(generation_key(key, revision));
                 let (prefix, read) = split_generation_key(stored.last().unwrap()).unwrap();
                 assert_eq!((user_key(prefix).unwrap().as_slice(), read), (key, revision));
+                assert_eq!(into_user_key(Bytes::copy_from_slice(prefix)).unwrap(), key);
             }
         }
         assert!(stored.is_sorted());

@@ -38,6 +38,25 @@ fn put_head(tag: u8, number: u64, out: &mut Vec<u8>) {
     encode_varint(number, out);
 }
 
+/// The length of an encoded `KeyValue`.
+fn pair_bytes(key: &[u8], numbers: &Numbers, value: &[u8]) -> usize {
+    let mut length = key.len() + value.len();
+    for (_, number, _) in fields(key, numbers, value) {
+        length += if number == 0 { 0 } else { 1 + encoded_len_varint(number) };
+    }
+    length
+}
+
+/// Encodes a `KeyValue` from its borrowed parts.
+pub(crate) fn put_pair(key: &[u8], numbers: &Numbers, value: &[u8], out: &mut Vec<u8>) {
+    for (tag, number, bytes) in fields(key, numbers, value) {
+        if number != 0 {
+            put_head(tag, number, out);
+            out.extend_from_slice(bytes);
+        }
+    }
+}
+
 impl Reader {
     /// A faster [`range_within`](Self::range_within) for an unsorted list of up to about 1 MiB that
     /// is in memory. Returns the response without its keys, and the encoded field `kvs`.
@@ -75,10 +94,7 @@ impl Reader {
                 Seen::Generation(numbers, _) if request.keys_only => (numbers, &[][..]),
                 Seen::Generation(numbers, value) => (numbers, value?),
             };
-            let mut length = key.len() + value.len();
-            for (_, number, _) in fields(key, numbers, value) {
-                length += if number == 0 { 0 } else { 1 + encoded_len_varint(number) };
-            }
+            let length = pair_bytes(key, numbers, value);
             size_bytes += 1 + encoded_len_varint(length as u64) + length;
             found.push((key, numbers, value, length as u64));
         }
@@ -86,12 +102,7 @@ impl Reader {
         let listed = found.len() as i64;
         for (key, numbers, value, length) in found {
             put_head(2 << 3 | DELIMITED, length, &mut out);
-            for (tag, number, bytes) in fields(key, numbers, value) {
-                if number != 0 {
-                    put_head(tag, number, &mut out);
-                    out.extend_from_slice(bytes);
-                }
-            }
+            put_pair(key, numbers, value, &mut out);
         }
         drop(state);
         let others = rest.map_or(Ok(0), |rest| self.shared.count(&rest, view)).ok()?;

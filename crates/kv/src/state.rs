@@ -10,6 +10,7 @@ mod misses;
 mod newest;
 
 use std::{
+    iter::successors,
     ops::{Bound, ControlFlow},
     sync::{
         Arc,
@@ -438,6 +439,17 @@ impl State {
             position = entry.previous;
         }
         Seen::InEngine
+    }
+
+    /// The revision of the generation that a key had at `revision`, if the memory knows it. Call
+    /// this after [`Seen::InEngine`]. It replaces a search of the engine with a lookup.
+    pub(crate) fn modified_at(&self, newest: &Newest, revision: i64) -> Option<i64> {
+        let older = |entry: &&HeadEntry| self.head.get(entry.previous);
+        let oldest = successors(self.head.get(newest.position), older).last();
+        let (numbers, replaced) =
+            oldest.map_or((&newest.numbers, 0), |entry| (&entry.numbers, entry.replaced));
+        let before = if replaced == 0 && numbers.version == 2 { numbers.created } else { replaced };
+        (1..=revision).contains(&before).then_some(before)
     }
 
     /// Removes at most `entries_max` changes from the [`Head`]. Removes only changes that a

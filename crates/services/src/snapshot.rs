@@ -345,7 +345,9 @@ impl Output<'_> {
 
 impl Write for Output<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(PIECE_BYTES - self.piece.len());
+        let room = PIECE_BYTES - self.piece.len();
+        let taken = bytes.len().min(room);
+        self.piece.reserve(room);
         self.piece.extend_from_slice(&bytes[..taken]);
         if self.piece.len() == PIECE_BYTES {
             self.flush()?;

@@ -51,7 +51,8 @@ pub(super) enum KeyState {
         numbers: Numbers,
         is_large: bool,
     },
-    InEngine,
+    /// The number is [`State::modified_at`](crate::state::State::modified_at).
+    InEngine(Option<i64>),
     Absent,
 }
 
@@ -82,7 +83,7 @@ impl Shared {
             let key_state = match state.see(key, newest, view.revision) {
                 Seen::Absent if complete => continue,
                 Seen::Absent => KeyState::Absent,
-                Seen::InEngine => KeyState::InEngine,
+                Seen::InEngine => KeyState::InEngine(state.modified_at(newest, view.revision)),
                 // The filter excludes this key. Drop it now only if the map of keys is `complete`.
                 // An incomplete map is later merged with the engine's keys. Without the excluded
                 // key, that merge could return an older state of this key from the engine.
@@ -113,7 +114,7 @@ impl Shared {
             passed += usize::from(!matches!(key_state, KeyState::Absent));
             copied.in_engine += usize::from(matches!(
                 key_state,
-                KeyState::ValueInEngine { .. } | KeyState::InEngine
+                KeyState::ValueInEngine { .. } | KeyState::InEngine(_)
             ));
             arena.reserve(key.len() + value.len());
             let key_at = arena.len();

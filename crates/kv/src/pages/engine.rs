@@ -2,35 +2,39 @@
 //! single keys or scans a range. A *generation* is the result of one change of one key. The *index*
 //! contains the newest generation of each key.
 
-use std::ops::Bound;
+use std::{iter::Peekable, ops::Bound};
 
 use bytes::Bytes;
 use conclave_storage::{Pair, Scan, StateError, StateStore};
 
 use crate::{
-    generations::{Generation, Generations, generation, generation_at, newest_at},
+    generations::{Generation, Generations, generation, generation_at, newest_at, peek},
     interval::Interval,
-    layout::{self, INDEX},
+    layout::{self, GENERATIONS, INDEX},
 };
 
-/// Maximum number of pairs that a lookup skips one by one. If the wanted key is farther away, the
-/// lookup starts a new scan at this key.
+/// Maximum number of generations of one key that [`Groups`] reads one by one.
 const STEPS_MAX: usize = 16;
+/// A [`Cursor`] skips pairs of at most this size one by one. A new scan costs about as much,
+/// because it reads a block of each run.
+const SKIPPED_BYTES_MAX: usize = 32 << 10;
+/// A step of a scan takes about as long as a read of this many bytes.
+const STEP_COST_BYTES: usize = 256;
 
-/// Looks up many keys in ascending order. If the next key is near, the lookup continues the current
-/// scan of the index. If the next key is far away, the lookup starts a new scan at this key.
+/// Looks up many keys in ascending order.
 pub(super) struct Lookups<'a> {
     store: &'a dyn StateStore,
-    scans: bool,
-    scan: Option<Scan<'static>>,
-    next: Option<Pair>,
-    /// Reusable buffer for the wanted index key.
+    /// Without the cursors, each key is looked up on its own.
+    index: Option<Cursor>,
+    generations: Option<Cursor>,
+    /// Reusable buffer for the wanted key.
     wanted: Vec<u8>,
 }
 
 impl<'a> Lookups<'a> {
     pub(super) fn new(store: &'a dyn StateStore, scans: bool) -> Self {
-        Self { store, scans, scan: None, next: None, wanted: Vec::new() }
+        let cursor = |kind| scans.then_some(Cursor { kind, scan: None });
+        Self { store, index: cursor(INDEX), generations: cursor(GENERATIONS), wanted: Vec::new() }
     }
 
     /// Reads the value that was written to a key at the revision `modified`. Tries the index first,
@@ -39,11 +43,12 @@ impl<'a> Lookups<'a> {
     pub(super) fn value(&mut self, key: &[u8], modified: i64) -> Result<Option<Bytes>, StateError> {
         self.wanted.clear();
         layout::put_index_key(&mut self.wanted, key);
-        let indexed = if self.scans {
-            self.seek()?;
-            self.next.take_if(|(key, _)| *key == self.wanted).map(|(_, stored)| stored)
-        } else {
-            self.store.get(&self.wanted)?
+        let indexed = match &mut self.index {
+            Some(index) => {
+                let scan = index.seek(self.store, &self.wanted)?;
+                next_if(scan, |key| key == self.wanted)?.map(|(_, stored)| stored)
+            }
+            None => self.store.get(&self.wanted)?,
         };
         if let Some(stored) = indexed
             && let (numbers, Some(value_at)) = layout::read_index(&stored)?
@@ -56,34 +61,86 @@ impl<'a> Lookups<'a> {
         Ok(generation_at(self.store, key, modified)?.map(|(_, value)| value))
     }
 
-    /// The newest generation of `key` at `revision`, or `None` if it is a deletion.
+    /// The newest generation of `key` at `revision`, or `None` if it is a deletion. `modified` is
+    /// the revision of this generation, if the caller knows it.
     pub(super) fn newest_at(
         &mut self,
         key: &[u8],
         revision: i64,
+        modified: Option<i64>,
     ) -> Result<Option<Generation>, StateError> {
-        newest_at(self.store, key, revision)
+        if let Some(modified) = modified
+            && let Some(generation) = generation_at(self.store, key, modified)?
+        {
+            return Ok(Some(generation));
+        }
+        let Some(generations) = &mut self.generations else {
+            return newest_at(self.store, key, revision);
+        };
+        self.wanted.clear();
+        layout::put_generation_key(&mut self.wanted, key, revision);
+        let (prefix, _) = layout::split_generation_key(&self.wanted)?;
+        let scan = generations.seek(self.store, prefix)?;
+        let (mut newest, mut read_bytes) = (None, 0);
+        while let Some(pair) = next_if(scan, |key| *key <= *self.wanted)? {
+            read_bytes += cost_bytes(&pair);
+            if read_bytes > SKIPPED_BYTES_MAX {
+                // The neighbours of a key with a long history probably have one too.
+                self.generations = None;
+                return newest_at(self.store, key, revision);
+            }
+            newest = Some(pair);
+        }
+        // The scan lacks a generation that is only in the index. Such a generation is the newest
+        // one of its key, so it does not matter if the scan has one above `revision`.
+        if !peek(scan)?.is_some_and(|(next, _)| next.starts_with(prefix)) {
+            return newest_at(self.store, key, revision);
+        }
+        let Some((key, stored)) = newest else { return Ok(None) };
+        generation(&stored, layout::split_generation_key(&key)?.1)
     }
+}
 
-    /// Moves to the first pair at or after the wanted key.
-    fn seek(&mut self) -> Result<(), StateError> {
-        if let Some(scan) = &mut self.scan {
-            for _ in 0..STEPS_MAX {
-                if self.next.as_ref().is_some_and(|(key, _)| *key >= self.wanted) {
-                    return Ok(());
-                }
-                self.next = scan.next().transpose()?;
-                if self.next.is_none() {
-                    return Ok(());
-                }
+/// Moves forward through the pairs of one kind.
+struct Cursor {
+    /// The first byte of the keys.
+    kind: u8,
+    scan: Option<Peekable<Scan<'static>>>,
+}
+
+impl Cursor {
+    /// Returns a scan whose next pair is the first one at or after `wanted`. Continues the last
+    /// scan if this pair is near, and otherwise starts a new one.
+    fn seek(
+        &mut self,
+        store: &dyn StateStore,
+        wanted: &[u8],
+    ) -> Result<&mut Peekable<Scan<'static>>, StateError> {
+        let mut skipped_bytes = 0;
+        while let Some(scan) = &mut self.scan
+            && let Some(skipped) = next_if(scan, |key| key < wanted)?
+        {
+            skipped_bytes += cost_bytes(&skipped);
+            if skipped_bytes > SKIPPED_BYTES_MAX {
+                self.scan = None;
             }
         }
-        let from = Bound::Included(self.wanted.as_slice());
-        let mut scan = self.store.scan(from, Bound::Excluded(&[INDEX + 1]), false);
-        self.next = scan.next().transpose()?;
-        self.scan = Some(scan);
-        Ok(())
+        let end = [self.kind + 1];
+        let start = || store.scan(Bound::Included(wanted), Bound::Excluded(&end), false).peekable();
+        Ok(self.scan.get_or_insert_with(start))
     }
+}
+
+/// Takes the next pair of a scan if its key passes the test.
+fn next_if(
+    scan: &mut Peekable<Scan<'static>>,
+    test: impl FnOnce(&[u8]) -> bool,
+) -> Result<Option<Pair>, StateError> {
+    scan.next_if(|pair| pair.as_ref().map_or(true, |(key, _)| test(key))).transpose()
+}
+
+fn cost_bytes((key, value): &Pair) -> usize {
+    STEP_COST_BYTES + key.len() + value.len()
 }
 
 /// A key in the state engine, with its newest generation at a revision. The generation is `None` if
@@ -116,7 +173,10 @@ impl<'a> Groups<'a> {
     fn step(&mut self) -> Result<Option<Pair>, StateError> {
         match self.next.take() {
             Some(pair) => Ok(Some(pair)),
-            None => self.scan.as_mut().and_then(Iterator::next).transpose(),
+            None => {
+                let stored = self.scan.as_mut().and_then(Iterator::next);
+                stored.map(|stored| stored?.into_pair()).transpose()
+            }
         }
     }
 

@@ -149,8 +149,10 @@ impl Shared {
                 break;
             }
             let at = page.kvs.len();
-            engine_reads +=
-                usize::from(matches!(state, KeyState::ValueInEngine { .. } | KeyState::InEngine));
+            engine_reads += usize::from(matches!(
+                state,
+                KeyState::ValueInEngine { .. } | KeyState::InEngine(_)
+            ));
             match state {
                 KeyState::Here(numbers) => {
                     page.seen += 1;
@@ -172,8 +174,9 @@ impl Shared {
                     page.seen += 1;
                     page.kvs.push(key_value(key, &numbers, value.unwrap_or_default()));
                 }
-                KeyState::InEngine => {
-                    if let Some((numbers, value)) = engine.newest_at(&key, query.view.revision)? {
+                KeyState::InEngine(modified) => {
+                    let found = engine.newest_at(&key, query.view.revision, modified)?;
+                    if let Some((numbers, value)) = found {
                         page.seen += 1;
                         page.kvs.extend(query.answer(key, &numbers, value));
                     }
@@ -243,7 +246,7 @@ impl Shared {
                     check_found(value.is_some(), self, query.view)?;
                     value
                 }
-                Some(CopiedKey { state: KeyState::InEngine, .. }) | None => stored,
+                Some(CopiedKey { state: KeyState::InEngine(_), .. }) | None => stored,
             };
             if let Some((numbers, value)) = generation {
                 page.seen += 1;

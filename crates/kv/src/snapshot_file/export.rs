@@ -3,9 +3,9 @@
 use std::{
     collections::BTreeMap,
     io::{self, Write},
+    sync::Arc,
 };
 
-use conclave_api::mvccpb::KeyValue;
 use conclave_bolt::{Layout, Writer};
 use conclave_storage::StateError;
 use prost::Message;
@@ -19,11 +19,8 @@ use super::{
     sort::{Scratch, Sorted, Sorter},
 };
 use crate::{
-    auth::EtcdAuth,
-    following::Users,
-    leases::LeaseInfo,
-    observable::{Generation, Moment},
-    reader::Reader,
+    auth::EtcdAuth, following::Users, layout::Numbers, leases::LeaseInfo, listing::put_pair,
+    observable::Moment, reader::Reader,
 };
 
 /// Why a snapshot cannot be written.
@@ -117,6 +114,8 @@ impl Reader {
                 (id.cast_unsigned(), StoredLease { id, ttl_seconds, remaining_seconds })
             })
             .collect();
+        // The history's last generation can outlive the history itself after an error.
+        let _pages = Arc::clone(&moment.pages);
         let compacted = moment.compacted;
         let revision = revision.max(compacted).min(moment.newest);
         let mut sorter = Sorter::new(scratch);
@@ -124,10 +123,11 @@ impl Reader {
         // The revision that a reader of the file would calculate.
         let mut shown = compacted.max(1);
         while let Some(generation) = history.next() {
-            let Generation { key, numbers, index, value } = generation?;
+            let generation = generation?;
+            let (key, numbers) = (generation.key(), generation.numbers);
             shown = shown.max(numbers.modified);
-            let is_newest = !matches!(history.peek(), Some(Ok(next)) if next.key == key);
-            if is_newest && !numbers.is_deletion() && numbers.lease != 0 {
+            let is_leased = !numbers.is_deletion() && numbers.lease != 0;
+            if is_leased && !matches!(history.peek(), Some(Ok(next)) if next.key() == key) {
                 // When a lease ends, the store first removes the lease and then deletes its keys.
                 // So this key's lease may already be gone. In that case, export the lease with one
                 // second left. Without the lease, a restored store would keep the keys forever.
@@ -135,20 +135,10 @@ impl Reader {
                 let ending = StoredLease { id, ttl_seconds: 1, remaining_seconds: 0 };
                 leases.entry(id.cast_unsigned()).or_insert(ending);
             }
-            let change = ChangeKey::new(numbers.modified, index, numbers.is_deletion());
-            let pair = if numbers.is_deletion() {
-                KeyValue { key, ..KeyValue::default() }
-            } else {
-                KeyValue {
-                    key,
-                    create_revision: numbers.created,
-                    mod_revision: numbers.modified,
-                    version: numbers.version,
-                    value,
-                    lease: numbers.lease,
-                }
-            };
-            sorter.add(change, |out| pair.encode(out).expect("a vector grows as needed"))?;
+            let change = ChangeKey::new(numbers.modified, generation.index, numbers.is_deletion());
+            // etcd stores only the key of a deletion.
+            let numbers = if numbers.is_deletion() { Numbers::default() } else { numbers };
+            sorter.add(change, |out| put_pair(key, &numbers, generation.value(), out))?;
         }
         if revision > shown {
             // An imported store can have a newest revision without a change. `etcdutl` marks such

@@ -1,4 +1,4 @@
-//! Counts what a watch of old changes reads from the state engine.
+//! Counts what watches and lists of old revisions read from the state engine.
 
 use std::{
     ops::Bound,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::etcdserverpb::WatchCreateRequest;
+use conclave_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use conclave_fair::Account;
 use conclave_kv::{
     Machine,
@@ -18,7 +18,7 @@ use conclave_kv::{
 use conclave_storage::{Checkpoint, Scan, StateBuilder, StateError, StateStore, StateView};
 
 use crate::{
-    harness::{Replica, bytes},
+    harness::{Replica, bytes, range},
     watch_model::events,
 };
 
@@ -27,6 +27,12 @@ struct Counting {
     store: Arc<dyn StateStore>,
     lookups: AtomicUsize,
     scans: AtomicUsize,
+}
+
+impl Counting {
+    fn of(replica: &Replica) -> Arc<Self> {
+        Arc::new(Self { store: replica.store.clone(), lookups: 0.into(), scans: 0.into() })
+    }
 }
 
 impl StateStore for Counting {
@@ -92,8 +98,7 @@ fn an_old_event_with_its_previous_value_takes_two_lookups_and_no_scan() {
         }
         replica.checkpoint();
     }
-    let store = Counting { store: replica.store.clone(), lookups: 0.into(), scans: 0.into() };
-    let store = Arc::new(store);
+    let store = Counting::of(&replica);
     let (_machine, reader) = Machine::open(store.clone(), replica.options.clone()).unwrap();
     let mut hub = Hub::new(Options::default(), reader.revision());
     let (mut courier, stream) = (Courier::new(&mut hub, Account::default()), hub.open());
@@ -115,6 +120,57 @@ fn an_old_event_with_its_previous_value_takes_two_lookups_and_no_scan() {
     let (lookups, scans) = (store.lookups.load(Relaxed), store.scans.load(Relaxed));
     assert_eq!(with_previous, 2 * KEYS);
     assert!(lookups < 4 * KEYS && scans < KEYS / 10, "{lookups} lookups, {scans} scans");
+}
+
+#[test]
+fn a_list_of_an_old_revision_starts_no_scan_for_each_changed_key() {
+    const KEYS: usize = 500;
+    // A key's second version names its first one. From the third version on, a list must search.
+    for (versions, once_from) in [(2, 0), (2, u64::MAX), (20, 0), (20, u64::MAX)] {
+        let mut replica = Replica::storing_once_from(once_from, 0);
+        let mut past = Vec::new();
+        for version in 0..versions {
+            (0..KEYS).for_each(|at| _ = replica.set(&format!("key-{at}"), &format!("{version}")));
+            replica.checkpoint();
+            past.push((replica.reader.revision(), replica.range(range("k", "l")).unwrap().kvs));
+        }
+        let store = Counting::of(&replica);
+        let (_machine, reader) = Machine::open(store.clone(), replica.options.clone()).unwrap();
+        for (revision, kvs) in past {
+            store.scans.store(0, Relaxed);
+            let list = reader.range(&RangeRequest { revision, ..range("k", "l") }).unwrap();
+            assert_eq!(list.kvs, kvs);
+            let scans = store.scans.load(Relaxed);
+            assert!(scans <= 2, "{scans} scans at revision {revision}, with {versions} versions");
+        }
+    }
+}
+
+#[test]
+fn a_list_of_an_old_revision_is_right_for_keys_with_long_and_short_histories() {
+    let mut replica = Replica::storing_once_from(0, 0);
+    // The map keeps deleted keys only beside many others. Without them, a list takes another path.
+    (0..2_000).for_each(|at| _ = replica.set(&format!("other-{at}"), ""));
+    let mut past = Vec::new();
+    for round in 1..60 {
+        // The key 7 changes in each round, and its history is longer than a list reads in a row.
+        for at in (0..12).filter(|at| *at == 7 || round % (at + 2) == 0) {
+            let key = format!("key-{at:02}");
+            if at != 7 && round % 5 == 0 {
+                replica.delete(&key, "");
+            } else {
+                replica.set(&key, &format!("{round:01000}"));
+            }
+        }
+        past.push((replica.reader.revision(), replica.range(range("k", "l")).unwrap().kvs));
+        if round % 4 == 0 {
+            replica.checkpoint();
+        }
+        for (revision, kvs) in &past {
+            let list = replica.range(RangeRequest { revision: *revision, ..range("k", "l") });
+            assert_eq!(list.unwrap().kvs, *kvs, "revision {revision} in round {round}");
+        }
+    }
 }
 
 #[test]
