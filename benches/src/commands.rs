@@ -1,5 +1,6 @@
 //! Times the commands of an operator with some stores, and with ten times as many.
 
+use std::cell::Cell;
 use std::fs;
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -14,7 +15,7 @@ use crate::subject::{NODES, Subject};
 /// The default of `--stores`.
 pub const STORES: usize = 1_000;
 const FACTOR: usize = 10;
-/// A command that changes nothing runs this often.
+/// A command that can be repeated runs this often.
 const REPETITIONS: usize = 5;
 
 /// Prints a table with the times for `stores` stores, and for a tenth of them.
@@ -63,8 +64,13 @@ fn measure(subject: &Subject, stores: usize) -> Result<Vec<(&'static str, f64)>>
     write_file(50)?;
     time("`store apply`, which creates all", 1, &apply)?;
     time("`store apply`, which changes nothing", REPETITIONS, &apply)?;
-    write_file(60)?;
-    time("`store apply`, which changes all", 1, &apply)?;
+    let weight = Cell::new(50);
+    let change = || {
+        weight.update(|weight| weight + 1);
+        write_file(weight.get())?;
+        apply()
+    };
+    time("`store apply`, which changes all", REPETITIONS, &change)?;
     time("`store list`", REPETITIONS, &|| command("store list"))?;
     time("`status`", REPETITIONS, &|| command("status"))?;
     let gateway = Gateway::new(running.cluster.ports()[0].client);

@@ -1,10 +1,10 @@
 //! Compares the file of stores with the cluster, and lists the steps that remove the differences.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use conclave_admin::store::{
-    credentials::{authorities_of, find, has_key, id},
+    credentials::{authorities_of, has_key, id},
     settings::{self, CLIENTS, as_change, compaction_text, period_text},
 };
 use conclave_api::conclave::v1 as pb;
@@ -86,8 +86,10 @@ pub(super) fn steps(
             wanted.home()
         ));
     }
+    let present = Present::of(all);
     for wanted in own.into_iter().chain(others) {
-        let step = check(wanted, all).and_then(|()| step(wanted, find(all, &wanted.name), prune));
+        let existing = present.tenants.get(&*wanted.name).copied();
+        let step = check(wanted, &present).and_then(|()| step(wanted, existing, prune));
         steps.push(step.map_err(|why| format!("the store {} {why}", wanted.name))?);
     }
     let listed: BTreeSet<_> =
@@ -100,11 +102,37 @@ pub(super) fn steps(
     Ok(steps)
 }
 
+/// The cluster's list, in a form in which the search for one store does not read all others.
+#[derive(Default)]
+struct Present<'a> {
+    /// The stores that are not deleted, by name.
+    tenants: BTreeMap<&'a str, &'a pb::Tenant>,
+    /// The newest deleted store of each name.
+    deleted: BTreeMap<&'a str, &'a pb::Store>,
+    /// The keys of the tombstones.
+    buried: BTreeSet<&'a [u8]>,
+}
+
+impl<'a> Present<'a> {
+    fn of(all: &'a pb::ListTenantsResponse) -> Self {
+        let mut present = Self::default();
+        for tenant in &all.tenants {
+            let Some(store) = &tenant.store else { continue };
+            if store.state == "deleted" {
+                present.deleted.insert(&store.name, store);
+            } else {
+                present.tenants.entry(&store.name).or_insert(tenant);
+            }
+        }
+        present.buried.extend(all.tombstones.iter().map(|gone| &gone.key[..]));
+        present
+    }
+}
+
 /// Refuses a file that would silently undo a deletion or a revocation.
-fn check(wanted: &Wanted, all: &pb::ListTenantsResponse) -> Result<(), String> {
-    let mut stores = all.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
-    if find(all, &wanted.name).is_none()
-        && let Some(deleted) = stores.rfind(|store| store.name == wanted.name)
+fn check(wanted: &Wanted, present: &Present<'_>) -> Result<(), String> {
+    if !present.tenants.contains_key(&*wanted.name)
+        && let Some(deleted) = present.deleted.get(&*wanted.name)
     {
         return Err(format!(
             "is deleted: keep its data with `conclave store undelete {0}`, or start empty after \
@@ -112,9 +140,8 @@ fn check(wanted: &Wanted, all: &pb::ListTenantsResponse) -> Result<(), String> {
             deleted.id
         ));
     }
-    let is_wanted =
-        |gone: &&pb::Tombstone| wanted.authorities.iter().flatten().any(|it| it.key == gone.key);
-    all.tombstones.iter().find(is_wanted).map_or(Ok(()), |gone| {
+    let is_buried = |authority: &&pb::Authority| present.buried.contains(&authority.key[..]);
+    wanted.authorities.iter().flatten().find(is_buried).map_or(Ok(()), |gone| {
         Err(format!(
             "has a revoked client-ca: remove it, or run `conclave store release {}`",
             id(&gone.key)
