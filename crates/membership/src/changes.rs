@@ -437,7 +437,9 @@ async fn propose(group: &Group, command: bytes::Bytes) -> Result<(), EtcdError> 
 /// would be misleading. For example, suppose that a cluster grows from two to three members. While
 /// the cluster still needs the old quorum, it cannot survive the loss of an old member.
 async fn until_complete(group: &Group) {
+    let mut membership = group.membership.clone();
     for _ in 0..COMPLETION_PAUSES {
+        membership.mark_unchanged();
         // If this member is no longer a voter, it cannot see the end of the change.
         let votes = |status: &Status| status.config.is_voter(status.replica);
         if !group.status().await.as_ref().is_some_and(votes) {
@@ -452,9 +454,11 @@ async fn until_complete(group: &Group) {
                 | ReconfigureError::NotServing
                 | ReconfigureError::NotLeader { leader: None }
                 | ReconfigureError::Change(ChangeError::Joint),
-            ) => sleep(PAUSE).await,
+            ) => {}
             Ok(()) | Err(_) => return,
         }
+        // Under Raft, the change ends with the next membership, which follows within a sync.
+        let _ = timeout(PAUSE, membership.changed()).await;
     }
 }
 
