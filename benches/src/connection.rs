@@ -207,6 +207,8 @@ pub struct Connection {
     /// The store that gets the requests. `None` means the store named `default`.
     store: Option<HeaderValue>,
     token: Option<HeaderValue>,
+    /// Whether the requests enter the store as an administrator of the cluster.
+    pub(crate) is_administrator: bool,
 }
 
 impl Connection {
@@ -246,7 +248,7 @@ impl Connection {
                     .build()
             })
             .collect::<Result<_, _>>()?;
-        Ok(Connection { sender, uris, store: None, token: None })
+        Ok(Connection { sender, uris, store: None, token: None, is_administrator: false })
     }
 
     /// Returns a handle for requests to the store `name`. The handle uses the same HTTP/2
@@ -367,6 +369,9 @@ impl Connection {
         }
         if let Some(token) = &self.token {
             http.headers_mut().insert("token", token.clone());
+        }
+        if self.is_administrator {
+            http.headers_mut().insert("conclave-administrator", HeaderValue::from_static("true"));
         }
         // The server limits the number of open streams. At this limit, this call waits until
         // another stream has ended.

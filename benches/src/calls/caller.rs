@@ -117,7 +117,7 @@ impl Caller {
         Ok(Prepared { method, path, body: serde_json::to_vec(&message)?.into() })
     }
 
-    /// Sends a request. A stream of gRPC stays open for [`Answers::send`].
+    /// Sends a request. A stream of gRPC in both directions stays open for [`Answers::send`].
     pub(super) async fn open(&self, request: &Prepared) -> Result<Answers<'_>> {
         let Prepared { method, path, body } = request;
         let source = if let Some(idle) = &self.json {
@@ -141,7 +141,8 @@ impl Caller {
             Source::Json(answer.into_body(), Some(http))
         } else {
             let mut stream = self.grpc.clone().converse_at(path).await?;
-            stream.send_bytes(body.clone(), !method.is_client_streaming())?;
+            let is_dialogue = method.is_client_streaming() && method.is_server_streaming();
+            stream.send_bytes(body.clone(), !is_dialogue)?;
             Source::Grpc(stream)
         };
         Ok(Answers { caller: self, method: method.clone(), source })
@@ -177,7 +178,7 @@ impl Answers<'_> {
     }
 
     /// The answers of JSON are lines. The result can have several of them.
-    async fn try_next(&mut self) -> Result<Option<Raw>> {
+    pub(super) async fn try_next(&mut self) -> Result<Option<Raw>> {
         let (body, http) = match &mut self.source {
             Source::Grpc(stream) => return Ok(stream.next().await?.map(Raw::Grpc)),
             Source::Json(body, http) => (body, http),

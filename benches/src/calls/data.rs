@@ -62,12 +62,18 @@ impl Data {
         };
         let (keys, events) = (scaled(keys, share), scaled(EVENTS, share));
         let mut data = Self { keys, value_bytes, events, filled: 0 };
-        let batch = |first| (first..keys.min(first + 100)).map(|it| data.put(it, 0)).collect();
-        data.filled = write(store, (0..keys).step_by(100).map(batch)).await?;
+        data.filled = data.fill(store).await?;
         data.change(store, events).await?;
         let last = |kind| PutRequest { key: last_key(kind), value: LAST.into(), ..<_>::default() };
         write(store, [(0..KINDS).map(last).map(op).collect()].into_iter()).await?;
         Ok(data)
+    }
+
+    /// Writes each key once, and returns the last revision.
+    pub(super) async fn fill(&self, store: &Connection) -> Result<i64> {
+        let keys = self.keys;
+        let batch = |first| (first..keys.min(first + 100)).map(|key| self.put(key, 0)).collect();
+        write(store, (0..keys).step_by(100).map(batch)).await
     }
 
     /// Rewrites keys, and returns the last revision.

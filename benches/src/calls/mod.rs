@@ -6,6 +6,7 @@
 mod caller;
 mod cluster;
 mod coordination;
+mod copies;
 mod data;
 mod history;
 mod keys;
@@ -56,7 +57,7 @@ type Run = for<'a> fn(&'a mut Site) -> LocalBoxFuture<'a, Result<()>>;
 
 /// The groups in their order, and whether the stored keys matter to each. `compaction` removes the
 /// history, and `members` changes the cluster.
-const GROUPS: [(&str, bool, Run); 13] = [
+const GROUPS: [(&str, bool, Run); 14] = [
     ("history", true, |site| history::resume(site).boxed_local()),
     ("reads", true, |site| keys::read(site).boxed_local()),
     ("checks", true, |site| cluster::check(site).boxed_local()),
@@ -67,6 +68,7 @@ const GROUPS: [(&str, bool, Run); 13] = [
     ("leases", false, |site| coordination::leases(site).boxed_local()),
     ("locks", false, |site| coordination::locks(site).boxed_local()),
     ("tenant", false, |site| own::use_store(site).boxed_local()),
+    ("copies", false, |site| copies::copy(site).boxed_local()),
     ("administrator", false, |site| own::administer(site).boxed_local()),
     ("users", false, |site| users::manage(site).boxed_local()),
     ("members", false, |site| cluster::change(site).boxed_local()),
@@ -113,7 +115,7 @@ impl Calls {
             let is_needless = match name {
                 // The store `default` serves these calls, and is on each member.
                 "members" => setup == Setup::Forwarded,
-                "tenant" | "administrator" => setup != Setup::Base || subject.is_etcd(),
+                "tenant" | "copies" | "administrator" => setup != Setup::Base || subject.is_etcd(),
                 _ => false,
             };
             if is_chosen && (uses_keys || !is_large) && !is_needless {
@@ -122,7 +124,7 @@ impl Calls {
         }
         let times = site.times.take();
         if setup == Setup::Base && self.groups.is_empty() && !subject.is_etcd() {
-            let known = Vec::from_iter(times.keys().map(|row| row.0).chain(own::BULK));
+            let known = Vec::from_iter(times.keys().map(|row| row.0));
             let lacks = |path: &&&str| known.iter().all(|name| !path.ends_with(name));
             let lacking = Vec::from_iter(conclave_api::METHODS.iter().filter(lacks));
             ensure!(lacking.is_empty(), "these methods have no row: {lacking:?}");

@@ -11,14 +11,6 @@ use xtask::server::Ports;
 use super::data::{folder, op};
 use super::site::{Site, member_id};
 
-/// These methods copy or replace whole stores. `--only upkeep` measures such work.
-pub(super) const BULK: [&str; 4] = [
-    "Stores/CreateFromSnapshot",
-    "Tenants/CreateFromSnapshot",
-    "Tenants/Replace",
-    "Following/Apply",
-];
-
 /// The calls that a tenant makes.
 pub(super) async fn use_store(site: &Site) -> Result<()> {
     for name in ["Console/Caller", "Console/Leases", "Console/Locks", "Console/Watches"] {
