@@ -230,6 +230,10 @@ impl<F: FileMachine> Job for Syncing<F> {
         let position = file.at.encode();
         file.machine.sync(&position).map_err(failed)
     }
+
+    fn again(&self) -> Option<Box<dyn Job>> {
+        Some(Box::new(Self(Arc::clone(&self.0))))
+    }
 }
 
 impl<F> fmt::Debug for Syncing<F> {
