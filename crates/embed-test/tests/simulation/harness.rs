@@ -28,6 +28,7 @@ fn output_of(test: &str, variables: &[(&str, &str)]) -> String {
 const REPEATS: &str = "mistakes::a_repeat_after_an_unknown_outcome_is_found";
 
 #[test]
+#[ignore = "gate: searches several seeds"]
 fn the_printed_seed_repeats_the_failure() {
     let report = |variables: &[_]| {
         let output = output_of(REPEATS, variables);
