@@ -1,38 +1,30 @@
 //! Passes the names and the limits of the stores to this node's accounts.
 
-use std::sync::Arc;
-
-use conclave_catalog::Listing;
+use conclave_catalog::{Listing, Reader};
 use conclave_consensus::GroupId;
 use conclave_fair::{Budget, Weight};
-use tokio::time::{Instant, sleep};
 
-use crate::{catalog::Catalog, changes::Changes};
+use crate::changes::Pending;
 
 const _: () = assert!(conclave_catalog::STORE_WEIGHT_MAX == Weight::MAX.get());
 
-/// After a pass over all stores, a task rests this many times as long as the pass took.
-const REST: u32 = 20;
-
-/// Keeps the accounts equal to the catalog. This includes the stores without a replica on this
-/// node, because the node forwards their calls. Runs until the task is aborted.
-pub(super) async fn update(budget: Budget, catalog: Arc<Catalog>, changes: Arc<Changes>) {
-    let reader = &catalog.group().await.reader;
-    loop {
-        let (version, began) = (reader.version(), Instant::now());
-        for store in reader.stores() {
-            let account = budget.account(store.group);
-            account.set_name(&store.name);
-            let Some(settings) = reader.settings(GroupId(store.group)) else { continue };
-            account.set_weight(Weight::new(settings.weight).unwrap_or_default());
-            account.set_limits(settings.connections_max, settings.watches_max);
-        }
-        for account in budget.accounts() {
-            if matches!(reader.listing(GroupId(account.id())), Listing::Purged { .. }) {
-                budget.close(account.id());
+/// Makes the accounts of the changed stores equal to the catalog. This includes the stores without
+/// a replica on this node, because the node forwards their calls.
+pub(super) fn update(budget: &Budget, catalog: &Reader, changed: &Pending) {
+    // A snapshot of the catalog does not name the stores that were purged before it.
+    let known = if changed.is_all { budget.accounts() } else { Vec::new() };
+    let known = known.iter().map(|account| GroupId(account.id()));
+    for group in changed.groups.iter().copied().chain(known) {
+        match catalog.listing(group) {
+            Listing::Store { store, .. } => {
+                let account = budget.account(group.0);
+                account.set_name(&store.name);
+                let Some(settings) = catalog.settings(group) else { continue };
+                account.set_weight(Weight::new(settings.weight).unwrap_or_default());
+                account.set_limits(settings.connections_max, settings.watches_max);
             }
+            Listing::Purged { .. } => budget.close(group.0),
+            Listing::Unknown => {}
         }
-        sleep(REST * began.elapsed()).await;
-        changes.wait_for(|| (reader.version() != version).then_some(())).await;
     }
 }

@@ -255,7 +255,6 @@ impl NodeStores {
 
         let judged = readiness.clone();
         let duties = duties::run(local, reconciliation.clone(), hash_checks, backups.clone());
-        let accounts = accounts::update(node.budget.clone(), catalog.clone(), changes.clone());
         let mut running = vec![
             handle.spawn_vital("fitness", fitness.run(move || judged.was_ready())),
             handle.spawn_vital("readiness", readiness.clone().become_ready(reporter)),
@@ -266,7 +265,6 @@ impl NodeStores {
             handle.spawn_vital("zone", nodes.clone().set_own_zone()),
             handle.spawn_vital("repair", rebuilder.clone().run(peer_router.clone())),
             handle.spawn_vital("disk", gauges.watch_disk()),
-            handle.spawn_vital("accounts", accounts),
         ];
         if let Some(uploader) = uploader.clone() {
             running

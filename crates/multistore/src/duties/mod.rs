@@ -26,6 +26,7 @@ use self::{
     leader_balance::LeaderBalance, queue::Queue,
 };
 use crate::{
+    accounts,
     catalog::Catalog,
     changes::Changes,
     fitness::Fitness,
@@ -110,6 +111,9 @@ pub(crate) async fn run(
             mut changed = local.changes.next() => {
                 if changed.is_all {
                     changed.groups.extend(local.all_groups());
+                }
+                if let Some(catalog) = local.catalog.get() {
+                    accounts::update(&local.node.budget, &catalog.reader, &changed);
                 }
                 changed.groups.into_iter().for_each(|group| queue.changed(group));
             }
