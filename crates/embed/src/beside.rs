@@ -193,13 +193,21 @@ impl Keeper for Beside {
         }
     }
 
-    fn send_snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
-        let pieces = self.machine.snapshot()?;
-        let reached = self.running.as_ref().filter(|mark| mark.meta.slot <= pieces.meta().slot);
-        let mark = Arc::clone(reached.unwrap_or(&self.durable));
-        if mark.meta.slot == Slot(0) {
+    fn send_snapshot(&self, at: &SnapshotMeta, ledger: &Ledger) -> Option<Box<dyn SnapshotSource>> {
+        // Before the first checkpoint, `at` can lack the members.
+        if self.durable.meta.slot == Slot(0) {
             return None;
         }
+        let pieces = self.machine.snapshot()?;
+        let slot = pieces.meta().slot;
+        // A file sends its current state. With an older ledger, the receiver would skip the newest
+        // commands, and would lack their replies.
+        let mark = if at.slot <= slot {
+            Arc::new(Mark { meta: at.clone(), ledger: ledger.clone() })
+        } else {
+            let running = self.running.as_ref().filter(|mark| mark.meta.slot <= slot);
+            Arc::clone(running.unwrap_or(&self.durable))
+        };
         Some(Box::new(Sending { mark, has_begun: false, pieces }))
     }
 

@@ -34,6 +34,7 @@ impl<S: State> Node<S> {
     /// - [`RequestError::ReplyLost`] if the command has taken effect, but this node has received
     ///   the effect in a snapshot without the reply. A snapshot has replies of up to 1 KiB. A
     ///   [`Machine`](crate::Machine) also needs a [`REPLY_FORMAT`](crate::Machine::REPLY_FORMAT).
+    ///   The sender lacks the reply too if it has found the command in its file after a restart.
     /// - After every other error, the command has no effect, now or later.
     pub async fn propose_once(&self, command: S::Command) -> Result<S::Reply, RequestError> {
         let outcome = self.call(command).await;

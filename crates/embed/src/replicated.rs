@@ -27,7 +27,7 @@ use crate::{
     metrics::Counts,
     once::{Answer, Calls},
     roster::{Roster, RosterChange},
-    state::{Keeper, Opened, Reader, slot_of},
+    state::{Keeper, Opened, Reader, advance, slot_of},
     verdict::Verdict,
 };
 
@@ -72,7 +72,8 @@ pub(crate) struct Replicated {
     pub(crate) shared: Arc<Shared>,
     keeper: Box<dyn Keeper>,
     ledger: Ledger,
-    applied: Slot,
+    /// The last applied entry.
+    at: SnapshotMeta,
     /// The program's machine already has the entries up to this slot.
     skips_to: Slot,
     /// The slot of the last checkpoint that has begun.
@@ -107,14 +108,14 @@ impl Replicated {
             wanted: Mutex::default(),
         });
         let access = Access { codec: Arc::clone(&codec), reader };
-        let applied = saved.map_or(Slot(0), |meta| meta.slot);
+        let at = saved.unwrap_or_default();
         let replicated = Self {
             shared,
             skips_to: slot_of(keeper.machine()),
             keeper,
             ledger,
-            applied,
-            saving: applied,
+            saving: at.slot,
+            at,
             store_reply: Box::new(move |live| codec.store(live)),
             owed: BTreeMap::new(),
             late: LateReplies::default(),
@@ -137,7 +138,7 @@ impl Replicated {
 
     /// The program's machine, and the last slot that it has.
     pub(crate) fn program(&mut self) -> (&mut dyn StateMachine, Slot) {
-        (self.keeper.machine_mut(), self.applied.max(self.skips_to))
+        (self.keeper.machine_mut(), self.at.slot.max(self.skips_to))
     }
 
     /// Applies an entry to the ledger, and returns the entry for the program's machine. Adds each
@@ -244,7 +245,7 @@ impl StateMachine for Replicated {
         let mut passed = Vec::with_capacity(entries.len());
         for entry in entries {
             passed.extend(self.sort_out(entry, &mut repeated));
-            self.applied = entry.slot;
+            advance(&mut self.at, entry);
         }
         self.pass_on(&passed, waits, replies);
         for call in repeated {
@@ -263,7 +264,7 @@ impl StateMachine for Replicated {
     }
 
     fn last_applied(&self) -> Option<Slot> {
-        Some(self.applied)
+        Some(self.at.slot)
     }
 
     fn begins_equal(&self) -> bool {
@@ -287,12 +288,13 @@ impl StateMachine for Replicated {
     }
 
     fn checkpoint(&mut self, meta: SnapshotMeta) -> Option<Box<dyn Job>> {
-        if self.applied < self.skips_to {
+        if self.at.slot < self.skips_to {
             return None;
         }
+        self.at = meta.clone();
         self.ledger.roster.forget_removed(&meta.config);
         let job = self.keeper.begin_checkpoint(meta, &self.ledger)?;
-        self.saving = self.applied;
+        self.saving = self.at.slot;
         Some(job)
     }
 
@@ -310,7 +312,7 @@ impl StateMachine for Replicated {
         if self.shared.verdict.reason().is_some() {
             return None;
         }
-        self.keeper.send_snapshot()
+        self.keeper.send_snapshot(&self.at, &self.ledger)
     }
 
     fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
@@ -319,7 +321,7 @@ impl StateMachine for Replicated {
 
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StateError> {
         self.ledger = self.keeper.install_snapshot(meta)?;
-        self.applied = meta.slot;
+        self.at = meta.clone();
         self.skips_to = slot_of(self.keeper.machine());
         self.owed.clear();
         self.shared.roster.send_replace(self.ledger.roster.clone());
@@ -333,7 +335,7 @@ impl StateMachine for Replicated {
 impl fmt::Debug for Replicated {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replicated")
-            .field("applied", &self.applied)
+            .field("applied", &self.at.slot)
             .field("keeper", &self.keeper)
             .finish_non_exhaustive()
     }

@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-use conclave_consensus::{Membership, Slot, SnapshotMeta};
+use conclave_consensus::{Entry, Kind, Membership, Slot, SnapshotMeta};
 use conclave_storage::{Job, SnapshotSink, SnapshotSource, StateError, StateMachine};
 use serde::{Deserialize, Serialize};
 
@@ -132,7 +132,12 @@ pub(crate) trait Keeper: Send + fmt::Debug {
         self.machine_mut().checkpointed();
     }
 
-    fn send_snapshot(&self) -> Option<Box<dyn SnapshotSource>> {
+    /// `_at` and `_ledger` are the node's current position and ledger.
+    fn send_snapshot(
+        &self,
+        _at: &SnapshotMeta,
+        _ledger: &Ledger,
+    ) -> Option<Box<dyn SnapshotSource>> {
         self.machine().snapshot()
     }
 
@@ -146,6 +151,15 @@ pub(crate) trait Keeper: Send + fmt::Debug {
 /// The last slot of a machine that was just opened, or that has just installed a snapshot.
 pub(crate) fn slot_of(machine: &dyn StateMachine) -> Slot {
     machine.last_applied().or_else(|| Some(machine.snapshot()?.meta().slot)).unwrap_or_default()
+}
+
+/// Moves a log position to the next entry.
+pub(crate) fn advance(at: &mut SnapshotMeta, entry: &Entry) {
+    at.slot = entry.slot;
+    at.ballot = entry.ballot;
+    if entry.kind == Kind::Config {
+        at.config = Membership::decode(&entry.payload).expect("the core has checked it");
+    }
 }
 
 /// Gives the node's callers access to the state.

@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use conclave_consensus::{Entry, Kind, Membership, ProposalId, Slot, SnapshotMeta};
+use conclave_consensus::{Entry, Kind, ProposalId, Slot, SnapshotMeta};
 use conclave_storage::{Job, Replies, SnapshotSink, SnapshotSource, StateError, StateMachine};
 
 use super::transfer::{Arriving, Sending};
@@ -18,6 +18,7 @@ use crate::{
     commands::{ToReply, apply_command},
     disk::{create_directory, damaged, remove_entries, state_error, sync_directory},
     in_memory::ENTRY_BYTES,
+    state::advance,
     verdict::Verdict,
 };
 
@@ -108,11 +109,7 @@ impl<F: FileMachine> FileState<F> {
         let Ok(mut file) = self.file.lock() else {
             self.verdict.fail("a command or a read of the file has panicked".to_owned())
         };
-        file.at.slot = entry.slot;
-        file.at.ballot = entry.ballot;
-        if entry.kind == Kind::Config {
-            file.at.config = Membership::decode(&entry.payload).expect("the core has checked it");
-        }
+        advance(&mut file.at, entry);
         if entry.kind != Kind::Command {
             return None;
         }

@@ -1,6 +1,6 @@
 //! Tests both kinds of state on disk with the same scenarios, in the testbed.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
 use conclave_embed::{
     BackupError, Builder, Bytes, Engine, Failure, InFile, Node, OnDisk, RequestError, StartError,
@@ -9,7 +9,7 @@ use conclave_embed::{
     storage::{MapMachine, MapReader, MemoryEngine, StateEngine as _},
 };
 use rusqlite::types::Value;
-use testbed::Process;
+use testbed::{Process, Speed, Work, set_speed};
 
 use crate::{
     example::Database,
@@ -221,6 +221,25 @@ async fn reply_across_a_snapshot<S: Items>() -> S::Reply {
 async fn the_snapshot_of_a_state_on_disk_brings_the_reply() {
     assert_eq!(reply_across_a_snapshot::<Map>().await, "1");
     assert_eq!(reply_across_a_snapshot::<Sql>().await, Ok(1));
+}
+
+/// The group applies the command while it still takes the checkpoint for the new node. The file in
+/// the snapshot then has a command that the checkpoint lacks.
+#[testbed::test]
+async fn a_joining_node_gets_the_reply_to_its_first_command() {
+    for engine in [Engine::Raft, Engine::Paxos] {
+        let group = Group::new(3, engine);
+        let mut nodes = start::<Sql>(&group, &[0, 1, 2]).await;
+        add_items(&nodes[0], 5).await;
+        for machine in ["0", "1", "2"] {
+            set_speed(machine, Work::State, Speed::delay(Duration::from_secs(3)));
+        }
+        grow(&group, &mut nodes).await;
+        assert_eq!(within(nodes[3].propose_once(Sql::command())).await.unwrap(), Ok(1));
+        check(&nodes, 6).await;
+        testbed::heal();
+        shut_down(nodes).await;
+    }
 }
 
 #[testbed::test]
