@@ -2,6 +2,8 @@
 //! dependencies and build time. Each program has variants that use either our crates or other
 //! libraries. Each variant becomes a package outside the workspace, with only the dependencies that
 //! it needs. Each package is built in an empty target folder.
+//!
+//! With `--speed`, it runs the package `benches/peers-embed` instead.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -17,6 +19,10 @@ pub(crate) struct Args {
     /// Write the packages into this new folder, and keep them. Default: a temporary folder.
     #[arg(long)]
     keep: Option<PathBuf>,
+    /// Instead, measure the commands per second and the time of a lone command, beside hiqlite. The
+    /// logs are in the folder for temporary files, which TMPDIR chooses.
+    #[arg(long, conflicts_with = "keep")]
+    speed: bool,
 }
 
 struct Program {
@@ -78,6 +84,12 @@ const PROGRAMS: [Program; 5] = [
 ];
 
 pub(crate) fn run(args: &Args) -> Result<()> {
+    if args.speed {
+        // Without `--locked`, a new dependency of `conclave-embed` does not stop the benchmark.
+        let mut bench = command::cargo(["run", "--release", "--manifest-path"]);
+        bench.arg(workspace::root().join("benches/peers-embed/Cargo.toml"));
+        return command::run(bench.env("CARGO_TARGET_DIR", workspace::target()));
+    }
     let temporary = tempfile::tempdir()?;
     let folder = std::path::absolute(args.keep.as_deref().unwrap_or(temporary.path()))?;
     fs::create_dir_all(&folder)?;

@@ -23,8 +23,9 @@ const SIMULATIONS: [&str; 4] = [
     "--engine paxos --seeds 125..200 --once",
 ];
 /// The packages that are not members of the workspace.
-const SEPARATE: [&str; 6] = [
+const SEPARATE: [&str; 7] = [
     "benches/peers-consensus",
+    "benches/peers-embed",
     "benches/peers-hashring",
     "crates/api/generator",
     "fuzz",
