@@ -8,6 +8,8 @@
 //! - [`readmes`]: the map lists every published crate. The crate's README shows how to depend on it
 //!   or says that it is a part of the node, and is also the start of the crate's documentation;
 //! - [`rules`]: the numbered rules of the protocols name existing tests;
+//! - [`rustdoc_links`]: the documentation of a library has no links to files, and the files that it
+//!   names exist;
 //! - [`sources`]: files have no unfinished code, no tests that are ignored without a stated reason,
 //!   no paths that exist only on one machine, and no comments that are too wide. The console never
 //!   interprets text as HTML. Only two crates have unsafe code;
@@ -25,6 +27,7 @@ mod manifests;
 mod packages;
 mod readmes;
 mod rules;
+mod rustdoc_links;
 pub(crate) mod sources;
 mod stories;
 mod test_features;
@@ -46,6 +49,7 @@ pub(crate) fn run() -> Result<()> {
     sources::check(&metadata, &mut findings)?;
     stories::check(&mut findings)?;
     rules::check(&mut findings)?;
+    rustdoc_links::check(&metadata, &mut findings)?;
     test_features::check(&mut findings)?;
     twice::check()?;
     if findings.is_empty() {

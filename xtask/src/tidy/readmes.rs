@@ -11,7 +11,7 @@ use crate::metadata::Metadata;
 
 const INCLUDE: &str = r#"#![doc = include_str!("../README.md")]"#;
 /// The map lists the libraries before this heading.
-const PARTS_HEADING: &str = "\n## Parts of the node\n";
+pub(super) const PARTS_HEADING: &str = "\n## Parts of the node\n";
 const IS_PART: &str = "is a [part of the node](../README.md#parts-of-the-node)";
 
 pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<()> {
@@ -35,7 +35,7 @@ pub(super) fn check(metadata: &Metadata, findings: &mut Vec<String>) -> Result<(
     Ok(())
 }
 
-fn read(path: &Path) -> Result<String> {
+pub(super) fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))
 }
 
