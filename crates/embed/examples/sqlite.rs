@@ -105,7 +105,7 @@ fn is_failure_of_this_node(error: &rusqlite::Error) -> bool {
 }
 
 /// Refuses the usual ways in which a statement gets another effect on each node. It does not see a
-/// function in the `DEFAULT` of a column.
+/// function in the `DEFAULT` of a column, or a table that reaches the largest rowid.
 fn refuse_local_effects(context: AuthContext<'_>) -> Authorization {
     const LOCAL: &str = "random randomblob date time datetime julianday unixepoch strftime \
         timediff current_date current_time current_timestamp changes total_changes \
@@ -122,6 +122,7 @@ fn refuse_local_effects(context: AuthContext<'_>) -> Authorization {
         | AuthAction::Insert { table_name }
         | AuthAction::Update { table_name, .. }
         | AuthAction::Delete { table_name }
+        | AuthAction::CreateTrigger { table_name, .. }
         | AuthAction::AlterTable { table_name, .. } => table_name == "_replica",
         _ => false,
     };

@@ -151,12 +151,13 @@ impl Builder {
     /// continues with that state.
     ///
     /// For a [`Machine`], `state` is the state before the first command. It must be the same on all
-    /// founders. They refuse to start if their saved forms show a difference. The order of a
-    /// `HashMap` is none. In any case, all founders take the first state of the lowest address. To
+    /// founders. They refuse to start if their digests or their serde forms show a difference. The
+    /// order of a `HashMap` is none. Without a digest, the check can miss a difference, such as two
+    /// swapped values. In any case, all founders take the first state of the lowest address. To
     /// begin with the data of one node, use [`found`](Self::found).
     ///
-    /// The node stores this first state. If `state` differs from it at a later start, or on a node
-    /// that joins, the node logs a warning, and uses the stored state.
+    /// The node stores this first state. At a later start, and on a node that joins, the stored
+    /// state counts. The node logs a warning if it notices that `state` differs.
     ///
     /// At its first start, a node waits for answers from all its listed peers before it creates a
     /// group. So a node that has lost its directory does not create a second group. The node finds
@@ -206,7 +207,8 @@ impl Builder {
 
     /// Like [`found`](Self::found), for a [`FileMachine`]: the group begins with a copy of an
     /// existing file, such as a database that was not replicated so far. The method opens `file`
-    /// with [`FileMachine::open`], and applies no command to it.
+    /// with [`FileMachine::open`], and applies no command to it. `open` itself can change the file,
+    /// for example by adding a table for the position. To avoid that, import a copy.
     ///
     /// # Errors
     /// [`StartError::FirstState`] if the file cannot be used, and the errors of `found`.

@@ -64,7 +64,7 @@ pub(crate) fn offer<S: State>(
         Origin::Start | Origin::Given => match adapter.first_state() {
             Some(Ok(image)) => {
                 image.write(&path)?;
-                Some(image.fingerprint())
+                if founds { Some(image.fingerprint()) } else { adapter.founder_fingerprint(&image) }
             }
             Some(Err(why)) if founds => return Err(StartError::Founding(why.to_string())),
             // With `start`, a state that cannot be saved stops the node only at its first save.
@@ -119,7 +119,9 @@ pub(crate) fn choose<M: Machine>(directory: &Path, given: M) -> Result<M, StartE
     match (Image::of(&stored), Image::of(&given)) {
         // The given state can have fields that are not saved.
         (Ok(old), Ok(new)) if old == new => return Ok(given),
-        (Ok(old), Ok(new)) if old.fingerprint() == new.fingerprint() => {}
+        (Ok(old), Ok(new))
+            if old.fingerprint() == new.fingerprint()
+                && stored.state_digest() == given.state_digest() => {}
         _ => tracing::warn!(
             "the given first state differs from the one in {}; the node uses the stored one",
             path(directory).display()

@@ -3,7 +3,13 @@
 mod machine;
 mod transfer;
 
-use std::{fmt, marker::PhantomData, path::Path, sync::Arc};
+use std::{
+    fmt,
+    marker::PhantomData,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    path::Path,
+    sync::Arc,
+};
 
 use conclave_storage::{
     StateMachine as _,
@@ -137,8 +143,12 @@ impl<F: FileMachine> Adapter<Self> for InFile<F> {
         let machine =
             FileState::<F>::open(&directory, site.generation, to_reply, site.verdict.clone())?;
         let reader = Closable::new(machine.file(), |file: &SharedFile<F>, read| {
-            if let Ok(file) = file.lock() {
-                read(&file.machine);
+            let Ok(file) = file.lock() else { return };
+            // A panic of one caller must not poison the lock, because that would stop the node.
+            let outcome = catch_unwind(AssertUnwindSafe(|| read(&file.machine)));
+            drop(file);
+            if let Err(panic) = outcome {
+                resume_unwind(panic);
             }
         });
         Beside::open(Box::new(machine), site, codec, Arc::new(reader))

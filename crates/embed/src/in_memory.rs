@@ -66,6 +66,11 @@ impl<M: Machine> Adapter<M> for Given<M> {
         Some(Image::of(&self.0))
     }
 
+    fn founder_fingerprint(&self, first_state: &Image) -> Option<u64> {
+        let of_bytes = M::DIFFERS_ONLY_IN_ORDER.then(|| first_state.fingerprint());
+        of_bytes.into_iter().chain(self.0.state_digest()).reduce(u64::wrapping_add)
+    }
+
     fn open(self: Box<Self>, site: &Site<'_>) -> Result<Opened<M>, StartError> {
         let options = LsmOptions { cache_bytes: CACHE_BYTES };
         let store = open_store(site.directory, site.generation, &options)?;

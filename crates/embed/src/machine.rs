@@ -100,6 +100,11 @@ pub trait Machine: Save + Clone + Send + Sync + 'static {
 /// To use a format other than MessagePack, implement this trait for a type without serde's traits,
 /// such as a struct that wraps your state.
 pub trait Save: Sized {
+    /// Whether equal states are saved as the same bytes, except for their order. A format with
+    /// compression or a checksum changes the bytes with the order of a `HashMap`.
+    #[doc(hidden)]
+    const DIFFERS_ONLY_IN_ORDER: bool = false;
+
     /// Converts the state to bytes.
     ///
     /// # Errors
@@ -120,6 +125,8 @@ pub trait Save: Sized {
 }
 
 impl<T: Serialize + DeserializeOwned> Save for T {
+    const DIFFERS_ONLY_IN_ORDER: bool = true;
+
     fn save(&self) -> Result<Vec<u8>, SaveError> {
         encode(self)
     }

@@ -284,10 +284,25 @@ impl<S: State> Node<S> {
     /// A leader first [hands over](Self::hand_over), so that the group does not wait for an
     /// election timeout. It tries this for at most two election timeouts.
     pub async fn shutdown(&self) {
+        /// Stops the node without waiting, if the caller drops the future during the hand-over.
+        struct Ending<'a, S: State>(&'a Node<S>);
+        impl<S: State> Drop for Ending<'_, S> {
+            fn drop(&mut self) {
+                drop(self.0.end());
+            }
+        }
+        let _ending = Ending(self);
         if let Err(why) = self.hand_over_within(self.inner.limits.hand_over_timeout).await {
             tracing::debug!("the node stops without a hand-over: {why}");
         }
-        let Some(running) = self.lock().take() else { return };
+        if let Some(running) = self.end() {
+            running.stop(|| self.inner.reader.close()).await;
+        }
+    }
+
+    /// Marks the node as shut down. Only the first call returns the node's parts.
+    fn end(&self) -> Option<Running> {
+        let running = self.lock().take()?;
         self.inner.failure.send_if_modified(|failure| {
             let is_first = failure.is_none();
             if is_first {
@@ -295,7 +310,7 @@ impl<S: State> Node<S> {
             }
             is_first
         });
-        running.stop(|| self.inner.reader.close()).await;
+        Some(running)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Running>> {

@@ -82,6 +82,11 @@ pub(crate) trait Adapter<S: State>: Send {
         None
     }
 
+    /// A number that is equal for equal first states. `None` if there is no such number.
+    fn founder_fingerprint(&self, _first_state: &Image) -> Option<u64> {
+        None
+    }
+
     fn open(self: Box<Self>, site: &Site<'_>) -> Result<Opened<S>, StartError>;
 }
 

@@ -107,7 +107,7 @@ impl<F: FileMachine> FileState<F> {
 
     fn apply_entry(&self, entry: &Entry) -> Option<F::Reply> {
         let Ok(mut file) = self.file.lock() else {
-            self.verdict.fail("a command or a read of the file has panicked".to_owned())
+            self.verdict.fail("the state machine has panicked before".to_owned())
         };
         advance(&mut file.at, entry);
         if entry.kind != Kind::Command {

@@ -1,8 +1,14 @@
 //! Tests groups that begin with data: first states, back-ups, and the rescue after a lost quorum.
 
-use std::{collections::HashMap, fs};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fs,
+};
 
-use conclave_embed::{BackupError, Engine, Machine, Node, StartError, read_backup, write_backup};
+use conclave_embed::{
+    BackupError, Engine, Machine, Node, Save, SaveError, StartError, digest_of, read_backup,
+    write_backup,
+};
 use serde::{Deserialize, Serialize};
 use testbed::Process;
 
@@ -206,4 +212,39 @@ async fn founders_whose_first_states_differ_only_in_order_get_one_state() {
         }
         shut_down(nodes).await;
     }
+}
+
+/// Its saved form ends with a checksum, which changes with the order of the map.
+#[derive(Clone, Debug)]
+struct Checked(Prices);
+
+impl Save for Checked {
+    fn save(&self) -> Result<Vec<u8>, SaveError> {
+        let bytes = self.0.save()?;
+        Ok([&bytes[..], &digest_of(&bytes).unwrap().to_be_bytes()].concat())
+    }
+
+    fn restore(saved: &[u8]) -> Result<Self, SaveError> {
+        Prices::restore(&saved[..saved.len() - 8]).map(Self)
+    }
+}
+
+impl Machine for Checked {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+
+    fn state_digest(&self) -> Option<u64> {
+        digest_of(&self.0.0.iter().collect::<BTreeMap<_, _>>())
+    }
+}
+
+#[testbed::test]
+async fn founders_with_their_own_format_are_compared_by_their_digests() {
+    let state = |shift| Checked(Prices((0..50).map(|item| (item, (item + shift) % 50)).collect()));
+    let (_group, outcomes) = founders([0, 0, 0].map(state)).await;
+    shut_down(outcomes.into_iter().map(Result::unwrap).collect()).await;
+    let (_other, outcomes) = founders([0, 0, 1].map(state)).await;
+    assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(StartError::Founding(_)))));
 }

@@ -131,3 +131,16 @@ async fn the_group_has_its_next_leader_when_the_shutdown_returns() {
         shut_down(nodes).await;
     }
 }
+
+#[testbed::test]
+async fn a_cancelled_shutdown_still_stops_the_node() {
+    let group = Group::new(2, Engine::Raft);
+    let nodes = start(&group).await;
+    nodes[0].propose(()).await.unwrap();
+    let leader = leader_of(&nodes).await;
+    testbed::cut(&leader.to_string(), &(1 - leader).to_string());
+    assert!(timeout(SECOND / 10, nodes[leader].shutdown()).await.is_err());
+    assert!(!nodes[leader].metrics().is_running);
+    shut_down(start_simulated([(leader, group.builder(leader), Tickets::default())]).await).await;
+    shut_down(nodes).await;
+}

@@ -329,3 +329,17 @@ async fn a_panic_of_the_machine_stops_the_node_with_its_message() {
     assert!(why.contains("an unknown command"), "{why}");
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_panic_in_a_read_of_a_file_stops_only_its_caller() {
+    let group = Group::new(1, Engine::Raft);
+    let node = group.builder(0).start(Sql::unopened()).await.unwrap();
+    let reader = node.clone();
+    // The table does not exist yet.
+    assert!(
+        tokio::spawn(async move { reader.read(Sql::count).await }).await.unwrap_err().is_panic()
+    );
+    add_items(&node, 1).await;
+    assert_eq!(node.read(Sql::count).await.unwrap(), 1);
+    node.shutdown().await;
+}

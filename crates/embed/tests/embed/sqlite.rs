@@ -86,6 +86,7 @@ fn statements_with_local_effects_are_refused_and_change_only_the_position() {
         "INSERT INTO t SELECT syncs FROM _replica",
         "CREATE TEMP TABLE u (x)",
         "DROP TABLE _replica",
+        "CREATE TRIGGER x AFTER UPDATE ON _replica BEGIN INSERT INTO t VALUES (1); END",
         "PRAGMA synchronous = OFF",
     ] {
         let reply = database.apply(sql.to_owned(), sql.as_bytes()).unwrap();
