@@ -5,7 +5,10 @@ use std::{
     ops::Range,
     path::PathBuf,
     rc::Rc,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -34,6 +37,7 @@ pub(crate) struct Group<S: State> {
     /// Whether the clients and the work of the nodes run.
     pub(crate) is_busy: watch::Sender<bool>,
     pub(crate) random: RefCell<Rng>,
+    past_commands: Arc<AtomicU64>,
     directory: PathBuf,
     names_used: Cell<u16>,
     /// The number of commands between two saves of the state.
@@ -59,6 +63,7 @@ impl<S: State> Group<S> {
             is_busy: watch::Sender::new(false),
             save_entries: random.u64(5..40),
             random: RefCell::new(random),
+            past_commands: Arc::default(),
             directory,
             names_used: Cell::new(0),
         }
@@ -78,6 +83,13 @@ impl<S: State> Group<S> {
 
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.members.borrow().iter().map(|member| member.address.clone()).collect()
+    }
+
+    /// Whether any command has succeeded so far.
+    pub(crate) fn has_commands(&self) -> bool {
+        let mut nodes = self.members().into_iter().filter_map(|member| member.node());
+        self.past_commands.load(Relaxed) > 0
+            || nodes.any(|node| node.metrics().commands_succeeded > 0)
     }
 
     /// A random member. Every other time, it is the leader.
@@ -140,6 +152,7 @@ impl<S: State> Group<S> {
             name: member.name.clone(),
             shared: Arc::clone(&member.shared),
             is_busy: self.is_busy.subscribe(),
+            past_commands: Arc::clone(&self.past_commands),
         };
         let process = Process::new(&member.name);
         process.run(async move || program.run(builder).await);

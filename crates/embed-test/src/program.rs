@@ -1,6 +1,12 @@
 //! What runs in the process of a node: the node, the user's work, and the invariants.
 
-use std::{future::pending, sync::Arc};
+use std::{
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use conclave_embed::{Builder, Failure, Node, State};
 use futures::future::join_all;
@@ -22,6 +28,8 @@ pub(crate) struct Program<S: State> {
     pub(crate) name: String,
     pub(crate) shared: Arc<Mutex<Shared<S>>>,
     pub(crate) is_busy: watch::Receiver<bool>,
+    /// The successful commands of all nodes that have ended.
+    pub(crate) past_commands: Arc<AtomicU64>,
 }
 
 impl<S: State> Program<S> {
@@ -92,6 +100,8 @@ impl<S: State> Drop for Program<S> {
     /// A kill drops the program too.
     fn drop(&mut self) {
         let node = self.shared.lock().node.take();
-        drop(node);
+        if let Some(node) = node {
+            self.past_commands.fetch_add(node.metrics().commands_succeeded, Relaxed);
+        }
     }
 }

@@ -39,6 +39,11 @@ pub(crate) fn run<S: State>(simulation: Simulation<S>, seed: u64, directory: Pat
             group.update_peers();
             check(&group).await;
         }
+        assert!(
+            group.has_commands(),
+            "no command has succeeded, so the checks have seen only the first state; look at the \
+             results of the calls"
+        );
     });
 }
 

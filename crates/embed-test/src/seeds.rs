@@ -30,6 +30,7 @@ const DIRECTORY: &str = "CONCLAVE_CHILD_DIRECTORY";
 const PASSED: &str = "passed";
 const FAILED: &str = "failed";
 const OUTPUT: &str = "output";
+const OWN_THREAD: &str = "call `run` on the test's own thread";
 
 thread_local!(static SIMULATIONS_BEGUN: Cell<u32> = const { Cell::new(0) });
 
@@ -54,9 +55,12 @@ pub(crate) fn run(
         (Ok(_), Some(_)) => Ok(()),
         _ => {
             // The test harness names the thread after the test.
-            let test = thread::current().name().map(str::to_owned);
-            Parent { test: test.filter(|name| name != "main"), simulation, real_time_max }
-                .run(seeds)
+            let test = match thread::current().name() {
+                None => return Err(OWN_THREAD.to_owned()),
+                Some("main") => None,
+                Some(test) => Some(test.to_owned()),
+            };
+            Parent { test, simulation, real_time_max }.run(seeds)
         }
     }
 }
@@ -152,9 +156,9 @@ impl Parent {
                  for a lock that is held across `await`\n",
                 self.real_time_max
             ))),
-            Some(status) if status.success() => Err(io::Error::other(
-                "that process did not reach the simulation; call `run` on the test's own thread",
-            )),
+            Some(status) if status.success() => Err(io::Error::other(format!(
+                "that process did not reach the simulation; {OWN_THREAD}"
+            ))),
             Some(status) => Ok(Some(format!("its process has ended with {status}\n{output}"))),
         }
     }

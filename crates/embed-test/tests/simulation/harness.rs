@@ -82,9 +82,16 @@ fn a_simulation_without_commands_is_refused() {
 
 #[test]
 fn a_simulation_on_another_thread_does_not_pass_unseen() {
-    let other = thread::Builder::new().name("other".to_owned());
-    let panic = other.spawn(|| simulation(None).run()).unwrap().join().unwrap_err();
-    assert!(panic.downcast_ref::<String>().unwrap().contains("on the test's own thread"));
+    for other in [thread::Builder::new().name("other".to_owned()), thread::Builder::new()] {
+        let panic = other.spawn(|| simulation(None).run()).unwrap().join().unwrap_err();
+        assert!(panic.downcast_ref::<String>().unwrap().contains("on the test's own thread"));
+    }
+}
+
+#[test]
+#[should_panic = "no command has succeeded"]
+fn a_simulation_whose_clients_change_nothing_fails() {
+    Simulation::new(Bank::default).clients(1, async |_, _| ()).rounds(1).seeds(1..2).run();
 }
 
 #[test]
