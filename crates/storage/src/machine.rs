@@ -99,8 +99,8 @@ pub trait StateMachine: Send + fmt::Debug {
     /// new member can then build its state from the log alone.
     ///
     /// The default is false, because the first replica may have begun with an existing database. A
-    /// new member then always begins with a snapshot, unless [`receive`](Self::receive) fails at
-    /// its start.
+    /// new member then always begins with a snapshot, unless the machine has none. Such a machine
+    /// answers [`receive`](Self::receive) with [`StateError::NoGeneration`].
     fn begins_equal(&self) -> bool {
         false
     }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, io};
 
 use conclave_consensus::{Consensus, GroupId, Membership, NodeId, ReplicaId, Slot, SnapshotMeta};
-use conclave_storage::StateMachine;
+use conclave_storage::{StateError, StateMachine};
 
 /// A group that the shell runs.
 #[derive(Debug)]
@@ -31,17 +31,18 @@ impl GroupSetup {
         if !is_new_member || self.machine.begins_equal() {
             return false;
         }
-        // A machine without snapshots can only replay the log. Dropping the sink deletes its data.
+        // Dropping the sink deletes its data. After any other error, such as a full disk, the fetch
+        // tries again.
         let sink = self.machine.receive(self.state.generation + 1);
-        if let Err(error) = &sink {
+        let has_snapshots = !matches!(sink, Err(StateError::NoGeneration(_)));
+        if !has_snapshots {
             tracing::warn!(
                 group = %self.group,
-                %error,
                 "the state machine cannot receive a snapshot, so this new member replays the log; \
                  it must begin with the same state as the group's first replica"
             );
         }
-        sink.is_ok()
+        has_snapshots
     }
 }
 

@@ -37,6 +37,8 @@ struct Total {
     received: Arc<Mutex<u64>>,
     /// This step takes [`SLOW`] each time.
     slow: Option<Step>,
+    /// The error of the next call of `receive`.
+    failure: Arc<Mutex<Option<StateError>>>,
 }
 
 impl Total {
@@ -73,6 +75,9 @@ impl StateMachine for Total {
     }
 
     fn receive(&self, generation: u64) -> Result<Box<dyn SnapshotSink>, StateError> {
+        if let Some(error) = self.failure.lock().take() {
+            return Err(error);
+        }
         Ok(Box::new(Transfer::of(self, generation)))
     }
 
@@ -189,15 +194,25 @@ impl Group {
 
     /// Adds a member, and returns its sum once it has caught up.
     async fn join(&mut self, machine: Total) -> u64 {
+        let member = self.add_member(machine).await;
+        self.sum_of(member, SLOW).await
+    }
+
+    async fn add_member(&mut self, machine: Total) -> (ReplicaId, NodeId) {
         let leader = self.shells[0].handle();
         let node = NodeId(self.shells.len() as u64 + 1);
         within(leader.reconfigure(GROUP, vec![MembershipChange::AddLearner(node)])).await.unwrap();
         let replica = *leader.membership(GROUP).unwrap().borrow().learners.last().unwrap();
         self.start(replica, &Membership::default(), machine).await;
-        let new = self.shells.last().unwrap().handle();
+        (replica, node)
+    }
+
+    /// Waits until a member has caught up. Its transfer may need `slow` more than usual.
+    async fn sum_of(&self, (replica, node): (ReplicaId, NodeId), slow: Duration) -> u64 {
+        let new = self.shells[node.0 as usize - 1].handle();
         let mut members = new.membership(GROUP).unwrap();
         let has_joined = members.wait_for(|members| members.learners.contains(&replica));
-        let patience = SLOW + Duration::from_secs(15);
+        let patience = slow + Duration::from_secs(15);
         drop(tokio::time::timeout(patience, has_joined).await.expect("the node joins").unwrap());
         add(&new, 0).await.unwrap()
     }
@@ -211,6 +226,24 @@ async fn later_members_get_the_data_with_which_the_first_replica_began() {
         let stale = Total { sum: 7, ..Total::default() };
         assert_eq!(group.join(stale).await, 510, "{engine:?}: the member's own data is replaced");
     }
+}
+
+#[testbed::test]
+async fn a_full_disk_at_the_start_does_not_let_a_member_skip_the_first_data() {
+    let mut group = Group::found(Engine::Raft, false, Total { sum: 500, ..Total::default() }).await;
+    let failure = Arc::new(Mutex::new(Some(StateError::Full)));
+    assert_eq!(group.join(Total { failure, ..Total::default() }).await, 510);
+}
+
+#[testbed::test]
+async fn three_nodes_join_at_once_although_the_first_piece_takes_long() {
+    let machine = || Total { slow: Some(Step::Read(0)), ..Total::default() };
+    let mut group = Group::found(Engine::Raft, true, machine()).await;
+    let first = group.add_member(machine()).await;
+    let second = group.add_member(machine()).await;
+    let third = group.add_member(machine()).await;
+    let sum_of = |member| group.sum_of(member, 3 * SLOW);
+    assert_eq!(tokio::join!(sum_of(first), sum_of(second), sum_of(third)), (10, 10, 10));
 }
 
 async fn join_with_slow(step: Step) {
