@@ -37,6 +37,8 @@ pub(crate) enum Drill {
     Sick(Sickness),
     /// One node has two random sicknesses.
     SickTwice,
+    /// One node has these two sicknesses.
+    SickWith(Sickness, Sickness),
     /// All nodes stop or crash, just after a store has got users.
     RestartAll,
     /// Each node restarts as soon as the previous one passes `/readyz`, and the cluster allows it.
@@ -109,6 +111,7 @@ impl Operator {
                 let both = [(); 2].map(|()| *self.random.pick(&sickness::ALL));
                 self.sicken(at, &both, clients).await
             }
+            SickWith(first, second) => self.sicken(at, &[first, second], clients).await,
             RestartAll => self.restart_all(at, &clients[0]).await,
             RollingRestart => {
                 Promise::PLANNED.check(clients, self.roll(at, &clients[0], false)).await

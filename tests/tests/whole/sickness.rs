@@ -453,6 +453,26 @@ async fn two_sicknesses_of_one_node_are_invisible() -> Result<()> {
 }
 
 #[testbed::test]
+async fn a_full_disk_does_not_hide_that_links_flap() -> Result<()> {
+    run_alone(0, Drill::SickWith(DiskFull, Flaps)).await
+}
+
+#[testbed::test]
+async fn a_full_disk_does_not_hide_lost_packets() -> Result<()> {
+    run_alone(0, Drill::SickWith(DiskFull, LosesPackets)).await
+}
+
+#[testbed::test]
+async fn too_little_cpu_time_does_not_hide_that_links_flap() -> Result<()> {
+    run_alone(0, Drill::SickWith(Starved, Flaps)).await
+}
+
+#[testbed::test]
+async fn too_little_cpu_time_does_not_hide_lost_packets() -> Result<()> {
+    run_alone(0, Drill::SickWith(Starved, LosesPackets)).await
+}
+
+#[testbed::test]
 async fn two_sick_nodes_of_five_are_invisible_with_only_default() -> Result<()> {
     crate::choose_mutant()?;
     for engine in ["raft", "paxos"] {

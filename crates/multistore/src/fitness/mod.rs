@@ -51,7 +51,7 @@ use self::{
     peers::{Contact, FullSize, Peers, Report},
     probes::Prober,
     replicas::Replicas,
-    verdict::{Course, NodeSigns, Reason, WINDOW_BEATS, time_to_write},
+    verdict::{Condition, Course, NodeSigns, Reason, WINDOW_BEATS, time_to_write},
 };
 
 /// A beat is a quarter of the election timeout, but not less than this. A short election timeout
@@ -84,6 +84,7 @@ struct Pulse {
 #[derive(Default)]
 struct State {
     node: Course,
+    condition: Condition,
     replicas: Replicas,
     peers: Peers,
     /// The samples of each step. Those of the links are in `peers`.
@@ -288,23 +289,23 @@ impl Fitness {
         let distant = state.peers.distant();
         let mut report =
             Report { member: own, is_ready: pulse.is_ready, distant, ..Report::default() };
-        let earlier = state.node.verdict();
+        let earlier = state.condition;
         self.look_at_node(state, &mut report);
-        let of_node = state.node.verdict();
+        let condition = state.condition;
 
         let State { replicas, peers, last, has_probed, .. } = state;
         replicas.add(handle.take_active());
         // These changes concern idle replicas too. A peer that returns needs all positions.
-        if report.distant != last.distant || of_node.is_some() && of_node != earlier {
+        if report.distant != last.distant || condition != Condition::Fit && condition != earlier {
             replicas.add(handle.group_ids());
         }
-        replicas.update(handle, peers, &mut report, of_node, beat);
+        replicas.update(handle, peers, &mut report, condition, beat);
 
         let mut verdicts =
             Verdicts { own: report.grades(), others: peers.grades(), down: peers.down() };
-        replicas.hand_over(handle, &verdicts, of_node, beat);
+        replicas.hand_over(handle, &verdicts, condition, beat);
         // A leadership can leave over bad links, but calls should not take them.
-        if of_node.is_some_and(Reason::isolates) {
+        if condition == Condition::Isolated {
             verdicts.others.values_mut().for_each(|grades| grades.node = Grade::CutOff);
         }
         if verdicts.down != self.verdicts.borrow().down {
@@ -361,7 +362,7 @@ impl Fitness {
     }
 
     fn look_at_node(&self, state: &mut State, report: &mut Report) {
-        let State { node, replicas, peers, samples, write_load, .. } = state;
+        let State { node, condition, replicas, peers, samples, write_load, .. } = state;
         let mut delays = Steps::of(|step| samples[step].delay());
         delays[Step::Link] = peers.link();
         let signs = NodeSigns {
@@ -373,7 +374,9 @@ impl Fitness {
             // After a start, it is normal that many replicas are behind.
             stuck: if report.is_ready { replicas.stuck() } else { 0 },
         };
-        node.update(Instant::now(), signs.symptom(&peers.usual_delays(), self.beat), self.beat);
+        let usual = peers.usual_delays();
+        node.update(Instant::now(), signs.symptom(&usual, self.beat), self.beat);
+        *condition = signs.condition(&usual, self.beat);
         report.set_node(node.grade());
         report.set_delays(&signs.delays);
     }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{
     peers::{Peers, Report},
-    verdict::{CONFIRM_BEATS, Course, Reason, ReplicaSigns},
+    verdict::{CONFIRM_BEATS, Condition, Course, Reason, ReplicaSigns},
 };
 
 /// Pause between two attempts to hand a leadership over. An attempt blocks the store's writes.
@@ -74,19 +74,19 @@ impl Replicas {
         }
     }
 
-    /// Looks at each replica, and adds the results to `report`. `of_node` is the node's verdict.
-    /// While there is one, idle leaders stay in the list.
+    /// Looks at each replica, and adds the results to `report`. While the node is not fit, idle
+    /// leaders stay in the list.
     pub(super) fn update(
         &mut self,
         handle: &Handle,
         peers: &Peers,
         report: &mut Report,
-        of_node: Option<Reason>,
+        node: Condition,
         beat: Duration,
     ) {
         let now = Instant::now();
         let usual = peers.usual_delays();
-        let is_isolated = of_node.is_some_and(Reason::isolates);
+        let is_isolated = node == Condition::Isolated;
         self.0.retain(|&store, replica| {
             let Some(group) = Group::of(GroupId(store), handle.clone(), ()) else { return false };
             let signs = replica.signs(now, &group, peers, report, is_isolated, beat);
@@ -108,7 +108,7 @@ impl Replicas {
                 || is_leaderless
                 || replica.applied < group.committed().0
                 || !replica.course.is_blank()
-                || of_node.is_some() && !replica.heirs.is_empty()
+                || node != Condition::Fit && !replica.heirs.is_empty()
         });
     }
 
@@ -133,12 +133,12 @@ impl Replicas {
         behind.filter(|replica| !replica.advances()).count()
     }
 
-    /// Passes each leadership of an unfit replica to a better one. `of_node` is the node's verdict.
+    /// Passes each leadership of an unfit replica to a better one.
     pub(super) fn hand_over(
         &mut self,
         handle: &Handle,
         verdicts: &Verdicts,
-        of_node: Option<Reason>,
+        node: Condition,
         beat: Duration,
     ) {
         let now = Instant::now();
@@ -147,7 +147,7 @@ impl Replicas {
         for (&store, replica) in &mut self.0 {
             let own =
                 if is_saving { replica.course.lasting_verdict() } else { replica.course.verdict() };
-            if of_node.or(own).is_some()
+            if (node != Condition::Fit || own.is_some())
                 && replica.next_hand_over.is_none_or(|next| next <= now)
                 && let Route::Elsewhere(heirs) =
                     verdicts.route(store, verdicts.own.of(store), replica.heirs.clone())

@@ -56,12 +56,6 @@ impl Reason {
         }
     }
 
-    /// Whether a node with this verdict counts as reaching no peer. Forwarding would not help its
-    /// clients, because it takes the same links.
-    pub(super) fn isolates(self) -> bool {
-        self == Stalls(Step::Link)
-    }
-
     /// Completes the sentence "The member is sick: …".
     pub(super) fn text(self) -> &'static str {
         use Step::*;
@@ -82,6 +76,17 @@ impl Reason {
             MostlyBehind | Behind => "it does not keep up with the other members",
         }
     }
+}
+
+/// What the verdict of a node means for its replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Condition {
+    #[default]
+    Fit,
+    Unfit,
+    /// The node's round trips stall, so it counts as reaching no peer. Forwarding would not help
+    /// its clients, because it takes the same links.
+    Isolated,
 }
 
 /// For each step, the delay that most peers do not exceed. `None` if no peer reports it.
@@ -113,6 +118,18 @@ impl NodeSigns {
             .or_else(|| first([(MostlyBehind, is_mostly_behind)]))
     }
 
+    /// The links are judged apart from the reason. A node whose disk is full can lose packets too,
+    /// and must then forward nothing.
+    pub(super) fn condition(&self, usual: &Usual, beat: Duration) -> Condition {
+        if self.step_symptom(Step::Link, usual, beat) == Some(Stalls(Step::Link)) {
+            Condition::Isolated
+        } else if self.symptom(usual, beat).is_some() {
+            Condition::Unfit
+        } else {
+            Condition::Fit
+        }
+    }
+
     /// The delay that a step can have on a healthy node.
     fn floor(&self, step: Step, beat: Duration) -> Duration {
         match step {
@@ -125,20 +142,21 @@ impl NodeSigns {
         }
     }
 
+    fn step_symptom(&self, step: Step, usual: &Usual, beat: Duration) -> Option<Reason> {
+        let Delay { high, worst } = self.delays[step];
+        let reason = if worst > 2 * beat { Stalls(step) } else { Slow(step) };
+        stands_out(high, usual[step]?, self.floor(step, beat)).then_some(reason)
+    }
+
     /// The worst of the steps that stand out.
     fn slow_step(&self, usual: &Usual, beat: Duration) -> Option<Reason> {
         let high = |step: Step| self.delays[step].high;
-        let is_slow = |step: &Step| {
-            usual[*step]
-                .is_some_and(|usual| stands_out(high(*step), usual, self.floor(*step, beat)))
-        };
+        let symptom = |step| self.step_symptom(step, usual, beat);
         // A node without CPU time measures long syncs and round trips too.
-        let explained = if is_slow(&Step::Threads) { high(Step::Threads) } else { Duration::ZERO };
-        let reason =
-            |step| if self.delays[step].worst > 2 * beat { Stalls(step) } else { Slow(step) };
-        let slow = Step::ALL.into_iter().filter(is_slow).filter(|step| high(*step) >= explained);
-        slow.max_by_key(|step| (reason(*step).isolates(), reason(*step).grade(), high(*step)))
-            .map(reason)
+        let explained = symptom(Step::Threads).map_or(Duration::ZERO, |_| high(Step::Threads));
+        let steps = Step::ALL.into_iter().filter(|step| high(*step) >= explained);
+        let slow = steps.filter_map(|step| Some((symptom(step)?, high(step))));
+        slow.max_by_key(|(reason, delay)| (reason.grade(), *delay)).map(|(reason, _)| reason)
     }
 }
 
@@ -264,7 +282,7 @@ mod tests {
             (&[(Read, 20), (Log, 4)], 1, Some(Slow(Read))),
             (&[(Link, 200)], 1, None),
             (&[(Link, 300)], 1, Some(Slow(Link))),
-            (&[(Link, 600), (Log, 2_000)], 1, Some(Stalls(Link))),
+            (&[(Link, 600), (Log, 2_000)], 1, Some(Stalls(Log))),
             (&[(Link, 600), (Log, 700), (Threads, 1_400)], 1, Some(Stalls(Threads))),
             (&[(Log, 2_000), (Threads, 1_400)], 1, Some(Stalls(Log))),
             (&[(Checkpoint, 9_000)], 1, None),
@@ -272,6 +290,19 @@ mod tests {
             assert_eq!(signs(own).symptom(&usual(usual_ms), BEAT), expected, "{own:?} {usual_ms}");
         }
         assert_eq!(signs(&[(Log, 2_000)]).symptom(&Usual::default(), BEAT), None, "it is alone");
+    }
+
+    #[test]
+    fn no_other_symptom_hides_links_that_stall() {
+        use Step::*;
+        let condition = |signs: NodeSigns| signs.condition(&usual(1), BEAT);
+        assert_eq!(condition(signs(&[])), Condition::Fit);
+        assert_eq!(condition(signs(&[(Link, 300), (Threads, 1_400)])), Condition::Unfit);
+        for other in [Log, Read, Checkpoint, Threads, Watches] {
+            assert_eq!(condition(signs(&[(Link, 600), (other, 20_000)])), Condition::Isolated);
+        }
+        let full = NodeSigns { is_disk_full: true, ..signs(&[(Link, 600)]) };
+        assert_eq!(condition(full), Condition::Isolated);
     }
 
     #[test]
