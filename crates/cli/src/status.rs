@@ -85,6 +85,8 @@ struct Report {
     archived_stores: u32,
     /// The largest lag of these archives.
     archive_lag_seconds: u64,
+    /// Whether the lag can be higher, because a store's replicas have only just started.
+    archive_lag_is_minimum: bool,
     /// The number of stores with a back-up.
     backed_up_stores: u32,
     /// The largest age of their newest back-ups.
@@ -123,8 +125,10 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     });
     let mut problems: Vec<_> = several_clusters(&clusters).into_iter().chain(problems).collect();
     let (mut checked_stores, mut unknown_stores) = (None, 0);
-    let (mut archived_stores, mut archive_lag_seconds) = (0, 0);
     let reported = fleet.as_ref().ok().and_then(Option::as_ref);
+    let archived_stores = reported.map_or(0, |fleet| fleet.archived_count);
+    let archive_lag_seconds = reported.map_or(0, |fleet| fleet.archive_lag_seconds);
+    let archive_lag_is_minimum = reported.is_some_and(|fleet| fleet.is_archive_lag_minimum);
     let backed_up_stores = reported.map_or(0, |fleet| fleet.backed_up_count);
     let backup_age_seconds = reported.map_or(0, |fleet| fleet.backup_age_seconds);
     let backup_checked_at = reported.and_then(|fleet| time(fleet.backup_checked_at));
@@ -132,8 +136,6 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let mut notes = Vec::new();
     match fleet {
         Ok(Some(fleet)) => {
-            (archived_stores, archive_lag_seconds) =
-                (fleet.archived_count, fleet.archive_lag_seconds);
             (checked_stores, unknown_stores) = (Some(fleet.checked_count), fleet.unknown_count);
             // A named store describes its problem better than the members do.
             for (kind, words) in SHOWN_BY_MEMBERS {
@@ -168,6 +170,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         unknown_stores,
         archived_stores,
         archive_lag_seconds,
+        archive_lag_is_minimum,
         backed_up_stores,
         backup_age_seconds,
         backup_checked_at,
@@ -310,8 +313,9 @@ impl Report {
         text.push_str(&format!("\n{}{stores}", table(&rows)));
         if let (count @ 1.., lag) = (self.archived_stores, self.archive_lag_seconds) {
             let check = last_check(self.archive_checked_at.as_deref());
+            let at_least = if self.archive_lag_is_minimum { "at least " } else { "" };
             text.push_str(&format!(
-                "\nArchived stores: {count}. The largest lag is {lag} s. {check}\n"
+                "\nArchived stores: {count}. The largest lag is {at_least}{lag} s. {check}\n"
             ));
         }
         if let (count @ 1.., age) = (self.backed_up_stores, self.backup_age_seconds) {

@@ -181,6 +181,10 @@ impl Operator {
         if asked < cluster.archive_doubtful_until || !cluster.bucket().is_dir() {
             return Ok(None);
         }
+        // Status then makes no claim about the archive.
+        if status.json["archive_lag_is_minimum"] == true {
+            return Ok(None);
+        }
         // The lag is rounded down, and the members keep their reports for a second.
         let lag = status.json["archive_lag_seconds"].as_u64().context("no lag")? + 3;
         let (archived_until, url) =

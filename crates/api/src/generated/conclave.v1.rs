@@ -365,6 +365,10 @@ pub struct FleetResponse {
     pub archived_count: u32,
     #[prost(uint64, tag = "6")]
     pub archive_lag_seconds: u64,
+    /// Whether the largest lag can be higher, because the replicas of a store have seen no upload
+    /// since their start.
+    #[prost(bool, tag = "7")]
+    pub is_archive_lag_minimum: bool,
     #[prost(message, optional, tag = "20")]
     pub credentials: ::core::option::Option<CredentialUses>,
     /// One entry for each member that has answered.

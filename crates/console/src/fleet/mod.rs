@@ -199,6 +199,7 @@ fn overview(
             fleet.unknown_count += u32::from(row.health == UNKNOWN);
             fleet.archived_count += u32::from(row.archive_lag_seconds.is_some());
             fleet.archive_lag_seconds = fleet.archive_lag_seconds.max(row.archive_lag_seconds());
+            fleet.is_archive_lag_minimum |= judge::archive::is_lag_minimum(views);
             fleet.backed_up_count += u32::from(row.backup_age_seconds.is_some());
             fleet.backup_age_seconds = fleet.backup_age_seconds.max(row.backup_age_seconds());
             fleet.stores.extend(visible(id).then_some(row));

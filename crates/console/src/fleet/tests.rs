@@ -109,7 +109,16 @@ fn each_problem_has_its_kind_cause_and_remedy() {
         (
             |all| (0..2).for_each(|at| archive(&mut all[at]).lag_seconds = Some([999, 150][at])),
             "well ",
-            "archived_count: 1, archive_lag_seconds: 150",
+            "archived_count: 1, archive_lag_seconds: 150, is_archive_lag_minimum: false",
+        ),
+        // No replica has seen an upload since its start.
+        (
+            |all| {
+                let restarted = archive(&mut all[0]);
+                (restarted.lag_seconds, restarted.is_lag_guessed) = (Some(9), true);
+            },
+            "well ",
+            "archived_count: 1, archive_lag_seconds: 9, is_archive_lag_minimum: true",
         ),
         (|all| archive(&mut all[1]).error = Some("s20".into()), "warning archive-fails", "n2: s20"),
         (|all| archive(&mut all[0]).gap_age_seconds = Some(9), "warning archive-gap", "list"),

@@ -16,12 +16,18 @@ const GAP_SECONDS: u64 = 3_600;
 /// the smallest value is right. But a replica that has just started knows only that no upload has
 /// happened since, and the lag can be much larger.
 pub(in crate::fleet) fn lag_seconds(views: &[View]) -> Option<u64> {
-    let lags = |is_guessed| {
-        let all = views.iter().filter_map(|view| view.facts.archive.as_ref());
-        all.filter(move |facts| facts.is_lag_guessed == is_guessed)
-            .filter_map(|facts| facts.lag_seconds)
-    };
-    lags(false).min().or_else(|| lags(true).max())
+    lags(views, false).min().or_else(|| lags(views, true).max())
+}
+
+/// Whether [`lag_seconds`] counts only from the start of the replicas.
+pub(in crate::fleet) fn is_lag_minimum(views: &[View]) -> bool {
+    lag_seconds(views).is_some() && lags(views, false).next().is_none()
+}
+
+fn lags(views: &[View], is_guessed: bool) -> impl Iterator<Item = u64> {
+    let all = views.iter().filter_map(|view| view.facts.archive.as_ref());
+    all.filter(move |facts| facts.is_lag_guessed == is_guessed)
+        .filter_map(|facts| facts.lag_seconds)
 }
 
 impl Case<'_> {
