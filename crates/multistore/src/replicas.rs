@@ -158,6 +158,12 @@ impl HostedReplica {
         Some(backend)
     }
 
+    /// Whether the group has begun to remove this replica, which still has a vote.
+    fn is_outgoing(&self) -> bool {
+        let membership = self.group.membership.borrow();
+        membership.outgoing.contains(&self.replica) && !membership.voters.contains(&self.replica)
+    }
+
     /// Whether the replica runs and has a vote.
     pub(super) fn votes(&self) -> bool {
         let membership = self.group.membership.borrow();
@@ -383,8 +389,10 @@ impl Runner {
         // a service that `close` or `suspend` has just stopped.
         let mut service = hosted.service.lock();
         let (votes, can_serve) = (hosted.votes(), hosted.can_serve());
-        // A backend that has left never serves again, so a new one follows a suspension.
-        if let Some(old) = service.take_if(|old| !votes || can_serve && old.backend.has_left()) {
+        // A backend that has left never serves again, so a new one follows a suspension. But on
+        // slow disks, the removal may only take longer than the suspension.
+        let can_resume = can_serve && !hosted.is_outgoing();
+        if let Some(old) = service.take_if(|old| !votes || can_resume && old.backend.has_left()) {
             old.backend.leave();
         }
         let serves = entry.filter(|entry| entry.state() == State::Active && !is_sealed);

@@ -29,7 +29,8 @@
 //! 3. Within each election timeout, a leader needs answers from enough replicas to choose entries
 //!    and to confirm reads. Without these answers, it steps down and tells the other replicas. The
 //!    leader also steps down if its disk hangs for an election timeout, and the disk of another
-//!    voter works.
+//!    voter works. A replica stores a new configuration before it answers again. Until that
+//!    configuration is settled, a leader on a slow disk therefore waits longer for the answers.
 //! 4. A replica that has promised a higher ballot refuses the leader's messages. If enough other
 //!    replicas still follow the leader, the leader immediately starts a new election. These
 //!    followers promise ballots only to their leader, so the leader wins. Without this rule, a late
@@ -548,8 +549,13 @@ impl Paxos {
     /// hangs and another voter's works. In all other cases, the leader sends heartbeats.
     pub(crate) fn tick_leader(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
+        let mut patience = self.settings.timing.election;
+        if !self.members.is_settled() {
+            patience += self.outbox.slack(&self.settings);
+        }
+        let has_answered = |peer: &Peer| self.now.since(peer.contact.heard) < patience;
         let is_here = |replica: ReplicaId| {
-            replica == self.id || leader.peers.get(replica).is_some_and(|peer| self.is_active(peer))
+            replica == self.id || leader.peers.get(replica).is_some_and(has_answered)
         };
         let hears_quorum = can_lead(self.members.current(), &is_here);
         let hears_quorum = hears_quorum || mutant!(PreVoteWithoutCheckQuorum);

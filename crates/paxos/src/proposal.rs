@@ -9,7 +9,7 @@
 //! * Another entry was chosen at the slot, or the proposal never got a slot: `Dropped`.
 //! * A snapshot covers the slot, or nothing was chosen at the slot for two election timeouts:
 //!   `Unknown`. The second case occurs if there is no leader, or if a new leader lacks the entry
-//!   and gets no new proposals.
+//!   and gets no new proposals. A replica on a slow disk waits longer.
 
 use bytes::Bytes;
 use conclave_consensus::{
@@ -156,7 +156,9 @@ impl Paxos {
     /// proposals are reported as `Unknown`.
     pub(crate) fn start_doubt_timeout(&mut self) {
         if !self.own.is_empty() {
-            self.doubt_until = Some(self.now.after(self.settings.timing.election * 2));
+            // On slow disks, the next election alone can take several election timeouts.
+            let election = self.settings.timing.election + self.outbox.slack(&self.settings);
+            self.doubt_until = Some(self.now.after(election * 2));
         }
     }
 

@@ -15,7 +15,7 @@ use crate::Node;
 
 /// Maximum time that the leader waits for the proposals of a leaving replica.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(3);
-/// The time after which a replica serves again if the group has not removed it.
+/// The time after which a replica serves again if the group has not begun to remove it.
 const SUSPENSION: Duration = Duration::from_secs(5);
 
 /// The reachable nodes that lose a voting replica through `changes`.

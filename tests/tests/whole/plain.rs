@@ -171,6 +171,32 @@ async fn drains_end_no_watch_and_no_lease() -> Result<()> {
     Promise::PLANNED.check(&plain, drain_each(&cluster)).await
 }
 
+async fn drain_on_slow_disks(engine: &'static str) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (cluster, [client, _]) = start(4, engine, &directory).await?;
+    let plain = Vec::from_iter((0..4).map(|node| client.plain_at(node)));
+    let drains = async {
+        cluster.delay_syncs(SECOND * 7 / 10);
+        for name in &cluster.names[..2] {
+            cluster.must(&format!("node drain {name} --wait")).await?;
+            cluster.must(&format!("node undrain {name}")).await?;
+        }
+        Ok(())
+    };
+    Promise::SLOW.check(&plain, drains).await
+}
+
+#[testbed::test]
+async fn a_drain_on_slow_disks_causes_no_error_with_raft() -> Result<()> {
+    drain_on_slow_disks("raft").await
+}
+
+/// Each change of the membership needs an election here.
+#[testbed::test]
+async fn a_drain_on_slow_disks_causes_no_error_with_paxos() -> Result<()> {
+    drain_on_slow_disks("paxos").await
+}
+
 #[testbed::test]
 async fn a_waiter_keeps_its_place_and_an_observer_its_stream_through_drains() -> Result<()> {
     let directory = tempfile::tempdir()?;

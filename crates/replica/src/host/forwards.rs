@@ -83,27 +83,28 @@ impl Host {
     /// Handles forwarded commands that have a [binding](super::in_flight). The binding limits the
     /// ballot and the slots in which the commands can be proposed.
     ///
-    /// This host does not answer if the commands are for another ballot or were already accepted.
-    /// The sender learns their outcome from the chosen entries.
+    /// This host does not answer if it may have proposed the commands already. The sender then
+    /// learns their outcome from the chosen entries, which can take several syncs after an
+    /// election. So a former leader still declines the new batches of its last ballot.
     fn forwarded_in(&mut self, from: NodeId, group: GroupId, binding: Binding, batch: &[Proposal]) {
         let (ballot, number) = (binding.ballot(), binding.number);
         let Some(g) = self.groups.get_mut(group) else { return };
-        let leads = g.leader == Some(g.core.replica()) && g.ballot == ballot;
-        if !leads || !g.taken.take(ballot, from, number) {
+        if !g.taken.take(ballot, from, number) {
             return;
         }
+        // Only a leader has a rule. `g.leader` can still name this node if an earlier input of this
+        // turn has ended its leadership.
+        let rule = if g.ballot == ballot { g.core.loss_rule() } else { None };
         let is_too_far = |last: &Slot| last.0 + batch.len() as u64 > binding.upto;
-        let last = match g.core.loss_rule() {
+        let last = match rule {
             Some(LossRule::SlotBySlot(last)) => Some(last).filter(is_too_far),
             _ => None,
         };
-        let busy = match last {
-            Some(_) => false,
-            None => match self.propose_here(group, batch, Some(ballot)) {
-                Ok(()) => return,
-                Err(error) => !matches!(error, StepError::NotLeader { .. }),
-            },
-        };
+        let mut busy = false;
+        if rule.is_some() && last.is_none() {
+            let Err(error) = self.propose_here(group, batch, Some(ballot)) else { return };
+            busy = !matches!(error, StepError::NotLeader { .. });
+        }
         let last = last.map(|last| last.0);
         let packet = Note::declined(group, Declined { number, busy, last }).packet();
         self.effects.push(HostEffect::Send { to: from, packet });
@@ -144,6 +145,7 @@ impl Host {
     /// notification precedes all other messages of the new ballot.
     pub(super) fn begin_to_lead(&mut self, group: GroupId, place: usize) {
         let Some(g) = self.groups.get_mut(group) else { return };
+        g.taken.lead_in(g.ballot);
         if g.in_flight.leads_in(g.ballot).is_some() {
             return;
         }

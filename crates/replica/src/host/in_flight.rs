@@ -12,7 +12,7 @@
 //!
 //! 1. A leader proposes a batch only within these limits. Within a ballot, the batch numbers from
 //!    each node must also increase ([`Taken`]). So the leader never proposes a late or duplicate
-//!    copy of a batch.
+//!    copy of a batch. It can decline a new batch even after its leadership has ended.
 //! 2. A leader appends batches in the order in which it accepts them. So once a command is chosen,
 //!    the outcome of each earlier command of the same node and ballot is final too: the earlier
 //!    command is already chosen, or it is lost.
@@ -316,8 +316,8 @@ impl InFlight {
     }
 }
 
-/// Remembers which batches of [bound commands](self) a leader has accepted in its current ballot,
-/// so that the leader can recognise late or duplicate copies.
+/// Remembers which batches of [bound commands](self) a leader has accepted in its last ballot, so
+/// that the leader can recognise late or duplicate copies.
 #[derive(Debug, Default)]
 pub(super) struct Taken {
     ballot: Ballot,
@@ -326,11 +326,17 @@ pub(super) struct Taken {
 }
 
 impl Taken {
-    /// Records the number of a batch. Returns false if the leader has already accepted this number
-    /// or a higher number from the same node in this ballot.
-    pub(super) fn take(&mut self, ballot: Ballot, from: NodeId, number: u64) -> bool {
+    pub(super) fn lead_in(&mut self, ballot: Ballot) {
         if self.ballot != ballot {
             *self = Self { ballot, numbers: BTreeMap::new() };
+        }
+    }
+
+    /// Records the number of a batch. Returns false if the batch is for another ballot, or if the
+    /// leader has already accepted this number or a higher number from the same node.
+    pub(super) fn take(&mut self, ballot: Ballot, from: NodeId, number: u64) -> bool {
+        if self.ballot != ballot {
+            return false;
         }
         let highest = self.numbers.entry(from).or_default();
         let is_new = *highest < number || mutant!(ForwardTakenTwice);
@@ -443,9 +449,13 @@ mod tests {
     #[test]
     fn a_leader_accepts_each_batch_number_once_and_no_lower_one() {
         let mut taken = Taken::default();
-        let mut take = |term, number| taken.take(Ballot::term(term), NODE, number);
-        assert!(take(1, 5) && !take(1, 5) && !take(1, 4) && take(1, 6));
-        assert!(take(2, 7) && !take(2, 7));
+        let mut take = |led, term, number| {
+            taken.lead_in(Ballot::term(led));
+            taken.take(Ballot::term(term), NODE, number)
+        };
+        assert!(take(1, 1, 5) && !take(1, 1, 5) && !take(1, 1, 4) && take(1, 1, 6));
+        assert!(take(2, 2, 7) && !take(2, 2, 7));
+        assert!(!take(2, 1, 8), "the batches of an earlier ballot are forgotten");
     }
 
     #[test]
