@@ -158,8 +158,16 @@ impl HostedReplica {
         Some(backend)
     }
 
+    /// Ends the suspension that lasts until this time. A later suspension stays.
+    pub(super) fn resume(&self, until: Instant) {
+        let mut suspended_until = self.suspended_until.lock();
+        if *suspended_until == until {
+            *suspended_until = Instant::now();
+        }
+    }
+
     /// Whether the group has begun to remove this replica, which still has a vote.
-    fn is_outgoing(&self) -> bool {
+    pub(super) fn is_outgoing(&self) -> bool {
         let membership = self.group.membership.borrow();
         membership.outgoing.contains(&self.replica) && !membership.voters.contains(&self.replica)
     }
@@ -389,10 +397,8 @@ impl Runner {
         // a service that `close` or `suspend` has just stopped.
         let mut service = hosted.service.lock();
         let (votes, can_serve) = (hosted.votes(), hosted.can_serve());
-        // A backend that has left never serves again, so a new one follows a suspension. But on
-        // slow disks, the removal may only take longer than the suspension.
-        let can_resume = can_serve && !hosted.is_outgoing();
-        if let Some(old) = service.take_if(|old| !votes || can_resume && old.backend.has_left()) {
+        // A backend that has left never serves again, so a new one follows a suspension.
+        if let Some(old) = service.take_if(|old| !votes || can_serve && old.backend.has_left()) {
             old.backend.leave();
         }
         let serves = entry.filter(|entry| entry.state() == State::Active && !is_sealed);

@@ -26,6 +26,9 @@ use crate::{
     room::Gauges,
 };
 
+/// A replica stays suspended for this further time if its removal has begun. On slow disks, the
+/// removal takes many seconds. If it is stuck, the replica should serve weak reads again.
+const REMOVAL_MAX: Duration = Duration::from_secs(30);
 /// Minimum time between the deletion of a store and the removal of its data. An operator who
 /// notices a mistake on the next day can still restore the store.
 pub const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -116,11 +119,18 @@ impl tasks::Node for TaskHost {
         Box::pin(async move {
             let Some(hosted) = self.hosted.read().get(&group).cloned() else { return };
             let changes = Arc::clone(&self.changes);
+            let replica = Arc::downgrade(&hosted);
+            let latest = until + REMOVAL_MAX;
             spawn(async move {
                 sleep_until(until).await;
+                if replica.upgrade().is_some_and(|hosted| hosted.is_outgoing()) {
+                    sleep_until(latest).await;
+                } else if let Some(hosted) = replica.upgrade() {
+                    hosted.resume(latest);
+                }
                 changes.add(&[group]);
             });
-            if let Some(backend) = hosted.suspend(until) {
+            if let Some(backend) = hosted.suspend(latest) {
                 backend.proposals_answered().await;
             }
         })

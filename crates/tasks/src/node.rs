@@ -27,8 +27,8 @@ pub trait Node: Send + Sync {
     /// This node's replica of a store, even if the store is deleted.
     fn replica(&self, group: GroupId) -> Option<Arc<dyn Replica>>;
 
-    /// Stops serving the clients of a store until the given time. Completes when their earlier
-    /// proposals have their replies.
+    /// Stops serving the clients of a store until the given time, or longer if the removal of the
+    /// replica has begun by then. Completes when their earlier proposals have their replies.
     fn suspend(&self, group: GroupId, until: Instant) -> BoxFuture<'_, ()>;
 
     /// Lets another member call [`seal_here`](crate::seal_here). Can wait forever.

@@ -181,9 +181,10 @@ impl Operator {
         if asked < cluster.archive_doubtful_until || !cluster.bucket().is_dir() {
             return Ok(None);
         }
-        // Status then makes no claim about the archive.
+        // Status makes no claim yet. A lag that stays unknown grows until it is a problem.
         if status.json["archive_lag_is_minimum"] == true {
-            return Ok(None);
+            sleep(SECOND).await;
+            return Box::pin(self.check_status(at)).await;
         }
         // The lag is rounded down, and the members keep their reports for a second.
         let lag = status.json["archive_lag_seconds"].as_u64().context("no lag")? + 3;

@@ -376,7 +376,11 @@ impl Fitness {
         };
         let usual = peers.usual_delays();
         node.update(Instant::now(), signs.symptom(&usual, self.beat), self.beat);
-        *condition = signs.condition(&usual, self.beat);
+        *condition = match node.verdict() {
+            None => Condition::Fit,
+            Some(_) if signs.is_isolated(&usual, self.beat) => Condition::Isolated,
+            Some(_) => Condition::Unfit,
+        };
         report.set_node(node.grade());
         report.set_delays(&signs.delays);
     }

@@ -118,16 +118,10 @@ impl NodeSigns {
             .or_else(|| first([(MostlyBehind, is_mostly_behind)]))
     }
 
-    /// The links are judged apart from the reason. A node whose disk is full can lose packets too,
+    /// The links are judged apart from the symptom. A node whose disk is full can lose packets too,
     /// and must then forward nothing.
-    pub(super) fn condition(&self, usual: &Usual, beat: Duration) -> Condition {
-        if self.step_symptom(Step::Link, usual, beat) == Some(Stalls(Step::Link)) {
-            Condition::Isolated
-        } else if self.symptom(usual, beat).is_some() {
-            Condition::Unfit
-        } else {
-            Condition::Fit
-        }
+    pub(super) fn is_isolated(&self, usual: &Usual, beat: Duration) -> bool {
+        self.step_symptom(Step::Link, usual, beat) == Some(Stalls(Step::Link))
     }
 
     /// The delay that a step can have on a healthy node.
@@ -295,14 +289,12 @@ mod tests {
     #[test]
     fn no_other_symptom_hides_links_that_stall() {
         use Step::*;
-        let condition = |signs: NodeSigns| signs.condition(&usual(1), BEAT);
-        assert_eq!(condition(signs(&[])), Condition::Fit);
-        assert_eq!(condition(signs(&[(Link, 300), (Threads, 1_400)])), Condition::Unfit);
+        let is_isolated = |signs: NodeSigns| signs.is_isolated(&usual(1), BEAT);
+        assert!(!is_isolated(signs(&[(Link, 300), (Threads, 1_400)])));
         for other in [Log, Read, Checkpoint, Threads, Watches] {
-            assert_eq!(condition(signs(&[(Link, 600), (other, 20_000)])), Condition::Isolated);
+            assert!(is_isolated(signs(&[(Link, 600), (other, 20_000)])), "{other:?}");
         }
-        let full = NodeSigns { is_disk_full: true, ..signs(&[(Link, 600)]) };
-        assert_eq!(condition(full), Condition::Isolated);
+        assert!(is_isolated(NodeSigns { is_disk_full: true, ..signs(&[(Link, 600)]) }));
     }
 
     #[test]
