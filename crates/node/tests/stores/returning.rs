@@ -205,6 +205,8 @@ async fn a_member_waits_for_a_replica_that_is_behind_only_if_a_ready_member_serv
     assert_eq!(cluster.weak_client(0, "a").read().await, Ok(3), "the member forwards the call");
     cluster.wait_until_ready(0).await;
 
+    // This crash cannot end a thread, so no slow one may be applying the next value then.
+    testbed::heal();
     put(&cluster.open(1, "a").await, "large", &"v".repeat(200_000)).await;
     cluster.crash_all().await;
     cluster.configs.iter().for_each(slow_down);
