@@ -1,4 +1,4 @@
-//! Lets a member that lost its disk return as a new replica (decision 9 in `docs/decisions`).
+//! Lets a member that lost its disk return as a new replica (decision 4 in `docs/decisions`).
 //!
 //! The disk contained the record of the old replica's votes. So the old replica must never vote
 //! again. The member chooses a new id, and asks another member to replace the old replica. The
