@@ -268,7 +268,7 @@ impl Reservation {
         let _ = totals.counted_bytes.try_update(Relaxed, Relaxed, |counted| {
             let counted = counted.saturating_add(bytes);
             let used = counted.saturating_add(totals.uncounted_bytes.load(Relaxed));
-            outcome = wish.decide(used, totals.limit_bytes);
+            outcome = wish.decide(used, totals.limit_bytes());
             outcome.is_ok().then_some(counted)
         });
         if outcome? == Grant::Oversized && !self.is_oversized {

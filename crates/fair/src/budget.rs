@@ -20,7 +20,7 @@ pub struct Budget {
 
 #[derive(Default)]
 pub(crate) struct Totals {
-    pub(crate) limit_bytes: usize,
+    limit_bytes: AtomicUsize,
     pub(crate) counted_bytes: AtomicUsize,
     pub(crate) uncounted_bytes: AtomicUsize,
     pub(crate) keys_bytes: AtomicUsize,
@@ -30,26 +30,31 @@ pub(crate) struct Totals {
 // The lines refer to accounts, which refer to the totals again.
 impl std::fmt::Debug for Totals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} of {} bytes", self.used_bytes(), self.limit_bytes)
+        write!(f, "{} of {} bytes", self.used_bytes(), self.limit_bytes())
     }
 }
 
 impl Totals {
+    pub(crate) fn limit_bytes(&self) -> usize {
+        self.limit_bytes.load(Relaxed)
+    }
+
     fn used_bytes(&self) -> usize {
         self.counted_bytes.load(Relaxed).saturating_add(self.uncounted_bytes.load(Relaxed))
     }
 
     pub(crate) fn excess_bytes(&self) -> usize {
         let wanted = self.used_bytes().saturating_add(self.lines.wanted_bytes());
-        wanted.saturating_sub(self.limit_bytes / 2)
+        wanted.saturating_sub(self.limit_bytes() / 2)
     }
 
     pub(crate) fn can_ever_fit(&self, bytes: usize) -> bool {
-        bytes.saturating_add(self.keys_bytes.load(Relaxed)) <= oversized_bytes_max(self.limit_bytes)
+        let bytes_max = oversized_bytes_max(self.limit_bytes());
+        bytes.saturating_add(self.keys_bytes.load(Relaxed)) <= bytes_max
     }
 
     pub(crate) fn keys_bytes_max(&self) -> Option<usize> {
-        let (keys, sixteenth) = (self.keys_bytes.load(Relaxed), self.limit_bytes / 16);
+        let (keys, sixteenth) = (self.keys_bytes.load(Relaxed), self.limit_bytes() / 16);
         // The size of keys is an estimate. If it is too low, the rest shows as uncounted memory.
         let with_uncounted = keys.saturating_add(self.uncounted_bytes.load(Relaxed));
         let free_below = |end: usize, used: usize| (end * sixteenth).saturating_sub(used);
@@ -74,7 +79,7 @@ impl Budget {
     /// Creates a budget without accounts.
     #[must_use]
     pub fn new(limit_bytes: usize) -> Self {
-        let totals = Totals { limit_bytes, ..Totals::default() };
+        let totals = Totals { limit_bytes: limit_bytes.into(), ..Totals::default() };
         Self { totals: Arc::new(totals), accounts: Arc::default() }
     }
 
@@ -108,7 +113,13 @@ impl Budget {
     /// The limit of the process.
     #[must_use]
     pub fn limit_bytes(&self) -> usize {
-        self.totals.limit_bytes
+        self.totals.limit_bytes()
+    }
+
+    /// Changes the limit. Existing reservations stay, even above a lower limit.
+    pub fn set_limit(&self, bytes: usize) {
+        self.totals.limit_bytes.store(bytes, Relaxed);
+        self.totals.lines.wake();
     }
 
     /// The memory of all accounts, plus the resident memory that no account explains.

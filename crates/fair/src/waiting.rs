@@ -115,6 +115,6 @@ impl Account {
     pub fn delays_others(&self) -> bool {
         let (totals, held) = (self.totals(), self.held_bytes());
         let waiting = totals.lines.first(|it| it.lacks_memory.then(|| it.account.held_bytes()));
-        held > totals.limit_bytes / 128 && waiting.iter().any(|other| *other < held / 2)
+        held > totals.limit_bytes() / 128 && waiting.iter().any(|other| *other < held / 2)
     }
 }

@@ -1,6 +1,7 @@
 //! Creates the memory budget of this process, and tells it how much memory is resident.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use tokio::time::Instant;
 /// Time between two measurements while much memory is free, and near the limit.
 const CALM_INTERVAL: Duration = Duration::from_millis(200);
 const TIGHT_INTERVAL: Duration = Duration::from_millis(20);
+/// Time between two looks at the limit of the container.
+const CONTAINER_INTERVAL: Duration = Duration::from_secs(1);
 /// The allocator must return its unused memory when the uncounted memory has grown by this much.
 const RELEASE_BYTES: usize = 32 << 20;
 /// Minimum time between two releases while much memory is free.
@@ -22,30 +25,66 @@ const CALM_RELEASE_PAUSE: Duration = Duration::from_secs(10);
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
 /// Creates the budget of a node. Without `limit_bytes`, the limit is 90 % of the memory of the
-/// container or the machine. A thread reports the resident memory until the budget is dropped.
+/// container or the machine. Until the budget is dropped, a thread reports the resident memory, and
+/// follows the size of the container.
 ///
 /// Other systems than Linux have no default limit, and only counted memory is limited.
 #[must_use]
 pub fn budget(limit_bytes: Option<u64>) -> Budget {
-    let (given, available) = (limit_bytes.and_then(|bytes| bytes.try_into().ok()), limit());
-    if available.is_some() && given > available {
-        tracing::warn!(
-            available_bytes = available,
-            "--memory-limit exceeds the memory of the container or the machine: lower it"
-        );
-    }
-    let budget = Budget::new(given.or(available.map(|all| all / 10 * 9)).unwrap_or(usize::MAX));
+    budget_within(limit_bytes.and_then(|bytes| bytes.try_into().ok()), limit)
+}
+
+fn budget_within(
+    given: Option<usize>,
+    available: impl Fn() -> Option<usize> + Send + 'static,
+) -> Budget {
+    let budget = Budget::new(given.unwrap_or(usize::MAX));
+    let mut container = Container { given, available, known: None };
+    container.follow(&budget);
     // The nodes of a simulation share one process, whose memory says nothing about one node.
     let measured = conclave_platform::is_system().then(|| budget.clone());
     if let Some(Err(error)) =
-        measured.map(|budget| thread::spawn("memory", move || measure(&budget)))
+        measured.map(|budget| thread::spawn("memory", move || measure(&budget, container)))
     {
         tracing::warn!(%error, "cannot start the thread that measures the memory");
     }
     budget
 }
 
-fn measure(budget: &Budget) {
+/// The memory that the process may use. Kubernetes resizes a running pod, and so do `docker update`
+/// and `systemctl set-property`.
+struct Container<F> {
+    /// The value of `--memory-limit`.
+    given: Option<usize>,
+    available: F,
+    /// The last result of `available`.
+    known: Option<usize>,
+}
+
+impl<F: Fn() -> Option<usize>> Container<F> {
+    fn follow(&mut self, budget: &Budget) {
+        let Some(available_bytes) = (self.available)() else { return };
+        let earlier = self.known.replace(available_bytes);
+        if earlier == self.known {
+            return;
+        }
+        if self.given > self.known {
+            tracing::warn!(
+                available_bytes,
+                "--memory-limit exceeds the memory of the container or the machine: lower it"
+            );
+        }
+        if self.given.is_none() {
+            let limit_bytes = available_bytes / 10 * 9;
+            budget.set_limit(limit_bytes);
+            if earlier.is_some() {
+                tracing::info!(limit_bytes, "the memory of the container has changed");
+            }
+        }
+    }
+}
+
+fn measure(budget: &Budget, mut container: Container<impl Fn() -> Option<usize>>) {
     let report = || {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         budget.report_resident(field_bytes(&status, "VmRSS:").unwrap_or(0));
@@ -54,7 +93,12 @@ fn measure(budget: &Budget) {
     let (mut lowest, mut released, mut took) = (report(), Instant::now(), Duration::ZERO);
     // The uncounted memory can also be in use at one release, and be freed afterwards.
     let mut repeats = 0_u8;
+    let mut followed = Instant::now();
     while budget.is_shared() {
+        if followed.elapsed() >= CONTAINER_INTERVAL {
+            container.follow(budget);
+            followed = Instant::now();
+        }
         let (uncounted, is_tight) = (report(), budget.excess_bytes() > 0);
         lowest = lowest.min(uncounted);
         let has_grown = uncounted - lowest >= RELEASE_BYTES;
@@ -76,11 +120,21 @@ fn measure(budget: &Budget) {
 }
 
 /// The memory of the machine in bytes, or the limit of a control group if that is lower. Returns
-/// `None` on systems other than Linux.
+/// `None` on systems other than Linux, and if a file cannot be read now.
 fn limit() -> Option<usize> {
-    let machine = machine_bytes(&fs::read_to_string("/proc/meminfo").ok()?)?;
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    Some(group_bytes(&groups, Path::new(CONTROL_GROUPS)).unwrap_or(machine).min(machine))
+    let machine = machine_bytes(&read(Path::new("/proc/meminfo"))?)?;
+    let groups = read(Path::new("/proc/self/cgroup"))?;
+    Some(group_bytes(&groups, Path::new(CONTROL_GROUPS))?.min(machine))
+}
+
+/// A file that is missing or forbidden counts as empty. Other errors, such as a lack of file
+/// descriptors, return `None`, because they must not look like a container without a limit.
+fn read(file: &Path) -> Option<String> {
+    use ErrorKind::{NotFound, PermissionDenied};
+    match fs::read_to_string(file) {
+        Err(error) if matches!(error.kind(), NotFound | PermissionDenied) => Some(String::new()),
+        text => text.ok(),
+    }
 }
 
 fn machine_bytes(meminfo: &str) -> Option<usize> {
@@ -92,28 +146,27 @@ fn field_bytes(text: &str, label: &str) -> Option<usize> {
     field.trim().strip_suffix(" kB")?.parse::<usize>().ok()?.checked_mul(1024)
 }
 
-/// The lowest limit of this process's control groups. Each line of `groups` has the form
-/// `number:controllers:path`.
+/// The lowest limit of this process's control groups, or `usize::MAX` if they have none. Each line
+/// of `groups` has the form `number:controllers:path`.
 fn group_bytes(groups: &str, root: &Path) -> Option<usize> {
-    let limits = groups.lines().filter_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+    let mut lowest = usize::MAX;
+    for (controllers, path) in
+        groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'))
+    {
         // An empty list of controllers means version 2 of control groups.
         let (folder, file) = match controllers {
             "" => (root.to_owned(), "memory.max"),
             "memory" => (root.join("memory"), "memory.limit_in_bytes"),
-            _ => return None,
+            _ => continue,
         };
         // The limits of all parent groups also apply to this process, so read them too.
-        let around = Path::new(path.trim_start_matches('/')).ancestors();
-        around.filter_map(|group| bytes_in(&folder.join(group).join(file))).min()
-    });
-    limits.min()
-}
-
-/// Reads the limit in a file. Returns `None` if the file is missing or contains `max`, which means
-/// that there is no limit.
-fn bytes_in(file: &Path) -> Option<usize> {
-    fs::read_to_string(file).ok()?.trim().parse().ok()
+        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+            // The file of a group without a limit contains `max`.
+            let text = read(&folder.join(group).join(file))?;
+            lowest = lowest.min(text.trim().parse().unwrap_or(usize::MAX));
+        }
+    }
+    Some(lowest)
 }
 
 #[cfg(test)]
@@ -141,8 +194,34 @@ mod tests {
         write("memory/memory.limit_in_bytes", "2048\n");
         let bytes = |groups| group_bytes(groups, root.path());
         assert_eq!(bytes("0::/a/b\n"), Some(4096));
-        assert_eq!(bytes("0::/\n"), None);
+        assert_eq!(bytes("0::/\n"), Some(usize::MAX));
         assert_eq!(bytes("8:pids:/a\n4:memory:/absent\n0::/a\n"), Some(2048));
-        assert_eq!(bytes(""), None);
+        assert_eq!(bytes(""), Some(usize::MAX));
+        write("unreadable/memory.max/folder", "");
+        assert_eq!(bytes("0::/unreadable\n"), None);
+    }
+
+    /// The kubelet resizes a pod in place: it writes `memory.max`, and does not restart the
+    /// container.
+    #[test]
+    fn the_budget_follows_the_limit_of_a_running_container() {
+        let root = tempfile::tempdir().unwrap();
+        let resize = |bytes: &str| fs::write(root.path().join("memory.max"), bytes).unwrap();
+        let start = |given| {
+            let root = root.path().to_owned();
+            budget_within(given, move || group_bytes("0::/\n", &root))
+        };
+        resize("2000000000");
+        let (fixed, following) = (start(Some(500_000_000)), start(None));
+        assert_eq!(following.limit_bytes(), 1_800_000_000);
+        for (size, limit_bytes) in [("1000000000", 900_000_000), ("3000000000", 2_700_000_000)] {
+            resize(size);
+            let began = Instant::now();
+            while following.limit_bytes() != limit_bytes {
+                assert!(began.elapsed() < Duration::from_secs(60), "{following:?}");
+                thread::sleep(TIGHT_INTERVAL);
+            }
+        }
+        assert_eq!(fixed.limit_bytes(), 500_000_000);
     }
 }
