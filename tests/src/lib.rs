@@ -13,6 +13,7 @@ pub mod load;
 pub mod processes;
 pub mod proxy;
 pub mod requests;
+pub mod small_disk;
 pub mod solo;
 pub mod trial;
 pub mod watcher;

@@ -75,6 +75,12 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn own_space(&self) -> Option<DiskSpace> {
         self.space()
     }
+
+    /// Whether an overwrite needs new space, as on btrfs and ZFS. The log then holds back half a
+    /// segment for the time when the disk is full. The default is false.
+    fn copies_on_write(&self) -> bool {
+        false
+    }
 }
 
 /// An open file.

@@ -226,6 +226,14 @@ impl Disk for RealDisk {
         // Some file systems report a size of 0. Their space is unknown.
         DiskSpace::of(&self.path).ok().filter(|space| space.size_bytes > 0)
     }
+
+    #[cfg(target_os = "linux")]
+    fn copies_on_write(&self) -> bool {
+        // The types that `statfs` reports for btrfs, ZFS and bcachefs.
+        const TYPES: [u32; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
+        rustix::fs::fstatfs(&self.directory)
+            .is_ok_and(|found| TYPES.contains(&(found.f_type as u32)))
+    }
 }
 
 fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {

@@ -1,10 +1,8 @@
-//! Tests nodes whose disks are full. The tests mount small in-memory file systems, which needs root
+//! Tests nodes whose disks are full. The tests mount small file systems, which needs root
 //! privileges. Without these privileges, the tests print a message and check nothing.
 
 use std::{
-    fs, io,
-    path::{Path, PathBuf},
-    process::Command,
+    fs,
     time::{Duration, Instant},
 };
 
@@ -12,74 +10,15 @@ use anyhow::{Context, Result, ensure};
 use conclave_api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use conclave_tests::{
     load::Client,
+    small_disk::SmallDisk,
     solo::{Refusal, Solo, Written},
     trial::{Setup, Trial},
 };
 use tonic::{Code, Status};
-use xtask::{skipped, workspace};
 
 const VALUE_BYTES: usize = 1 << 20;
 /// Maximum time until a node notices that its disk has room again.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// A small in-memory file system. The file system is unmounted when this value is dropped.
-struct SmallDisk {
-    path: PathBuf,
-}
-
-impl SmallDisk {
-    /// Mounts the file system. If the operating system does not allow this, prints the reason and
-    /// returns `None`.
-    fn mount(path: &Path, mebibytes: u64) -> Result<Option<Self>> {
-        let mut command = Command::new("mount");
-        command.args(["-t", "tmpfs", "-o", &format!("size={mebibytes}m"), "tmpfs"]).arg(path);
-        let why = match command.output() {
-            Ok(output) if output.status.success() => {
-                return Ok(Some(Self { path: path.to_owned() }));
-            }
-            Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-            Err(error) => error.to_string(),
-        };
-        println!("a small file system cannot be mounted ({why})");
-        skipped::record("nodes with full disks need the right to mount file systems");
-        Ok(None)
-    }
-
-    /// Replaces a directory with a small file system that has the same contents.
-    fn replace(path: &Path, mebibytes: u64) -> Result<Option<Self>> {
-        let before = path.with_extension("before");
-        fs::rename(path, &before)?;
-        fs::create_dir(path)?;
-        let disk = Self::mount(path, mebibytes)?;
-        if disk.is_some() {
-            workspace::copy_dir(&before, path)?;
-        }
-        Ok(disk)
-    }
-
-    /// Fills the rest of the disk with a file that does not belong to the log. The file's name
-    /// begins with a dot, so the log ignores the file.
-    fn occupy(&self) -> Result<()> {
-        let mut file = fs::File::create(self.path.join(".other"))?;
-        let filled = io::copy(&mut io::repeat(0), &mut file);
-        ensure!(filled.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull));
-        Ok(())
-    }
-
-    fn enlarge(&self, mebibytes: u64) -> Result<()> {
-        let size = format!("remount,size={mebibytes}m");
-        let status = Command::new("mount").args(["-o", &size]).arg(&self.path).status()?;
-        ensure!(status.success(), "remount failed");
-        Ok(())
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // `-l` is necessary because a node that is being killed can still have open files.
-        let _ = Command::new("umount").arg("-l").arg(&self.path).status();
-    }
-}
 
 /// Tests a node whose log or state is on a full disk. `part` is the name of the log or state
 /// subdirectory in the node's data directory.
@@ -285,7 +224,7 @@ async fn a_log_full_of_large_values_has_room_again_after_a_compaction() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_start_on_a_full_disk_can_be_repeated() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let Some(disk) = SmallDisk::mount(directory.path(), 10)? else { return Ok(()) };
+    let Some(disk) = SmallDisk::mount(directory.path(), 10) else { return Ok(()) };
     let refused = Refusal { code: 1, line: "no space left on the log's device".to_owned() };
     let mut solo = Solo::launch(directory.path(), &[])?;
     let refusal = solo.ended(0)?;
@@ -300,4 +239,32 @@ async fn a_first_start_on_a_full_disk_can_be_repeated() -> Result<()> {
     Written::keys(&mut solo.client()?, 10).await?.check(&mut solo.client()?).await?;
     drop(solo);
     Ok(())
+}
+
+/// On btrfs, an overwrite needs new space, even in a file whose blocks were allocated.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_on_a_full_btrfs_deletes_and_starts_again() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let mut solo = Solo::start(directory.path())?;
+    solo.kill()?;
+    // The copies of the segments are written blocks, as in a node that has filled them with zeros.
+    let Some(disk) = SmallDisk::replace_by_btrfs(&solo.data_dir(), 400)? else { return Ok(()) };
+    solo.restart()?;
+    let mut kv = solo.client()?;
+    for key in ["a", "b", "c"] {
+        put(&mut kv, key).await?;
+    }
+    let last_piece = solo.data_dir().join("log/fffffffe.free");
+    testbed::until("the log has its ballast", async || last_piece.exists()).await;
+    for key in ["a", "b", "c"] {
+        disk.occupy()?;
+        let deletion = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
+        ensure!(solo.client()?.delete_range(deletion).await?.into_inner().deleted == 1);
+        solo.kill()?;
+        disk.occupy()?;
+        solo.restart().context("a restart on the full disk")?;
+    }
+    disk.vacate()?;
+    put_when_there_is_room(&mut solo.client()?).await?;
+    solo.check_alive()
 }

@@ -81,6 +81,7 @@ impl Shared {
             self.look_for_space(state)?;
             self.scrub_step(state, buffer)?;
             let elements = self.append_elements(state, buffer, batch, share_left_by)?;
+            state.is_low |= self.needs_ballast();
             // The log can free old segments only after a sync. If they must go soon, sync here,
             // because there is no guarantee that the caller will sync.
             let may_free = state.floor_lsn > state.durable_upto && state.unwritten.is_empty();

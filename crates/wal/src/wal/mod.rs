@@ -54,8 +54,9 @@
 //! what is necessary. Likewise, the log has no reserve if the free space of the disk is [too
 //! small](crate::DiskSpace::reserve_bytes).
 //!
-//! On a copy-on-write file system, a write into an allocated segment can fail too. The log keeps
-//! the bytes of the failed write in memory, and writes them again at the same place. This is safe,
+//! On a copy-on-write file system, a write into an allocated segment can fail too. The log then
+//! frees space that it has held back (module `ballast`). If that is used up, the log keeps the
+//! bytes of the failed write in memory, and writes them again at the same place. This is safe,
 //! because no bytes at this place were synced. A *sync* that fails is always fatal, even if the
 //! reason is a full disk.
 //!
@@ -74,6 +75,7 @@
 //! to remove their old entries.
 
 mod append;
+mod ballast;
 mod frame;
 mod index;
 mod read;
@@ -100,6 +102,7 @@ use conclave_consensus::{GroupId, LogOp, LogSlice, LogState, Slot, SlotRange, mu
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::{
+    ballast::Ballast,
     frame::Stamp,
     index::{GroupLog, Usage},
     segment::Segment,
@@ -191,6 +194,8 @@ pub struct Wal {
 #[derive(Debug)]
 struct Shared {
     disk: Arc<dyn Disk>,
+    /// Only a copy-on-write file system has ballast.
+    ballast: Option<Arc<Ballast>>,
     options: WalOptions,
     log_id: u64,
     /// Locked during a whole append, so appends run one at a time.
@@ -239,7 +244,7 @@ struct State {
     /// Whether the last attempt to prepare a segment has failed. The worker tries again regularly.
     lacks_next: bool,
     /// Whether the disk has less free space than
-    /// [`reserve_bytes`](crate::DiskSpace::reserve_bytes).
+    /// [`reserve_bytes`](crate::DiskSpace::reserve_bytes), or the log lives on its ballast.
     is_low: bool,
     scrub: scrub::Scrub,
     stop: bool,
@@ -311,9 +316,19 @@ impl Wal {
                 "a segment's size must be a multiple of eight, and pinned_segments_max at least 1",
             ));
         }
+        let ballast = disk
+            .copies_on_write()
+            .then(|| Ballast::find(Arc::clone(&disk), options.segment_bytes))
+            .transpose()
+            .map_err(|error| LogError::from_io("list", error))?;
+        let disk = ballast.as_ref().map_or(disk, Ballast::disk);
         let (log_id, state) = recovery::recover(&*disk, &options)?;
+        if let Some(ballast) = &ballast {
+            ballast.end_boot();
+        }
         let shared = Arc::new(Shared {
             disk,
+            ballast,
             options,
             log_id,
             buffer: Mutex::new(Vec::new()),
@@ -435,6 +450,10 @@ impl LogStore for Wal {
 impl Shared {
     fn stamp(&self, segment: u32) -> Stamp {
         Stamp { log_id: self.log_id, segment }
+    }
+
+    fn needs_ballast(&self) -> bool {
+        self.ballast.as_deref().is_some_and(Ballast::is_needed)
     }
 
     fn sync(&self) -> Result<(), LogError> {

@@ -125,6 +125,7 @@ impl Shared {
             return Ok(());
         }
         self.measure(state);
+        state.check()?;
         if !state.lacks_next {
             return Ok(());
         }
@@ -342,12 +343,19 @@ impl Shared {
     /// passes again only when the free space reaches 125 % of the reserve. Without this margin, the
     /// result could change with every write. Without the reserve, the log keeps only one spare.
     pub(super) fn measure(&self, state: &mut MutexGuard<'_, State>) {
+        if let Some(ballast) = &self.ballast
+            && let Err(error) = MutexGuard::unlocked(state, || ballast.refill())
+        {
+            let error = LogError::of_sync("sync of names", error);
+            state.failure = Some(super::Failure::Untold(error));
+        }
         let space = MutexGuard::unlocked(state, || self.disk.space());
         let is_low = state.is_low;
         state.is_low = space.is_some_and(|space| {
             let more_bytes = if is_low { space.reserve_bytes() / 4 } else { 0 };
             !space.has_room_for(more_bytes)
         });
+        state.is_low |= self.needs_ballast();
         // The removal of a spare needs no sync, because a boot removes all spares.
         while state.is_low && state.spares.len() > 1
             || state.spares.first().is_some_and(|(_, spare)| !state.can_reuse(spare))

@@ -72,6 +72,8 @@ struct Model {
     used_bytes: u64,
     /// Whether the disk refuses writes, including writes into existing files.
     refuses_writes: bool,
+    /// The space for new files and for writes. `None` if an overwrite needs no space.
+    copy_bytes: Option<u64>,
     /// Injects a failure into the next sync of a file whose name ends with this suffix.
     fail_next_sync: Option<&'static str>,
     /// The error of the failed sync.
@@ -164,6 +166,12 @@ impl FaultDisk {
     /// part of each write, even into existing files. It also refuses to rename or remove files.
     pub(super) fn refuse_writes(&self, refuses: bool) {
         self.0.lock().unwrap().refuses_writes = refuses;
+    }
+
+    /// From now on, each write uses up space, and only the removal of a file gives space back. The
+    /// disk has `free_bytes`, but does not report them.
+    pub(super) fn copy_on_write(&self, free_bytes: u64) {
+        self.0.lock().unwrap().copy_bytes = Some(free_bytes);
     }
 
     /// Makes the next sync fail with a "disk full" error.
@@ -276,6 +284,13 @@ impl Model {
         if self.refuses_writes { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
+    fn take_space(&mut self, bytes: u64) -> io::Result<()> {
+        if let Some(free_bytes) = &mut self.copy_bytes {
+            *free_bytes = free_bytes.checked_sub(bytes).ok_or(io::ErrorKind::StorageFull)?;
+        }
+        Ok(())
+    }
+
     fn find(&self, name: &str) -> io::Result<usize> {
         self.visible.get(name).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
@@ -300,6 +315,7 @@ impl Disk for FaultDisk {
             if model.files_max.is_some_and(|files_max| model.visible.len() >= files_max) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
+            model.take_space(size_bytes)?;
             let len = size_bytes as usize;
             model.inodes.push(Inode {
                 durable: Vec::new(),
@@ -327,8 +343,11 @@ impl Disk for FaultDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.run(|model| {
-            model.find(name)?;
+            let inode = model.find(name)?;
             model.has_room()?;
+            if let Some(free_bytes) = &mut model.copy_bytes {
+                *free_bytes += model.inodes[inode].visible.len() as u64;
+            }
             model.visible.remove(name);
             model.pending.push(NameChange::Unlink(name.to_owned()));
             Ok(())
@@ -355,6 +374,10 @@ impl Disk for FaultDisk {
         let free_bytes = self.0.lock().unwrap().free_bytes?;
         Some(DiskSpace { free_bytes, size_bytes: free_bytes })
     }
+
+    fn copies_on_write(&self) -> bool {
+        self.0.lock().unwrap().copy_bytes.is_some()
+    }
 }
 
 #[derive(Debug)]
@@ -378,6 +401,7 @@ impl DiskFile for FaultFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.disk.run(|model| {
+            model.take_space(bytes.len() as u64)?;
             let room = model.has_room();
             let bytes = if room.is_ok() { bytes } else { &bytes[..bytes.len() / 2] };
             let inode = &mut model.inodes[self.inode];

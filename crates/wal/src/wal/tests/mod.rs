@@ -1,5 +1,6 @@
 //! Tests of the whole log, in a real directory and on a disk that loses power.
 
+mod copy_on_write;
 mod damage;
 mod destruction;
 mod fault_disk;
