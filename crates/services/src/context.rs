@@ -25,6 +25,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use crate::Watches;
+use crate::compactor::Announced;
 use crate::snapshot::Snapshots;
 
 /// Pause before the retry of a request that certainly had no effect. This pause is a tenth of the
@@ -141,6 +142,8 @@ pub struct ServiceContext {
     pub(crate) large_writes: Limiter,
     /// Limits the commands that undo cancelled calls, because one connection can cancel thousands.
     pub(crate) rollbacks: Semaphore,
+    /// Limits the announcements of kube-apiserver that pass while the store is full.
+    pub(crate) announced: Announced,
     /// The reads that wait for a revision, or for the locks of a transaction.
     pub(super) reads: Reads,
     pub(crate) snapshots: Snapshots,
@@ -184,6 +187,7 @@ impl ServiceContext {
                 .of_store(&account, Resource::Requests),
             large_writes: Limiter::new(1).of_store(&account, Resource::Memory),
             rollbacks: Semaphore::new(ROLLBACKS_MAX),
+            announced: Announced::default(),
             long_reads: Limiter::new(cores())
                 .with_spares(SPARE_READS)
                 .of_store(&account, Resource::Reads),
@@ -221,6 +225,7 @@ impl ServiceContext {
             long_calls: self.long_calls.of_store(&account, Resource::Requests),
             large_writes: self.large_writes.of_store(&account, Resource::Memory),
             rollbacks: Semaphore::new(ROLLBACKS_MAX),
+            announced: Announced::default(),
             long_reads: self.long_reads.of_store(&account, Resource::Reads),
             reads: Reads::default(),
             snapshots: self.snapshots.of_store(&account),
@@ -333,7 +338,11 @@ impl ServiceContext {
         outcome
     }
 
-    async fn apply_admitted(&self, origin: &Origin, command: Bytes) -> Result<Reply, Status> {
+    pub(crate) async fn apply_admitted(
+        &self,
+        origin: &Origin,
+        command: Bytes,
+    ) -> Result<Reply, Status> {
         let mut caller = self.auth.caller(&origin.credentials)?;
         for _ in 1..PERMISSION_ATTEMPTS_MAX {
             let outcome = self.apply_as(caller.as_ref(), &command).await?;

@@ -20,6 +20,7 @@ use tokio::time::{Duration, Instant, sleep};
 use tonic::{Request, Response, Status, async_trait};
 
 use super::ServiceContext;
+use super::compactor::is_announcement;
 use super::context::{Origin, mismatched, refusal};
 use super::lists::Parts;
 
@@ -185,11 +186,13 @@ impl Kv for KvService {
         let origin = Origin::of(&request)?;
         let request = request.into_inner();
         validate_txn(&request, &self.0.limits).map_err(refusal)?;
-        let Reply::Txn(mut response) =
-            self.0.apply(&origin, command::txn(Revision::Next, &request)).await?
-        else {
-            return Err(mismatched(origin.id));
+        let command = command::txn(Revision::Next, &request);
+        let reply = match is_announcement(&request) {
+            // Announcements are rare, so the futures of other transactions should not contain one.
+            true => Box::pin(self.0.announce(&origin, command)).await?,
+            false => self.0.apply(&origin, command).await?,
         };
+        let Reply::Txn(mut response) = reply else { return Err(mismatched(origin.id)) };
         self.count(|of| &of.txns);
         count_operations(&response, &self.0.totals);
         self.fill(&mut response.header);

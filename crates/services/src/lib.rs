@@ -8,6 +8,7 @@ mod admission;
 mod alarms;
 mod auth;
 mod cluster;
+mod compactor;
 mod consistency;
 mod context;
 mod dangers;

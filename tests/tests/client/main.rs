@@ -4,6 +4,7 @@
 //! Most tests run in virtual time. `cargo xtask cluster conclave-client` runs all of them with real
 //! processes of the program that `CONCLAVE_BIN` names, which can also be etcd.
 
+mod compactor;
 mod consistency;
 mod elections;
 mod failover;
