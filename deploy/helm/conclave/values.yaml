@@ -217,7 +217,13 @@ updateStrategy:
 # For how long a restarted member must be ready before an upgrade restarts the next one.
 minReadySeconds: 0
 terminationGracePeriodSeconds: 30
+# The requests and limits of a member. A namespace with a ResourceQuota needs them.
 resources: {}
+# The jobs that add the user `root` and the stores.
+jobs:
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {cpu: 500m, memory: 256Mi}
 
 # A new member waits for the others before it answers.
 startupProbe:

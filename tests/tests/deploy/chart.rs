@@ -10,6 +10,7 @@ use xtask::workspace;
 
 use super::configuration;
 use super::helm::{Helm, file, folder, in_upgrade};
+use super::metrics::test_rules;
 use super::yaml::{list, parse, word};
 
 /// Settings that change the chart's objects or their contents.
@@ -514,6 +515,62 @@ fn an_upgrade_takes_away_only_the_pods_of_removed_members() {
     }
 }
 
+/// A ResourceQuota for CPU and memory refuses each pod with a container, also an init container,
+/// that lacks a request or a limit.
+#[test]
+fn all_containers_pass_a_resource_quota_if_the_members_have_resources() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let amounts = json!({ "cpu": "1", "memory": "1Gi" });
+    let mut checked = BTreeSet::new();
+    for mut values in cases() {
+        values["resources"] = json!({ "requests": amounts, "limits": amounts });
+        for object in helm.render(&folder(), &values)? {
+            let pod = &object["spec"]["template"]["spec"];
+            for container in list(pod, "/containers").iter().chain(list(pod, "/initContainers")) {
+                for path in ["/requests/cpu", "/requests/memory", "/limits/cpu", "/limits/memory"] {
+                    let amount = container["resources"].pointer(path);
+                    ensure!(amount.is_some(), "{} lacks {path}", container["name"]);
+                }
+                checked.insert(word(container, "/name").to_owned());
+            }
+        }
+    }
+    assert_eq!(Vec::from_iter(checked), ["conclave", "restore", "stores", "users"]);
+    Ok(())
+}
+
+/// Prometheus has no target for a pod that is Pending or gone. If all members are missing, only a
+/// rule that knows the release can notice it.
+#[test]
+fn an_alert_fires_if_prometheus_has_no_member_of_the_release() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let on = json!({ "enabled": true });
+    let values = json!({ "metrics": { "serviceMonitor": on, "prometheusRule": on } });
+    let dir = tempfile::tempdir()?;
+    let rules = spec(&helm.render(&folder(), &values)?, "PrometheusRule")?;
+    std::fs::write(dir.path().join("rules.yaml"), rules.to_string())?;
+    let member = |service: &str, values: &str| {
+        let series = format!(r#"conclave_build_info{{namespace="prod",service="{service}"}}"#);
+        json!({ "series": series, "values": values })
+    };
+    let firing = r#"count by (alertname) (ALERTS{alertstate="firing"})"#;
+    let gone = json!({ "labels": r#"{alertname="ConclaveClusterMissing"}"#, "value": 1 });
+    let cases = json!({
+        "rule_files": ["rules.yaml"],
+        "tests": [{
+            "interval": "1m",
+            "input_series": [member("db-conclave-headless", "1x10 stale"), member("other", "1x30")],
+            "promql_expr_test": [
+                { "expr": firing, "eval_time": "10m", "exp_samples": [] },
+                { "expr": firing, "eval_time": "20m", "exp_samples": [gone] },
+            ],
+        }],
+    });
+    std::fs::write(dir.path().join("cases.yaml"), cases.to_string())?;
+    test_rules(&dir.path().join("cases.yaml"))
+}
+
+/// Each pod can reach a port that no network policy limits.
 #[test]
 fn only_the_monitoring_reaches_the_metrics() -> Result<()> {
     let Some(helm) = Helm::find() else { return Ok(()) };

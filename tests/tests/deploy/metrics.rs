@@ -2,6 +2,7 @@
 //! the rules and dashboards of both Conclave and etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
@@ -134,7 +135,15 @@ async fn members_serve_the_metrics_of_alert_rules_and_dashboards() -> Result<()>
 
 #[test]
 fn the_alerts_name_each_store_with_a_problem() -> Result<()> {
-    let cases = workspace::root().join("tests/tests/deploy/alerts.yaml");
+    test_rules(&workspace::root().join("tests/tests/deploy/alerts.yaml"))
+}
+
+#[test]
+fn the_alerts_ignore_other_programs_and_notice_a_member_without_a_target() -> Result<()> {
+    test_rules(&workspace::root().join("tests/tests/deploy/neighbours.yaml"))
+}
+
+pub(crate) fn test_rules(cases: &Path) -> Result<()> {
     match Command::new("promtool").args(["test", "rules"]).arg(cases).status() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             skipped::record("the alert rules were not tested, because promtool is not installed");

@@ -1,18 +1,43 @@
-# Alert rules for Prometheus. Only `ConclaveMemberDown` depends on the name of the job: it must
-# contain `conclave` or `etcd`.
+# Alert rules for Prometheus. They work with any name of the job.
+#
+# etcd and other programs have metrics with the same names. A rule with such a metric applies only
+# to targets that also have `conclave_build_info`. The labels `cluster`, `namespace`, `service` and
+# `job` tell clusters apart.
+#
+# If all targets of a cluster vanish, no rule here fires. The chart adds `ConclaveClusterMissing`
+# for this case. Without the chart, add a rule such as `absent(conclave_build_info{job="JOB"})`.
 groups:
   - name: conclave
     rules:
       - alert: ConclaveMemberDown
-        expr: up{job=~".*(conclave|etcd).*"} == 0
+        # A target that is down has no metrics, so its past or its name must show that it is a member.
+        expr: >-
+          up == 0 and on (cluster, namespace, service, job, instance)
+          (last_over_time(conclave_build_info[7d]) or up{job=~".*conclave.*"})
         for: 3m
         labels:
           severity: critical
         annotations:
           summary: A member does not answer.
           description: "{{ $labels.instance }} has not answered for 3 minutes. When half of the members are down, the cluster stops."
+      - alert: ConclaveMemberMissing
+        # Prometheus has no target for a pod that is Pending or gone, but the other members miss it.
+        # The last two lines leave out the members that `ConclaveMemberDown` names.
+        expr: >-
+          max by (cluster, namespace, service, job, Remote) (etcd_network_active_peers
+          and on (cluster, namespace, service, job, instance) conclave_build_info) == 0
+          unless on (cluster, namespace, service, job, Remote) label_replace(last_over_time(etcd_server_id[7d])
+          and on (cluster, namespace, service, job, instance) up == 0, "Remote", "$1", "server_id", "(.*)")
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: No member reaches one of the members.
+          description: "Member {{ $labels.Remote }} has been missing for 3 minutes. `conclave status` names it. Its pod may be Pending or gone."
       - alert: ConclaveNoLeader
-        expr: etcd_server_has_leader == 0
+        expr: >-
+          etcd_server_has_leader == 0
+          and on (cluster, namespace, service, job, instance) conclave_build_info
         for: 1m
         labels:
           severity: critical
@@ -20,14 +45,18 @@ groups:
           summary: A member knows no leader.
           description: "{{ $labels.instance }} has had no leader for a minute, so it cannot serve writes or linearizable reads."
       - alert: ConclaveAlarm
-        expr: etcd_debugging_server_alarms > 0
+        expr: >-
+          etcd_debugging_server_alarms > 0
+          and on (cluster, namespace, service, job, instance) conclave_build_info
         labels:
           severity: critical
         annotations:
           summary: A member has an alarm.
           description: "Member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}. `etcdctl alarm list` shows all alarms."
       - alert: ConclaveManyLeaderChanges
-        expr: increase(etcd_server_leader_changes_seen_total[15m]) > 3
+        expr: >-
+          increase(etcd_server_leader_changes_seen_total[15m]) > 3
+          and on (cluster, namespace, service, job, instance) conclave_build_info
         for: 5m
         labels:
           severity: warning
@@ -35,7 +64,9 @@ groups:
           summary: The leader changes often.
           description: "{{ $labels.instance }} has seen {{ $value | humanize }} leader changes in 15 minutes. Check the latency of disks and network, and the load of the processors."
       - alert: ConclaveSlowDisk
-        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
+        expr: >-
+          histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
+          and on (cluster, namespace, service, job, instance) conclave_build_info
         for: 10m
         labels:
           severity: warning
@@ -43,7 +74,9 @@ groups:
           summary: The disk of the log is slow.
           description: "On {{ $labels.instance }}, 1 % of the syncs take longer than {{ $value | humanizeDuration }}. This should be less than 10 ms."
       - alert: ConclaveSlowNetwork
-        expr: histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket[5m])) > 0.15
+        expr: >-
+          histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket[5m])) > 0.15
+          and on (cluster, namespace, service, job, instance) conclave_build_info
         for: 10m
         labels:
           severity: warning
@@ -55,6 +88,7 @@ groups:
         expr: >-
           sum without (grpc_code, grpc_method, grpc_service, grpc_type) (rate(grpc_server_handled_total{grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
           / sum without (grpc_code, grpc_method, grpc_service, grpc_type) (rate(grpc_server_handled_total[5m])) > 0.05
+          and on (cluster, namespace, service, job, instance) conclave_build_info
         for: 10m
         labels:
           severity: warning
@@ -62,7 +96,9 @@ groups:
           summary: Many requests fail.
           description: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of all requests with an error."
       - alert: ConclaveSpaceLow
-        expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.8
+        expr: >-
+          etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.8
+          and on (cluster, namespace, service, job, instance) conclave_build_info
         for: 10m
         labels:
           severity: critical
@@ -81,8 +117,8 @@ groups:
       - alert: ConclaveStoresWithoutLeader
         # A member that is cut off sees no quorum, although the leader has one.
         expr: >-
-          max by (cluster, namespace, job, store) (conclave_store_problem{problem="no-quorum",store!="default"})
-          unless max by (cluster, namespace, job, store) (conclave_store_is_leader == 1 unless ignoring (problem) conclave_store_problem{problem="no-quorum"})
+          max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="no-quorum",store!="default"})
+          unless max by (cluster, namespace, service, job, store) (conclave_store_is_leader == 1 unless ignoring (problem) conclave_store_problem{problem="no-quorum"})
         for: 1m
         labels:
           severity: critical
@@ -90,7 +126,7 @@ groups:
           summary: A store has no quorum.
           description: "The store {{ $labels.store }} accepts no writes. Start the members that `conclave status` names, or repair the network."
       - alert: ConclaveStoresLackReplicas
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="missing-replicas",store!="default"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="missing-replicas",store!="default"})
         for: 15m
         labels:
           severity: warning
@@ -98,7 +134,7 @@ groups:
           summary: A store lacks replicas.
           description: "The store {{ $labels.store }} has too few replicas. Start the members that are down, or remove them."
       - alert: ConclaveMemberCatchesUpSlowly
-        expr: count by (cluster, namespace, job, instance) (conclave_store_problem{problem="catching-up"})
+        expr: count by (cluster, namespace, service, job, instance) (conclave_store_problem{problem="catching-up"})
         for: 15m
         labels:
           severity: warning
@@ -106,28 +142,28 @@ groups:
           summary: A member has not caught up since its start.
           description: "Replicas on {{ $labels.instance }} are behind. Stop no other member, and check the network and the disks."
       - alert: ConclaveMemberSick
-        expr: count by (cluster, namespace, job, instance, reason) (conclave_unfit_replicas)
+        expr: count by (cluster, namespace, service, job, instance, reason) (conclave_unfit_replicas)
         labels:
           severity: warning
         annotations:
           summary: A member is sick.
           description: "{{ $labels.instance }} is sick: {{ $labels.reason }}. Fit members serve its clients. Stop no other member, and run `conclave status`."
       - alert: ConclaveStoresAlarm
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="full",store!="default"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="full",store!="default"})
         labels:
           severity: critical
         annotations:
           summary: A store is full.
           description: "The store {{ $labels.store }} refuses new data (alarm NOSPACE). Delete keys and compact, or run `conclave store set {{ $labels.store }} --quota-bytes=BYTES`."
       - alert: ConclaveStoreCorrupt
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="corrupt",store!="default"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="corrupt",store!="default"})
         labels:
           severity: critical
         annotations:
           summary: A store is corrupt.
           description: "The store {{ $labels.store }} has the alarm CORRUPT. See docs/operations/hash-checks.md."
       - alert: ConclaveStoresSpaceLow
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="almost-full",store!="default"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="almost-full",store!="default"})
         for: 10m
         labels:
           severity: warning
@@ -145,8 +181,8 @@ groups:
       - alert: ConclaveArchiveLags
         # A single replica can have missed the news of an upload.
         expr: >-
-          count by (cluster, namespace, job, store) (conclave_store_problem{problem="archive-lags"})
-          >= count by (cluster, namespace, job, store) (conclave_store_archive_lag_seconds)
+          count by (cluster, namespace, service, job, store) (conclave_store_problem{problem="archive-lags"})
+          >= count by (cluster, namespace, service, job, store) (conclave_store_archive_lag_seconds)
         for: 5m
         labels:
           severity: warning
@@ -162,14 +198,14 @@ groups:
           summary: A member cannot use the archive.
           description: "Check the bucket, and the credentials of {{ $labels.instance }}."
       - alert: ConclaveArchiveGap
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="archive-gap"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="archive-gap"})
         labels:
           severity: warning
         annotations:
           summary: The archive of a store has a new gap.
           description: "Some moments of the store {{ $labels.store }} cannot be restored. `conclave archive list` shows them."
       - alert: ConclaveArchiveDiffers
-        expr: max by (cluster, namespace, job) (conclave_store_problem{problem="archive-differs"})
+        expr: max by (cluster, namespace, service, job) (conclave_store_problem{problem="archive-differs"})
         for: 10m
         labels:
           severity: warning
@@ -185,7 +221,7 @@ groups:
           summary: A replica is damaged.
           description: "The replica of the store {{ $labels.store }} on {{ $labels.instance }} was damaged. Check the disk. If the cluster does not rebuild the replica, see docs/operations/damage.md."
       - alert: ConclaveStoreRefusesRequests
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="refusals"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="refusals"})
         for: 5m
         labels:
           severity: warning
@@ -193,21 +229,21 @@ groups:
           summary: A limit refuses requests of a store.
           description: "The store {{ $labels.store }} has hit a limit for 5 minutes. `conclave status` names the limit and the remedy."
       - alert: ConclaveCredentialsExpire
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="credentials-expire",store!="default"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="credentials-expire",store!="default"})
         labels:
           severity: warning
         annotations:
           summary: Credentials of a store expire soon.
           description: "Credentials of the store {{ $labels.store }} expire within 30 days. Give its clients new ones, and revoke the old ones."
       - alert: ConclaveCredentialsExpired
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="credentials-expired",store!="default"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="credentials-expired",store!="default"})
         labels:
           severity: critical
         annotations:
           summary: Credentials of a store have expired.
           description: "Credentials of the store {{ $labels.store }} have expired. Give its clients new ones, and revoke the old ones."
       - alert: ConclaveFollowingStopped
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="following-stopped",store!="default"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="following-stopped",store!="default"})
         for: 5m
         labels:
           severity: warning
@@ -215,7 +251,7 @@ groups:
           summary: A store no longer follows its source.
           description: "The store {{ $labels.store }} does not hear from its source. Run `conclave store create {{ $labels.store }} --from=ENDPOINTS` again."
       - alert: ConclaveStoreIncomplete
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="incomplete",store!="default"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="incomplete",store!="default"})
         for: 60m
         labels:
           severity: warning
@@ -260,7 +296,9 @@ groups:
           summary: A transaction across stores does not end.
           description: "A store that {{ $labels.instance }} leads has waited for {{ $value | humanizeDuration }} for the outcome of a transaction, and its keys are locked. `conclave txn list` names the store that must decide: it has no leader."
       - alert: ConclaveFewFilesLeft
-        expr: os_fd_used / os_fd_limit > 0.8
+        expr: >-
+          os_fd_used / os_fd_limit > 0.8
+          and on (cluster, namespace, service, job, instance) conclave_build_info
         for: 10m
         labels:
           severity: warning
@@ -268,14 +306,14 @@ groups:
           summary: The limit of open files is near.
           description: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors. At the limit, new clients wait."
       - alert: ConclaveStoreLost
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="lost"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="lost"})
         labels:
           severity: critical
         annotations:
           summary: A store has lost all its replicas.
           description: "The settings of the store {{ $labels.store }} stay for 24 hours. See docs/operations/way-back.md."
       - alert: ConclaveCredentialsOutdated
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="credentials-outdated"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="credentials-outdated"})
         for: 15m
         labels:
           severity: warning
@@ -298,9 +336,9 @@ groups:
           description: "New connections to the {{ $labels.port }} port of {{ $labels.instance }} then fail. Renew the certificate."
       - alert: ConclaveBackupMissing
         expr: >-
-          (max by (cluster, namespace, job, store) (conclave_store_health)
-          unless max by (cluster, namespace, job, store) (conclave_store_backup_age_seconds))
-          and on (cluster, namespace, job) conclave_backup_interval_seconds
+          (max by (cluster, namespace, service, job, store) (conclave_store_health)
+          unless max by (cluster, namespace, service, job, store) (conclave_store_backup_age_seconds))
+          and on (cluster, namespace, service, job) conclave_backup_interval_seconds
         for: 60m
         labels:
           severity: warning
@@ -309,8 +347,8 @@ groups:
           description: "No member saves the store {{ $labels.store }}. Give all members --backup-dir."
       - alert: ConclaveBackupOld
         expr: >-
-          min by (cluster, namespace, job, store) (conclave_store_backup_age_seconds)
-          > on (cluster, namespace, job) group_left () 2 * max by (cluster, namespace, job) (conclave_backup_interval_seconds)
+          min by (cluster, namespace, service, job, store) (conclave_store_backup_age_seconds)
+          > on (cluster, namespace, service, job) group_left () 2 * max by (cluster, namespace, service, job) (conclave_backup_interval_seconds)
         for: 15m
         labels:
           severity: warning
@@ -334,10 +372,10 @@ groups:
           summary: A disk is 80 % full.
           description: >-
             The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full. Its largest stores:
-            {{- range printf "sort_desc(topk(3, conclave_store_size_bytes{instance=%q}))" $labels.instance | query }}
+            {{- range printf "sort_desc(topk(3, conclave_store_size_bytes{namespace=%q,instance=%q}))" $labels.namespace $labels.instance | query }}
             {{ .Labels.store }} ({{ .Value | humanize1024 }}B){{ end }}
       - alert: ConclaveNoSpareRoom
-        expr: max by (cluster, namespace, job) (conclave_disk_shortage_bytes) > 0
+        expr: max by (cluster, namespace, service, job) (conclave_disk_shortage_bytes) > 0
         for: 15m
         labels:
           severity: warning
@@ -345,14 +383,14 @@ groups:
           summary: The other nodes could not take over the replicas of a lost one.
           description: "Up to {{ $value | humanize1024 }}B would find no room. Add a node, or enlarge the disks."
       - alert: ConclaveStoreOutgrowsDisk
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="outgrows-disk"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="outgrows-disk"})
         labels:
           severity: critical
         annotations:
           summary: A store would fill a disk, and refuses new data.
           description: "Compact the store {{ $labels.store }}, enlarge the disks, or add nodes."
       - alert: ConclaveStoreOutsidePool
-        expr: max by (cluster, namespace, job, store) (conclave_store_problem{problem="outside-pool"})
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="outside-pool"})
         for: 30m
         labels:
           severity: warning

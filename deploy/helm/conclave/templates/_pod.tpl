@@ -42,6 +42,15 @@ env:
   {{- include "conclave.settings" . | nindent 2 }}
 {{- end -}}
 
+{{- /* A ResourceQuota refuses a container without requests and limits. `helm upgrade --reuse-values`
+leaves out the setting if the installed chart did not have it. */ -}}
+{{- define "conclave.jobResources" -}}
+{{- with (.Values.jobs).resources -}}
+resources:
+  {{- toYaml . | nindent 2 }}
+{{- end -}}
+{{- end -}}
+
 {{- /* The variables with which a job runs a command as the administrator. */ -}}
 {{- define "conclave.administrator" -}}
 {{- $name := include "conclave.fullname" . -}}

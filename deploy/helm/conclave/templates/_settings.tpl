@@ -102,6 +102,11 @@ the prefix CONCLAVE_ in extraEnvVars overrides them. */ -}}
   value: "true"
 {{- end }}
 {{- end }}
+{{- /* In the earlier steps, some members still present certificates without this name. */}}
+{{- if and (include "conclave.memberName" .) (eq (include "conclave.peerAuthority" .) "separate") }}
+- name: ETCD_PEER_CERT_ALLOWED_HOSTNAME
+  value: {{ include "conclave.memberName" . }}
+{{- end }}
 {{- with .Values.zoneLabel }}
 - name: CONCLAVE_ZONE
   valueFrom:

@@ -48,6 +48,20 @@ metadata:
   {{- end }}
 spec:
   {{- $.Files.Get "files/alerts.yaml" | nindent 2 }}
+    {{- if $.Values.metrics.serviceMonitor.enabled }}
+    {{- $name := include "conclave.fullname" $ }}
+    - name: {{ $name }}-targets
+      rules:
+        # Prometheus has no target for a pod that is Pending or gone.
+        - alert: ConclaveClusterMissing
+          expr: absent(conclave_build_info{namespace={{ quote $.Release.Namespace }},service="{{ $name }}-headless"})
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: Prometheus reaches no member.
+            description: Check the pods of {{ $name }}. If they run, check that networkPolicy.metricsFrom admits Prometheus.
+    {{- end }}
     {{- with .rules }}
     - name: {{ include "conclave.fullname" $ }}
       rules:

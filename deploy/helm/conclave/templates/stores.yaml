@@ -35,6 +35,7 @@ spec:
           securityContext:
             {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 12 }}
           {{- end }}
+          {{- include "conclave.jobResources" . | nindent 10 }}
           args: [store, apply, --file, /etc/conclave/stores/stores.yaml{{ if .Values.pruneStores }}, --prune{{ end }}]
           env:
             {{- include "conclave.administrator" . | nindent 12 }}

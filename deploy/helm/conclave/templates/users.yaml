@@ -35,6 +35,7 @@ spec:
           securityContext:
             {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 12 }}
           {{- end }}
+          {{- include "conclave.jobResources" . | nindent 10 }}
           env:
             - name: URL
               value: {{ include "conclave.scheme" .Values.auth.client }}://{{ $name }}.{{ .Release.Namespace }}.svc:{{ .Values.service.ports.client }}/v3/auth
