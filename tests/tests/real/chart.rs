@@ -8,6 +8,8 @@ use conclave_tls::{Authority, Subject};
 use serde_json::{Value as Json, json};
 use xtask::workspace;
 
+use crate::disturbances::problems_in;
+use crate::plain_watches::{PlainWatches, Pod, WATCH};
 use crate::pods::{NAME, PODS, Pods};
 use crate::programs::{CURL, from_conda};
 use crate::yaml::{list, parse, word};
@@ -32,11 +34,13 @@ struct Release {
 impl Release {
     /// A release with certificates on both ports, users and back-ups.
     fn secured(backup_claim: &str) -> Result<Self> {
-        let (pods, authority) = (Pods::new()?, Authority::new("authority")?);
+        let pods = Pods::new()?;
         let names = [format!("*.{PODS}"), NAME.to_owned(), format!("{NAME}.prod.svc")];
         for (secret, names) in [("client", &names[..]), ("peer", &names[..1])] {
-            let (made, dir) =
-                (authority.issue(&Subject::new(secret, names))?, pods.volume(secret)?);
+            // A store can have its own clients only if each port has its own authority.
+            let authority = Authority::new(&format!("{secret}-ca"))?;
+            let made = authority.issue(&Subject::new(secret, names))?;
+            let dir = pods.volume(secret)?;
             fs::write(dir.join("ca.crt"), authority.certificate())?;
             fs::write(dir.join("cert.pem"), made.certificate)?;
             fs::write(dir.join("key.pem"), made.key)?;
@@ -63,6 +67,11 @@ impl Release {
 
     /// Carries out a command line with `helm install` or `helm upgrade`.
     fn helm(&mut self, line: &str) -> Result<()> {
+        let objects = self.render(line)?;
+        self.pods.apply(&objects).with_context(|| line.to_owned())
+    }
+
+    fn render(&self, line: &str) -> Result<Vec<Json>> {
         let values = tempfile::NamedTempFile::new()?;
         fs::write(values.path(), self.values.to_string())?;
         let arguments = line.splitn(3, ' ').last().unwrap_or_default();
@@ -70,8 +79,7 @@ impl Release {
         let mut helm = Command::new("sh");
         helm.arg("-c").arg(format!("\"$0\" template --namespace prod {arguments}"));
         helm.arg(from_conda("helm", "kubernetes-helm")?).arg(values.path());
-        let objects = parse(&output(helm.current_dir(workspace::root()))?)?;
-        self.pods.apply(&objects).with_context(|| line.to_owned())
+        parse(&output(helm.current_dir(workspace::root()))?)
     }
 
     fn conclave(&self, line: &str) -> Result<Json> {
@@ -234,5 +242,84 @@ fn the_job_creates_and_prunes_the_stores_of_the_values() -> Result<()> {
     release.helm(UPGRADE)?;
     let all = release.conclave("store list")?;
     ensure!(all["default_closed"] == true && word(&all, "/stores/2/state") == "deleted", "{all}");
+    Ok(())
+}
+
+/// With four members, one pod has no replica of the store, and forwards its watch to a pod that
+/// restarts.
+#[test]
+fn a_rollout_ends_a_plain_watch_only_with_its_pod() -> Result<()> {
+    let mut release = Release::secured("")?;
+    release.values["replicaCount"] = json!(4);
+    release.values["backup"] = json!({});
+    let shop = Authority::new("shop")?;
+    let tenant = shop.issue_client(&Subject::new("", [""; 0]))?;
+    fs::write(release.pods.volume("client")?.join("tenant.crt"), tenant.certificate)?;
+    fs::write(release.pods.volume("client")?.join("tenant.key"), tenant.key)?;
+    release.tls = "--cacert /etc/conclave/client/ca.crt --cert /etc/conclave/client/tenant.crt \
+                   --key /etc/conclave/client/tenant.key";
+    release.values["stores"] = json!([{ "name": "a", "client-ca": shop.certificate() }]);
+    release.helm(UPGRADE)?;
+    let at_pod = |number| {
+        let url = format!("https://{NAME}-{number}.{PODS}:2379/v3/watch");
+        let mut words = vec!["curl"];
+        words.extend(CURL.into_iter().chain(release.tls.split(' ')).chain(WATCH));
+        words.push(&url);
+        let mut life = Command::new("cat");
+        life.arg(release.pods.life_file(number));
+        anyhow::Ok(Pod { watch: release.pods.command(&words)?, life })
+    };
+    let dir = crate::directory()?;
+    let watches = PlainWatches::start(dir.path(), (0..4).map(at_pod).collect::<Result<_>>()?);
+    let put = json!({ "key": "L3dhdGNoZWQvYQ==" });
+    watches.report(|| release.post("a", "", "kv/put", &put).map(drop))?;
+    release.helm(UPGRADE)?;
+    let counts = watches.report(|| release.post("a", "", "kv/put", &put).map(drop))?;
+    ensure!(counts.values().sum::<usize>() >= 4, "some watches have seen no restart: {counts:?}");
+    let problems = problems_in("rollout", counts, &[]);
+    ensure!(problems.is_empty(), "{}", problems.join("\n"));
+    Ok(())
+}
+
+/// cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. The peer port
+/// then trusts all issuers of the company, so this test lets the root sign all certificates.
+#[test]
+fn the_peer_port_refuses_other_certificates_of_the_company() -> Result<()> {
+    let secure = json!({ "secureTransport": true });
+    let values = json!({
+        "auth": { "client": secure, "peer": secure },
+        "certManager": {
+            "enabled": true,
+            "issuerRef": { "name": "clients" },
+            "peerIssuerRef": { "name": "members" },
+        },
+    });
+    let mut release = Release { pods: Pods::new()?, values, password: "", tls: "" };
+    let company = Authority::new("company")?;
+    let write = |secret: &str, file: &str, names: Vec<&str>| {
+        let made = company.issue(&Subject::new("", names))?;
+        let dir = release.pods.volume(secret)?;
+        fs::write(dir.join("ca.crt"), company.certificate())?;
+        fs::write(dir.join(format!("{file}.crt")), made.certificate)?;
+        anyhow::Ok(fs::write(dir.join(format!("{file}.key")), made.key)?)
+    };
+    for object in release.render(UPGRADE)?.iter().filter(|object| object["kind"] == "Certificate") {
+        let names = list(object, "/spec/dnsNames").iter().map(|name| word(name, ""));
+        write(word(object, "/spec/secretName"), "tls", names.collect())?;
+    }
+    write(&format!("{NAME}-client-tls"), "employee", Vec::new())?;
+    release.helm(UPGRADE)?;
+    // The peer port speaks no HTTP, so curl always fails. Only a refusal causes an alert of TLS.
+    for (file, is_member) in [("peer/tls", true), ("client/tls", false), ("client/employee", false)]
+    {
+        let line = format!(
+            "--max-time 10 --cacert /etc/conclave/peer/ca.crt --cert /etc/conclave/{file}.crt \
+             --key /etc/conclave/{file}.key https://{NAME}-1.{PODS}:2380"
+        );
+        let curl = ["curl"].into_iter().chain(CURL).chain(line.split(' '));
+        let Err(error) = release.pods.exec(curl) else { anyhow::bail!("{file} gets a page") };
+        let said = error.root_cause().to_string();
+        ensure!(said.contains("alert") != is_member, "{file}: {said}");
+    }
     Ok(())
 }

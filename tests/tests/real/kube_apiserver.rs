@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use conclave_tests::trial::Trial;
 use serde_json::json;
 use xtask::server::Ports;
 
@@ -14,7 +15,7 @@ use crate::disturbances::{Counts, Program, Writer, cluster, disturb};
 use crate::sandbox::{Process, for_store};
 use crate::{directory, output, pages, programs};
 
-const STORE: &str = "kubernetes";
+pub(crate) const STORE: &str = "kubernetes";
 pub(crate) const MAPS: &str = "api/v1/namespaces/default/configmaps";
 
 struct Kubernetes {
@@ -60,16 +61,15 @@ pub(crate) fn request(certificates: &Path, port: u16, path: &str) -> Result<Comm
     Ok(curl)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
+/// Creates the store as the manual says, and starts an API server on `port`. Returns when it is
+/// ready.
+pub(crate) async fn start(trial: &Trial, dir: &Path, port: u16, more: &[&str]) -> Result<Process> {
     let program = programs::from_conda("kube-apiserver", "kubernetes-server")?;
-    let (dir, port) = (directory()?, Ports::free(1)[0].client);
-    let mut command = for_store(dir.path(), STORE)?;
-    let mut trial = cluster(&[]).await?;
+    let mut command = for_store(dir, STORE)?;
     let certificates = trial.certificates()?.path("");
-    let printed = pages::create_store(&trial, STORE, dir.path()).await?;
+    let printed = pages::create_store(trial, STORE, dir).await?;
     let flags: Vec<_> = printed.split_whitespace().filter(|it| it.starts_with("--etcd-")).collect();
-    let files = flags[1..].join("\n").replace(&format!("{}/", dir.path().display()), "");
+    let files = flags[1..].join("\n").replace(&format!("{}/", dir.display()), "");
     ensure!(pages::block(STORE, "text")?.contains(&files), "the page lacks {files}");
     command.arg(&program).args(flags).args(["--secure-port", &port.to_string()]);
     for (flag, file) in [
@@ -83,13 +83,21 @@ async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
     }
     command.args(["--bind-address=127.0.0.1", "--advertise-address=127.0.0.1"]);
     command.args(["--endpoint-reconciler-type=none", "--service-cluster-ip-range=192.0.2.0/24"]);
-    command.arg("--service-account-issuer=https://localhost");
-    let mut server = Process::start(&mut command, dir.path().join("server.log"))?;
+    command.arg("--service-account-issuer=https://localhost").args(more);
+    let mut server = Process::start(&mut command, dir.join("server.log"))?;
     for path in ["readyz", "api/v1/namespaces/default"] {
         server.wait_until("it is ready", |_| output(&mut request(&certificates, port, path)?))?;
     }
     print!("{}", output(Command::new(program).arg("--version"))?);
+    Ok(server)
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
+    let (dir, port) = (directory()?, Ports::free(1)[0].client);
+    let mut trial = cluster(&[]).await?;
+    let certificates = trial.certificates()?.path("");
+    let server = start(&trial, dir.path(), port, &[]).await?;
     let mut watch = request(&certificates, port, &format!("{MAPS}?watch=true"))?;
     let watch = Process::start(&mut watch, dir.path().join("watch.log"))?;
     let writer = Writer::start(move |number| {

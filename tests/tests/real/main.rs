@@ -7,12 +7,14 @@
 mod chart;
 mod clients;
 mod disturbances;
+mod full_store;
 mod go_client;
 mod kube_apiserver;
 mod kubernetes;
 mod moving_in;
 mod pages;
 mod patroni;
+mod plain_watches;
 mod platforms;
 mod pods;
 mod programs;

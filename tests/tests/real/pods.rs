@@ -90,6 +90,7 @@ impl Pods {
         (running..wanted).try_for_each(|number| self.start(number))?;
         (running..wanted).try_for_each(|number| self.probe(number))?;
         for number in (0..running).rev() {
+            fs::remove_file(self.life_file(number))?;
             self.members.remove(&number).context("no such member")?.stop()?;
             self.start(number)?;
             self.probe(number)?;
@@ -115,11 +116,16 @@ impl Pods {
 
     /// Runs a command in the container of the first member, like `kubectl exec`.
     pub(crate) fn exec<'a>(&self, words: impl IntoIterator<Item = &'a str>) -> Result<String> {
+        let words = Vec::from_iter(words);
+        output(&mut self.command(&words)?).with_context(|| format!("{words:?}"))
+    }
+
+    /// The command that [`exec`](Self::exec) runs. It outlives a restart of the member.
+    pub(crate) fn command(&self, words: &[&str]) -> Result<Command> {
         let pod = &self.set["spec"]["template"];
         let mut container = pod["spec"]["containers"][0].clone();
-        container["command"] = words.into_iter().collect();
-        output(&mut self.container(0, pod, &container)?)
-            .with_context(|| container["command"].to_string())
+        container["command"] = words.iter().copied().collect();
+        self.container(0, pod, &container)
     }
 
     fn start(&mut self, number: usize) -> Result<()> {
@@ -129,8 +135,15 @@ impl Pods {
         }
         let mut command = self.container(number, pod, &pod["spec"]["containers"][0])?;
         let log = self.dir.path().join(format!("{NAME}-{number}.log"));
-        self.members.insert(number, Process::start(&mut command, log)?);
+        let member = Process::start(&mut command, log)?;
+        fs::write(self.life_file(number), member.child.id().to_string())?;
+        self.members.insert(number, member);
         Ok(())
+    }
+
+    /// A file with the process id of a member. A rollout removes it before it stops the member.
+    pub(crate) fn life_file(&self, number: usize) -> PathBuf {
+        self.dir.path().join(format!("{NAME}-{number}.pid"))
     }
 
     /// Waits until a member passes its probes.

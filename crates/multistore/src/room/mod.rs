@@ -104,7 +104,7 @@ fn measure(directory: &Path) -> Option<Disk> {
     // The tests must also pass on a machine whose disk is crowded.
     if cfg!(feature = "testing")
         && conclave_platform::is_system()
-        && std::env::var_os("CONCLAVE_TEST_EMPTY_DISK").is_some()
+        && std::env::var_os("CONCLAVE_TEST_EMPTY_DISK").is_some_and(|value| value != "0")
     {
         disk.used_bytes = 0;
     }

@@ -103,6 +103,26 @@ impl Kubernetes {
         Ok(this)
     }
 
+    /// Gives the namespace a ResourceQuota with room for five members and a job. Kubernetes then
+    /// refuses each pod with a container that lacks a request or a limit.
+    pub(super) fn limit_namespace(&self) -> Result<()> {
+        let hard = json!({
+            "requests.cpu": "1", "requests.memory": "3Gi",
+            "limits.cpu": "12", "limits.memory": "3Gi"
+        });
+        self.apply(&json!({
+            "apiVersion": "v1",
+            "kind": "ResourceQuota",
+            "metadata": { "name": "proof" },
+            "spec": { "hard": hard },
+        }))?;
+        eventually_within(PATIENCE, "the quota refuses a pod without resources", || {
+            let said = format!("{:?}", self.kubectl("run bare --image=none --dry-run=server"));
+            ensure!(said.contains("must specify"), "{said}");
+            Ok(())
+        })
+    }
+
     pub(super) fn dir(&self) -> &Path {
         self.dir.path()
     }

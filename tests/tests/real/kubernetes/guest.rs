@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use xtask::workspace;
 
-use super::{TENANT_PORT, images};
+use super::{POD_PORTS, TENANT_PORT, images};
 use crate::output;
 use crate::programs::{from_conda, required};
 
@@ -68,8 +68,8 @@ pub(super) fn build(dir: &Path, kubeconfig: &str) -> Result<Vec<String>> {
     output(format.args(["disk", "16G"]).current_dir(dir))?;
     fs::remove_dir_all(&root)?;
 
-    let forwards =
-        [KUBELET_PORT, TENANT_PORT].map(|at| format!("hostfwd=tcp:127.0.0.1:{at}-:{at}"));
+    let ports = [KUBELET_PORT, TENANT_PORT].into_iter().chain(POD_PORTS);
+    let forwards = Vec::from_iter(ports.map(|at| format!("hostfwd=tcp:127.0.0.1:{at}-:{at}")));
     // The kernel needs no module for an NVMe disk. The proof cuts no power, so it skips the syncs.
     let machine = format!(
         "-nodefaults -nographic -no-reboot -serial stdio -accel tcg -cpu max,la57=off \

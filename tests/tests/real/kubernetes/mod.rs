@@ -19,8 +19,9 @@ use self::cert_manager::{CertManager, ISSUER};
 use self::control_plane::{Kubernetes, NAMESPACE};
 use crate::disturbances::{Program as _, problems_in};
 use crate::go_client::Clients;
+use crate::plain_watches::{PlainWatches, Pod, WATCH};
 use crate::pods::{NAME, PODS};
-use crate::programs::{self, from_conda};
+use crate::programs::{self, CURL, from_conda, required};
 use crate::yaml::{list, word};
 use crate::{eventually_within, output};
 
@@ -28,6 +29,8 @@ use crate::{eventually_within, output};
 const PATIENCE: Duration = Duration::from_secs(600);
 /// The node port of the service for clients.
 const TENANT_PORT: u16 = 32379;
+/// The node ports that lead to one pod each. These pods stay members during the whole proof.
+const POD_PORTS: [u16; 3] = [32380, 32381, 32382];
 const LOGIN: &str = "--user=root:secret";
 
 struct Release {
@@ -41,6 +44,7 @@ impl Release {
     /// authority, as in an installation of version 0.1.2.
     fn install() -> Result<Self> {
         let kubernetes = Kubernetes::start()?;
+        kubernetes.limit_namespace()?;
         let cert_manager = CertManager::install(&kubernetes)?;
         let (company, shop) = (cert_manager.authority(), Authority::new("shop")?);
         fs::write(kubernetes.dir().join("ca.crt"), company.certificate())?;
@@ -62,7 +66,9 @@ impl Release {
             },
             "stores": [{ "name": "shop", "client-ca": shop.certificate() }],
             "service": { "type": "NodePort", "nodePorts": { "client": TENANT_PORT } },
-            "resources": { "limits": { "memory": "512Mi" } },
+            "resources": {
+                "requests": { "cpu": "100m" }, "limits": { "cpu": "2", "memory": "512Mi" }
+            },
             // All pods share two emulated processors, which are many times slower than real ones.
             "extraEnvVars": [
                 { "name": "CONCLAVE_BCRYPT_COST", "value": "4" },
@@ -119,6 +125,33 @@ impl Release {
         command.args(["-clients=3", "-pause=1s", "-reopen=5s"]);
         command.arg(format!("https://localhost:{TENANT_PORT}"));
         Clients::spawn(command)
+    }
+
+    /// Gives each of the first pods a service of its own, and watches the tenant's keys through it.
+    fn start_plain_watches(&self) -> Result<PlainWatches> {
+        let mut pods = Vec::new();
+        for (number, port) in POD_PORTS.into_iter().enumerate() {
+            let pod = format!("{NAME}-{number}");
+            self.kubernetes.apply(&json!({
+                "apiVersion": "v1",
+                "kind": "Service",
+                "metadata": { "name": format!("only-{pod}") },
+                "spec": {
+                    "type": "NodePort",
+                    "selector": { "statefulset.kubernetes.io/pod-name": pod },
+                    "ports": [{ "port": 2379, "nodePort": port }],
+                },
+            }))?;
+            let mut watch = self.kubernetes.command(&required("curl", "curl")?);
+            watch.args(CURL).args(WATCH).args(["--connect-timeout", "30", "--cacert", "ca.crt"]);
+            watch.args(["--cert", "tenant.crt", "--key", "tenant.key"]);
+            watch.arg(format!("https://localhost:{port}/v3/watch"));
+            let mut life = self.kubernetes.command(&from_conda("kubectl", "kubernetes-client")?);
+            life.args(["get", "pod", &pod]);
+            life.arg("--output=jsonpath={.metadata.uid} {.metadata.deletionTimestamp}");
+            pods.push(Pod { watch, life });
+        }
+        Ok(PlainWatches::start(self.kubernetes.dir(), pods))
     }
 
     fn etcdctl(&self, line: &str) -> Result<String> {
@@ -299,13 +332,16 @@ fn a_tenant_notices_no_planned_step() -> Result<()> {
     let began = Instant::now();
     let mut release = Release::install()?;
     let mut tenant = release.start_tenant()?;
+    let plain = release.start_plain_watches()?;
     let mut problems = Vec::new();
     for (name, step) in STEPS {
         let done = step(&mut release).and_then(|()| release.settle());
         done.with_context(|| format!("{name}:\n{}", release.describe()))?;
         let step = format!("{name}, until {} s", began.elapsed().as_secs());
-        let counts = tenant.report()?;
+        let mut counts = tenant.report()?;
         ensure!(counts.contains_key("watches"), "the tenant does not work: {counts:?}");
+        // The tenant's writes cause the events.
+        counts.extend(plain.report(|| Ok(())).context(name)?);
         problems.extend(problems_in(&step, counts, &[]));
         problems.extend(release.crashes()?.iter().map(|crash| format!("{step}: {crash}")));
     }
