@@ -157,11 +157,16 @@ impl Case<'_> {
         if !has_quorum(views) {
             let absent = views.iter().map(|view| view.absent(views)).min_by_key(BTreeSet::len);
             let absent = self.names.of(absent.unwrap_or_default());
+            let holders = views.iter().filter(|view| view.facts.replica.is_some());
+            let holders = self.names.of(holders.map(|view| view.member));
+            let others = if holders.is_empty() { "the other members" } else { &holders };
             return self.add(
                 Kind::NoQuorum,
                 format!("There is no quorum without the replicas on {absent}, so writes fail."),
-                "Start these members, or repair the network. Only if their data is lost, restore \
-                 it: see docs/operations/way-back.md.",
+                format!(
+                    "Start these members, or repair the network between them and {others}. Only \
+                     if their data is lost, restore it: see docs/operations/way-back.md."
+                ),
             );
         }
         let behind = views.iter().filter(|view| view.facts.is_catching_up);
@@ -265,7 +270,8 @@ impl Case<'_> {
     }
 
     /// Checks the disk and the back-ups of one member.
-    fn machine(&mut self, View { member, facts, .. }: &View) {
+    fn machine(&mut self, view: &View) {
+        let View { member, facts, .. } = view;
         let names = self.names;
         let member = || names.of([*member]);
         let stall = facts.replica.map_or(0, |replica| replica.disk_stall_seconds);
@@ -277,8 +283,11 @@ impl Case<'_> {
                  this member until its disk works.",
             );
         }
+        // If two of three members are down, the third judges itself unfit. But no fit member serves
+        // its clients, and its machine has the only replica that still runs.
         if let Some(reason) = &facts.sickness
             && !facts.is_catching_up
+            && (view.reaches_majority(self.views) || has_quorum(self.views))
         {
             self.add(
                 Kind::SickMember,

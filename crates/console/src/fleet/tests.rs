@@ -82,6 +82,22 @@ fn each_problem_has_its_kind_cause_and_remedy() {
             "warning sick-member",
             "is sick: its disk is full",
         ),
+        (
+            |all| {
+                stop(all, &[2, 3]);
+                all[0].facts.sickness = Some("its network does not reach a quorum".into());
+            },
+            "critical no-quorum",
+            "between them and n1.",
+        ),
+        // The others have a quorum, so the member that is cut off is the sick one.
+        (
+            |all| {
+                (all[2].facts.unreachable, all[2].facts.sickness) = (vec![1, 2], Some("x".into()))
+            },
+            "warning sick-member",
+            "n3 is sick",
+        ),
         (|all| all[1].facts.is_catching_up = true, "warning catching-up", "not caught up"),
         (|all| replica(&mut all[0]).missing_replicas = 1, "warning missing-replicas", "too few"),
         (|all| damage(&mut all[1]), "warning damaged-replica", "by itself"),
