@@ -97,7 +97,9 @@ impl ConsoleService {
             reader.authorize(caller, Access::Read { key: prefix, range_end: &range_end }).is_ok()
         };
         let sees_all = self.context.may_oversee(caller);
-        let is_default = id == DEFAULT.0;
+        // The users of a named store must not learn about other stores.
+        let own_name = self.node.stores.replicas().and_then(|replicas| replicas.name(id));
+        let is_shown = |name: &String| id == DEFAULT.0 || own_name.as_ref() == Some(name);
         let rates = |reads, writes| Rates { reads, writes };
         let prefixes = answers.iter().flat_map(|answer| &answer.prefixes);
         let prefixes = busiest(prefixes.map(|busy| {
@@ -108,7 +110,7 @@ impl ConsoleService {
             (busy.address.clone(), rates(busy.reads_per_second, busy.writes_per_second))
         }));
         let stores = answers.iter().flat_map(|answer| &answer.stores);
-        let stores = busiest(stores.filter(|_| sees_all && is_default).map(|busy| {
+        let stores = busiest(stores.filter(|busy| sees_all && is_shown(&busy.store)).map(|busy| {
             (busy.store.clone(), rates(busy.reads_per_second, busy.writes_per_second))
         }));
         let readable = prefixes.into_iter().filter(|(prefix, _)| is_readable(prefix));
