@@ -105,11 +105,12 @@ async fn answer(
     secret: &str,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Status> {
-    let (path, headers) = (request.uri().path(), request.headers());
-    match conclave_console::page::answer(request.method(), path, headers) {
-        Some(file) => Ok(file),
-        None if is_from_own_page(headers, secret) => relay.answer(request).await,
-        None => Err(Status::failed_precondition("Open the link that `conclave console` prints.")),
+    if conclave_console::page::serves(request.uri().path()) {
+        Ok(conclave_console::page::answer(request.map(Body::new)).await)
+    } else if is_from_own_page(request.headers(), secret) {
+        relay.answer(request).await
+    } else {
+        Err(Status::failed_precondition("Open the link that `conclave console` prints."))
     }
 }
 

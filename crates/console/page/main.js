@@ -3,9 +3,11 @@
 import { read, write } from './parts/address.js';
 import { show } from './parts/bytes.js';
 import { button, el } from './parts/dom.js';
+import { replace } from './parts/focus.js';
 import { problem } from './parts/problem.js';
-import { connection, readOnce } from './parts/request.js';
+import { connection, readOnce, repeat } from './parts/request.js';
 import * as session from './parts/session.js';
+import { update } from './parts/table.js';
 import * as busy from './views/busy.js';
 import * as cluster from './views/cluster.js';
 import * as fleet from './views/fleet.js';
@@ -22,6 +24,9 @@ const VIEWS = {
   cluster: { title: 'Cluster', open: cluster.open },
 };
 
+/** Seconds between two looks at the list of stores. */
+const SECONDS = 5;
+
 const main = document.getElementById('main');
 const place = document.getElementById('store');
 const select = place.querySelector('select');
@@ -36,7 +41,7 @@ function open(address) {
   shown = { view: address.view, store, close: new AbortController() };
   const current = shown;
   const { signal } = current.close;
-  main.replaceChildren();
+  replace(main);
   main.scrollTop = 0;
   const starting = (async () => start({ main, address, store, signal }))();
   starting.then(
@@ -44,7 +49,14 @@ function open(address) {
       current.move = opened?.move;
     },
     (failure) => {
-      if (!signal.aborted) main.replaceChildren(problem(failure, store, () => open(address)));
+      if (signal.aborted) return;
+      // An old link can name a member or a lease that is gone.
+      const href = write({ view: address.view, store: address.store });
+      const way = href !== write(address) && { label: 'Open the view from its start', href };
+      replace(
+        main,
+        problem(failure, store, () => open(address), way),
+      );
     },
   );
 }
@@ -56,6 +68,7 @@ function showFrame(address) {
     link.href = write({ view: link.dataset.view, store: address.store });
     link.ariaCurrent = link.dataset.view === address.view ? 'page' : null;
   }
+  if (place.hidden && hasStore && mayListStores) readStores();
   place.hidden = !hasStore;
   showStores(address.store ?? 'default');
   showUser(address.store ?? 'default');
@@ -71,18 +84,28 @@ function go() {
 }
 
 let stores = [];
+/** Only administrators of the cluster can list the stores. For others, the address names one. */
+let mayListStores = true;
 
 function showStores(chosen) {
   const names = [...new Set(['default', ...stores, chosen])];
-  select.replaceChildren(...names.map((name) => el('option', { selected: name === chosen }, name)));
+  update(
+    select,
+    names.map((name) => el('option', { selected: name === chosen }, name)),
+  );
 }
 
-/**
- * Only administrators of the cluster can list the stores. For others, the address names the store.
- */
 async function readStores() {
-  const answer = await readOnce('stores/list').catch(() => ({}));
-  stores = (answer.stores ?? []).filter(({ state }) => state === 'active').map(({ name }) => name);
+  const visit = session.visit();
+  try {
+    const { stores: all = [] } = await readOnce('stores/list');
+    if (visit.aborted) return;
+    stores = all.filter(({ state }) => state === 'active').map(({ name }) => name);
+    mayListStores = true;
+  } catch (failure) {
+    // The node logs each refusal, so the page asks again only after a login.
+    if (['login', 'denied'].includes(failure.kind)) mayListStores = false;
+  }
   showStores(shown.store);
 }
 
@@ -93,17 +116,22 @@ select.addEventListener('change', () => {
 /** The user as whom `conclave console` sends the requests of this page. */
 let userOfCommand = '';
 
+/** Shows the user of this store. The login of another store needs the button too. */
 function showUser(store) {
-  const name = session.user(store);
-  const logOut = () => {
-    session.logOut(store);
-    open(read(location.hash));
-  };
-  const content = name
-    ? [el('span', null, name), button('Log out', logOut, { class: 'quiet' })]
-    : [userOfCommand && el('span', null, userOfCommand)];
-  document.getElementById('user').replaceChildren(...content);
+  const name = [store, ...session.stores()].map(session.user).find(Boolean);
+  const label = name ?? userOfCommand;
+  update(document.getElementById('user'), [
+    label ? el('span', { title: label }, label) : null,
+    name ? button('Log out', session.logOut, { class: 'quiet' }) : null,
+  ]);
 }
+
+session.logins.addEventListener('leave', () => {
+  stores = [];
+  const address = read(location.hash);
+  showFrame(address);
+  open(address);
+});
 
 session.logins.addEventListener('change', () => {
   showUser(shown.store);
@@ -127,7 +155,7 @@ addEventListener('unhandledrejection', (event) => {
 
 addEventListener('hashchange', go);
 go();
-readStores();
+repeat(SECONDS, new AbortController().signal, () => mayListStores && !place.hidden && readStores());
 if (session.secret()) {
   userOfCommand = (await readOnce('console/caller', null).catch(() => ({}))).user ?? '';
   showUser(shown.store);

@@ -23,6 +23,7 @@ mod credentials;
 mod fleet;
 mod health;
 mod keys;
+pub mod kubernetes;
 mod lease_clients;
 mod leases;
 mod locks;

@@ -5,6 +5,8 @@
 //! inline scripts. So a script in the value of a key cannot run, even if the page renders the value
 //! as HTML by mistake.
 
+mod objects;
+
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
 
@@ -13,7 +15,7 @@ use http::header::{
     ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderMap, HeaderName,
     HeaderValue, IF_NONE_MATCH, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
-use http::{Method, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use tonic::body::Body;
 
@@ -44,10 +46,9 @@ static FILES: &[(&str, &[u8])] = files![
     "parts/dialog.js",
     "parts/diff.js",
     "parts/dom.js",
+    "parts/focus.js",
     "parts/json.js",
-    "parts/kubernetes.js",
     "parts/problem.js",
-    "parts/protobuf.js",
     "parts/request.js",
     "parts/rows.js",
     "parts/session.js",
@@ -124,36 +125,47 @@ pub fn is_served_with_metrics(path: &str) -> bool {
         "/v3/console/series",
         "/v3/auth/authenticate",
     ];
-    path.starts_with(FOLDER.trim_end_matches('/')) || calls.contains(&path)
+    serves(path) || calls.contains(&path)
 }
 
-fn plain(status: StatusCode, text: &'static str) -> Response<Body> {
-    let mut response = Response::new(Body::new(Full::new(Bytes::from_static(text.as_bytes()))));
+fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(text.into())));
     *response.status_mut() = status;
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(CONTENT_TYPE, kind);
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// Answers a request for a file of the console. Returns `None` if the path does not belong to the
-/// console.
-pub fn answer(method: &Method, path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
-    if path == FOLDER.trim_end_matches('/') {
-        let mut response = plain(StatusCode::FOUND, "see console/\n");
-        // A relative address also works behind a proxy that adds a prefix to the path.
-        response.headers_mut().insert(LOCATION, HeaderValue::from_static("console/"));
-        return Some(response);
+/// Whether a path belongs to the console.
+pub fn serves(path: &str) -> bool {
+    path.starts_with(FOLDER) || path == FOLDER.trim_end_matches('/')
+}
+
+/// Answers a request for a path that the console [`serves`].
+pub async fn answer(request: Request<Body>) -> Response<Body> {
+    match request.uri().path().strip_prefix(FOLDER) {
+        Some(objects::NAME) => objects::answer(request).await,
+        Some(name) => file(request.method(), name, request.headers()),
+        None => {
+            let mut response = plain(StatusCode::FOUND, "see console/\n");
+            // A relative address also works behind a proxy that adds a prefix to the path.
+            response.headers_mut().insert(LOCATION, HeaderValue::from_static("console/"));
+            response
+        }
     }
-    let name = path.strip_prefix(FOLDER)?;
+}
+
+fn file(method: &Method, name: &str, headers: &HeaderMap) -> Response<Body> {
     let name = if name.is_empty() { INDEX } else { name };
     let Some(at) = FILES.iter().position(|(known, _)| *known == name) else {
-        return Some(plain(StatusCode::NOT_FOUND, "404 page not found\n"));
+        return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     };
     // Answer `HEAD` like `GET`: hyper removes the body.
     if method != Method::GET && method != Method::HEAD {
         let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return Some(response);
+        return response;
     }
     let tag = &TAGS[at];
     let known = headers.get(IF_NONE_MATCH).and_then(|known| known.to_str().ok());
@@ -171,7 +183,7 @@ pub fn answer(method: &Method, path: &str, headers: &HeaderMap) -> Option<Respon
     headers.extend(HEADERS.map(|(name, value)| (Some(name), value)));
     headers.insert(ETAG, tag.clone());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type(name)));
-    Some(response)
+    response
 }
 
 #[cfg(test)]
@@ -206,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_browser_that_has_the_file_gets_no_content() {
-        let ask = |headers: &HeaderMap| answer(&Method::GET, FOLDER, headers).unwrap();
+        let ask = |headers: &HeaderMap| file(&Method::GET, "", headers);
         let first = ask(&HeaderMap::new());
         assert_eq!(first.status(), 200);
         let mut known = HeaderMap::new();

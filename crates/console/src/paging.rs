@@ -67,7 +67,8 @@ pub(super) fn page_of_key(key: &[u8]) -> String {
 }
 
 /// Reads the parameter `page` of a list whose pages are identified by a revision and a key. Returns
-/// `None` for the first page.
+/// `None` for the first page. The page's list of keys also writes this form, with the revision 0,
+/// to read some rows again.
 pub(super) fn revision_and_key(page: &str) -> Result<Option<(i64, Bytes)>, Status> {
     if page.is_empty() {
         return Ok(None);

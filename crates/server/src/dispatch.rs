@@ -386,11 +386,8 @@ impl Dispatch {
         {
             return refusal;
         }
-        if has_console
-            && let Some(file) =
-                page::answer(request.method(), request.uri().path(), request.headers())
-        {
-            return file;
+        if has_console && page::serves(request.uri().path()) {
+            return page::answer(request.map(Body::new)).await;
         }
         if is_call && let Some(refusal) = access.refuse_foreign_page(&request) {
             return refusal;

@@ -9,7 +9,7 @@ use serde_json::json;
 use xtask::gateway::encoded as base64;
 use xtask::server::Ports;
 
-use crate::site::{Nodes, Site};
+use crate::site::{Nodes, PHONE, Site, checks};
 
 /// Creates the user `root`, and the user `ann`, who can only read the keys `app/…`.
 pub(crate) fn create_users(site: &Site) -> Result<()> {
@@ -85,7 +85,126 @@ fn a_closed_default_asks_for_a_login_that_also_opens_protected_stores() -> Resul
     site.open("keys?store=shop&key=k")?;
     site.page.until("text('pre.value') === 'of shop' && pick('.row a', 'k')")?;
     site.page.click("#user button", "Log out")?;
-    site.page.until("pick('.notice', 'Your user may not do this') && !pick('pre.value')")
+    site.page.until("pick('dialog h2', 'Log in to shop') && !pick('pre.value')")
+}
+
+/// The longest name that a store can have.
+fn long_name() -> String {
+    "w".repeat(63)
+}
+
+#[test]
+fn an_administrator_uses_several_stores() -> Result<()> {
+    let start = || Nodes::start_named(&long_name()).map(Arc::new);
+    let Some(site) = Site::of(start)? else { return Ok(()) };
+    for name in ["open", "with-users", "protected", &long_name()] {
+        site.node.call("stores/create", &json!({"name": name}))?;
+        site.node.store(name).put("k", format!("of {name}"))?;
+    }
+    let tenant = site.node.store("with-users");
+    tenant.call("auth/user/add", &json!({"name": "root", "password": "tenant's"}))?;
+    for (node, user) in [(&site.node, long_name()), (&tenant, "bob".to_owned())] {
+        node.call("auth/user/add", &json!({"name": user, "password": "secret"}))?;
+        node.call("auth/user/grant", &json!({"user": user, "role": "root"}))?;
+    }
+    tenant.call("auth/user/grant", &json!({"user": "root", "role": "root"}))?;
+    tenant.call("auth/enable", &json!({}))?;
+    site.node.put("app/key", "stored")?;
+    create_users(&site)?;
+    let protection = json!({"name": "protected", "client_cert_names": ["protected"]});
+    site.node.login("root", "root's")?.call("stores/set", &protection)?;
+    site.check_all(checks![
+        a_shared_link_opens_with_the_password_of_an_administrator,
+        the_next_user_finds_no_draft,
+        a_write_does_not_continue_under_another_user,
+        long_names_fit_in_narrow_windows,
+    ])
+}
+
+fn a_shared_link_opens_with_the_password_of_an_administrator(site: &Site) -> Result<()> {
+    for (store, user, password) in [
+        ("with-users", "root", "root's"),
+        ("protected", "root", "root's"),
+        ("with-users", "root", "tenant's"),
+    ] {
+        site.open(&format!("keys?store={store}&key=k"))?;
+        site.page.until(&format!("pick('dialog h2', 'Log in to {store}')"))?;
+        // This user of `default` is no administrator.
+        log_in(site, "ann", "ann's")?;
+        site.page.until("text('dialog .error')")?;
+        log_in(site, user, password)?;
+        site.page.until(&format!("text('pre.value') === 'of {store}' && pick('.row a', 'k')"))?;
+        site.page.run("sessionStorage.clear()")?;
+        site.page.open("about:blank")?;
+    }
+    site.open("now")
+}
+
+fn the_next_user_finds_no_draft(site: &Site) -> Result<()> {
+    let drafts = ["keys?key=app/key&edit=1", "keys?edit=1", "keys?store=open&key=k&edit=1"];
+    site.open(drafts[0])?;
+    log_in(site, "root", "root's")?;
+    for view in drafts {
+        site.page.run("pick('textarea')?.remove()")?;
+        site.open(view)?;
+        site.page.fill("textarea", "private")?;
+        site.page.until("text('.editor [role=status]')?.startsWith('7 B')")?;
+    }
+    // The store `open` has no users, but the login of `default` is still in this tab.
+    site.page.click("#user button", "Log out")?;
+    site.page.until("pick('textarea')?.value === 'of open' && !pick('#user button')")?;
+    site.open(drafts[0])?;
+    log_in(site, "ann", "ann's")?;
+    site.page.until("pick('textarea')?.value === 'stored'")?;
+    site.open(drafts[1])?;
+    site.page.until("pick('.name input') && pick('textarea').value === ''")
+}
+
+fn a_write_does_not_continue_under_another_user(site: &Site) -> Result<()> {
+    site.open("keys?key=app/key&edit=1")?;
+    log_in(site, "ann", "ann's")?;
+    site.page.fill("textarea", "private")?;
+    site.intercept("kv/txn", "return count > 1 ? send() : refuse(16, 'invalid auth token');")?;
+    site.page.click("button", "Review the change")?;
+    site.page.click("dialog button", "Write")?;
+    site.page.until("pick('dialog p', 'The login of ann has ended')")?;
+    log_in(site, "root", "root's")?;
+    site.page.until("!pick('dialog') && pick('textarea')?.value === 'stored'")?;
+    ensure!(site.node.login("root", "root's")?.get("app/key")? == Some(b"stored".to_vec()));
+    Ok(())
+}
+
+fn long_names_fit_in_narrow_windows(site: &Site) -> Result<()> {
+    let name = long_name();
+    let key = format!("{name}/{name}{name}");
+    site.node.store(&name).put(&key, &name)?;
+    site.open("now")?;
+    log_in(site, &name, "secret")?;
+    // Only a table may scroll sideways, and only a single line may be cut off.
+    let fits = "![...document.querySelectorAll('body, .top, main, .browser, .pane, .panel, \
+                dialog')].some((box) => box.scrollWidth > box.clientWidth) && pick('#user \
+                button').getBoundingClientRect().right <= innerWidth";
+    for width in [PHONE.0, 800] {
+        site.page.resize(width, PHONE.1, false)?;
+        for (view, ready, dialog) in [
+            ("fleet?".to_owned(), "td", None),
+            ("now?".to_owned(), ".tabs a", None),
+            (format!("keys?prefix={name}/&"), ".row a", None),
+            (format!("keys?key={key}&"), "pre.value", Some("Delete…")),
+            ("busy?".to_owned(), "td", None),
+            ("held?".to_owned(), ".empty", None),
+            ("cluster?".to_owned(), ".picture", Some("Drain…")),
+        ] {
+            site.open(&format!("{view}store={name}"))?;
+            site.page.until(&format!("pick('main {ready}') && {fits}"))?;
+            if let Some(button) = dialog {
+                site.page.click("button", button)?;
+                site.page.until(&format!("pick('dialog') && {fits}"))?;
+                site.page.press("Escape")?;
+            }
+        }
+    }
+    Ok(())
 }
 
 #[test]

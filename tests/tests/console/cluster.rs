@@ -11,7 +11,7 @@ use crate::access::{create_reader_of_all, create_users, log_in};
 use crate::site::{Nodes, Site};
 
 /// Creates a store with one replica. Returns the index of the node that has the replica.
-fn create_single(site: &Site, name: &str) -> Result<usize> {
+pub(crate) fn create_single(site: &Site, name: &str) -> Result<usize> {
     site.node.call("stores/create", &json!({"name": name, "replica_count": 1}))?;
     let find = |method: &str, rows: &str, field: &str, wanted: &Value| -> Result<Value> {
         let answer = site.node.call(method, &json!({}))?;

@@ -5,13 +5,31 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use xtask::gateway::encoded as base64;
 
-use crate::site::Site;
+use crate::site::{Site, checks};
 
 const REVIEW: &str = "Review the change";
 
 #[test]
-fn an_edit_shows_its_differences_before_it_is_written() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn keys_are_changed_safely() -> Result<()> {
+    let Some(site) = Site::own(3)? else { return Ok(()) };
+    site.check_all(checks![
+        an_edit_shows_its_differences_before_it_is_written,
+        an_edit_does_not_overwrite_the_change_of_somebody_else,
+        unsaved_text_survives_a_look_at_another_key,
+        line_ends_and_bytes_survive_an_edit,
+        a_value_of_a_megabyte_can_be_edited,
+        a_key_is_deleted_and_restored,
+        a_new_key_never_replaces_an_existing_key,
+        an_old_value_is_restored_over_the_current_one,
+        a_key_with_markup_and_odd_bytes_is_edited_and_deleted,
+        a_value_with_windows_line_ends_is_no_draft_before_it_is_edited,
+        the_page_says_why_a_large_binary_value_cannot_be_edited,
+        a_repeated_enter_confirms_nothing,
+        the_focus_returns_when_a_dialog_closes,
+    ])
+}
+
+fn an_edit_shows_its_differences_before_it_is_written(site: &Site) -> Result<()> {
     let lease = site.node.call("lease/grant", &json!({"TTL": "600"}))?["ID"].clone();
     let request = json!({"key": base64("edit/a"), "value": base64("one\ntwo\n"), "lease": lease});
     site.node.call("kv/put", &request)?;
@@ -28,12 +46,10 @@ fn an_edit_shows_its_differences_before_it_is_written() -> Result<()> {
     // The change must not detach the key from its lease.
     let stored = site.node.call("kv/range", &json!({"key": base64("edit/a")}))?;
     ensure!(stored["kvs"][0]["lease"] == lease, "{stored}");
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn an_edit_does_not_overwrite_the_change_of_somebody_else() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn an_edit_does_not_overwrite_the_change_of_somebody_else(site: &Site) -> Result<()> {
     site.node.put("edit/both", "old")?;
     site.open("keys?key=edit/both&edit=1")?;
     site.page.fill("textarea", "mine")?;
@@ -54,12 +70,10 @@ fn an_edit_does_not_overwrite_the_change_of_somebody_else() -> Result<()> {
     site.page.click("dialog button", "Write")?;
     site.page.until("!pick('dialog') && text('pre.value') === 'mine'")?;
     ensure!(site.stored("edit/both")? == "mine");
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn unsaved_text_survives_a_look_at_another_key() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn unsaved_text_survives_a_look_at_another_key(site: &Site) -> Result<()> {
     site.node.put("draft/a", "a")?;
     site.node.put("draft/b", "b")?;
     site.open("keys?key=draft/a&edit=1")?;
@@ -76,13 +90,10 @@ fn unsaved_text_survives_a_look_at_another_key() -> Result<()> {
     site.page.run("history.back()")?;
     site.page.until("text('.editor .warn')?.includes('Somebody has changed the key')")?;
     site.page.click("button", "Discard")?;
-    site.page.until("text('pre.value') === 'theirs'")?;
-    site.check()
+    site.page.until("text('pre.value') === 'theirs'")
 }
 
-#[test]
-fn line_ends_and_bytes_survive_an_edit() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn line_ends_and_bytes_survive_an_edit(site: &Site) -> Result<()> {
     for (key, value, text, expected) in [
         ("windows", &b"a\r\nb\r\n"[..], "a\nc\n", &b"a\r\nc\r\n"[..]),
         ("mixed", b"a\r\nb\n", "61 0d 0a 63 0a", b"a\r\nc\n"),
@@ -98,12 +109,10 @@ fn line_ends_and_bytes_survive_an_edit() -> Result<()> {
         site.page.until("!pick('dialog') && pick('pre.value')")?;
         ensure!(site.node.get(&key)?.as_deref() == Some(expected), "{key}");
     }
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn a_value_of_a_megabyte_can_be_edited() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn a_value_of_a_megabyte_can_be_edited(site: &Site) -> Result<()> {
     let value = format!("{}END", "0123456789abcde\n".repeat(1 << 16));
     site.node.put("large/edited", &value)?;
     site.open("keys?key=large/edited&edit=1")?;
@@ -117,12 +126,10 @@ fn a_value_of_a_megabyte_can_be_edited() -> Result<()> {
     site.page.click("dialog button", "Write")?;
     site.page.until("!pick('dialog') && pick('pre.value')")?;
     ensure!(site.node.get("large/edited")? == Some(format!("START{}", &value[1..]).into_bytes()));
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn a_key_is_deleted_and_restored() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn a_key_is_deleted_and_restored(site: &Site) -> Result<()> {
     site.node.put("delete/me", "first")?;
     site.node.put("delete/me", "second")?;
     site.node.put("delete/other", "")?;
@@ -145,12 +152,10 @@ fn a_key_is_deleted_and_restored() -> Result<()> {
     site.page.click("dialog button", "Create")?;
     site.page.until("!pick('dialog') && pick('.row a', 'me')")?;
     ensure!(site.stored("delete/me")? == "second");
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn a_new_key_never_replaces_an_existing_key() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn a_new_key_never_replaces_an_existing_key(site: &Site) -> Result<()> {
     site.node.put("create/taken", "theirs")?;
     site.open("keys?prefix=create/")?;
     site.page.click("a.button", "New key")?;
@@ -166,12 +171,10 @@ fn a_new_key_never_replaces_an_existing_key() -> Result<()> {
     site.page.until(r"text('h2.key') === 'create/a\\nb <i>\\xff' && pick('.row a', 'a\\nb')")?;
     ensure!(site.stored("create/taken")? == "theirs");
     ensure!(site.node.get(b"create/a\nb <i>\xff")? == Some(b"mine".to_vec()));
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn an_old_value_is_restored_over_the_current_one() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn an_old_value_is_restored_over_the_current_one(site: &Site) -> Result<()> {
     site.node.put("restore/key", "good")?;
     site.node.put("restore/key", "bad")?;
     site.open("keys?key=restore/key")?;
@@ -185,12 +188,10 @@ fn an_old_value_is_restored_over_the_current_one() -> Result<()> {
     site.page.click("dialog button", "Write")?;
     site.page.until("!pick('dialog') && document.querySelectorAll('.history li').length === 4")?;
     ensure!(site.stored("restore/key")? == "good");
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn a_key_with_markup_and_odd_bytes_is_edited_and_deleted() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn a_key_with_markup_and_odd_bytes_is_edited_and_deleted(site: &Site) -> Result<()> {
     let key = ["odd/<img src=x>\"'&#%41\\n\nключ\u{202e}".as_bytes(), b"\xff\0"].concat();
     let (old, new) = ("<script>old</script>", "</textarea><u>\"new\"</u>\n鍵");
     let neighbour = &key[..key.len() - 1];
@@ -211,26 +212,86 @@ fn a_key_with_markup_and_odd_bytes_is_edited_and_deleted() -> Result<()> {
     site.page.click("dialog button", "Delete")?;
     site.page.until("pick('.notice', 'This key does not exist any more')")?;
     ensure!(site.node.get(&key)?.is_none() && site.node.get(neighbour)?.is_some());
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn a_value_with_windows_line_ends_is_no_draft_before_it_is_edited() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn a_value_with_windows_line_ends_is_no_draft_before_it_is_edited(site: &Site) -> Result<()> {
     site.node.put("untouched/windows", "a\r\nb\r\n")?;
     site.open("keys?key=untouched/windows&edit=1")?;
     site.page.until("pick('textarea')")?;
     let may_leave = "return dispatchEvent(new Event('beforeunload', { cancelable: true }))";
     ensure!(site.page.run(may_leave)? == true, "the page has unsaved text");
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn the_page_says_why_a_large_binary_value_cannot_be_edited() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn the_page_says_why_a_large_binary_value_cannot_be_edited(site: &Site) -> Result<()> {
     site.node.put("large/binary", vec![0xff; 64 * 1024 + 1])?;
     site.open("keys?key=large/binary")?;
     site.page.until("pick('pre.value') && !pick('#edit')")?;
     ensure!(site.text(".hint")?.contains("only up to 64 KiB"));
-    site.check()
+    Ok(())
+}
+
+fn a_repeated_enter_confirms_nothing(site: &Site) -> Result<()> {
+    site.node.put("enter/key", "old")?;
+    site.open("keys?key=enter/key&edit=1")?;
+    site.page.fill("textarea", "mine")?;
+    site.intercept("kv/txn", "window.writes = count; return send();")?;
+    let press_again = || {
+        site.page.press("Enter")?;
+        site.page.press("Enter")?;
+        site.page.run("return window.writes ?? 0")
+    };
+    site.page.click("button", REVIEW)?;
+    site.node.put("enter/key", "theirs")?;
+    site.enter("dialog button", "Write")?;
+    site.page.until("pick('dialog .error', 'Somebody has changed this key')")?;
+    ensure!(press_again()? == 1, "Enter has passed over the conflict");
+    // The second click of a double click can arrive after the conflict too.
+    site.page.run(
+        "pick('dialog button', 'Write').dispatchEvent(new MouseEvent('click', { detail: 2 }))",
+    )?;
+    ensure!(press_again()? == 1, "a double click has passed over the conflict");
+    site.page.press("Escape")?;
+    site.page.click("button", "Discard")?;
+    site.enter("button", "Delete…")?;
+    site.page.until("pick('dialog h2', 'Delete this key?')")?;
+    ensure!(press_again()? == 1, "Enter has answered the question");
+    site.page.press("Escape")?;
+    ensure!(site.stored("enter/key")? == "theirs");
+
+    site.open("cluster")?;
+    site.intercept("nodes/set", "window.writes += 1; return send();")?;
+    site.enter("td button", "Drain… n2")?;
+    site.page.until("pick('dialog h2', 'Drain n2?')")?;
+    ensure!(press_again()? == 1, "Enter has drained the node");
+    Ok(())
+}
+
+fn the_focus_returns_when_a_dialog_closes(site: &Site) -> Result<()> {
+    site.open("cluster")?;
+    site.enter("td button", "Drain… n3")?;
+    site.page.until("pick('dialog')")?;
+    // The table is drawn again behind the dialog.
+    site.intercept("nodes/list", "window.lists = count; return send();")?;
+    site.page.until("window.lists > 1")?;
+    site.page.press("Escape")?;
+    site.until_focused("td button", "Drain… n3")?;
+    // After the change, another button takes the place of this one.
+    for (action, next) in [("Drain", "Use again… n3"), ("Use again", "Drain… n3")] {
+        site.enter("td button", &format!("{action}… n3"))?;
+        site.enter("dialog button", action)?;
+        site.until_focused("td button", next)?;
+    }
+
+    site.node.put("focus/key", "value")?;
+    site.open("keys?key=focus/key")?;
+    site.enter("button", "Delete…")?;
+    site.page.until("pick('dialog')")?;
+    site.page.press("Escape")?;
+    site.until_focused("button", "Delete…")?;
+    site.enter("button", "Delete…")?;
+    site.enter("dialog button", "Delete")?;
+    site.page.until("pick('.notice', 'This key does not exist any more')")?;
+    site.page.until("document.activeElement.closest('.pane')")
 }

@@ -4,9 +4,10 @@ use std::ops::Range;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use xtask::command;
 use xtask::gateway::encoded as base64;
 
-use crate::site::{Site, encoded};
+use crate::site::{Site, checks, encoded};
 
 /// Number of hidden rows that the list keeps in the DOM above the visible rows.
 const MARGIN: u32 = 8;
@@ -23,8 +24,22 @@ const STRANGE: [(&str, &str); 7] = [
 ];
 
 #[test]
-fn keys_and_values_are_text_and_never_markup() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn keys_are_found_and_shown() -> Result<()> {
+    let Some(site) = Site::own(3)? else { return Ok(()) };
+    site.check_all(checks![
+        keys_and_values_are_text_and_never_markup,
+        bytes_that_are_no_text_are_readable,
+        a_hundred_thousand_keys_scroll,
+        folders_show_what_they_contain,
+        values_have_a_suitable_format,
+        values_of_a_megabyte_are_complete,
+        the_history_shows_what_each_revision_changed,
+        lists_follow_the_changes_of_other_clients,
+        a_link_to_something_that_is_gone_leads_on,
+    ])
+}
+
+fn keys_and_values_are_text_and_never_markup(site: &Site) -> Result<()> {
     for (key, _) in STRANGE {
         site.node.put(format!("strange/{key}"), format!("<b>value</b> of {key}"))?;
     }
@@ -42,17 +57,14 @@ fn keys_and_values_are_text_and_never_markup() -> Result<()> {
             site.page.run("return document.querySelectorAll('main :is(img, script, b)').length")?;
         ensure!(markup == 0, "the page contains markup of {key:?}");
     }
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn bytes_that_are_no_text_are_readable() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn bytes_that_are_no_text_are_readable(site: &Site) -> Result<()> {
     site.node.put(b"bytes/\xff\x00", b"\x00\x01binary\xfe")?;
     site.open("keys?prefix=bytes/")?;
     site.page.click(".row a", r"\xff\u{0}")?;
-    site.page.until("text('pre.value')?.startsWith('000000  00 01 62 69 6e 61 72 79  fe')")?;
-    site.check()
+    site.page.until("text('pre.value')?.startsWith('000000  00 01 62 69 6e 61 72 79  fe')")
 }
 
 /// Writes numbered keys in one transaction. Each key consists of `prefix` and a number.
@@ -98,25 +110,24 @@ fn scrolling_continues_after_a_compaction() -> Result<()> {
     site.check()
 }
 
-#[test]
-fn a_hundred_thousand_keys_scroll() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn a_hundred_thousand_keys_scroll(site: &Site) -> Result<()> {
     for part in 0..10 {
-        put_numbered(&site, "many/", part * 10_000..(part + 1) * 10_000)?;
+        put_numbered(site, "many/", part * 10_000..(part + 1) * 10_000)?;
     }
     site.open("now")?;
     site.page.until("pick('.headline')")?;
-    // Count only successful answers, because the console retries a failed request.
+    // Count only successful answers, because the console retries a failed request. The shorter
+    // requests keep the visible rows current.
     site.intercept(
         "console/keys",
-        "const answer = await send(); window.pages = (window.pages ?? 0) + answer.ok; return \
-         answer;",
+        "const answer = await send(); const isPage = JSON.parse(request.body).limit === 1000; \
+         window.pages = (window.pages ?? 0) + (answer.ok && isPage); return answer;",
     )?;
     site.open("keys?prefix=many/")?;
     site.page.until("text('.count') === '100,000 keys'")?;
     let pages = || site.page.run("return window.pages");
     // The console loads keys in pages of 1,000. These scroll steps need only the first page.
-    check_scrolling(&site, 100)?;
+    check_scrolling(site, 100)?;
     ensure!(pages()? == 1);
     site.page.run("pick('.row a').focus()")?;
     site.page.press("End")?;
@@ -127,19 +138,21 @@ fn a_hundred_thousand_keys_scroll() -> Result<()> {
     }
     site.page.until("document.activeElement.innerText === '099999'")?;
     // All keys are loaded now. Scrolling must take no more work than before.
-    check_scrolling(&site, 70_000)?;
+    check_scrolling(site, 70_000)?;
     ensure!(pages()? == 100, "each page is loaded once");
     site.page.run("document.querySelector('.rows').scrollTop = 50_000 * 34")?;
     site.page.until("pick('.row a', '050003')")?;
     site.page.click(".row a", "050003")?;
     site.page
         .until("text('h2.key') === 'many/050003' && pick('.row a[aria-current]', '050003')")?;
-    site.check()
+    // The middle of a long list is live too, and needs no further page.
+    site.node.put("many/050003-new", "")?;
+    site.page.until("pick('.row a', '050003-new') && text('.count') === '100,001 keys'")?;
+    ensure!(pages()? == 100);
+    Ok(())
 }
 
-#[test]
-fn folders_show_what_they_contain() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn folders_show_what_they_contain(site: &Site) -> Result<()> {
     for key in ["pods/a/1", "pods/a/2", "pods/b/1", "pods/single"] {
         site.node.put(format!("tree/{key}"), "")?;
     }
@@ -155,13 +168,10 @@ fn folders_show_what_they_contain() -> Result<()> {
     site.page
         .until("pick('.row a', 'a/1') && pick('.row a', 'a/2') && pick('.row a', 'single')")?;
     site.page.fill("input[type=search]", "tree/pods/s")?;
-    site.page.until("text('.count') === '1 key' && pick('.row a', 'ingle')")?;
-    site.check()
+    site.page.until("text('.count') === '1 key' && pick('.row a', 'ingle')")
 }
 
-#[test]
-fn values_have_a_suitable_format() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn values_have_a_suitable_format(site: &Site) -> Result<()> {
     // Numbers in JSON values keep all their digits.
     site.node.put("format/json", r#"{"id":12345678901234567890,"tags":["a",{}]}"#)?;
     site.open("keys?key=format/json")?;
@@ -186,7 +196,16 @@ fn values_have_a_suitable_format() -> Result<()> {
     ] {
         site.page.until(&format!("text('pre.value')?.includes({})", json!(format!("{line}\n"))))?;
     }
-    site.check()
+    let shown = site.text("pre.value")?;
+    let get = "\"$CONCLAVE\" get format/kubernetes --print-value-only";
+    let on_terminal = command::output(&mut site.shell(&format!("script -qec '{get}' /dev/null"))?)?;
+    ensure!(on_terminal.replace("\r\n", "\n").trim() == shown, "{on_terminal}");
+    ensure!(site.shell(get)?.output()?.stdout == [pod(), b"\n".to_vec()].concat());
+    // A damaged object is shown as bytes.
+    site.node.put("format/kubernetes", &pod()[..20])?;
+    site.open("keys?key=format/kubernetes&as=changes")?;
+    site.page.until("text('.changes p')?.endsWith('compared as hexadecimal bytes.')")?;
+    Ok(())
 }
 
 /// Encodes `bytes` as a field of a protobuf message.
@@ -205,9 +224,7 @@ fn pod() -> Vec<u8> {
     [b"k8s\0".to_vec(), field(1, &kind), field(2, &object)].concat()
 }
 
-#[test]
-fn values_of_a_megabyte_are_complete() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn values_of_a_megabyte_are_complete(site: &Site) -> Result<()> {
     let line = "x".repeat(1 << 20);
     let lines: String = (0..70_000).map(|number| format!("line {number:09}\n")).collect();
     for (key, value) in [("line", &line), ("lines", &lines)] {
@@ -222,12 +239,10 @@ fn values_of_a_megabyte_are_complete() -> Result<()> {
     site.open(&format!("keys?key={}&as=changes", encoded("large/line")))?;
     site.page.until("text('.change.added mark') === '!'")?;
     ensure!(site.text(".changes pre")?.len() < 1000);
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn the_history_shows_what_each_revision_changed() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn the_history_shows_what_each_revision_changed(site: &Site) -> Result<()> {
     site.node.put("history/key", r#"{"limit": 1, "zone": "a"}"#)?;
     site.node.put("history/key", r#"{"limit": 2, "zone": "a"}"#)?;
     site.node.delete("history/key")?;
@@ -246,8 +261,7 @@ fn the_history_shows_what_each_revision_changed() -> Result<()> {
         "const select = pick('#against'); select.selectedIndex = 0; select.dispatchEvent(new \
          Event('change'))",
     )?;
-    site.page.until("text('.change.removed')?.includes('\"limit\": 3,')")?;
-    site.check()
+    site.page.until("text('.change.removed')?.includes('\"limit\": 3,')")
 }
 
 #[test]
@@ -282,4 +296,49 @@ fn each_revision_of_a_long_history_is_compared_with_the_one_before_it() -> Resul
     ensure!(compared(61)? == json!([null, null]));
     ensure!(site.text(".content .empty")?.starts_with("Older values have been removed"));
     site.check()
+}
+
+fn lists_follow_the_changes_of_other_clients(site: &Site) -> Result<()> {
+    for key in ["live/b", "live/c", "live/d"] {
+        site.node.put(key, "1")?;
+    }
+    site.open("keys?prefix=live/")?;
+    site.page.until("text('.count') === '3 keys' && pick('.row a', 'b')")?;
+    site.page.run("pick('.row a', 'b').focus()")?;
+    for key in ["live/a", "live/c", "live/folder/key"] {
+        site.node.put(key, "2")?;
+    }
+    site.node.delete("live/d")?;
+    site.node.call("stores/create", &json!({"name": "newcomer"}))?;
+    site.page.until("pick('.row a', 'a') && pick('.row a', 'folder/') && !pick('.row a', 'd')")?;
+    site.page.until("text('.count') === '4 keys in 1 folder'")?;
+    // The new value of `c` has the same size, so only the mark shows the change.
+    site.page.until("pick('.row.changed a', 'c') && !pick('.row.changed a', 'b')")?;
+    site.until_focused(".row a", "b")?;
+    site.page.until("document.querySelector('#store select').textContent.includes('newcomer')")
+}
+
+fn a_link_to_something_that_is_gone_leads_on(site: &Site) -> Result<()> {
+    let put = |value: &str| -> Result<String> {
+        let request = json!({"key": base64("gone"), "value": base64(value)});
+        let answer = site.node.call("kv/put", &request)?;
+        Ok(answer["header"]["revision"].as_str().unwrap_or_default().to_owned())
+    };
+    let old = put("old")?;
+    site.node.call("kv/compaction", &json!({"revision": put("present")?}))?;
+    for (query, reason) in [
+        (format!("revision={old}"), format!("A compaction has removed revision {old}.")),
+        (format!("as=changes&against={old}"), format!("A compaction has removed revision {old}.")),
+        ("revision=999999999".to_owned(), "The store has no revision 999999999.".to_owned()),
+        ("revision=x".to_owned(), "The store has no revision x.".to_owned()),
+        ("revision=1".to_owned(), "A compaction has removed revision 1.".to_owned()),
+    ] {
+        site.open(&format!("keys?key=gone&{query}"))?;
+        site.page.until(&format!("text('.pane .notice')?.includes('{reason}')"))?;
+        site.page.click(".notice a", "Show the current state")?;
+        site.page.until("text('pre.value') === 'present' && !pick('.notice')")?;
+    }
+    site.open("now?member=7")?;
+    site.page.click(".notice a", "Open the view")?;
+    site.page.until("pick('.headline') && !location.hash.includes('member')")
 }

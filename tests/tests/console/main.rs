@@ -1,6 +1,6 @@
-//! Tests the console in a real browser. The console is the web page that each node serves. The
-//! tests of one process share one cluster. Tests that stop nodes or create users have their own
-//! cluster.
+//! Tests the console in a real browser. The console is the web page that each node serves. Each
+//! test starts a cluster and a browser, which takes seconds. Most tests therefore run several
+//! *checks*, one after the other (`Site::check_all`).
 //!
 //! If Chromium's driver, `chromedriver`, is not installed, the tests are skipped.
 

@@ -1,15 +1,20 @@
 //! Opens the console of a cluster in the browser.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::process::Command;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use xtask::browser::{self, Browser, Page};
 use xtask::gateway::Gateway;
-use xtask::server::{Cluster, Launch};
-use xtask::skipped;
+use xtask::server::{Cluster, Launch, Ports};
+use xtask::{skipped, workspace};
 
-/// Nodes with their data. The nodes end when no test uses them any more.
+/// The sizes of a laptop's screen and of a small phone's screen, in pixels.
+pub(crate) const DESKTOP: (u32, u32) = (1280, 800);
+pub(crate) const PHONE: (u32, u32) = (360, 740);
+
+/// Nodes with their data. The nodes end with their test.
 pub(crate) struct Nodes(Mutex<Cluster>);
 
 impl Nodes {
@@ -30,24 +35,29 @@ impl Nodes {
         Ok(Self(Mutex::new(launch.certificates(certificates).start()?)))
     }
 
+    /// Starts one node with this name.
+    pub(crate) fn start_named(name: &str) -> Result<Self> {
+        let ports = Ports::free(1);
+        let members = format!("{name}=http://127.0.0.1:{}", ports[0].peer);
+        let launch = Launch::at(&ports).flags(["--name", name, "--initial-cluster", &members]);
+        Ok(Self(Mutex::new(launch.start()?)))
+    }
+
     pub(crate) fn servers(&self) -> MutexGuard<'_, Cluster> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns the value that other running tests share, or creates it with `start`.
-fn shared<T>(slot: &Mutex<Weak<T>>, start: impl FnOnce() -> Result<T>) -> Result<Arc<T>> {
-    let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(running) = slot.upgrade() {
-        return Ok(running);
-    }
-    let started = Arc::new(start()?);
-    *slot = Arc::downgrade(&started);
-    Ok(started)
-}
+/// A part of a test, and its name.
+pub(crate) type Check = (&'static str, fn(&Site) -> Result<()>);
 
-static BROWSER: Mutex<Weak<Browser>> = Mutex::new(Weak::new());
-static NODES: Mutex<Weak<Nodes>> = Mutex::new(Weak::new());
+/// Lists functions for [`Site::check_all`].
+macro_rules! checks {
+    ($($check:ident),* $(,)?) => {
+        &[$((stringify!($check), $check)),*]
+    };
+}
+pub(crate) use checks;
 
 /// A page of the console, and the nodes behind it.
 pub(crate) struct Site {
@@ -56,16 +66,10 @@ pub(crate) struct Site {
     pub(crate) node: Gateway,
     pub(crate) nodes: Arc<Nodes>,
     port: u16,
-    _browser: Arc<Browser>,
+    _browser: Browser,
 }
 
 impl Site {
-    /// Opens a page of the cluster that the tests share. Returns `None` if the test must be
-    /// skipped.
-    pub(crate) fn shared() -> Result<Option<Self>> {
-        Self::of(|| shared(&NODES, || Nodes::start(3)))
-    }
-
     /// Opens a page of a new cluster. Returns `None` if the test must be skipped.
     pub(crate) fn own(nodes: usize) -> Result<Option<Self>> {
         Self::of(|| Nodes::start(nodes).map(Arc::new))
@@ -78,11 +82,48 @@ impl Site {
             skipped::record("the console was not tested, because chromedriver is not installed");
             return Ok(None);
         }
-        let browser = shared(&BROWSER, Browser::start)?;
+        let browser = Browser::start()?;
         let nodes = nodes()?;
         let port = nodes.servers().ports()[0].client;
         let (page, node) = (browser.page()?, Gateway::new(port));
         Ok(Some(Self { page, node, nodes, port, _browser: browser }))
+    }
+
+    /// Runs each check on a fresh page without logins, and reports all that fail.
+    pub(crate) fn check_all(&self, checks: &[Check]) -> Result<()> {
+        let mut failures = Vec::new();
+        for (name, check) in checks {
+            if let Err(error) = check(self).and(self.check()) {
+                failures.push(format!("{name}: {error:#}"));
+            }
+            self.page.run("sessionStorage.clear()")?;
+            self.page.open("about:blank")?;
+            self.page.resize(DESKTOP.0, DESKTOP.1, false)?;
+        }
+        ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+        Ok(())
+    }
+
+    /// A shell command that finds the program under test in `$CONCLAVE`, and the first node in
+    /// `$ETCDCTL_ENDPOINTS`.
+    pub(crate) fn shell(&self, script: &str) -> Result<Command> {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).env("CONCLAVE", workspace::tested_node()?);
+        shell.env("ETCDCTL_ENDPOINTS", format!("http://127.0.0.1:{}", self.port));
+        Ok(shell)
+    }
+
+    /// Moves the focus to an element, and presses Enter. `text` is the beginning of its text.
+    pub(crate) fn enter(&self, selector: &str, text: &str) -> Result<()> {
+        let found = format!("pick({selector:?}, {text:?})");
+        self.page.until(&format!("{found} && {found}.ariaDisabled !== 'true'"))?;
+        self.page.run(&format!("{found}.focus()"))?;
+        self.page.press("Enter")
+    }
+
+    /// Waits until an element has the focus.
+    pub(crate) fn until_focused(&self, selector: &str, text: &str) -> Result<()> {
+        self.page.until(&format!("document.activeElement === pick({selector:?}, {text:?})"))
     }
 
     /// Opens a view by its address, for example `keys?prefix=a/`.

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use xtask::gateway::encoded as base64;
 
-use crate::site::Site;
+use crate::site::{Site, checks};
 
 #[test]
 fn a_write_survives_a_restart_of_the_node_and_happens_once() -> Result<()> {
@@ -26,8 +26,18 @@ fn a_write_survives_a_restart_of_the_node_and_happens_once() -> Result<()> {
 }
 
 #[test]
-fn a_write_whose_answer_is_lost_happens_once() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn the_page_tells_the_truth_while_answers_and_nodes_get_lost() -> Result<()> {
+    let Some(site) = Site::own(3)? else { return Ok(()) };
+    site.check_all(checks![
+        a_write_whose_answer_is_lost_happens_once,
+        a_failure_after_a_lost_answer_does_not_claim_that_nothing_was_changed,
+        a_node_that_has_ended_is_shown_as_down,
+        the_survivor_is_not_blamed_for_a_lost_quorum,
+        the_page_explains_a_missing_leader_and_recovers,
+    ])
+}
+
+fn a_write_whose_answer_is_lost_happens_once(site: &Site) -> Result<()> {
     site.node.put("lost/answer", "old")?;
     site.open("keys?key=lost/answer&edit=1")?;
     site.page.fill("textarea", "new")?;
@@ -44,18 +54,52 @@ fn a_write_whose_answer_is_lost_happens_once() -> Result<()> {
     site.page.until("!pick('dialog') && text('pre.value') === 'new'")?;
     let stored = site.node.call("kv/range", &json!({"key": base64("lost/answer")}))?;
     ensure!(stored["kvs"][0]["version"] == "2", "{stored}");
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn the_page_explains_a_missing_leader_and_recovers() -> Result<()> {
-    let Some(site) = Site::own(3)? else { return Ok(()) };
+/// Ends the node n3.
+fn a_node_that_has_ended_is_shown_as_down(site: &Site) -> Result<()> {
     site.node.put("key", "value")?;
+    site.node.call("stores/create", &json!({"name": "shop"}))?;
+    site.nodes.servers().servers_mut()[2].kill()?;
+    site.open("cluster")?;
+    site.page.until(&format!("{} === '✕ Down' && {} === '● Active'", state("n3"), state("n2")))?;
+    site.page.until("pick('p', '▲ No answer from n3.') && pick('.picture .down', '✕')")
+}
+
+/// An expression for the state of a node in the view "Cluster".
+fn state(node: &str) -> String {
+    format!("pick('tbody tr', '{node}')?.cells[1].innerText")
+}
+
+/// Also ends the node n2.
+fn the_survivor_is_not_blamed_for_a_lost_quorum(site: &Site) -> Result<()> {
+    site.nodes.servers().servers_mut()[1].kill()?;
     site.open("now")?;
-    site.page.until("text('h1')")?;
-    for node in [1, 2] {
-        site.nodes.servers().servers_mut()[node].kill()?;
+    // After some seconds without a quorum, the survivor judges its own replicas unfit.
+    site.page
+        .until("(await (await fetch('/metrics')).text()).includes('conclave_unfit_replicas{')")?;
+    let status = site.shell("\"$CONCLAVE\" status")?.output()?;
+    ensure!(!status.status.success());
+    let mut advice = vec![String::from_utf8(status.stdout)?];
+    for view in ["fleet", "now"] {
+        site.open(view)?;
+        site.page.until("pick('.problems li')")?;
+        site.page.run("pick('button', 'Show all')?.click()")?;
+        advice.push(site.text(".problems")?);
     }
+    for text in advice {
+        ensure!(text.contains("Start at least 1 of these members"), "{text}");
+        ensure!(!text.contains("sick") && !text.contains("replace"), "{text}");
+    }
+    // The list of nodes needs a leader, but the page still says which nodes are down.
+    site.open("cluster")?;
+    site.page.until(&format!("{} === '✕ Down' && {} === '● Active'", state("n2"), state("n1")))
+}
+
+/// Starts the nodes n2 and n3 again.
+fn the_page_explains_a_missing_leader_and_recovers(site: &Site) -> Result<()> {
+    site.open("now")?;
     site.page.until(
         "pick('.problems .badge', '✕ Critical') && text('.headline')?.includes('no leader')",
     )?;
@@ -70,9 +114,9 @@ fn the_page_explains_a_missing_leader_and_recovers() -> Result<()> {
     site.page.until("text('pre.value') === 'value' && !pick('#connection')")
 }
 
-#[test]
-fn a_failure_after_a_lost_answer_does_not_claim_that_nothing_was_changed() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn a_failure_after_a_lost_answer_does_not_claim_that_nothing_was_changed(
+    site: &Site,
+) -> Result<()> {
     for (key, first_attempt, state) in [
         ("unknown/applied", "while (!(await send()).ok);", "The key has your value now."),
         ("unknown/dropped", "", "So far, the key has not changed."),
@@ -100,7 +144,7 @@ fn a_failure_after_a_lost_answer_does_not_claim_that_nothing_was_changed() -> Re
             site.page.until("text('pre.value') === 'new'")?;
         }
     }
-    site.check()
+    Ok(())
 }
 
 #[test]

@@ -4,14 +4,24 @@ use anyhow::Result;
 use serde_json::json;
 use xtask::gateway::{Gateway, encoded as base64};
 
-use crate::site::Site;
-
-/// The size of a small phone's screen, in pixels.
-const PHONE: (u32, u32) = (360, 740);
+use crate::cluster::create_single;
+use crate::site::{PHONE, Site, checks};
 
 #[test]
-fn now_shows_each_member_and_its_load() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn the_views_show_the_cluster() -> Result<()> {
+    let Some(site) = Site::own(3)? else { return Ok(()) };
+    site.check_all(checks![
+        now_shows_each_member_and_its_load,
+        busy_names_prefixes_clients_and_stores,
+        the_owners_of_leases_locks_and_watches_are_visible,
+        the_client_of_a_lease_is_known_on_every_member,
+        a_table_can_be_copied_as_text,
+        every_view_fits_on_a_phone,
+        busy_shows_the_load_of_a_named_store,
+    ])
+}
+
+fn now_shows_each_member_and_its_load(site: &Site) -> Result<()> {
     site.open("now")?;
     site.page.until("document.querySelectorAll('tbody tr').length === 3")?;
     site.page.until("document.querySelector('tbody').innerText.split('★ Leader').length === 2")?;
@@ -23,13 +33,10 @@ fn now_shows_each_member_and_its_load() -> Result<()> {
     site.page.press("ArrowLeft")?;
     site.page.until("text('.times span:last-child').endsWith('s ago')")?;
     site.page.click("nav a", "n2")?;
-    site.page.until("location.hash.includes('member=') && pick('a[aria-current]', 'n2')")?;
-    site.check()
+    site.page.until("location.hash.includes('member=') && pick('a[aria-current]', 'n2')")
 }
 
-#[test]
-fn busy_names_prefixes_clients_and_stores() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn busy_names_prefixes_clients_and_stores(site: &Site) -> Result<()> {
     site.open("busy")?;
     let asked = "for (let i = 0; i < 20; i += 1) await fetch('/v3/kv/range', { method: 'POST', \
                  body: JSON.stringify({ key: btoa('busy/<i>/' + i) }) });";
@@ -38,13 +45,10 @@ fn busy_names_prefixes_clients_and_stores() -> Result<()> {
     site.page.until("pick('td a', 'busy/<i>/') || pick('td a', 'busy/')")?;
     site.page.until("pick('td', '127.0.0.1') && pick('td a', 'default')")?;
     site.page.click("td a", "busy/")?;
-    site.page.until("pick('.keys') && pick('input[type=search]').value.startsWith('busy/')")?;
-    site.check()
+    site.page.until("pick('.keys') && pick('input[type=search]').value.startsWith('busy/')")
 }
 
-#[test]
-fn the_owners_of_leases_locks_and_watches_are_visible() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn the_owners_of_leases_locks_and_watches_are_visible(site: &Site) -> Result<()> {
     let mut leases = Vec::new();
     for _ in 0..2 {
         let granted = site.node.call("lease/grant", &json!({"TTL": "600"}))?;
@@ -74,23 +78,17 @@ fn the_owners_of_leases_locks_and_watches_are_visible() -> Result<()> {
     site.page.click("dd a", "")?;
     site.page.until("pick('h2', 'Lease ') && pick('td a', 'held/<lock>/')")?;
     site.page.until(r#"pick('td[data-title="Last used by"]', '127.0.0.1:')"#)?;
-    site.page.until(r#"/^\d+ (s|min)$/.test(text('td[data-title="Exists for"]'))"#)?;
-    site.check()
+    site.page.until(r#"/^\d+ (s|min)$/.test(text('td[data-title="Exists for"]'))"#)
 }
 
-#[test]
-fn the_client_of_a_lease_is_known_on_every_member() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn the_client_of_a_lease_is_known_on_every_member(site: &Site) -> Result<()> {
     let other = Gateway::new(site.nodes.servers().servers()[2].ports().client);
     let lease = other.call("lease/grant", &json!({"TTL": "600"}))?["ID"].clone();
     site.open(&format!("held?lease={}", lease.as_str().unwrap_or_default()))?;
-    site.page.until(r#"pick('td[data-title="Last used by"]', '127.0.0.1:')"#)?;
-    site.check()
+    site.page.until(r#"pick('td[data-title="Last used by"]', '127.0.0.1:')"#)
 }
 
-#[test]
-fn a_table_can_be_copied_as_text() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn a_table_can_be_copied_as_text(site: &Site) -> Result<()> {
     site.open("now")?;
     // Browsers offer no clipboard to pages without TLS. So the page must also be able to copy with
     // the old function `execCommand`.
@@ -104,12 +102,10 @@ fn a_table_can_be_copied_as_text() -> Result<()> {
     site.page.until("window.copied?.startsWith('Member\\tRole\\tBehind\\t')")?;
     site.page
         .until("window.copied.split('\\n').length === 4 && window.copied.includes('\\nn2\\t')")?;
-    site.check()
+    Ok(())
 }
 
-#[test]
-fn every_view_fits_on_a_phone() -> Result<()> {
-    let Some(site) = Site::shared()? else { return Ok(()) };
+fn every_view_fits_on_a_phone(site: &Site) -> Result<()> {
     site.node.put("phone/key", "long ".repeat(100))?;
     site.page.resize(PHONE.0, PHONE.1, true)?;
     for view in
@@ -126,6 +122,19 @@ fn every_view_fits_on_a_phone() -> Result<()> {
     site.page.click(".row a", "key")?;
     site.page.until("pick('pre.value') && !pick('.row a')")?;
     site.page.click("a", "‹ All keys")?;
-    site.page.until("pick('.row a', 'key') && !pick('pre.value')")?;
-    site.check()
+    site.page.until("pick('.row a', 'key') && !pick('pre.value')")
+}
+
+fn busy_shows_the_load_of_a_named_store(site: &Site) -> Result<()> {
+    let holder = create_single(site, "loaded")?;
+    let store = Gateway::new(site.nodes.servers().ports()[holder].client).store("loaded");
+    for number in 0..50 {
+        store.put(format!("orders/{number}"), "")?;
+    }
+    let row = "pick('td a', 'loaded')?.closest('tr')";
+    let only_writes = format!("{row}?.cells[1].innerText === '0' && {row}.cells[2].innerText > 0");
+    site.open("busy?store=loaded")?;
+    site.page.until(&format!("{only_writes} && !pick('td a', 'default')"))?;
+    site.open("busy")?;
+    site.page.until(&format!("{only_writes} && pick('td a', 'default')"))
 }

@@ -8,6 +8,7 @@ use conclave_admin::{
     output::{Format, print},
 };
 use conclave_client::{Batch, Deleted, Event, EventKind, Found, KeyValue, Written};
+use conclave_console::kubernetes;
 use conclave_platform::process::has_terminal;
 use serde_json::{Value, json};
 
@@ -67,7 +68,7 @@ impl Printer {
     }
 
     /// A pipe or a file gets the exact bytes. A terminal gets no control characters, because a
-    /// tenant chooses the data.
+    /// tenant chooses the data. It gets an object of Kubernetes as the console shows it.
     fn lines<'a>(
         &self,
         title: Option<&str>,
@@ -83,7 +84,8 @@ impl Printer {
             if !self.only_values {
                 show(key)?;
             }
-            show(value)?;
+            let object = if is_exact { None } else { kubernetes::describe(value) };
+            show(object.as_ref().map_or(&value[..], String::as_bytes))?;
         }
         io::stdout().flush()
     }

@@ -101,11 +101,11 @@ function render(lines) {
 }
 
 /** The differences between two byte strings. `null` stands for a missing value. */
-export function changes(old, next) {
+export async function changes(old, next) {
   if (old === next) {
     return el('p', { class: 'changes empty' }, 'Both values are equal.');
   }
-  const { format, before, after } = comparable(old, next);
+  const { format, before, after } = await comparable(old, next);
   const lines = diff(before, after);
   const [removed, added] = ['-', '+'].map(
     (sign) => lines.filter((found) => found.sign === sign).length,

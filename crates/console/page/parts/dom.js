@@ -25,11 +25,17 @@ export const el = (tag, attributes, ...children) =>
 export const svg = (tag, attributes, ...children) =>
   fill(document.createElementNS(SVG, tag), attributes, children);
 
-/** A button that cannot be pressed again while its action runs. */
+/**
+ * A button that cannot be pressed again while its action runs. A held key and a double click press
+ * it only once, because the first press can change what the button does.
+ */
 export function button(label, action, attributes) {
   const element = el('button', { type: 'button', ...attributes }, label);
+  element.addEventListener('keydown', (event) => {
+    if (event.repeat && event.key === 'Enter') event.preventDefault();
+  });
   element.addEventListener('click', async (event) => {
-    if (element.ariaDisabled === 'true') return;
+    if (element.ariaDisabled === 'true' || event.detail > 1) return;
     element.ariaDisabled = 'true';
     try {
       await action(event);

@@ -5,6 +5,7 @@ import * as session from './session.js';
 
 const HEADINGS = {
   denied: 'Your user may not do this',
+  gone: 'This revision is not available',
   login: 'This store needs a login',
   refused: 'The node refused the request',
 };
@@ -19,24 +20,25 @@ function explanation(failure, store) {
   return failure.message;
 }
 
-/** Describes a failure. `retry` runs when the user wants to try again. */
-export function problem(failure, store, retry) {
-  const again = async () => {
-    if (failure.kind !== 'refused') session.logOut(store);
-    await retry();
-  };
-  const label =
-    failure.kind === 'denied'
-      ? 'Log in as another user'
-      : failure.kind === 'login'
-        ? 'Log in'
-        : 'Try again';
-  const canRetry = retry && (failure.kind !== 'denied' || session.user(store));
+/** The button that can solve a failure, if there is one. */
+function remedy({ kind }, retry) {
+  if (kind === 'denied') {
+    return session.stores().length > 0 && button('Log in as another user', session.logOut);
+  }
+  return retry && kind !== 'gone' && button(kind === 'login' ? 'Log in' : 'Try again', retry);
+}
+
+/**
+ * Describes a failure. `retry` runs when the user wants to try again. If the address can be the
+ * cause, `way` has the `label` and the `href` of a link that leads on.
+ */
+export function problem(failure, store, retry, way) {
+  const link = way && el('a', { class: 'button', href: way.href }, way.label);
   return el(
     'section',
     { class: 'notice bad', role: 'alert' },
     el('h2', null, HEADINGS[failure.kind] ?? 'The page has a problem'),
     el('p', null, explanation(failure, store)),
-    canRetry && button(label, again),
+    el('div', { class: 'actions' }, remedy(failure, retry), link),
   );
 }

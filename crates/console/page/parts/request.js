@@ -152,16 +152,26 @@ async function enter(store) {
   return true;
 }
 
+/** Whether the login of an administrator could open a store that has refused the page. */
+async function lacksAdministrator(store) {
+  if (store === 'default' || session.token(store)) return false;
+  return readOnce('console/caller').then(
+    (caller) => caller.needs_login && !caller.user,
+    (failure) => failure.kind === 'login',
+  );
+}
+
 /**
  * Calls a method of the gateway, for example `kv/range`, and returns its answer.
  *
  * `store` is the name of the store. `id` is the request id of a write. `signal` ends the call when
- * its view closes.
+ * its view closes. A call also ends when its user leaves, so it never continues as another user.
  *
  * Some changes have no request id. For them, `find()` looks whether an attempt without an answer
  * has had its effect. If it returns something, this is the answer, and the call is not repeated.
  */
-export async function call(method, body, { store = 'default', id, signal, find } = {}) {
+export async function call(method, body, { store = 'default', id, signal: given, find } = {}) {
+  const signal = AbortSignal.any([session.visit(), given].filter(Boolean));
   const attempts = {};
   let isUncertain = false;
   try {
@@ -177,18 +187,22 @@ export async function call(method, body, { store = 'default', id, signal, find }
           const found = await find?.();
           if (found) return found;
         } else if (!sent && ['login', 'denied'].includes(failure.kind) && (await enter(store))) {
-          signal?.throwIfAborted();
-        } else if (failure.kind === 'login') {
+          signal.throwIfAborted();
+        } else if (
+          failure.kind === 'login' ||
+          (failure.kind === 'denied' && (await lacksAdministrator(store)))
+        ) {
+          signal.throwIfAborted();
           // The user can have logged in while this attempt was under way.
           if (session.token(store) === sent) await session.renew(store, failure.message);
-          signal?.throwIfAborted();
+          signal.throwIfAborted();
         } else {
           throw failure;
         }
       }
     }
   } catch (failure) {
-    if (signal?.aborted) throw failure;
+    if (signal.aborted) throw failure;
     // The last attempt has failed, but an earlier one without an answer can have succeeded.
     failure.isUncertain ||= isUncertain;
     const found = failure.isUncertain && (await find?.().catch(() => null));

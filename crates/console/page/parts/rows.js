@@ -36,15 +36,30 @@ export class Rows {
     this.#watch.observe(this.element);
   }
 
-  /** Sets the number of rows. If `from` is given, the rows from this index on have changed. */
-  show(count, from = 0) {
+  /** The index of the first visible row. */
+  get top() {
+    return Math.floor(this.element.scrollTop / this.#height);
+  }
+
+  /**
+   * Sets the number of rows. If `from` is given, the rows from this index on have changed.
+   * `moved(index)` returns the new index of a row. The view and the focus stay with their rows.
+   */
+  show(count, from = 0, moved = (index) => index) {
     this.#count = count;
     const focused = this.#focused();
+    const { top } = this;
+    const { scrollTop } = this.element;
     for (const [index, element] of this.#shown) {
       if (index >= from) this.#remove(index, element);
     }
     this.#draw();
-    const next = this.#awaited >= 0 ? this.#awaited : focused;
+    // At the beginning of the list, the view stays, so that a new first row appears.
+    if (top > 0 && moved(top) !== top) {
+      this.element.scrollTop = scrollTop + (moved(top) - top) * this.#height;
+      this.#draw();
+    }
+    const next = this.#awaited >= 0 ? this.#awaited : focused === undefined ? -1 : moved(focused);
     if (next >= from && this.#link(next)) {
       this.#awaited = -1;
       this.#link(next).focus({ preventScroll: true });
@@ -77,21 +92,22 @@ export class Rows {
     const height = this.#height;
     const count = Math.min(this.#count, Math.floor(HEIGHT_MAX / height));
     this.#room.style.height = `${count * height}px`;
-    const top = Math.floor(this.element.scrollTop / height);
+    const { top } = this;
     const visible = Math.ceil(this.element.clientHeight / height);
     const [first, last] = [Math.max(0, top - MARGIN), Math.min(count, top + visible + MARGIN)];
     for (const [index, element] of this.#shown) {
       if (index < first || index >= last) this.#remove(index, element);
     }
     for (let index = first; index < last; index += 1) {
-      if (!this.#shown.has(index)) this.#add(index, height);
+      if (!this.#shown.has(index)) this.#add(index);
     }
     if (visible) this.#wanted(last);
   }
 
-  #add(index, height) {
+  #add(index) {
     const element = this.#row(index);
-    element.style.top = `${index * height}px`;
+    // The height of a row changes with the width of the window.
+    element.style.top = `calc(${index} * var(--row))`;
     element.role = 'listitem';
     // The arrow keys reach the rows. With the key Tab, people leave the list.
     element.querySelector('a')?.setAttribute('tabindex', '-1');

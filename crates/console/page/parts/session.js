@@ -2,6 +2,7 @@
 // store. The tokens stay in this tab, and disappear when the tab is closed.
 
 import { el } from './dom.js';
+import { showModal } from './focus.js';
 
 // The link of `conclave console` has a secret, with which the page can use the command's
 // credentials. A cookie would not do, because the browser sends it to all ports of this machine.
@@ -24,45 +25,98 @@ export const secret = () => localStorage.getItem(SECRET);
 export const administered = new Set();
 const owner = (store) => (administered.has(store) ? 'default' : store);
 
-const name = (store) => `conclave login ${owner(store)}`;
+const LOGIN = 'conclave login ';
+const name = (store) => LOGIN + owner(store);
 
 const saved = (store) => JSON.parse(sessionStorage.getItem(name(store)) ?? 'null');
 
 export const token = (store) => saved(store)?.token;
 export const user = (store) => saved(store)?.user;
 
-/** Announces logins and logouts. */
+/** The stores for which this tab has a login. */
+export const stores = () =>
+  Object.keys(sessionStorage)
+    .filter((item) => item.startsWith(LOGIN))
+    .map((item) => item.slice(LOGIN.length));
+
+/**
+ * Announces each `change` of the logins. `leave` means that a user has logged out, or that another
+ * user has taken over. The page must then forget all that the first user has seen or begun.
+ */
 export const logins = new EventTarget();
 
-function save(store, login) {
-  if (login) sessionStorage.setItem(name(store), JSON.stringify(login));
-  else sessionStorage.removeItem(name(store));
-  if (owner(store) === 'default') administered.clear();
+let visiting = new AbortController();
+
+/** A signal that ends when the present user leaves. */
+export const visit = () => visiting.signal;
+
+function announce(hasLeft) {
+  administered.clear();
+  if (hasLeft) {
+    visiting.abort();
+    visiting = new AbortController();
+    logins.dispatchEvent(new Event('leave'));
+  }
   logins.dispatchEvent(new Event('change'));
 }
 
-export const logOut = (store) => save(store, null);
+/** Ends all logins, because the next person at this browser must not find one. */
+export function logOut() {
+  for (const store of stores()) sessionStorage.removeItem(LOGIN + store);
+  announce(true);
+}
 
-async function authenticate(store, login, password) {
-  let response;
+/** Keeps a login of the store `home`, with which the user enters the store `wanted`. */
+function save(wanted, home, login) {
+  const isOther = ![undefined, login.user].includes(user(home));
+  const replacesTenant = wanted !== home && Boolean(user(wanted));
+  sessionStorage.removeItem(LOGIN + wanted);
+  sessionStorage.setItem(LOGIN + home, JSON.stringify(login));
+  announce(isOther || replacesTenant);
+}
+
+/** Calls the gateway once. The answer of a failed call has a `message`. */
+async function post(method, store, body, headers) {
   try {
-    response = await fetch('/v3/auth/authenticate', {
+    const response = await fetch(`/v3/${method}`, {
       method: 'POST',
-      headers: { 'Content-Type': 'application/json', 'conclave-store': store },
-      body: JSON.stringify({ name: login, password }),
+      headers: { 'Content-Type': 'application/json', 'conclave-store': store, ...headers },
+      body: JSON.stringify(body),
     });
+    return await response.json().catch(() => ({ message: `HTTP status ${response.status}` }));
   } catch {
-    return 'The node cannot be reached. Try again.';
+    return { message: 'the node cannot be reached. Try again.' };
   }
-  const answer = await response.json().catch(() => ({}));
-  if (response.ok) {
-    save(store, { user: login, token: answer.token });
-    return null;
+}
+
+/** The codes of gRPC with which a store says that it takes no passwords from this client. */
+const NO_PASSWORDS = [7, 9];
+const isWrong = (answer) => answer.message?.includes('invalid user ID or password');
+
+/**
+ * Logs in as a user of the store, or else as an administrator of the cluster. Returns why the login
+ * has failed, or `null`.
+ */
+async function authenticate(store, login, password) {
+  const tryIn = (home) => post('auth/authenticate', home, { name: login, password });
+  let answer = await tryIn(store);
+  let home = store;
+  if (store !== 'default' && (isWrong(answer) || NO_PASSWORDS.includes(answer.code))) {
+    const second = await tryIn('default');
+    if (second.token || isWrong(second)) {
+      answer = second;
+      home = 'default';
+    }
   }
-  const message = answer.message ?? `HTTP status ${response.status}`;
-  return message.includes('invalid user ID or password')
-    ? 'The name or the password is wrong.'
-    : `The login failed: ${message}`;
+  if (isWrong(answer)) return 'The name or the password is wrong.';
+  if (!answer.token) return `The login failed: ${answer.message}`;
+  if (home !== store) {
+    const caller = await post('console/caller', home, {}, { Authorization: answer.token });
+    if (caller.message) return `The login failed: ${caller.message}`;
+    if (!caller.is_root) return `${login} is no administrator, and no user of the store ${store}.`;
+  }
+  save(store, home, { user: login, token: answer.token });
+  return null;
 }
 
 /** The open dialog of each store. Calls that fail at the same time share one dialog. */
@@ -83,8 +137,10 @@ export function renew(wanted, reason) {
 function ask(store, reason) {
   const before = user(store);
   const explanation = before
-    ? `The login of ${before} has ended (${reason}). Log in again to continue. Nothing is lost.`
-    : `The store ${store} has users. Log in to see it.`;
+    ? `The login of ${before} has ended (${reason}). If ${before} logs in again, nothing is lost.`
+    : store === 'default'
+      ? 'The store default has users. Log in to see it.'
+      : 'Log in as a user of this store, or as an administrator of the cluster.';
   const error = el('p', { class: 'error', role: 'alert' });
   const login = el('input', {
     name: 'user',
@@ -116,7 +172,6 @@ function ask(store, reason) {
     ),
   );
   const dialog = el('dialog', { class: 'narrow' }, form);
-  document.body.append(dialog);
   return new Promise((resolve, reject) => {
     form.addEventListener('submit', async (event) => {
       event.preventDefault();
@@ -130,11 +185,10 @@ function ask(store, reason) {
     });
     form.querySelector('[value=cancel]').addEventListener('click', () => dialog.close());
     dialog.addEventListener('close', () => {
-      dialog.remove();
       // After a login, the promise is already resolved, and this call does nothing.
       reject(new LoginRefused(store));
     });
-    dialog.showModal();
+    showModal(dialog);
     (before ? password : login).focus();
   });
 }

@@ -3,6 +3,7 @@
 
 import { copyButton } from './copy.js';
 import { el } from './dom.js';
+import { replace } from './focus.js';
 
 /** Replaces the content of an element if it differs. */
 export function update(element, content) {
@@ -12,7 +13,7 @@ export function update(element, content) {
   const isSame =
     old.length === next.childNodes.length &&
     Array.from(old).every((node, at) => node.isEqualNode(next.childNodes[at]));
-  if (!isSame) element.replaceChildren(next);
+  if (!isSame) replace(element, next);
 }
 
 /** The rows of a table as text, with a tab between the cells. */

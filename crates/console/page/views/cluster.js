@@ -17,10 +17,31 @@ const nameOf = (node) => node.name || BigInt(node.id ?? 0).toString(16);
 
 function stateOf(node) {
   if (node.lost) return el('span', { class: 'bad' }, '✕ Lost');
-  if (node.draining)
-    return el('span', { class: 'warn' }, node.replicas ? '▲ Draining' : '○ Drained');
+  if (!node.name) return el('span', { class: 'warn' }, '○ Not started');
+  const draining = node.draining && (node.replicas ? 'Draining' : 'Drained');
+  if (node.isDown) {
+    const text = draining ? `✕ Down, ${draining.toLowerCase()}` : '✕ Down';
+    return el('span', { class: 'bad', title: node.error }, text);
+  }
+  if (draining) return el('span', { class: 'warn' }, `${node.replicas ? '▲' : '○'} ${draining}`);
   return '● Active';
 }
+
+/**
+ * The nodes, and whether they are down. The list of nodes needs a leader, so it is old or missing
+ * if most nodes are down. The states of the members need no leader.
+ */
+function withStates({ nodes, members }) {
+  const byId = new Map(members.map((member) => [member.id, member]));
+  return (nodes ?? members).map((node) => {
+    const member = byId.get(node.id);
+    const isSilent = member ? !member.state : node.leaders === undefined;
+    const isDown = Boolean(node.name) && isSilent;
+    return { ...node, isListed: Boolean(nodes), isDown, error: member?.error };
+  });
+}
+
+const countIfKnown = (node, field) => (node.isListed ? count(node[field]) : '–');
 
 /** `mayChange()` says whether the user can change the cluster. */
 function nodeTable(reload, mayChange) {
@@ -35,8 +56,8 @@ function nodeTable(reload, mayChange) {
       { title: 'Node', cell: (node) => el('strong', null, nameOf(node)) },
       { title: 'State', cell: stateOf },
       { title: 'Zone', cell: (node) => node.zone || '–' },
-      { title: 'Weight', isNumber: true, cell: (node) => count(node.weight) },
-      { title: 'Replicas', isNumber: true, cell: (node) => count(node.replicas) },
+      { title: 'Weight', isNumber: true, cell: (node) => countIfKnown(node, 'weight') },
+      { title: 'Replicas', isNumber: true, cell: (node) => countIfKnown(node, 'replicas') },
       { title: 'Moves', cell: moving },
       {
         title: 'Leads',
@@ -90,8 +111,9 @@ const roomTable = () =>
   });
 
 /** What a node does for a store: a symbol and a word. */
-function cell(store, id) {
+function cell(store, { id, isDown }) {
   const is = (list) => (list ?? []).includes(id);
+  if (isDown && is(store.nodes)) return ['✕', 'down'];
   if (store.leader_id === id) return ['★', is(store.leaving) ? 'leads, leaves' : 'leads'];
   if (is(store.arriving)) return ['→', 'arrives'];
   if (is(store.leaving)) return ['←', 'leaves'];
@@ -111,7 +133,7 @@ function picture(nodes, stores) {
         store.state && store.state !== 'active' && el('small', null, ` ${store.state}`),
       ),
       nodes.map((node) => {
-        const [symbol, word] = cell(store, node.id);
+        const [symbol, word] = cell(store, node);
         return el(
           'td',
           {
@@ -212,18 +234,18 @@ export function open({ main, signal }) {
   let pages = 1;
   let isStopped = false;
   let isRoot = false;
-  /** The columns of the picture come from the nodes, or else from the members. */
   const known = { nodes: null, members: [], stores: null };
   const reload = () => Promise.all([loadNodes(), loadStores()]);
   const room = roomTable();
   const nodes = nodeTable(reload, () => isRoot);
+  const down = el('p', { class: 'notice bad', role: 'status', hidden: true });
   const moves = el('p', { role: 'status' });
   const toggle = button('', () => changeMoves(!isStopped).then(reload));
   const drawn = el('div', { class: 'scroll' });
   const legend = el(
     'p',
     { class: 'hint' },
-    '★ leads   ● has a replica   → arrives   ← leaves. The store default has a replica on every node.',
+    '★ leads   ● has a replica   → arrives   ← leaves   ✕ is down. The store default has a replica on every node.',
   );
   const more = button('Show more stores', () => {
     pages += 1;
@@ -241,6 +263,7 @@ export function open({ main, signal }) {
   prepared.element.append(silent);
   main.append(
     el('header', { class: 'section' }, el('h1', null, 'Cluster'), actions),
+    down,
     moves,
     nodes.element,
     room.element,
@@ -250,11 +273,17 @@ export function open({ main, signal }) {
   );
 
   const draw = () => {
+    const all = withStates(known);
+    nodes.show(all);
+    const names = all.filter((node) => node.isDown).map(nameOf);
+    down.hidden = !names.length;
+    const advice = el('a', { href: write({ view: 'now' }) }, 'See what to do.');
+    update(down, [`▲ No answer from ${names.join(', ')}. `, advice]);
     if (!known.stores) return;
     update(
       drawn,
       known.stores.length
-        ? picture(known.nodes ?? known.members, known.stores)
+        ? picture(all, known.stores)
         : el('p', { class: 'empty' }, 'The cluster has only the store default.'),
     );
   };
@@ -274,7 +303,6 @@ export function open({ main, signal }) {
     moves.textContent =
       `${progress} ${reducedWarning(listed)}`.trim() || 'All replicas are in their places.';
     known.nodes = byName(listed.nodes);
-    nodes.show(known.nodes);
     draw();
   });
   const loadRoom = loader(room.element, signal, async () => {

@@ -33,10 +33,10 @@ export async function comparison(shown) {
       kv.version === '1'
         ? 'The key did not exist before.'
         : 'Older values have been removed by a compaction.';
-    return el('div', null, el('p', { class: 'empty' }, why), changes(null, value));
+    return el('div', null, el('p', { class: 'empty' }, why), await changes(null, value));
   }
   const { compacted } = history;
   const old = await readKey({ store, key, revision: against, compacted, signal });
   const before = old ? fromBase64(old.value) : null;
-  return el('div', null, choice(shown, against), changes(before, value));
+  return el('div', null, choice(shown, against), await changes(before, value));
 }

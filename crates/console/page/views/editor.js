@@ -3,6 +3,7 @@
 import { fromText, toText } from '../parts/bytes.js';
 import { button, el } from '../parts/dom.js';
 import * as json from '../parts/json.js';
+import { logins } from '../parts/session.js';
 import { size } from '../parts/units.js';
 
 /** Larger values are not edited as hexadecimal bytes. */
@@ -10,9 +11,11 @@ export const HEX_MAX = 64 * 1024;
 
 /**
  * Unsaved texts, and the texts on which they are based, by the name of their key. They survive when
- * the user looks at another key.
+ * the user looks at another key, but not when the user leaves.
  */
 const drafts = new Map();
+
+logins.addEventListener('leave', () => drafts.clear());
 
 addEventListener('beforeunload', (event) => {
   if (drafts.size) event.preventDefault();
@@ -73,11 +76,14 @@ export function editor({ name, value, review, cancel }) {
   const isJson = () => /^\s*[{[]/.test(area.value);
   const format = button('Format JSON', () => {
     if (json.mistake(area.value) === null) area.value = json.format(area.value);
+    keep();
     check();
   });
-  const check = () => {
+  const keep = () => {
     if (area.value === original) drafts.delete(name);
     else drafts.set(name, { text: area.value, base });
+  };
+  const check = () => {
     const bytes = read(area.value);
     const mistake = isJson() ? json.mistake(area.value) : null;
     format.hidden = !isJson() || mistake !== null;
@@ -91,6 +97,7 @@ export function editor({ name, value, review, cancel }) {
   };
   let timer;
   area.addEventListener('input', () => {
+    keep();
     clearTimeout(timer);
     timer = setTimeout(check, 150);
   });
@@ -118,6 +125,7 @@ export function editor({ name, value, review, cancel }) {
       isOld &&
         ' ▲ Somebody has changed the key since then. Your text does not contain that change.',
     );
+  keep();
   check();
   return el(
     'div',

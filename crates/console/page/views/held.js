@@ -174,14 +174,9 @@ function watches({ store, members }) {
   };
 }
 
-async function memberNames(store, signal) {
-  const { members = [] } = await call('cluster/member/list', {}, { store, signal });
-  return new Map(members.map((member) => [member.ID, member.name]));
-}
-
-export async function open({ main, address, store, signal }) {
+export function open({ main, address, store, signal }) {
   const chosen = address.lease ? 'leases' : address.tab in TABS ? address.tab : 'leases';
-  const members = chosen === 'watches' && (await memberNames(store, signal));
+  const members = new Map();
   const view = { leases, locks, watches }[chosen]({ ...address, store, members });
   const tabs = Object.entries(TABS).map(([tab, name]) =>
     el(
@@ -203,6 +198,10 @@ export async function open({ main, address, store, signal }) {
       found = found.concat(answer[view.rows] ?? []);
       page = answer.next_page ?? '';
       for (const name of answer.silent_members ?? []) silent.add(name);
+    }
+    if (found.some(({ member_id: id }) => id && !members.has(id))) {
+      const listed = await call('cluster/member/list', {}, { store, signal });
+      for (const member of listed.members ?? []) members.set(member.ID, member.name);
     }
     rows.show(found);
     more.hidden = !page;

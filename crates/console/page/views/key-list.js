@@ -1,10 +1,13 @@
 // The list of keys with a prefix. It loads the keys page by page while the user scrolls.
+//
+// The list is live: every few seconds, it reads the rows around the visible ones again. It marks
+// the rows that have changed since it was opened.
 
 import { fromBase64, prefixEnd, show, toBase64 } from '../parts/bytes.js';
 import { copyButton } from '../parts/copy.js';
 import { el } from '../parts/dom.js';
 import { problem } from '../parts/problem.js';
-import { call } from '../parts/request.js';
+import { call, repeat } from '../parts/request.js';
 import { Rows } from '../parts/rows.js';
 import { size, some } from '../parts/units.js';
 import { permitted } from './permitted.js';
@@ -12,6 +15,25 @@ import { permitted } from './permitted.js';
 const PAGE = 1000;
 /** Rows that are loaded before the user reaches them. */
 const AHEAD = 500;
+const SECONDS = 2;
+/** An update reads this many rows, of which some are above the visible ones. */
+const UPDATED = 200;
+const ABOVE = 50;
+/**
+ * After an update, the list rests this many times as long as the update took. Counting a million
+ * keys every two seconds would be a load for the store.
+ */
+const REST = 10;
+const REST_MS_MAX = 20_000;
+
+/** The number of keys in these rows. */
+const keysIn = (items) => items.reduce((sum, item) => sum + (item.keys || 1), 0);
+
+/** The page that begins at a key, in the newest revision. See `revision_and_key` in `paging.rs`. */
+const pageAt = (key) =>
+  `0.${toBase64(key).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '')}`;
+
+const isSame = (a, b) => ['key', 'keys', 'revision'].every((field) => a[field] === b?.[field]);
 
 const detail = (item) => (item.keys ? some(item.keys, 'key') : size(item.bytes));
 
@@ -26,6 +48,9 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
   let loading = null;
   let passed = 0;
   let total = 0;
+  /** The revision at which the list was opened. */
+  let opened;
+  let restsUntil = 0;
   const summary = el('p', { class: 'count', role: 'status' });
   const trouble = el('div');
 
@@ -35,12 +60,13 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
     const name = show(item.key.slice(prefix.length)) || '(the prefix itself)';
     return el(
       'div',
-      { class: item.keys ? 'row folder' : 'row' },
+      { class: `row${item.keys ? ' folder' : ''}${item.isChanged ? ' changed' : ''}` },
       el(
         'a',
         { href: link(item), 'aria-current': isChosen(item) && 'true', title: show(item.key) },
         name,
       ),
+      item.isChanged && el('mark', null, item.keys ? 'changed' : `revision ${item.revision}`),
       el('span', null, detail(item)),
     );
   };
@@ -60,23 +86,67 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
 
   const describe = () => {
     const folders = found.filter((item) => item.keys).length;
-    summary.textContent = total
+    const text = total
       ? `${some(total, 'key')}${folders && isComplete ? ` in ${some(folders, 'folder')}` : ''}`
       : 'No keys';
+    // A screen reader announces each assignment.
+    if (summary.textContent !== text) summary.textContent = text;
   };
 
-  const loadPage = async () => {
-    const request = { prefix: toBase64(prefix), separator: toBase64(separator), limit: PAGE, page };
+  const read = async (from, limit) => {
+    const request = { prefix: toBase64(prefix), separator: toBase64(separator), limit, page: from };
     const answer = await call('console/keys', request, { store, signal });
+    opened ??= Number(answer.revision);
+    const items = (answer.rows ?? []).map((item) => ({
+      key: fromBase64(item.key),
+      keys: Number(item.key_count ?? 0),
+      bytes: Number(item.value_bytes ?? 0),
+      revision: item.mod_revision,
+      isChanged: Number(item.mod_revision) > opened,
+    }));
+    return { items, next: answer.next_page ?? '' };
+  };
+  const loadPage = async () => {
+    const { items, next } = await read(page, PAGE);
     const from = found.length;
-    for (const item of answer.rows ?? []) {
-      const keys = Number(item.key_count ?? 0);
-      found.push({ key: fromBase64(item.key), keys, bytes: Number(item.value_bytes ?? 0) });
-      passed += keys || 1;
-    }
-    page = answer.next_page ?? '';
+    found.push(...items);
+    passed += keysIn(items);
+    page = next;
     isComplete = !page;
     rows.show(expected(), from);
+  };
+  /** Replaces the rows around the visible ones by their present state. */
+  const readAgain = async () => {
+    const from = Math.max(0, Math.min(rows.top, found.length) - ABOVE);
+    const fresh = [];
+    let next = from ? pageAt(found[from].key) : '';
+    do {
+      const answer = await read(next, UPDATED - fresh.length);
+      fresh.push(...answer.items);
+      next = answer.next;
+    } while (next && fresh.length < UPDATED);
+    let to = next ? from : found.length;
+    while (to < found.length && found[to].key <= fresh.at(-1).key) to += 1;
+    const old = found.slice(from, to);
+    if (old.length === fresh.length && old.every((item, at) => isSame(item, fresh[at]))) return;
+    const before = new Map(old.map((item) => [item.key, item]));
+    // A folder has no revision, so only its number of keys shows a change.
+    for (const folder of fresh.filter((item) => item.keys)) {
+      const known = before.get(folder.key);
+      folder.isChanged = known ? known.isChanged || known.keys !== folder.keys : isComplete;
+    }
+    if (to === found.length) {
+      page = next;
+      isComplete = !page;
+    }
+    found.splice(from, old.length, ...fresh);
+    passed += keysIn(fresh) - keysIn(old);
+    const moved = (index) => {
+      if (index < from) return index;
+      if (index >= to) return index + fresh.length - old.length;
+      return from + fresh.filter((item) => item.key < old[index - from].key).length;
+    };
+    rows.show(expected(), from, moved);
   };
   const countKeys = async () => {
     const range = {
@@ -87,25 +157,38 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
     };
     total = Number((await call('kv/range', range, { store, signal })).count ?? 0);
   };
-  const run = async (needed) => {
-    try {
-      if (!found.length) await countKeys();
-      while (!isComplete && found.length < needed) await loadPage();
-      describe();
-    } catch (failure) {
+  /** Runs one job at a time, because each changes the rows. */
+  const run = (job) => {
+    const showFailure = async (failure) => {
       if (signal.aborted) return;
       isComplete = true;
       rows.show(found.length);
       trouble.replaceChildren(problem(failure, store, reload));
       if (failure.kind === 'denied') trouble.append(await permitted(store, signal, link));
-    }
+    };
+    loading ??= job()
+      .then(describe, showFailure)
+      .finally(() => {
+        loading = null;
+        // The user may have scrolled on in the meantime.
+        if (!isComplete) rows.refresh();
+      });
+    return loading;
   };
   const load = (needed) => {
-    if (isComplete || loading) return;
-    loading = run(needed).finally(() => {
-      loading = null;
-      // The user may have scrolled on in the meantime.
-      if (!isComplete) rows.refresh();
+    if (isComplete) return;
+    run(async () => {
+      if (!found.length) await countKeys();
+      while (!isComplete && found.length < needed) await loadPage();
+    });
+  };
+  const update = () => {
+    if (trouble.hasChildNodes() || performance.now() < restsUntil) return null;
+    return run(async () => {
+      const began = performance.now();
+      await countKeys();
+      await readAgain();
+      restsUntil = performance.now() + Math.min(REST * (performance.now() - began), REST_MS_MAX);
     });
   };
   const reload = () => {
@@ -115,21 +198,7 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
     return loading;
   };
   reload();
-
-  /** Adds or removes the row of one key after a change. */
-  const change = (key, bytes) => {
-    const at = found.findIndex((item) => item.key >= key);
-    const index = at < 0 ? found.length : at;
-    const exists = found[index]?.key === key;
-    const isInFolder = found[index - 1]?.keys && key.startsWith(found[index - 1].key);
-    if (isInFolder || !key.startsWith(prefix) || (at < 0 && !isComplete)) return;
-    if (exists ? found[index].bytes === bytes : bytes === null) return;
-    if (bytes === null) found.splice(index, 1);
-    else found.splice(index, exists ? 1 : 0, { key, keys: 0, bytes });
-    total += Number(bytes !== null) - Number(exists);
-    rows.show(expected(), 0);
-    describe();
-  };
+  repeat(SECONDS, signal, update);
 
   /** The loaded rows as text, with a tab between the cells. */
   const text = () => {
@@ -141,7 +210,8 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
 
   return {
     element: el('div', { class: 'list' }, header, trouble, rows.element),
-    change,
+    /** Shows the present state of the visible rows. */
+    update,
     /** Moves the focus to the first row. */
     focus: () => rows.focus(0),
     /** Marks the chosen key again. */

@@ -4,11 +4,10 @@ import { write } from '../parts/address.js';
 import { fromBase64, show, toBase64, toText } from '../parts/bytes.js';
 import { copyButton } from '../parts/copy.js';
 import { button, el } from '../parts/dom.js';
-import { encryption, isObject } from '../parts/kubernetes.js';
 import { call, repeat } from '../parts/request.js';
 import { longText } from '../parts/text.js';
 import { leaseId, size } from '../parts/units.js';
-import { FORMATS, formats } from '../parts/value.js';
+import { FORMATS, encryption, formats, isObject } from '../parts/value.js';
 import { comparison } from './comparison.js';
 import { HEX_MAX, canEdit, editor } from './editor.js';
 import { historyList, readHistory } from './history.js';
@@ -40,13 +39,11 @@ function facts({ address, kv, value }) {
 function notice({ address, plain, newest, kv, value, isOld, history, change }) {
   const warn = (...content) => el('div', { class: 'notice warn' }, ...content);
   if (!newest && !history.changes.length) return warn('This key does not exist.');
-  if (!kv) {
-    return warn(
-      newest
-        ? `The key did not exist at revision ${address.revision}.`
-        : 'This key does not exist any more. The history shows its earlier values.',
-    );
+  const current = el('a', { class: 'button', href: write(plain) }, 'Show the current state');
+  if (!kv && newest) {
+    return warn(el('p', null, `The key did not exist at revision ${address.revision}.`), current);
   }
+  if (!kv) return warn('This key does not exist any more. The history shows its earlier values.');
   if (!isOld) return null;
   const state = newest
     ? `The current revision is ${newest.mod_revision}.`
@@ -57,7 +54,7 @@ function notice({ address, plain, newest, kv, value, isOld, history, change }) {
       'div',
       { class: 'actions' },
       button('Restore this value…', () => change(value)),
-      el('a', { class: 'button', href: write(plain) }, 'Show the current state'),
+      current,
     ),
   );
 }
@@ -97,7 +94,7 @@ function hint(value) {
   const cipher = encryption(value);
   if (cipher) return `The Kubernetes API server has encrypted this value (${cipher}).`;
   if (canEdit(value)) return null;
-  return `This value is not plain text, or has mixed line ends. The page edits such values as bytes, but only up to ${size(HEX_MAX)}. Use etcdctl put to change it.`;
+  return `This value is not plain text, or has mixed line ends. The page edits such values as bytes, but only up to ${size(HEX_MAX)}. Use conclave put to change it.`;
 }
 
 /** The value in the format that the address names, or its editor. */
@@ -114,7 +111,7 @@ async function content(shown) {
       },
     });
   }
-  const available = formats(value);
+  const available = await formats(value);
   const isKnown = address.as === 'changes' || available.has(address.as);
   const as = isKnown ? address.as : available.keys().next().value;
   const text = available.get(as);
@@ -168,9 +165,8 @@ function heading({ address, plain }) {
 }
 
 /**
- * Reads everything that the address names. Returns the `element` that shows it, and the size of the
- * current value in `bytes`, which is `null` if the key does not exist. `reload` shows the key
- * again.
+ * Reads everything that the address names. Returns the `element` that shows it. `reload` shows the
+ * key again.
  */
 export async function openKey({ address, store, signal, reload }) {
   const { key, revision, prefix, flat } = address;
@@ -214,5 +210,5 @@ export async function openKey({ address, store, signal, reload }) {
       history.changes.length > 0 && historyList(shown),
     ),
   );
-  return { element, bytes: newest ? fromBase64(newest.value).length : null };
+  return { element };
 }

@@ -3,6 +3,7 @@
 import { write } from '../parts/address.js';
 import { parse, show } from '../parts/bytes.js';
 import { el } from '../parts/dom.js';
+import { replace } from '../parts/focus.js';
 import { problem } from '../parts/problem.js';
 import { createKey } from './create.js';
 import { openKey } from './key.js';
@@ -101,9 +102,9 @@ export async function open({ main, address: first, store, signal }) {
       link: ({ key, keys }) => (keys ? link({ prefix: key }) : link({ prefix, key })),
       isChosen: ({ key, keys }) => !keys && key === address.key,
     });
-    place.replaceChildren(list.element);
+    replace(place, list.element);
     if (document.activeElement !== input) input.value = show(prefix);
-    crumbs.replaceChildren(...path(prefix, link));
+    replace(crumbs, ...path(prefix, link));
     create.href = link({ prefix, edit: '1' });
     folders.checked = !address.flat;
     return undefined;
@@ -113,7 +114,6 @@ export async function open({ main, address: first, store, signal }) {
     closing.abort();
     closing = new AbortController();
     const current = closing.signal;
-    const focused = pane.contains(document.activeElement) && document.activeElement.id;
     view.classList.toggle('open', Boolean(address.key || address.edit));
     pane.ariaBusy = 'true';
     let shown = {
@@ -130,13 +130,16 @@ export async function open({ main, address: first, store, signal }) {
       else if (address.edit) shown = createKey({ address, store });
     } catch (failure) {
       if (current.aborted) return;
-      shown = { element: problem(failure, store, showPane) };
+      const href = link({ prefix: address.prefix, key: address.key });
+      const isPast = address.revision || address.against;
+      const way = isPast && { label: 'Show the current state', href };
+      shown = { element: problem(failure, store, showPane, way) };
     }
     if (current.aborted) return;
     pane.ariaBusy = null;
-    pane.replaceChildren(shown.element);
-    if (focused) document.getElementById(focused)?.focus();
-    if (address.key && shown.bytes !== undefined) list.change(address.key, shown.bytes);
+    replace(pane, shown.element);
+    // The user may have just created or deleted the key.
+    list.update();
   };
 
   /** Shows another address of the same store. */

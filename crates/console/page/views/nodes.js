@@ -13,18 +13,18 @@ async function ask(title, label, content, action) {
   const submit = button(
     label,
     async () => {
-      dialog.message.textContent = '';
+      dialog.say('');
       try {
         await action(dialog, submit);
       } catch (failure) {
-        if (!dialog.signal.aborted) dialog.message.textContent = failure.message;
+        if (!dialog.signal.aborted) dialog.say(failure.message);
       }
     },
     { class: 'primary' },
   );
   dialog.body.append(...content);
   dialog.actions.prepend(submit);
-  (dialog.body.querySelector('input') ?? submit).focus();
+  dialog.body.querySelector('input')?.focus();
   await dialog.closed;
 }
 
@@ -149,6 +149,7 @@ export async function addNode() {
     if (!name.reportValidity() || !url.reportValidity()) return;
     const added = await addMember(url.value, dialog.signal);
     submit.remove();
+    dialog.heading.focus();
     dialog.body.replaceChildren(
       el(
         'p',

@@ -58,16 +58,17 @@ function explain(plan, { revision, value }, next) {
 export async function propose({ store, key, seen, next }) {
   let current = seen;
   let outcome = null;
+  const differences = await changes(current.value, next);
   const dialog = openDialog('');
   const submit = button('', () => write(), { class: next === null ? 'primary danger' : 'primary' });
-  const preview = () => {
+  const preview = (shown) => {
     const plan = planOf(current, next);
     const [question, label] = PLANS[plan];
     dialog.heading.textContent = question;
     dialog.body.replaceChildren(
       el('p', { class: 'key' }, show(key)),
       el('p', null, explain(plan, current, next)),
-      changes(current.value, next),
+      shown,
     );
     submit.textContent = label;
   };
@@ -75,7 +76,7 @@ export async function propose({ store, key, seen, next }) {
   /** Whether an earlier attempt can have changed the key. */
   let isUncertain = false;
   const write = async () => {
-    dialog.message.textContent = '';
+    dialog.say('');
     try {
       outcome = 'unknown';
       const request = transaction(key, current.revision, next);
@@ -83,7 +84,7 @@ export async function propose({ store, key, seen, next }) {
       outcome = answer.succeeded ? 'written' : null;
       if (outcome) return dialog.close();
       current = stateOf(answer.responses?.[0]?.response_range?.kvs?.[0]);
-      conflict();
+      await conflict();
     } catch (failure) {
       if (dialog.signal.aborted) return undefined;
       if (failure.isUncertain) {
@@ -91,10 +92,11 @@ export async function propose({ store, key, seen, next }) {
       } else {
         outcome = isUncertain ? 'unknown' : null;
         const effect = isUncertain ? 'This attempt changed nothing' : 'Nothing was changed';
-        dialog.message.textContent =
+        dialog.say(
           failure.kind === 'denied'
             ? `Your user may not change this key. ${effect}.`
-            : `${effect}: ${failure.message}`;
+            : `${effect}: ${failure.message}`,
+        );
       }
     }
     // The next attempt is another request.
@@ -105,14 +107,14 @@ export async function propose({ store, key, seen, next }) {
   const lookAgain = async (failure) => {
     isUncertain = true;
     const unknown = `It is unknown whether the cluster has made this change (${failure.message}).`;
-    dialog.message.textContent = unknown;
+    dialog.say(unknown);
     const before = current;
     try {
       const request = { key: toBase64(key) };
       const answer = await call('kv/range', request, { store, signal: dialog.signal });
       current = stateOf(answer.kvs?.[0]);
     } catch {
-      dialog.message.textContent = `${unknown} The page cannot read the key either.`;
+      dialog.say(`${unknown} The page cannot read the key either.`);
       return;
     }
     let state = 'So far, the key has not changed.';
@@ -122,18 +124,18 @@ export async function propose({ store, key, seen, next }) {
       outcome = 'written';
     } else if (current.revision !== before.revision) {
       state = 'The key has changed. The differences now begin with the current state.';
-      preview();
+      preview(await changes(current.value, next));
     }
-    dialog.message.textContent = `${unknown} ${state}`;
+    dialog.say(`${unknown} ${state}`);
   };
-  const conflict = () => {
+  const conflict = async () => {
     if (next === null && current.value === null) {
-      dialog.message.textContent = 'Somebody else has already deleted this key.';
+      dialog.say('Somebody else has already deleted this key.');
       submit.hidden = true;
       outcome = 'written';
       return;
     }
-    preview();
+    preview(await changes(current.value, next));
     const event =
       current.value === null
         ? 'Somebody has deleted this key in the meantime.'
@@ -141,11 +143,10 @@ export async function propose({ store, key, seen, next }) {
           ? 'This key already exists.'
           : 'Somebody has changed this key in the meantime.';
     const effect = isUncertain ? 'This attempt wrote nothing.' : 'Nothing was written.';
-    dialog.message.textContent = `${event} ${effect} The differences now begin with the current state.`;
+    dialog.say(`${event} ${effect} The differences now begin with the current state.`);
   };
-  preview();
+  preview(differences);
   dialog.actions.prepend(submit);
-  submit.focus();
   await dialog.closed;
   return outcome;
 }
