@@ -15,25 +15,26 @@ use crate::{
 
 /// Maximum number of generations of one key that [`Groups`] reads one by one.
 const STEPS_MAX: usize = 16;
-/// A [`Cursor`] skips pairs of at most this size one by one. A new scan costs about as much,
-/// because it reads a block of each run.
-const SKIPPED_BYTES_MAX: usize = 32 << 10;
+/// A lookup of one key asks the filter of each run. It takes about as long as a scan of this many
+/// bytes.
+const LOOKUP_COST_BYTES: usize = 16 << 10;
 /// A step of a scan takes about as long as a read of this many bytes.
 const STEP_COST_BYTES: usize = 256;
 
 /// Looks up many keys in ascending order.
 pub(super) struct Lookups<'a> {
     store: &'a dyn StateStore,
-    /// Without the cursors, each key is looked up on its own.
-    index: Option<Cursor>,
-    generations: Option<Cursor>,
+    index: Cursor<'a>,
+    generations: Cursor<'a>,
     /// Reusable buffer for the wanted key.
     wanted: Vec<u8>,
 }
 
 impl<'a> Lookups<'a> {
+    /// Without `scans`, each key is looked up on its own.
     pub(super) fn new(store: &'a dyn StateStore, scans: bool) -> Self {
-        let cursor = |kind| scans.then_some(Cursor { kind, scan: None });
+        let credit_bytes = scans.then_some(4 * LOOKUP_COST_BYTES);
+        let cursor = |kind| Cursor { store, kind, scan: None, credit_bytes };
         Self { store, index: cursor(INDEX), generations: cursor(GENERATIONS), wanted: Vec::new() }
     }
 
@@ -43,12 +44,9 @@ impl<'a> Lookups<'a> {
     pub(super) fn value(&mut self, key: &[u8], modified: i64) -> Result<Option<Bytes>, StateError> {
         self.wanted.clear();
         layout::put_index_key(&mut self.wanted, key);
-        let indexed = match &mut self.index {
-            Some(index) => {
-                let scan = index.seek(self.store, &self.wanted)?;
-                next_if(scan, |key| key == self.wanted)?.map(|(_, stored)| stored)
-            }
-            None => self.store.get(&self.wanted)?,
+        let indexed = match self.index.pass(&self.wanted)? {
+            Passed::Up { last, .. } => last.filter(|pair| pair.0 == self.wanted).map(|pair| pair.1),
+            Passed::TooMany => self.store.get(&self.wanted)?,
         };
         if let Some(stored) = indexed
             && let (numbers, Some(value_at)) = layout::read_index(&stored)?
@@ -61,6 +59,19 @@ impl<'a> Lookups<'a> {
         Ok(generation_at(self.store, key, modified)?.map(|(_, value)| value))
     }
 
+    /// Like [`value`](Self::value), for a value that is too large for the index.
+    pub(super) fn large(&mut self, key: &[u8], modified: i64) -> Result<Option<Bytes>, StateError> {
+        self.wanted.clear();
+        layout::put_generation_key(&mut self.wanted, key, modified);
+        let found = match self.generations.pass(&self.wanted)? {
+            Passed::Up { last: Some((found, stored)), .. } if found == self.wanted => {
+                generation(&stored, modified)?
+            }
+            _ => generation_at(self.store, key, modified)?,
+        };
+        Ok(found.map(|(_, value)| value))
+    }
+
     /// The newest generation of `key` at `revision`, or `None` if it is a deletion. `modified` is
     /// the revision of this generation, if the caller knows it.
     pub(super) fn newest_at(
@@ -69,65 +80,73 @@ impl<'a> Lookups<'a> {
         revision: i64,
         modified: Option<i64>,
     ) -> Result<Option<Generation>, StateError> {
+        self.wanted.clear();
+        layout::put_generation_key(&mut self.wanted, key, revision);
+        let (prefix, _) = layout::split_generation_key(&self.wanted)?;
+        if let Passed::Up { last, next } = self.generations.pass(&self.wanted)? {
+            let last = last.filter(|(key, _)| key.starts_with(prefix));
+            let found = last.as_ref().map(|(key, _)| layout::split_generation_key(key));
+            let found = found.transpose()?.map(|(_, found)| found);
+            // The scan lacks a generation that is only in the index. Such a generation is the
+            // newest one of its key, so it does not matter if the scan has one above `revision`.
+            let has_later = next.is_some_and(|(next, _)| next.starts_with(prefix));
+            if has_later || (found.is_some() && found == modified) {
+                let Some(((_, stored), found)) = last.zip(found) else { return Ok(None) };
+                return generation(&stored, found);
+            }
+        }
         if let Some(modified) = modified
             && let Some(generation) = generation_at(self.store, key, modified)?
         {
             return Ok(Some(generation));
         }
-        let Some(generations) = &mut self.generations else {
-            return newest_at(self.store, key, revision);
-        };
-        self.wanted.clear();
-        layout::put_generation_key(&mut self.wanted, key, revision);
-        let (prefix, _) = layout::split_generation_key(&self.wanted)?;
-        let scan = generations.seek(self.store, prefix)?;
-        let (mut newest, mut read_bytes) = (None, 0);
-        while let Some(pair) = next_if(scan, |key| *key <= *self.wanted)? {
-            read_bytes += cost_bytes(&pair);
-            if read_bytes > SKIPPED_BYTES_MAX {
-                // The neighbours of a key with a long history probably have one too.
-                self.generations = None;
-                return newest_at(self.store, key, revision);
-            }
-            newest = Some(pair);
-        }
-        // The scan lacks a generation that is only in the index. Such a generation is the newest
-        // one of its key, so it does not matter if the scan has one above `revision`.
-        if !peek(scan)?.is_some_and(|(next, _)| next.starts_with(prefix)) {
-            return newest_at(self.store, key, revision);
-        }
-        let Some((key, stored)) = newest else { return Ok(None) };
-        generation(&stored, layout::split_generation_key(&key)?.1)
+        newest_at(self.store, key, revision)
     }
 }
 
-/// Moves forward through the pairs of one kind.
-struct Cursor {
+/// Moves forward through the pairs of one kind, as long as this is cheaper than lookups.
+struct Cursor<'a> {
+    store: &'a dyn StateStore,
     /// The first byte of the keys.
     kind: u8,
     scan: Option<Peekable<Scan<'static>>>,
+    /// The cost of the saved lookups, less that of the skipped pairs. `None` after the cursor has given
+    /// up, for example because its keys have long histories.
+    credit_bytes: Option<usize>,
 }
 
-impl Cursor {
-    /// Returns a scan whose next pair is the first one at or after `wanted`. Continues the last
-    /// scan if this pair is near, and otherwise starts a new one.
-    fn seek(
-        &mut self,
-        store: &dyn StateStore,
-        wanted: &[u8],
-    ) -> Result<&mut Peekable<Scan<'static>>, StateError> {
-        let mut skipped_bytes = 0;
-        while let Some(scan) = &mut self.scan
-            && let Some(skipped) = next_if(scan, |key| key < wanted)?
-        {
-            skipped_bytes += cost_bytes(&skipped);
-            if skipped_bytes > SKIPPED_BYTES_MAX {
-                self.scan = None;
-            }
+/// How far a [`Cursor`] has got.
+enum Passed<'a> {
+    /// The pairs on both sides of the cursor. `last` is `None` if the cursor has not moved.
+    Up {
+        last: Option<Pair>,
+        next: Option<&'a Pair>,
+    },
+    TooMany,
+}
+
+impl Cursor<'_> {
+    /// Passes all pairs up to and including `wanted`, which ends with a revision or is a whole key
+    /// of the index. The scan begins at the first pair of the first wanted key.
+    fn pass(&mut self, wanted: &[u8]) -> Result<Passed<'_>, StateError> {
+        let Some(credit_bytes) = self.credit_bytes.take() else { return Ok(Passed::TooMany) };
+        let first = match self.kind {
+            GENERATIONS => layout::split_generation_key(wanted)?.0,
+            _ => wanted,
+        };
+        let (store, end) = (self.store, [self.kind + 1]);
+        let start = || store.scan(Bound::Included(first), Bound::Excluded(&end), false).peekable();
+        let scan = self.scan.get_or_insert_with(start);
+        let (mut last, mut credit_bytes) = (None, credit_bytes + LOOKUP_COST_BYTES);
+        while let Some(pair) = next_if(scan, |key| key <= wanted)? {
+            let skipped_bytes = last.replace(pair).as_ref().map_or(0, cost_bytes);
+            let Some(left_bytes) = credit_bytes.checked_sub(skipped_bytes) else {
+                return Ok(Passed::TooMany);
+            };
+            credit_bytes = left_bytes;
         }
-        let end = [self.kind + 1];
-        let start = || store.scan(Bound::Included(wanted), Bound::Excluded(&end), false).peekable();
-        Ok(self.scan.get_or_insert_with(start))
+        self.credit_bytes = Some(credit_bytes);
+        Ok(Passed::Up { last, next: peek(scan)? })
     }
 }
 

@@ -15,7 +15,6 @@ use conclave_api::{errors::EtcdError, mvccpb::KeyValue};
 
 use crate::{
     command::KvError,
-    generations::generation_at,
     interval::{Interval, successor},
     layout::{self, Numbers},
     state::{Seen, Shared, State},
@@ -164,8 +163,7 @@ impl Shared {
                 }
                 KeyState::ValueInEngine { numbers, is_large } => {
                     let value = if is_large {
-                        generation_at(&*self.store, &key, numbers.modified)?
-                            .map(|(_, value)| unpacked(value))
+                        engine.large(&key, numbers.modified)?.map(unpacked)
                     } else {
                         engine.value(&key, numbers.modified)?
                     };

@@ -147,6 +147,26 @@ fn a_list_of_an_old_revision_starts_no_scan_for_each_changed_key() {
 }
 
 #[test]
+fn a_list_scans_for_large_values_unless_their_histories_are_long() {
+    const KEYS: usize = 200;
+    for (versions, expected) in [(1, 0..1), (3, 0..1), (40, KEYS - 5..KEYS + 1)] {
+        let mut replica = Replica::new();
+        for version in 0..versions {
+            let value = format!("{version:02000}");
+            (0..KEYS).for_each(|at| _ = replica.set(&format!("key-{at}"), &value));
+        }
+        let kvs = replica.range(range("k", "l")).unwrap().kvs;
+        replica.checkpoint();
+        let store = Counting::of(&replica);
+        let (_machine, reader) = Machine::open(store.clone(), replica.options.clone()).unwrap();
+        store.lookups.store(0, Relaxed);
+        assert_eq!(reader.range(&range("k", "l")).unwrap().kvs, kvs);
+        let lookups = store.lookups.load(Relaxed);
+        assert!(expected.contains(&lookups), "{lookups} lookups with {versions} versions");
+    }
+}
+
+#[test]
 fn a_list_of_an_old_revision_is_right_for_keys_with_long_and_short_histories() {
     let mut replica = Replica::storing_once_from(0, 0);
     // The map keeps deleted keys only beside many others. Without them, a list takes another path.
@@ -159,7 +179,7 @@ fn a_list_of_an_old_revision_is_right_for_keys_with_long_and_short_histories() {
             if at != 7 && round % 5 == 0 {
                 replica.delete(&key, "");
             } else {
-                replica.set(&key, &format!("{round:01000}"));
+                replica.set(&key, &format!("{round:01000}").repeat(if at == 7 { 10 } else { 1 }));
             }
         }
         past.push((replica.reader.revision(), replica.range(range("k", "l")).unwrap().kvs));
