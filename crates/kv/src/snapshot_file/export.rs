@@ -16,7 +16,7 @@ use super::{
         ChangeKey, ENABLED, KEY, LEASE, LOG_INDEX, LOG_TERM, META, STORAGE_VERSION, StoredLease,
         VERSION,
     },
-    sort::{Scratch, Sorted, Sorter},
+    sort::{Scratch, Sorted, Sorter, Values},
 };
 use crate::{
     auth::EtcdAuth, following::Users, layout::Numbers, leases::LeaseInfo, listing::put_pair,
@@ -150,7 +150,7 @@ impl Reader {
         let protection = Vec::new();
         let mut export =
             Export { changes, leases, auth, compacted, revision, log, protection, layout };
-        export.layout = export.fill(&mut io::sink())?;
+        export.lay_out()?;
         Ok(export)
     }
 }
@@ -162,9 +162,8 @@ impl Export {
     /// Errors of the scratch file.
     #[doc(hidden)]
     pub fn set_users(&mut self, users: Users) -> Result<(), ExportError> {
-        (self.auth, self.layout) = (users.into(), Layout::default());
-        self.layout = self.fill(&mut io::sink())?;
-        Ok(())
+        self.auth = users.into();
+        self.lay_out()
     }
 
     /// The key in the bucket `meta` that says how the store is protected. etcd ignores it.
@@ -179,8 +178,7 @@ impl Export {
     pub fn protect(&mut self, protection: Vec<u8>) -> Result<(), ExportError> {
         if protection != self.protection {
             self.protection = protection;
-            self.layout = Layout::default();
-            self.layout = self.fill(&mut io::sink())?;
+            self.lay_out()?;
         }
         Ok(())
     }
@@ -208,10 +206,16 @@ impl Export {
     /// # Errors
     /// Errors of the output and of the scratch file.
     pub fn write_to(&mut self, out: &mut dyn Write) -> Result<(), ExportError> {
-        self.fill(out).map(drop)
+        self.fill(Values::Real, out).map(drop)
     }
 
-    fn fill(&mut self, out: &mut dyn Write) -> Result<Layout, ExportError> {
+    fn lay_out(&mut self) -> Result<(), ExportError> {
+        self.layout = Layout::default();
+        self.layout = self.fill(Values::Any, &mut io::sink())?;
+        Ok(())
+    }
+
+    fn fill(&mut self, values: Values, out: &mut dyn Write) -> Result<Layout, ExportError> {
         let mut writer = Writer::new(out, self.layout)?;
         for bucket in BUCKETS {
             writer.bucket(bucket.as_bytes())?;
@@ -230,7 +234,7 @@ impl Export {
                         writer.put(&user.name, &user.encode_to_vec())?;
                     }
                 }
-                KEY => self.changes.visit(|key, value| {
+                KEY => self.changes.visit(values, |key, value| {
                     writer.put(key.as_bytes(), value).map_err(ExportError::from)
                 })?,
                 LEASE => {

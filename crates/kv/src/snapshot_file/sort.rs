@@ -3,11 +3,15 @@
 //! An export must sort all changes, because Conclave stores them by key and etcd stores them by
 //! revision. If the changes do not fit into memory, the sorter writes them to the disk in sorted
 //! batches, called *runs*. It then merges the runs.
+//!
+//! A run has the heads of all its records, and then their values. The layout of etcd's file depends
+//! only on the heads, so only the last pass reads the values.
 
 use std::{
     cmp::Reverse,
     collections::BinaryHeap,
     io::{self, Read, Seek, SeekFrom, Write},
+    ops::Range,
 };
 
 use super::schema::ChangeKey;
@@ -22,8 +26,8 @@ impl<T: Read + Write + Seek + Send> Scratch for T {}
 const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// The sorter reads a sorted run from the disk in blocks of this many bytes.
 const READ_BYTES: usize = 64 << 10;
-/// The length of a record's header in a sorted run. The header contains the key and the length of
-/// the value.
+/// The length of a record's head in a sorted run. The head contains the key and the length of the
+/// value.
 const HEAD_BYTES: usize = size_of::<ChangeKey>() + 4;
 
 /// Collects entries in any order.
@@ -37,8 +41,8 @@ pub(super) struct Sorter<'a> {
 #[derive(Default)]
 pub(super) struct Sorted {
     scratch: Option<Box<dyn Scratch>>,
-    /// The end of each run in the scratch file.
-    runs: Vec<u64>,
+    /// Where the scratch file has the heads and the values of each run.
+    runs: Vec<[Range<u64>; 2]>,
     /// The entries that are in memory, and not in a sorted run on the disk.
     records: Vec<Record>,
     values: Vec<u8>,
@@ -95,100 +99,101 @@ impl Sorted {
         let Some(scratch) = &mut self.scratch else { return Ok(()) };
         self.records.sort_unstable_by_key(|record| record.key);
         let mut out = io::BufWriter::with_capacity(READ_BYTES, scratch);
-        let mut end = self.runs.last().copied().unwrap_or_default();
-        for Record { key, at, length } in self.records.drain(..) {
-            let value = &self.values[at..][..length as usize];
+        for Record { key, length, .. } in &self.records {
             out.write_all(&key.0)?;
             out.write_all(&length.to_le_bytes())?;
-            out.write_all(value)?;
-            end += (HEAD_BYTES + value.len()) as u64;
+        }
+        for Record { at, length, .. } in &self.records {
+            out.write_all(&self.values[*at..][..*length as usize])?;
         }
         out.flush()?;
+        let heads = self.runs.last().map_or(0, |[_, values]| values.end);
+        let values = heads + (self.records.len() * HEAD_BYTES) as u64;
+        self.runs.push([heads..values, values..values + self.values.len() as u64]);
+        self.records.clear();
         self.values.clear();
-        self.runs.push(end);
         Ok(())
     }
 
     /// Passes all entries to `each`, in order.
-    pub(super) fn visit<E, F>(&mut self, mut each: F) -> Result<(), E>
+    pub(super) fn visit<E, F>(&mut self, values: Values, mut each: F) -> Result<(), E>
     where
         E: From<io::Error>,
         F: FnMut(&ChangeKey, &[u8]) -> Result<(), E>,
     {
         let value_of = |record: &Record| &self.values[record.at..][..record.length as usize];
         let mut in_memory = self.records.iter().peekable();
-        let starts = [0].into_iter().chain(self.runs.iter().copied());
-        let mut runs: Vec<Run> =
-            starts.zip(&self.runs).map(|(at, end)| Run::new(at, *end)).collect();
+        let mut runs = Vec::from_iter(self.runs.iter().map(|run| run.clone().map(Section::new)));
         if let Some(scratch) = &mut self.scratch {
-            let mut next = BinaryHeap::new();
-            for (number, run) in runs.iter_mut().enumerate() {
-                next.extend(run.advance(scratch)?.map(|key| Reverse((key, number))));
+            let (mut next, mut zeros) = (BinaryHeap::new(), Vec::new());
+            for (number, [heads, _]) in runs.iter_mut().enumerate() {
+                next.extend(heads.head(scratch)?.map(|head| Reverse((head, number))));
             }
-            while let Some(Reverse((key, number))) = next.pop() {
+            while let Some(Reverse(((key, length), number))) = next.pop() {
                 while let Some(record) = in_memory.next_if(|record| record.key < key) {
                     each(&record.key, value_of(record))?;
                 }
-                let run = &mut runs[number];
-                each(&key, run.value())?;
-                next.extend(run.advance(scratch)?.map(|key| Reverse((key, number))));
+                let [heads, stored] = &mut runs[number];
+                match values {
+                    Values::Real => each(&key, stored.take(length, scratch)?)?,
+                    Values::Any => {
+                        zeros.resize(length.max(zeros.len()), 0);
+                        each(&key, &zeros[..length])?;
+                    }
+                }
+                next.extend(heads.head(scratch)?.map(|head| Reverse((head, number))));
             }
         }
         in_memory.try_for_each(|record| each(&record.key, value_of(record)))
     }
 }
 
-/// A run that is being read.
-struct Run {
-    /// The position in the file right after the buffered data.
-    at: u64,
-    end: u64,
-    buffer: Vec<u8>,
-    /// The position of the current value in the buffer. The next record starts right after this
-    /// value.
-    value: std::ops::Range<usize>,
+/// What a visit needs of the values.
+#[derive(Clone, Copy)]
+pub(super) enum Values {
+    Real,
+    /// Only their lengths must be right.
+    Any,
 }
 
-impl Run {
-    fn new(at: u64, end: u64) -> Self {
-        Self { at, end, buffer: Vec::new(), value: 0..0 }
+/// Reads the heads or the values of a run.
+struct Section {
+    /// The part of the file that is not in the buffer yet.
+    unread: Range<u64>,
+    buffer: Vec<u8>,
+    /// The number of bytes in the buffer that were already taken.
+    taken: usize,
+}
+
+impl Section {
+    fn new(unread: Range<u64>) -> Self {
+        Self { unread, buffer: Vec::new(), taken: 0 }
     }
 
-    fn value(&self) -> &[u8] {
-        &self.buffer[self.value.clone()]
-    }
-
-    /// Moves to the next record and returns its key. Returns `None` at the end.
-    fn advance(&mut self, scratch: &mut dyn Scratch) -> io::Result<Option<ChangeKey>> {
-        if self.value.end == self.buffer.len() && self.at == self.end {
+    /// The next key, and the length of its value. Returns `None` at the end.
+    fn head(&mut self, scratch: &mut dyn Scratch) -> io::Result<Option<(ChangeKey, usize)>> {
+        if self.taken == self.buffer.len() && self.unread.is_empty() {
             return Ok(None);
         }
-        let head = self.next(HEAD_BYTES, scratch)?;
-        let (key, length) = self.buffer[head].split_at(HEAD_BYTES - 4);
+        let (key, length) = self.take(HEAD_BYTES, scratch)?.split_at(HEAD_BYTES - 4);
         let key = ChangeKey(key.try_into().expect("the head starts with a key"));
         let length = u32::from_le_bytes(length.try_into().expect("the head ends with a length"));
-        self.next(length as usize, scratch)?;
-        Ok(Some(key))
+        Ok(Some((key, length as usize)))
     }
 
-    /// Moves to the next `length` bytes, which become the current value.
-    fn next(
-        &mut self,
-        length: usize,
-        scratch: &mut dyn Scratch,
-    ) -> io::Result<std::ops::Range<usize>> {
-        let held = self.buffer.len() - self.value.end;
+    /// The next `length` bytes.
+    fn take(&mut self, length: usize, scratch: &mut dyn Scratch) -> io::Result<&[u8]> {
+        let held = self.buffer.len() - self.taken;
         if held < length {
-            self.buffer.drain(..self.value.end);
-            self.value = 0..0;
-            let left = usize::try_from(self.end - self.at).unwrap_or(usize::MAX);
-            self.buffer.resize(held + (length - held).max(READ_BYTES).min(left), 0);
-            scratch.seek(SeekFrom::Start(self.at))?;
+            self.buffer.copy_within(std::mem::take(&mut self.taken).., 0);
+            let left = usize::try_from(self.unread.end - self.unread.start).unwrap_or(usize::MAX);
+            self.buffer.resize(length.max(READ_BYTES).min(held.saturating_add(left)), 0);
+            scratch.seek(SeekFrom::Start(self.unread.start))?;
             scratch.read_exact(&mut self.buffer[held..])?;
-            self.at += (self.buffer.len() - held) as u64;
+            self.unread.start += (self.buffer.len() - held) as u64;
         }
-        self.value = self.value.end..self.value.end + length;
-        Ok(self.value.clone())
+        self.taken += length;
+        Ok(&self.buffer[self.taken - length..self.taken])
     }
 }
 
@@ -215,16 +220,18 @@ mod tests {
                 sorter.add(key, |out| out.extend(value)).unwrap();
             }
             let mut sorted = sorter.finish();
-            for _ in 0..2 {
+            for values in [Values::Any, Values::Real, Values::Real] {
                 let mut visited = 0;
                 let each = |key: &ChangeKey, value: &[u8]| {
                     let expected = (visited / 3 + 1, (visited % 3) as u32, visited % 2 == 0);
                     assert_eq!(ChangeKey::decode(key.as_bytes()), Some(expected));
-                    assert_eq!(value, vec![visited as u8; (visited % 500) as usize]);
+                    assert_eq!(value.len(), (visited % 500) as usize);
+                    let is_real = value.iter().all(|byte| *byte == visited as u8);
+                    assert!(is_real || matches!(values, Values::Any));
                     visited += 1;
                     Ok::<_, io::Error>(())
                 };
-                sorted.visit(each).unwrap();
+                sorted.visit(values, each).unwrap();
                 assert_eq!(visited, count);
             }
             assert_eq!(created, i32::from(count == 5_000));
