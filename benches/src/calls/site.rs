@@ -19,7 +19,7 @@ const STORE: &str = "tenant";
 /// A row gets this many samples, unless they take longer than [`ROW_TIME`].
 const SAMPLES: usize = 300;
 const SAMPLES_MIN: usize = 3;
-const ROW_TIME: Duration = Duration::from_millis(700);
+const ROW_TIME: Duration = Duration::from_millis(400);
 /// The preferred leader of a new store takes over meanwhile, and etcd allows changes of members.
 const SETTLING: Duration = Duration::from_secs(6);
 
