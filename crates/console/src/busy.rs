@@ -99,7 +99,10 @@ impl ConsoleService {
         let sees_all = self.context.may_oversee(caller);
         // The users of a named store must not learn about other stores.
         let own_name = self.node.stores.replicas().and_then(|replicas| replicas.name(id));
-        let is_shown = |name: &String| id == DEFAULT.0 || own_name.as_ref() == Some(name);
+        let is_shown = |busy: &pb::BusyStore| {
+            let has_load = busy.reads_per_second + busy.writes_per_second > 0.0;
+            id == DEFAULT.0 || (own_name.as_ref() == Some(&busy.store) && has_load)
+        };
         let rates = |reads, writes| Rates { reads, writes };
         let prefixes = answers.iter().flat_map(|answer| &answer.prefixes);
         let prefixes = busiest(prefixes.map(|busy| {
@@ -110,7 +113,7 @@ impl ConsoleService {
             (busy.address.clone(), rates(busy.reads_per_second, busy.writes_per_second))
         }));
         let stores = answers.iter().flat_map(|answer| &answer.stores);
-        let stores = busiest(stores.filter(|busy| sees_all && is_shown(&busy.store)).map(|busy| {
+        let stores = busiest(stores.filter(|busy| sees_all && is_shown(busy)).map(|busy| {
             (busy.store.clone(), rates(busy.reads_per_second, busy.writes_per_second))
         }));
         let readable = prefixes.into_iter().filter(|(prefix, _)| is_readable(prefix));
