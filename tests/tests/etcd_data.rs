@@ -326,7 +326,9 @@ fn damaged_and_foreign_files_are_refused_in_one_line() -> Result<()> {
         let arguments = ["snapshot", "restore", &shown, "--data-dir", &data_dir];
         let output = conclave(&[&arguments[..], more].concat())?;
         let text = String::from_utf8(output.stderr)?;
-        ensure!(!output.status.success() && text.lines().count() == 1, "{text}");
+        // A slow restore also reports its progress.
+        let errors = text.lines().filter(|line| !line.ends_with(" s)"));
+        ensure!(!output.status.success() && errors.count() == 1, "{text}");
         ensure!(!Path::new(&data_dir).join("IDENTITY").exists(), "{text}");
         Ok(text.replace(&shown, "FILE"))
     };

@@ -21,9 +21,10 @@ const ADMINISTERING: [&str; 10] = [
     "etcdctl member ",
     "etcdctl alarm ",
 ];
-/// The flags that name a source. The password is left out.
-const SOURCE: [&str; 7] = [
-    "from",
+/// The beginnings of the recommended commands that also work with the credentials of a store.
+const OF_TENANTS: [&str; 3] = ["conclave get ", "conclave watch ", "conclave store compact "];
+/// The flags that name a source, beside `--from`. The password is left out.
+const SOURCE: [&str; 6] = [
     "from-store",
     "from-cacert",
     "from-insecure-skip-tls-verify",
@@ -48,9 +49,15 @@ pub fn advise(text: &str, arguments: &Arguments) {
 }
 
 fn complete(recommended: &str, arguments: &Arguments) -> String {
+    // The value in the message stays, because a command refuses a repeated flag.
+    let missing = |names: &[&str]| {
+        let is_missing = |name: &&str| !recommended.contains(&format!(" --{name}="));
+        flags(&Vec::from_iter(names.iter().copied().filter(is_missing)), arguments)
+    };
     let mut command = recommended.to_owned();
     if arguments.typed("from").is_some() {
-        command = command.replace(" --from=ENDPOINTS", &flags(&SOURCE, arguments));
+        let source = flags(&["from"], arguments) + &missing(&SOURCE);
+        command = command.replace(" --from=ENDPOINTS", &source);
     }
     if let Some(file) = arguments.operand("FILE") {
         command = command.replace("--snapshot=FILE", &format!("--snapshot={}", quoted(file)));
@@ -61,23 +68,24 @@ fn complete(recommended: &str, arguments: &Arguments) -> String {
         let moment = if moment.is_empty() { " --at=latest" } else { &moment };
         command = command.replace(" --at=TIME", moment);
         command = command.replacen(" URL", &format!(" {}", quoted(url)), 1);
-        if recommended.contains("--at=") && !recommended.contains("--history=") {
-            command += &flags(&["history"], arguments);
+        if recommended.contains("--at=") {
+            command += &missing(&["history"]);
         }
     }
     let reads_back_ups =
         recommended.contains(" --snapshot=") || recommended.starts_with("conclave store restore ");
     if reads_archive || reads_back_ups || recommended.starts_with("conclave store replace ") {
-        command += &flags(&["identity"], arguments);
+        command += &missing(&["identity"]);
     }
     if reads_back_ups {
-        command += &flags(&["bump-revision"], arguments);
+        command += &missing(&["bump-revision"]);
     }
-    if ADMINISTERING.iter().any(|start| recommended.starts_with(start)) {
-        command += &flags(&["endpoints", "cacert", "insecure-skip-tls-verify"], arguments);
+    let is_of_tenant = OF_TENANTS.iter().any(|start| recommended.starts_with(start));
+    if is_of_tenant || ADMINISTERING.iter().any(|start| recommended.starts_with(start)) {
+        command += &missing(&["endpoints", "cacert", "insecure-skip-tls-verify"]);
         // The user and the certificate of a store cannot administer the cluster.
-        if arguments.named_store().is_none() {
-            command += &flags(&["cert", "key", "user"], arguments);
+        if is_of_tenant || arguments.named_store().is_none() {
+            command += &missing(&["cert", "key", "user"]);
         }
     }
     command
@@ -114,6 +122,14 @@ mod tests {
             told,
             "`conclave store create c --from=https://a:1 --from-store=b --from-user=root`"
         );
+    }
+
+    #[test]
+    fn a_flag_of_the_message_is_not_repeated() {
+        let arguments =
+            Arguments::parse(&STATUS, &["--endpoints=a:1".into()], []).unwrap().unwrap();
+        let text = "`conclave status --endpoints=b:2`";
+        assert_eq!(with_connection(text, &arguments), text);
     }
 
     #[test]

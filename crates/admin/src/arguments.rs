@@ -1,18 +1,21 @@
-//! Parses the flags and operands of a command.
+//! Gives a command the flags and operands that `clap` has parsed.
 //!
-//! Flags have the same notations as in `etcdctl`: `--flag=value`, `--flag value`, and `--switch`.
 //! Flags that several commands share can also be set by environment variables, such as
-//! `ETCDCTL_ENDPOINTS`. The command line overrides the variables.
+//! `ETCDCTL_ENDPOINTS`. The command line overrides the variables. `clap` never sees the variables,
+//! and its messages are not shown, because both can contain a password.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::str::FromStr;
 
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, ArgAction, ArgMatches};
 use conclave_config::flags::{clean, items, nearest_of, parse_bool};
 use conclave_config::home;
 use thiserror::Error;
 
 use crate::Command;
+use crate::command::bare;
 
 pub struct Flag {
     /// The name of the flag, without dashes.
@@ -24,10 +27,14 @@ pub struct Flag {
 }
 
 /// The one-letter name and the full name of each flag that has both.
-const SHORT: &[(&str, &str)] = &[("f", "file"), ("h", "help"), ("w", "write-out")];
+const SHORT: &[(char, &str)] = &[('f', "file"), ('w', "write-out")];
+
+/// The flags whose repetitions add up, as for the program `age`, and the text between two values.
+/// A recipient can end with a comment.
+const ADDING: [(&str, &str); 2] = [("identity", ","), ("archive-recipient", "\n")];
 
 /// The words that stand for a path in the help text. The URL of an archive can be a path too.
-const PATHS: [&str; 5] = ["FILE", "DIR", "DIRECTORY", "DATA-DIR", "URL"];
+pub const PATHS: [&str; 6] = ["FILE", "DIR", "DIRECTORY", "DATA-DIR", "DATA_DIR", "URL"];
 
 impl Flag {
     /// A flag with a value. `value` is the word that the help text shows for the value, such as
@@ -41,14 +48,23 @@ impl Flag {
         Self { name, value: "", help }
     }
 
-    pub fn short(&self) -> Option<char> {
-        SHORT.iter().find(|(_, name)| *name == self.name)?.0.chars().next()
+    /// The flag as the help and the completion show it.
+    pub fn definition(&self) -> Arg {
+        let short = SHORT.iter().find(|(_, name)| *name == self.name).map(|(short, _)| *short);
+        let flag = Arg::new(self.name).long(self.name).short(short).help(self.help);
+        if self.value.is_empty() {
+            return flag.action(ArgAction::SetTrue);
+        }
+        let action = if self.separator().is_some() { ArgAction::Append } else { ArgAction::Set };
+        flag.value_name(self.value).allow_hyphen_values(true).action(action)
     }
 
-    pub(crate) fn usage(&self) -> String {
-        let short = self.short().map_or(String::new(), |short| format!("-{short}, "));
-        let value = if self.value.is_empty() { "" } else { " " };
-        format!("{short}--{}{value}{}", self.name, self.value)
+    fn separator(&self) -> Option<&'static str> {
+        ADDING.iter().find(|(name, _)| *name == self.name).map(|(_, between)| *between)
+    }
+
+    fn has_password(&self) -> bool {
+        self.value.contains("PASSWORD")
     }
 
     /// Trims invisible characters around a value, with two exceptions:
@@ -58,7 +74,7 @@ impl Flag {
     fn clean<'a>(&self, value: &'a str) -> &'a str {
         match self.value {
             "PREFIX" => value,
-            word if word.contains("PASSWORD") => value.trim_end_matches(['\r', '\n']),
+            _ if self.has_password() => value.trim_end_matches(['\r', '\n']),
             _ => clean(value),
         }
     }
@@ -75,10 +91,15 @@ pub enum UsageError {
     /// The command has two words, but the second word is missing or wrong.
     #[error("use one of: conclave {}", .0.join(", conclave "))]
     Incomplete(Vec<&'static str>),
-    #[error("unknown command {0:?}{hint}; see conclave help", hint = suggest("conclave ", *.1))]
-    UnknownCommand(String, Option<&'static str>),
-    #[error("unknown flag {flag}{}; see conclave {command} --help", suggest("--", *.meant))]
+    #[error("unknown command {0:?} (did you mean conclave {1}?); see conclave help")]
+    MistypedCommand(String, &'static str),
+    /// The text lacks the word, because it can be a password.
+    #[error("unknown command; see conclave help")]
+    UnknownCommand,
+    #[error("unknown flag {flag}{}; see conclave {command} --help", suggest(*.meant))]
     UnknownFlag { flag: String, command: &'static str, meant: Option<&'static str> },
+    #[error("--{0} is given twice: give it once, and separate the items of a list by commas")]
+    Repeated(&'static str),
     #[error("invalid operand {0:?}: {1}")]
     InvalidOperand(String, &'static str),
     #[error("flag needs an argument: --{0}")]
@@ -109,8 +130,29 @@ pub enum UsageError {
     NoPassword(&'static str),
 }
 
-fn suggest(prefix: &str, meant: Option<&str>) -> String {
-    meant.map_or(String::new(), |meant| format!(" (did you mean {prefix}{meant}?)"))
+fn suggest(meant: Option<&str>) -> String {
+    meant.map_or(String::new(), |meant| format!(" (did you mean --{meant}?)"))
+}
+
+impl UsageError {
+    /// Puts an error of `clap` into one line that quotes no value.
+    fn of(error: &clap::Error, command: &Command) -> Self {
+        let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+        let argument = argument.unwrap_or_default();
+        // The single word `--user root:secret` has a password.
+        let typed = argument.split(['=', ':', ' ', '[']).next().unwrap_or_default();
+        let name = typed.trim_start_matches('-');
+        let names = || command.all_flags().map(|flag| flag.name);
+        match (error.kind(), names().find(|known| *known == name)) {
+            (ErrorKind::ArgumentConflict, Some(flag)) => Self::Repeated(flag),
+            (ErrorKind::InvalidValue, Some(flag)) => Self::MissingValue(flag),
+            (ErrorKind::UnknownArgument, None) if typed.starts_with('-') && typed != "-" => {
+                let meant = nearest_of(name, names().chain(["help"]));
+                Self::UnknownFlag { flag: typed.to_owned(), command: command.name, meant }
+            }
+            _ => Self::Operands(command.usage()),
+        }
+    }
 }
 
 /// The flags and operands of a command.
@@ -134,70 +176,73 @@ impl Arguments {
         arguments: &[OsString],
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Option<Self>, UsageError> {
-        let find = |name: &str| command.all_flags().find(|flag| flag.name == name);
+        if let Some(index) = arguments.iter().position(|argument| argument.to_str().is_none()) {
+            return Err(UsageError::NotUnicode(index + 1));
+        }
+        // As in etcdctl, a switch can have a value, but only after an equals sign.
+        let with_value = |argument: Arg| {
+            if !matches!(argument.get_action(), ArgAction::SetTrue) {
+                return argument;
+            }
+            let switch = argument.action(ArgAction::Set).num_args(0..=1);
+            switch.require_equals(true).default_missing_value("true")
+        };
+        let parser = command.definition().no_binary_name(true).mut_args(with_value);
+        let matches = match parser.try_get_matches_from(arguments) {
+            Ok(matches) => matches,
+            Err(error) if error.kind() == ErrorKind::DisplayHelp => return Ok(None),
+            Err(error) => return Err(UsageError::of(&error, command)),
+        };
         let has_own_store = command.flags.iter().any(|flag| flag.name == "store");
         let mut parsed = Self { has_own_store, operand_words: command.operands, ..Self::default() };
         let environment = BTreeMap::from_iter(environment);
         parsed.read_environment(command, &environment);
+        parsed.read_flags(command, &matches)?;
         // Keys and values can begin and end with any character.
         let is_data = command.operands.first() == Some(&"KEY");
-        let operand_of = |text: &str| if is_data { text } else { clean(text) }.to_owned();
-        let mut arguments = arguments
-            .iter()
-            .zip(1..)
-            .map(|(argument, position)| argument.to_str().ok_or(UsageError::NotUnicode(position)));
-        while let Some(argument) = arguments.next().transpose()? {
-            if argument == "--" {
-                for operand in arguments.by_ref() {
-                    parsed.operands.push(operand_of(operand?));
-                }
-                break;
-            }
-            // A single dash is an operand, and stands for standard input or output.
-            let Some(body) = argument.strip_prefix('-').filter(|body| !body.is_empty()) else {
-                parsed.operands.push(operand_of(argument));
-                continue;
-            };
-            let (name, inline) = match body.split_once('=') {
-                Some((name, value)) => (name, Some(value)),
-                None => (body, None),
-            };
-            let typed = name.trim_start_matches('-');
-            let full = SHORT.iter().find(|(short, _)| *short == name).map(|(_, full)| *full);
-            let name = full.or_else(|| name.strip_prefix('-')).unwrap_or_default();
-            if name == "help" {
-                return Ok(None);
-            }
-            let flag = find(name).ok_or_else(|| UsageError::UnknownFlag {
-                // `-uroot:secret` has a password.
-                flag: argument.split(['=', ':', ' ']).next().unwrap_or(argument).to_owned(),
-                command: command.name,
-                meant: nearest_of(typed, command.all_flags().map(|flag| flag.name).chain(["help"])),
-            })?;
-            let value = match inline {
-                Some(value) => value,
-                None if flag.value.is_empty() => "true",
-                None => arguments.next().transpose()?.ok_or(UsageError::MissingValue(flag.name))?,
-            };
-            let value = flag.clean(value);
-            if flag.value.is_empty() && parse_bool(value).is_none() {
-                return Err(invalid(flag.name, value, "expected true or false"));
-            }
-            // Two flags add up, as for the program `age`. A recipient can end with a comment.
-            let value = match (flag.name, parsed.typed(flag.name)) {
-                ("identity", Some(earlier)) => format!("{earlier},{value}"),
-                ("archive-recipient", Some(earlier)) => format!("{earlier}\n{value}"),
-                _ => value.to_owned(),
-            };
-            parsed.values.insert(flag.name, value);
-            parsed.typed.push(flag.name);
-        }
-        if !command.takes_operands(parsed.operands.len()) {
-            return Err(UsageError::Operands(command.usage()));
-        }
+        let operands = command.operands.iter().flat_map(|word| given(&matches, bare(word)));
+        parsed.operands =
+            operands.map(|text| if is_data { text } else { clean(text) }.to_owned()).collect();
         let home = environment.get(&OsString::from("HOME")).and_then(|path| path.to_str());
         parsed.expand_paths(command, home)?;
         Ok(Some(parsed))
+    }
+
+    /// Picks the valid flags of `command` from a line that is wrong or unfinished. The command must
+    /// have no operands.
+    pub fn salvage(
+        command: &Command,
+        line: &[OsString],
+        environment: &[(OsString, OsString)],
+    ) -> Self {
+        let parse = |part| Self::parse(command, part, environment.iter().cloned()).ok().flatten();
+        let mut all = parse(&[]).unwrap_or_default();
+        let flags = line.split(|word| word == "--").next().unwrap_or_default();
+        for mut part in flags.windows(1).chain(flags.windows(2)).filter_map(parse) {
+            all.values.extend(part.typed.iter().filter_map(|name| part.values.remove_entry(name)));
+        }
+        all
+    }
+
+    fn read_flags(&mut self, command: &Command, matches: &ArgMatches) -> Result<(), UsageError> {
+        let brings_password = |value: &str| {
+            let name = value.split('=').next().and_then(|word| word.strip_prefix("--"));
+            command.all_flags().any(|flag| flag.has_password() && Some(flag.name) == name)
+        };
+        for flag in command.all_flags().filter(|flag| matches.contains_id(flag.name)) {
+            let values = Vec::from_iter(given(matches, flag.name).map(|text| flag.clean(text)));
+            let value = values.join(flag.separator().unwrap_or_default());
+            // After `--cacert $EMPTY --password=secret`, an error would quote the password.
+            if !flag.has_password() && values.iter().any(|value| brings_password(value)) {
+                return Err(UsageError::MissingValue(flag.name));
+            }
+            if flag.value.is_empty() && parse_bool(&value).is_none() {
+                return Err(invalid(flag.name, &value, "expected true or false"));
+            }
+            self.values.insert(flag.name, value);
+            self.typed.push(flag.name);
+        }
+        Ok(())
     }
 
     fn expand_paths(&mut self, command: &Command, home: Option<&str>) -> Result<(), UsageError> {
@@ -282,6 +327,11 @@ impl Arguments {
     }
 }
 
+/// The values that the command line has for a flag or an operand.
+fn given<'a>(matches: &'a ArgMatches, id: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    matches.get_many::<String>(id).into_iter().flatten().map(String::as_str)
+}
+
 fn invalid(flag: &'static str, value: &str, expected: impl ToString) -> UsageError {
     UsageError::InvalidValue { flag, value: value.to_owned(), expected: expected.to_string() }
 }
@@ -333,6 +383,23 @@ mod tests {
     }
 
     #[test]
+    fn values_can_begin_with_a_dash_and_two_flags_add_up() {
+        const FLAGS: &[Flag] = &[crate::identities::IDENTITY, crate::store::settings::RECIPIENT];
+        let put = &Command { name: "put", operands: &["KEY", "[VALUE]"], flags: FLAGS, ..STATUS };
+        let line = "--password -p --user --ann --identity=~/a --identity b --archive-recipient=c \
+                    --archive-recipient=d --json=false --cert= - -- --help";
+        let words = Vec::from_iter(line.split(' ').map(OsString::from));
+        let variables = [("HOME", "/h"), ("ETCDCTL_JSON", "true"), ("ETCDCTL_KEY", "")];
+        let variables = variables.map(|(name, value)| (name.into(), value.into()));
+        let parsed = Arguments::parse(put, &words, variables).unwrap().unwrap();
+        let flags = ["password", "user", "identity", "archive-recipient", "cert"];
+        let values = flags.map(|flag| parsed.text(flag).unwrap());
+        assert_eq!(values, ["-p", "--ann", "/h/a,b", "c\nd", ""]);
+        assert!(!parsed.is_on("json") && parsed.text("key").is_none());
+        assert_eq!(parsed.operands(), ["-", "--help"]);
+    }
+
+    #[test]
     fn mistakes_are_named() {
         for (line, hint) in [
             (
@@ -342,6 +409,11 @@ mod tests {
             ("-x", "unknown flag -x"),
             ("--endpoints", "flag needs an argument: --endpoints"),
             ("--json=perhaps", "invalid value \"perhaps\" for --json"),
+            ("--user=a --user=b", "--user is given twice"),
+            ("--json --json=false", "--json is given twice"),
+            ("-w json --write-out=json", "--write-out is given twice"),
+            ("--cacert --password=secret", "flag needs an argument: --cacert"),
+            ("--json false", "expected: conclave status [flags]"),
             ("now", "expected: conclave status [flags]"),
         ] {
             let error = parse(line, &[]).unwrap_err().to_string();

@@ -1,7 +1,8 @@
-//! Describes a command for the parser and for `--help`.
+//! Describes a command to `clap`, which parses it, and writes its help and its completion.
 
-use std::{error::Error, fmt::Write as _, process::ExitCode};
+use std::{error::Error, process::ExitCode};
 
+use clap::{Arg, ArgAction};
 use conclave_datadir::restorer::Restorer;
 
 use crate::{
@@ -40,12 +41,6 @@ impl Command {
         [&[self.name][..], self.operands].concat().join(" ")
     }
 
-    pub(crate) fn takes_operands(&self, count: usize) -> bool {
-        let required = self.operands.iter().filter(|name| !name.starts_with('[')).count();
-        let repeats = self.operands.last().is_some_and(|name| name.ends_with("..."));
-        count >= required && (repeats || count <= self.operands.len())
-    }
-
     /// The flags that several commands have, in groups with a title. Environment variables can also
     /// set these flags.
     pub(crate) fn common_flags(&self) -> [(&'static str, &'static [Flag]); 4] {
@@ -70,25 +65,54 @@ impl Command {
         self.flags.iter().chain(self.common_flags().into_iter().flat_map(|(_, flags)| flags))
     }
 
-    pub fn help(&self) -> String {
-        let mut text = format!("{}\n\nUsage: conclave {} [flags]\n", self.summary, self.usage());
+    /// The command as the help and the completion show it, under the last word of its name.
+    pub fn definition(&self) -> clap::Command {
+        let word = self.name.rsplit(' ').next().unwrap_or(self.name);
+        let mut command = page(word, self.summary, &self.usage());
         for (title, flags) in [("Flags", self.flags)].into_iter().chain(self.common_flags()) {
-            if flags.is_empty() {
-                continue;
-            }
-            let _ = write!(text, "\n{title}:\n");
-            for flag in flags {
-                let _ = writeln!(text, "  {}\n    {}", flag.usage(), flag.help);
-            }
+            command = command.args(flags.iter().map(|flag| flag.definition().help_heading(title)));
+        }
+        for word in self.operands {
+            // The line of usage shows the operands.
+            let operand = Arg::new(bare(word)).required(!word.starts_with('[')).hide(true);
+            // `NAME,...` is one operand with commas.
+            let repeats = word.ends_with("...") && !word.ends_with(",...");
+            command = match repeats {
+                true => command.arg(operand.num_args(1..).action(ArgAction::Append)),
+                false => command.arg(operand),
+            };
         }
         if self.connects {
-            text.push_str(
-                "\nAs for etcdctl, variables set the flags for output and connection: \
-             ETCDCTL_ENDPOINTS sets --endpoints.\n",
+            command = command.after_help(
+                "As for etcdctl, variables set the flags for output and connection: \
+                 ETCDCTL_ENDPOINTS sets --endpoints.",
             );
         }
-        text
+        command
     }
+}
+
+/// A command without flags, in the layout that all help texts have.
+pub fn page(word: &'static str, summary: &'static str, usage: &str) -> clap::Command {
+    let help = Arg::new("help").short('h').long("help").action(ArgAction::Help);
+    clap::Command::new(word)
+        .about(first_sentence(summary))
+        .before_help(summary)
+        .override_usage(format!("conclave {usage} [flags]"))
+        .help_template("{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}")
+        .disable_help_subcommand(true)
+        .disable_help_flag(true)
+        .arg(help.help("Print this help.").help_heading("Flags").display_order(usize::MAX))
+}
+
+/// The beginning of a text, for a list with one line for each item.
+pub fn first_sentence(text: &str) -> &str {
+    text.split(". ").next().unwrap_or(text).trim_end_matches('.')
+}
+
+/// The word for an operand, without the signs that make it optional or repeatable.
+pub(crate) fn bare(word: &str) -> &str {
+    word.trim_matches(['[', ']', '.', ','])
 }
 
 /// A command for the tests of the flags that all commands have.

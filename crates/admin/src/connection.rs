@@ -61,7 +61,7 @@ pub const SOURCE_FLAGS: &[Flag] = &[
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings for connections to the members of a cluster.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Connection {
     endpoints: Vec<String>,
     tls: Tls,
@@ -141,6 +141,18 @@ impl Connection {
         &self.endpoints
     }
 
+    /// The endpoints for a message, without a part `user:password@`.
+    pub(crate) fn shown(&self) -> String {
+        let addresses = self.endpoints.iter().filter_map(|url| url.rsplit('@').next());
+        Vec::from_iter(addresses).join(",")
+    }
+
+    /// The same connection to this store, whatever `--store` says.
+    #[must_use]
+    pub fn in_store(self, name: &str) -> Self {
+        Self { store: Some(name.to_owned()), ..self }
+    }
+
     /// A client that uses any of the endpoints.
     ///
     /// # Errors
@@ -159,6 +171,7 @@ impl Connection {
         endpoints: Vec<String>,
         request_timeout: Duration,
     ) -> Result<Client, Failure> {
+        crate::progress::expect_answers(self);
         let defaults = Config::of(endpoints);
         // Give each member at least a third of `request_timeout` to answer.
         let attempt_timeout = defaults.attempt_timeout.max(request_timeout / 3);

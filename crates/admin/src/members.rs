@@ -148,6 +148,25 @@ pub async fn find(connection: &Connection) -> Result<Cluster, Failure> {
     Ok(Cluster { cluster_id, members: list.members.iter().zip(answers).map(describe).collect() })
 }
 
+/// Says what can keep a cluster from answering. Empty if its members report nothing.
+pub(crate) async fn faults(connection: &Connection) -> Vec<String> {
+    let members = match find(connection).await {
+        Ok(cluster) => cluster.members,
+        Err(error) if error.downcast_ref().is_some_and(Error::is_transient) => {
+            return vec![format!("no member answers at {}", connection.shown())];
+        }
+        Err(_) => return Vec::new(),
+    };
+    let silent = members.iter().filter(|member| member.state.is_none());
+    let mut faults = Vec::from_iter(
+        silent.map(|member| format!("{} does not answer", member.shown_name().escape_debug())),
+    );
+    if members.iter().flat_map(|member| &member.state).all(|state| state.leader.is_none()) {
+        faults.push("there is no leader".to_owned());
+    }
+    faults
+}
+
 /// Groups the endpoints that answer by their cluster. Returns the id and the endpoints of each
 /// cluster.
 pub async fn clusters(connection: &Connection) -> Vec<(u64, Vec<&str>)> {
@@ -169,7 +188,7 @@ pub async fn clusters(connection: &Connection) -> Vec<(u64, Vec<&str>)> {
 
 /// A member can send this list even if the cluster has no leader. So the commands also work for a
 /// cluster that has lost its quorum.
-async fn member_list(client: &Client) -> Result<pb::MemberListResponse, Error> {
+pub async fn member_list(client: &Client) -> Result<pb::MemberListResponse, Error> {
     let ask = |channel, request| async move {
         ClusterClient::new(channel).member_list(stale(request)).await
     };

@@ -65,6 +65,16 @@ pub fn notice(text: &str) {
     let _ = Output::Errors.print(&format!("conclave: {text}\n"));
 }
 
+/// Prints why a command has failed, as one line on standard error.
+pub fn print_error(text: &str, exit_code: u8, format: Format) {
+    if format == Format::Table {
+        return notice(text);
+    }
+    let error = conclave_config::secrets::hide(text);
+    let line = serde_json::json!({ "error": error, "exit_code": exit_code });
+    let _ = Output::Errors.print(&format!("{line}\n"));
+}
+
 /// Writes to standard output.
 ///
 /// # Errors

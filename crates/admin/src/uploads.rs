@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Failure;
 use crate::output::notice;
+use crate::progress::Progress;
 
 /// A member answers within ten seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,11 +31,13 @@ pub struct Uploaded {
 
 /// Lets the cluster upload these stores, the catalog and `default`. An empty list means all stores.
 pub async fn upload(client: &Client, ids: &[u64]) -> Result<Uploaded, Failure> {
+    let _step = Progress::begin("waiting for an upload to the archive");
     demand(client, ids, false).await
 }
 
 /// Waits until these stores have a base for their present recipients. An empty list means all.
 pub async fn await_recipients(client: &Client, mut ids: Vec<u64>) -> Result<(), Failure> {
+    let progress = Progress::begin("waiting for copies with the new keys");
     let (mut fewest, mut advanced) = (usize::MAX, Instant::now());
     let unfinished = |why: String| {
         format!(
@@ -57,7 +60,8 @@ pub async fn await_recipients(client: &Client, mut ids: Vec<u64>) -> Result<(), 
         } else if advanced.elapsed() > BASE_PATIENCE {
             return Err(unfinished(format!("store {id}: {reason}")).into());
         }
-        notice(&format!("stores that wait for a new copy: {}; store {id}: {reason}", open.len()));
+        let left = open.len();
+        progress.set(&format!("stores that wait for a new copy: {left}; store {id}: {reason}"));
         ids = open.into_iter().map(|(id, _)| id).collect();
         sleep(Duration::from_secs(2)).await;
     }

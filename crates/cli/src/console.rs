@@ -60,6 +60,7 @@ async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         conclave_catalog::check_name(store)?;
         link = format!("{link}?store={store}");
     }
+    let _quiet = conclave_admin::progress::Progress::quiet();
     let mut signals = Signals::new()?;
     format.print(&serde_json::json!({ "url": link }), || {
         format!("{link}\nThis link has your permissions, so keep it secret. Ctrl-C ends it.\n")

@@ -156,6 +156,14 @@ fn how_to_start(folder: &Folder, nodes: &[Node]) -> String {
     )
 }
 
+fn report_dry_run(format: Format, steps: &[String]) -> Result<ExitCode, Failure> {
+    format.print(&json!({ "steps": steps }), || {
+        let lines: String = steps.iter().map(|step| format!("  {step}\n")).collect();
+        format!("Dry run, without changes. Steps: {}\n{lines}", steps.len())
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Prints `text`, and says which files are secret.
 fn report(format: Format, folder: &Folder, text: &str) -> Result<ExitCode, Failure> {
     report_steps(format, folder, text, &[])

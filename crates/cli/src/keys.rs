@@ -9,6 +9,7 @@ use conclave_admin::{
     Command, Failure, Run,
     arguments::{Arguments, Flag, UsageError},
     connection::{Connection, REQUEST_TIMEOUT, block_on},
+    progress::Progress,
 };
 use conclave_api::conclave::v1::{ShowRequest, stores_client::StoresClient};
 use conclave_client::{Client, Delete, Error, Get, Keys, Put, Revision, Watch};
@@ -129,7 +130,7 @@ fn in_store(
 
 /// etcd ignores the name of a store. Without this check, `del --store` would delete etcd's own
 /// keys.
-async fn require_stores(client: &Client, name: &str) -> Result<(), Failure> {
+pub(crate) async fn require_stores(client: &Client, name: &str) -> Result<(), Failure> {
     let show = |channel, request| async move { StoresClient::new(channel).show(request).await };
     match client.ask(ShowRequest { name: name.to_owned() }, show).await {
         Err(Error::Answered { code: Code::Unimplemented, .. }) => {
@@ -167,6 +168,7 @@ fn put(arguments: &Arguments) -> Result<ExitCode, Failure> {
 }
 
 fn input() -> Result<Vec<u8>, Failure> {
+    let _step = Progress::begin("waiting for the value on standard input");
     let mut value = Vec::new();
     let why = match io::stdin().take(VALUE_BYTES_MAX + 1).read_to_end(&mut value)? as u64 {
         // A failed command earlier in the pipe must not erase the value.
@@ -192,6 +194,7 @@ fn watch(arguments: &Arguments) -> Result<ExitCode, Failure> {
     in_store(arguments, async |client, printer| {
         // A watch waits for ever for a cluster that it cannot reach. A read reports the cause.
         let now = client.read(Get::new(keys).count_only()).await?.revision;
+        let _quiet = Progress::quiet();
         let mut watcher =
             client.watch(watch.progress().after(if first > 0 { Revision(first - 1) } else { now }));
         let printing = async {

@@ -1,12 +1,12 @@
 #![doc = include_str!("../README.md")]
 //!
 //! To add a command, define a constant of type `Command` in the command's own file, and add the
-//! constant to `COMMANDS`. The parser and `--help` use that constant. A new first word also needs a
-//! line in `help.rs`. A command writes its result with `print`, and returns an error for [`run`] to
-//! show.
+//! constant to `COMMANDS`. `clap` parses, explains and completes the command from that constant. A
+//! new first word also needs a line in `help.rs`. A command writes its result with `print`, and
+//! returns an error for [`run`] to show.
 //!
-//! Exit codes: 0 if all is well, 1 if the command failed or found a problem, and 2 if the command
-//! line is wrong.
+//! Exit codes: 0 if all is well, 1 if the command failed or found a problem, 2 if the command line
+//! is wrong, and 3 if `store diff` has found a difference.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
@@ -36,7 +36,8 @@ use conclave_admin::{
     Command, Failure, Run, advice,
     arguments::{Arguments, UsageError},
     connection::{Connection, block_on},
-    output::{first_cause, notice, print},
+    output::{Format, first_cause, print, print_error},
+    progress::Reporter,
     store::credentials,
 };
 use conclave_datadir::restorer::Restorer;
@@ -72,7 +73,10 @@ const COMMANDS: &[Command] = &[
     top::STORES,
     store::SHOW,
     store::SET,
+    store::compact::COMMAND,
     store::apply::COMMAND,
+    store::apply::DIFF,
+    store::apply::EXPORT,
     credentials::LIST,
     credentials::ROTATE,
     credentials::REFRESH,
@@ -115,24 +119,40 @@ pub fn run(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     restorer: &dyn Restorer,
 ) -> Option<ExitCode> {
+    let environment = Vec::from_iter(environment);
+    if let Some(code) = completion::answer(arguments, &environment) {
+        return Some(code);
+    }
     let words: Vec<&str> = arguments.iter().map_while(|argument| argument.to_str()).collect();
-    let show = |text: Result<String, UsageError>| match text {
-        Ok(text) => print(&text).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS),
-        Err(error) => fail(&error, &Arguments::default()),
-    };
     let start = leading_flags(&words);
     let words = words.get(start..)?;
-    let Some(command) = find(words) else { return help::instead_of(words).map(show) };
+    // A wrong line can still ask for errors in JSON.
+    let salvaged = || Arguments::salvage(&node::LIST, arguments, &environment);
+    let show = |text: Result<String, UsageError>| match text {
+        Ok(text) => print(&text).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS),
+        Err(error) => fail(&error, &salvaged()),
+    };
+    let Some(command) = find(words) else {
+        // A node has no `--json`, so a line with it is meant for a command.
+        let wants_json = || {
+            let typed = Arguments::salvage(&node::LIST, arguments, &[]);
+            Format::of(&typed).is_ok_and(|format| format == Format::Json)
+        };
+        let unknown = || wants_json().then_some(Err(UsageError::UnknownCommand));
+        return help::instead_of(words).or_else(unknown).map(show);
+    };
     let end = start + command.name.split(' ').count();
     let rest = [&arguments[..start], &arguments[end..]].concat();
-    let parsed = match Arguments::parse(command, &rest, environment) {
+    let parsed = match Arguments::parse(command, &rest, environment.iter().cloned()) {
         Ok(Some(parsed)) => parsed,
-        other => return Some(show(other.map(|_| help::of_command(command)))),
+        other => return Some(show(other.map(|_| help::of(command.name)))),
     };
+    let reporter = Reporter::start();
     let outcome = match command.run {
         Run::Plain(run) => run(&parsed),
         Run::WithRestorer(run) => run(&parsed, restorer),
     };
+    drop(reporter);
     Some(outcome.unwrap_or_else(|error| fail(&*explained(error, &parsed), &parsed)))
 }
 
@@ -178,7 +198,7 @@ pub use store::apply::names_in_file;
 /// The list of commands, as `conclave help` shows it.
 #[must_use]
 pub fn list() -> String {
-    help::overview()
+    help::of("")
 }
 
 /// Shows an error and its first cause as one line on standard error.
@@ -186,8 +206,11 @@ fn fail(error: &(dyn Error + 'static), arguments: &Arguments) -> ExitCode {
     let (text, cause) = (error.to_string(), first_cause(error));
     // Do not repeat the cause if the text of the error already contains it.
     let cause = if text.contains(&cause) { String::new() } else { format!(": {cause}") };
-    notice(&advice::with_connection(&format!("{text}{cause}"), arguments));
-    ExitCode::from(if error.is::<UsageError>() { 2 } else { 1 })
+    let code = if error.is::<UsageError>() { 2 } else { 1 };
+    let format = if arguments.is_on("json") { Ok(Format::Json) } else { Format::of(arguments) };
+    let text = advice::with_connection(&format!("{text}{cause}"), arguments);
+    print_error(&text, code, format.unwrap_or_default());
+    ExitCode::from(code)
 }
 
 #[cfg(test)]
@@ -195,14 +218,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_flags_of_commands_are_unique() {
-        for (at, command) in COMMANDS.iter().enumerate() {
-            assert!(COMMANDS[..at].iter().all(|it| it.name != command.name), "{}", command.name);
-            let mut names: Vec<_> = command.all_flags().map(|flag| flag.name).collect();
-            names.sort_unstable();
-            let all = names.len();
-            names.dedup();
-            assert_eq!(names.len(), all, "{}", command.name);
+    fn clap_accepts_the_definitions_of_all_commands() {
+        help::tree().debug_assert();
+        for command in COMMANDS {
+            let asked = Arguments::parse(command, &["--help".into()], []);
+            assert!(matches!(asked, Ok(None)), "{}", command.name);
         }
     }
 

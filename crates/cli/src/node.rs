@@ -12,7 +12,7 @@ use conclave_admin::{
     connection::block_on,
     nodes,
     output::{Format, bytes, notice, table},
-    progress::Progress,
+    progress::{FOR_CLUSTER, Progress},
     store::client,
 };
 use conclave_api::conclave::v1 as pb;
@@ -311,7 +311,7 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
 
 /// Waits until a draining node has no replicas. Fails if an operator must act first.
 async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::SurveyResponse, Failure> {
-    let progress = Progress::begin("waiting for the cluster");
+    let progress = Progress::begin(FOR_CLUSTER);
     let (client, mut moved_at) = (client(arguments).await?, Instant::now());
     loop {
         let survey = nodes::survey(&client, None).await?;

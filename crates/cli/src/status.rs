@@ -246,12 +246,12 @@ fn several_clusters(clusters: &[(u64, Vec<&str>)]) -> Option<Problem> {
 
 /// Adapts a remedy to the cluster and the store that the command line names.
 fn remedy(general: &str, arguments: &Arguments) -> String {
-    // A store can have a quota of its own, and `etcdctl` would disarm the alarms of `default`.
+    // A store can have a quota of its own, and the general remedy names `default`.
     let store = arguments.named_store().filter(|_| general.contains("--quota-backend-bytes"));
     let of_store = store.map(|store| {
         format!(
-            "Delete keys and compact old revisions, or let an administrator raise the quota: \
-             `conclave store set {store} --quota-bytes=BYTES`"
+            "Let an administrator raise the quota with `conclave store set {store} \
+             --quota-bytes=BYTES`, or delete keys and run `conclave store compact {store}`"
         )
     });
     with_connection(of_store.as_deref().unwrap_or(general), arguments)

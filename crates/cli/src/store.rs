@@ -1,6 +1,7 @@
 //! `conclave store`: creates, lists, changes and deletes the stores of a cluster.
 
 pub(crate) mod apply;
+pub(crate) mod compact;
 mod inherited;
 
 use std::process::ExitCode;
@@ -81,7 +82,8 @@ pub(super) const LIST: Command = Command {
 pub(super) const SHOW: Command = Command {
     name: "store show",
     operands: &["NAME"],
-    summary: "Show one store. For a deleted store, NAME can be its id.",
+    summary: "Show one store, and say why it is slow or full. For a deleted store, NAME can be its \
+              id.",
     connects: true,
     flags: &[],
     run: Run::Plain(show),
@@ -209,16 +211,15 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let engine = arguments.text("engine").unwrap_or_default();
     let request = settings::for_new(settings::of(arguments)?, engine);
     let bump_revision = arguments.value(BUMP)?.unwrap_or_default();
-    let send = |upload: Option<(Upload, Progress)>| -> Result<ExitCode, Failure> {
+    let send = |upload: Option<Upload>| -> Result<ExitCode, Failure> {
         let credentials = credentials::Credentials::prepare(arguments, &name(arguments))?;
         let mut request = request.clone();
         request.settings.get_or_insert_default().add_authorities = credentials.authorities();
         let tenant = block_on(async {
             let client = client(arguments).await?;
-            let Some((upload, progress)) = upload else {
+            let Some(upload) = upload else {
                 return calls::create(&client, request).await;
             };
-            progress.set("waiting for the cluster");
             // First send a short request, to check that a member answers. Without this check, an
             // upload to an unreachable cluster would fail only after its long timeout.
             let cluster = calls::list(&client, DEFAULT_NAME).await?;
@@ -229,7 +230,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             if is_standby {
                 inherited::complete(&mut request, &cluster, arguments).await?;
             }
-            let tenant = upload.send(&client, request, &progress).await?;
+            let tenant = upload.send(&client, request).await?;
             let warnings = upload::warnings(&tenant);
             warnings
                 .iter()
@@ -258,7 +259,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
                 past: Default::default(),
                 protection,
             };
-            send(Some((upload, Progress::begin("connecting to the cluster")))).map(drop)
+            send(Some(upload)).map(drop)
         });
     }
     if arguments.is_on(conclave_import::NEW_TIMELINE.name) {
@@ -270,7 +271,8 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             let keys = identities::read(arguments)?;
             let mut upload = Upload::open(file.as_ref(), &keys, bump_revision)?;
             upload.past.continues = arguments.text(BUMP).map(|_| false);
-            send(Some((upload, progress)))
+            drop(progress);
+            send(Some(upload))
         }
         None if bump_revision > 0 => {
             Err(UsageError::Contradiction("--bump-revision needs --snapshot").into())

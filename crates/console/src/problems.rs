@@ -207,7 +207,7 @@ fn of_data(
         findings.add(
             WARNING,
             format!("{name} uses {} of its quota of {}.", bytes(state.in_use_bytes), bytes(quota)),
-            "Delete keys and compact old revisions, or raise --quota-backend-bytes on all members.",
+            FREE_SPACE,
         );
     }
     for error in &state.errors {
@@ -263,6 +263,9 @@ fn of_machine(name: &str, state: &pb::MemberState, now_ms: u64, findings: &mut F
     }
 }
 
+const FREE_SPACE: &str = "Delete keys and run `conclave store compact default`, or raise \
+                          --quota-backend-bytes on all members.";
+
 fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
     match alarm {
         "NOSPACE" => findings.add(
@@ -271,8 +274,7 @@ fn of_alarm(name: &str, alarm: &str, findings: &mut Findings) {
                 "{name} has used up its space (alarm NOSPACE), so the cluster accepts only \
                  deletions."
             ),
-            "Delete keys and compact old revisions, or raise --quota-backend-bytes on all \
-             members. If the alarm stays: `etcdctl alarm disarm`",
+            FREE_SPACE,
         ),
         "CORRUPT" => findings.add(
             CRITICAL,

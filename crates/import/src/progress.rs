@@ -57,6 +57,8 @@ pub(super) struct Progress {
     /// Notified when the next line must be shown immediately.
     has_news: Notify,
     failures: Cell<u32>,
+    /// These lines replace those that a waiting command prints.
+    _quiet: conclave_admin::progress::Progress,
 }
 
 impl Progress {
@@ -71,7 +73,13 @@ impl Progress {
             lag: None,
             leases: 0,
         };
-        Self { format, line: Cell::new(line), has_news: Notify::new(), failures: Cell::new(0) }
+        Self {
+            format,
+            line: Cell::new(line),
+            has_news: Notify::new(),
+            failures: Cell::new(0),
+            _quiet: conclave_admin::progress::Progress::quiet(),
+        }
     }
 
     fn update(&self, change: impl FnOnce(&mut Line)) {

@@ -159,7 +159,7 @@ impl Source {
         protection: &Protection,
         out: &mut dyn Write,
     ) -> Result<(), Failure> {
-        let step = self.progress.step(&format!("{name}: sorting the data"));
+        let step = Progress::begin(&format!("{name}: sorting the data"));
         let mut _sorted = None;
         let mut export = store.export(&mut || {
             let scratch = self.scratch()?;

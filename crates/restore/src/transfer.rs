@@ -15,6 +15,7 @@ use conclave_admin::{
     advice::advise,
     arguments::Arguments,
     output::{Format, bytes, notice},
+    progress::{FOR_CLUSTER, Progress},
     store::{
         calls, clients, observe, replace,
         upload::{Past, Upload, still_standby, warnings},
@@ -67,7 +68,7 @@ impl Target {
         names: &[&str],
     ) -> Result<Self, Failure> {
         Format::of(arguments)?;
-        let _step = source.progress.step("waiting for the cluster");
+        let _step = Progress::begin(FOR_CLUSTER);
         let clients = source.wait(clients(arguments))?;
         let began = Instant::now();
         loop {
@@ -264,7 +265,7 @@ impl Transfer<'_> {
 
     pub(super) fn is_readable(&self, name: &str) -> bool {
         let source = self.history.source;
-        let _step = source.progress.step(&format!("{name}: checking the present data"));
+        let _step = Progress::begin(&format!("{name}: checking the present data"));
         source.wait(observe::is_readable(self.target.client(), name)).unwrap_or(false)
     }
 
@@ -470,8 +471,8 @@ impl Transfer<'_> {
         // This call finds a member that answers, and renews the login. The upload has one attempt.
         source.wait(calls::list(client, DEFAULT_NAME))?;
         let tenant = match job.origin().replaces {
-            0 => source.wait(upload.send(client, job.request.clone(), &source.progress))?,
-            _ => source.wait(upload.hold(client, job.request.clone(), &source.progress))?,
+            0 => source.wait(upload.send(client, job.request.clone()))?,
+            _ => source.wait(upload.hold(client, job.request.clone()))?,
         };
         if let Some(store) = tenant.store.as_ref().filter(|store| store.state == "incomplete") {
             job.held = Some(store.id);

@@ -64,7 +64,7 @@ async fn a_key_that_is_too_long_is_named_and_nothing_is_restored() -> Result<()>
     let refused = refused.to_string();
     let named = format!("{:?} has {} bytes", &longest[..40], KEY_BYTES_MAX + 1);
     // A slow restore also reports its progress.
-    let errors = refused.lines().filter(|line| !line.starts_with("conclave: restoring "));
+    let errors = refused.lines().filter(|line| !line.ends_with(" s)"));
     ensure!(refused.contains(&named) && errors.count() == 1, "{refused}");
 
     // A restore needs an empty data directory. So this restore succeeds only if the refused restore

@@ -40,7 +40,7 @@ const CHOOSE_CLIENTS: &str = "store set tenant-7";
 const ADD_USERS_OF_STORE: &str = "store domain";
 const ADD_STORE_FROM_SNAPSHOT: &str = "store create tenant-8";
 const TOP: &str = "conclave top";
-const COMPACT: &str = "etcdctl compact";
+const COMPACT: &str = "conclave store compact";
 const ADD_MEMBER: &str = "member add";
 const REMOVE_MEMBER: &str = "member remove";
 const REJOIN: &str = "CONCLAVE_REJOIN";
@@ -69,6 +69,7 @@ const ADD_TENANT: &str = "store create shop";
 const ROTATE: &str = "store rotate shop";
 const REVOKE: &str = "store revoke shop";
 const APPLY: &str = "store apply -f";
+const FIND_DRIFT: &str = "store diff -f";
 const MOVE_LOG: &str = "CONCLAVE_WAL_DIR";
 const UPGRADE: &str = "/usr/local/bin/\nconclave node ok-to-stop";
 const RESTART: &str = "ok-to-stop n1 --wait &&\n";
@@ -105,7 +106,7 @@ const SET_UP: &[&str] = &[
     CHOOSE_CLIENTS,
     ADD_USERS_OF_STORE,
 ];
-const TENANTS: &[&str] = &[ADD_TENANT, ROTATE, REVOKE, FINISH_UPGRADE, REFRESH, APPLY];
+const TENANTS: &[&str] = &[ADD_TENANT, ROTATE, REVOKE, FINISH_UPGRADE, REFRESH, APPLY, FIND_DRIFT];
 const UPKEEP: &[&str] =
     &[COMPACT, ADD_MEMBER, SAVE_STORE, MOVE_LOG, RESTART, UPGRADE, REJOIN, REMOVE_MEMBER, TOP];
 const LOSS: &[&str] =
@@ -409,6 +410,7 @@ fn tenants_arrive_and_their_credentials_are_replaced() -> Result<()> {
         site.run(1, &format!("curl --fail {} {range}", old.replace("shop", "shop-new")))?;
         site.until(1, &format!("! curl --fail {old} {range}"))?;
         site.follow(1, APPLY)?;
+        site.follow(1, FIND_DRIFT)?;
         site.expect(1, &get("secrets/billing"), "\"Count\" : 0")?;
         site.until(1, &format!("! {AS_APP} etcdctl get /app/k"))
     })

@@ -136,8 +136,8 @@ impl Operator {
             sleep(2 * SECOND + (elapsed() - began) / 4).await;
             let problems = items(&status.json["problems"]);
             for problem in problems.iter().filter(|problem| problem["kind"] == "incomplete") {
-                let command = problem["remedy"].as_str().and_then(|text| text.split('`').nth(1));
-                cluster.run(command.context("no remedy")?.trim_start_matches("conclave ")).await;
+                let remedy = problem["remedy"].as_str().context("no remedy")?;
+                crate::remedies::begin(remedy, "store purge", &[])?.wait().await;
             }
             // A rewind in the other cluster stops the standbys in this one.
             if problems.iter().any(|problem| problem["kind"] == "following-stopped") {

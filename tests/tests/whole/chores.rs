@@ -25,6 +25,19 @@ impl Operator {
         ensure!(listed["moves_stopped"] == false, "check commands: {listed}");
         let wishes = [((node, "weight"), weight.into()), ((node, "zone"), zone.into())];
         self.clusters[at].wishes.extend(wishes);
+        self.check_export(at).await
+    }
+
+    /// Whatever the operator has done to the cluster, its export needs no change.
+    async fn check_export(&mut self, at: usize) -> Result<()> {
+        self.settle(at).await?;
+        let file = self.new_path();
+        let exported = self.achieve(at, "store export").await?.json;
+        fs::write(&file, exported.to_string())?;
+        self.achieve(at, &format!("store diff -f {}", file.display())).await?;
+        let applied = self.achieve(at, &format!("store apply -f {}", file.display())).await?.json;
+        let mut steps = items(&applied["stores"]).iter().chain(items(&applied["nodes"]));
+        ensure!(steps.all(|step| step["action"] == "keep"), "check commands: {applied}");
         Ok(())
     }
 
@@ -58,6 +71,10 @@ impl Operator {
         self.achieve(at, &words).await?;
         self.achieve(at, "del guest/key").await?;
         let cluster = &self.clusters[at];
+        let said = cluster.run_with(&dir, &format!("store compact {name}")).await;
+        ensure!(said.is_ok(), "check commands: a tenant cannot compact: {}", said.text);
+        let said = cluster.run_with(&dir, "get guest/key --rev=1").await;
+        ensure!(said.text.contains("compacted"), "check commands: the history stays: {said:?}");
         let said = cluster.run_with(&dir, "get guest/key").await;
         ensure!(said.text.contains("brought"), "check commands: the import is missing: {said:?}");
         let left = cluster.client(None)?.get("guest/key").await?;

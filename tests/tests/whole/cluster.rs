@@ -79,7 +79,16 @@ impl Said {
     pub(crate) async fn by(process: &Process) -> Self {
         let (code, output) = (process.wait().await, process.output());
         let json = serde_json::from_str(&output).unwrap_or_default();
-        Self { code, json, text: output + &process.errors() }
+        let message = |line: &str| match serde_json::from_str::<Value>(line) {
+            Ok(failure) if failure["exit_code"].is_number() => {
+                format!("conclave: {}\n", failure["error"].as_str().unwrap_or(line))
+            }
+            _ => format!("{line}\n"),
+        };
+        let errors = process.errors();
+        // The lines of a waiting command name members, which a check could take for a refusal.
+        let messages = errors.lines().filter(|line| !line.ends_with(" s)")).map(message);
+        Self { code, json, text: output + &String::from_iter(messages) }
     }
 
     pub(crate) fn is_ok(&self) -> bool {

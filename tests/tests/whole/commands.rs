@@ -35,6 +35,8 @@ const RUN: &[(Action, &str, &[&str])] = &[
     (RestoreFromBackups, "backups", &["snapshot restore", "store restore"]),
     (ChangePlacement, "chores", &["node weight", "node set"]),
     (ChangePlacement, "chores", &["node stop-moves", "node resume-moves"]),
+    (ChangePlacement, "chores", &["store export", "store diff"]),
+    (HostGuest, "chores", &["store compact"]),
     (ChangeEntrance, "chores", &["upgrade finish", "store domain"]),
     (ChangeEntrance, "chores", &["store close-default", "store open-default"]),
     (
@@ -62,14 +64,15 @@ async fn commands_of_the_help() -> BTreeSet<String> {
     let rows = overview.rsplit("\n\n").take(1).flat_map(str::lines);
     let mut commands = BTreeSet::new();
     for row in rows {
-        let mut cells = row.rsplit("  ").map(str::trim).filter(|cell| !cell.is_empty());
-        let first = cells.nth(1).expect("a row has a command and a summary");
+        let first = row.split_whitespace().next().expect("a row has a command");
         let text = help(first).await;
-        if text.contains(&format!("Usage: conclave {first} ")) {
+        if text.contains(&format!("Usage: conclave {first} ")) && !text.contains(" COMMAND ") {
             commands.insert(first.to_owned());
         }
-        let below = text.lines().filter_map(|line| line.strip_prefix(&format!("  {first} ")));
-        let seconds = below.filter_map(|rest| rest.split(' ').next());
+        let below = text.lines().skip_while(|line| *line != "Commands:").skip(1);
+        // A summary can continue in a line with a deeper indentation.
+        let rows = below.map_while(|line| line.strip_prefix("  "));
+        let seconds = rows.filter_map(|row| row.split(' ').next()).filter(|word| !word.is_empty());
         commands.extend(seconds.map(|second| format!("{first} {second}")));
     }
     commands

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
-use conclave_client::Client;
+use conclave_client::{Client, Delete, Keys};
 use conclave_tests::access::ROOT;
 use serde_json::Value;
 use testbed::{Speed, Work, set_disk, set_speed, until};
@@ -208,6 +208,12 @@ impl Operator {
         let crowded = cluster.problem("disk").await;
         ensure!(crowded["what"].to_string().contains(HOG), "check health: {crowded}");
         Promise::PLANNED.check(&neighbours, async { Ok(()) }).await?;
+        if testbed::seed() % 2 == 1 {
+            hog.remove(Delete::new(Keys::prefix("ballast/"))).await?;
+            let freed = cluster.must(&format!("store compact {HOG}")).await?.json;
+            ensure!(freed["refused_writes_before"] == true, "check commands: {freed}");
+            hog.put("small", "").await.context("check commands: the store stays stopped")?;
+        }
         for node in &cluster.names {
             set_disk(node, 1 << 40, 0);
         }

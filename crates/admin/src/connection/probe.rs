@@ -23,6 +23,7 @@ fn presented(stream: &ClientStream<TcpStream>) -> Option<Certificate> {
 impl Connection {
     /// `None` without TLS, without a certificate, and if the member does not answer.
     async fn open(&self, url: &str) -> Option<ClientStream<TcpStream>> {
+        crate::progress::expect_answers(self);
         let address = url.strip_prefix("https://")?.trim_end_matches('/');
         let (certificate, key) = self.tls.certificate.clone()?;
         let trust = Trust { authorities: self.tls.authorities.clone(), ..Trust::default() };

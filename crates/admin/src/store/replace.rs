@@ -109,7 +109,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         true => Snapshot::BackUpOfStandby,
         false => Snapshot::Plain,
     };
-    progress.set("waiting for the cluster");
+    drop(progress);
     block_on(async {
         let client = client(arguments).await?;
         let facts = observe(&client, name, snapshot, &upload).await?;
@@ -123,7 +123,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             format.print(&planned, || format!("{name}: planned\n"))?;
             return Ok(ExitCode::SUCCESS);
         }
-        let tenant = execute(&client, name, old, upload, is_forced, &progress).await?;
+        let tenant = execute(&client, name, old, upload, is_forced).await?;
         explain(&tenant, old, arguments);
         match role {
             Role::Open => {}
@@ -142,12 +142,11 @@ pub async fn with(
     name: &str,
     mut upload: Upload,
     arguments: &Arguments,
-    progress: &Progress,
 ) -> Result<(), Failure> {
     // A standby has the users of its source.
     upload.past.old_users = true;
     let Plan { old, .. } = plan(&observe(client, name, Snapshot::OfSource, &upload).await?, false)?;
-    let tenant = execute(client, name, old, upload, false, progress).await?;
+    let tenant = execute(client, name, old, upload, false).await?;
     explain(&tenant, old, arguments);
     Ok(())
 }
@@ -173,13 +172,12 @@ async fn execute(
     old: u64,
     upload: Upload,
     force: bool,
-    progress: &Progress,
 ) -> Result<pb::Tenant, Failure> {
     give_up(client, &[name]).await?;
     let mut request = pb::CreateTenantRequest::default();
     request.store.get_or_insert_default().name = name.to_owned();
     request.settings.get_or_insert_default().origin.get_or_insert_default().replaces = old;
-    let held = upload.hold(client, request, progress).await?;
+    let held = upload.hold(client, request).await?;
     // A loss of the cluster must not find a store that the archive has never seen. `conclave
     // status` reports a failed upload.
     let _ = crate::uploads::upload(client, &[id(&held)]).await;

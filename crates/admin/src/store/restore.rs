@@ -105,7 +105,6 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         bump_revision: arguments.value(BUMP)?,
         keys: identities::read(arguments)?,
         is_dry: arguments.is_on(DRY_RUN.name),
-        progress: Progress::begin("waiting for the cluster"),
     };
     let saved = read_directory(Path::new(&arguments.operands()[0]))?;
     let list = arguments.text("list").map(read_list).transpose()?;
@@ -167,7 +166,6 @@ struct Creation<'a> {
     bump_revision: Option<u64>,
     keys: Identities,
     is_dry: bool,
-    progress: Progress,
 }
 
 impl Creation<'_> {
@@ -206,7 +204,7 @@ impl Creation<'_> {
         client: &Client,
     ) -> Result<String, Failure> {
         let path = file.display().to_string();
-        let step = self.progress.step(&format!("checking {path}"));
+        let step = Progress::begin(&format!("checking {path}"));
         let mut upload = Upload::open(&file, &self.keys, self.bump_revision.unwrap_or(FAR))?;
         upload.past.continues = Some(self.bump_revision.is_none());
         let is_standby = upload.keep_standby(&file)?;
@@ -223,7 +221,8 @@ impl Creation<'_> {
             client_cert_names: client_names,
             replica_count,
         });
-        let mut notes = warnings(&upload.send(client, request, &step).await?);
+        drop(step);
+        let mut notes = warnings(&upload.send(client, request).await?);
         if is_standby {
             notes.retain(|note| note != SAME_ID);
             notes.push(still_standby(&name));

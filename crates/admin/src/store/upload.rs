@@ -121,9 +121,8 @@ impl Upload {
         self,
         client: &Client,
         store: pb::CreateTenantRequest,
-        progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
-        self.upload(client, store, false, progress).await
+        self.upload(client, store, false).await
     }
 
     /// Like [`send`](Self::send), for a store that replaces another one. The store stays incomplete
@@ -135,9 +134,8 @@ impl Upload {
         self,
         client: &Client,
         store: pb::CreateTenantRequest,
-        progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
-        self.upload(client, store, true, progress).await
+        self.upload(client, store, true).await
     }
 
     async fn upload(
@@ -145,7 +143,6 @@ impl Upload {
         client: &Client,
         mut store: pb::CreateTenantRequest,
         hold: bool,
-        progress: &Progress,
     ) -> Result<pb::Tenant, Failure> {
         protection::keep(&self.protection, client, &mut store).await?;
         calls::require_version(client).await?;
@@ -153,7 +150,7 @@ impl Upload {
         let limit = UPLOAD_TIMEOUT + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN);
         let client = client.with_timeout(limit);
         let name = store.store.as_ref().map_or("", |store| &store.name);
-        let step = progress.step(&format!("{name}: waiting for a member"));
+        let step = Progress::begin(&format!("{name}: waiting for a member"));
         let sent = format!("{name}: sent");
         let importing = format!("{name}: the cluster imports the data, and creates the replicas");
         let report = move |done_bytes: u64| match done_bytes < size_bytes {

@@ -54,7 +54,9 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let findings = block_on(async {
         // From now on, Ctrl-C no longer ends the process. So every wait must listen for it.
         let mut interrupts = Signals::new()?;
+        let step = conclave_admin::progress::Progress::begin("measuring the syncs of the disk");
         let mut findings = vec![disk::syncs(directory, &mut interrupts).await?];
+        step.set("measuring the round trips to the members");
         let mut data_bytes = 0;
         if let Some(connection) = &endpoints {
             data_bytes = tokio::select! {

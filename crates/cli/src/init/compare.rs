@@ -131,6 +131,7 @@ impl Folder {
             notice(&format!("the folder now has the host {host}, as the nodes do"));
             self.plan.hosts.push(host);
         }
+        self.running = answers.setups.iter().map(|setup| setup.variables.clone()).collect();
         Ok(answers.missing())
     }
 

@@ -33,6 +33,8 @@ const COMMON: [(&str, &str); 3] = [
 pub(super) struct Folder {
     pub(super) path: PathBuf,
     pub(super) plan: Plan,
+    /// The settings for back-ups and revocation lists that each answering member runs with.
+    pub(super) running: Vec<Vec<String>>,
     /// Where the files go. It differs from `path` until a new folder is complete.
     place: PathBuf,
     _lock: Option<File>,
@@ -69,7 +71,13 @@ impl Folder {
         let mut draft = tempfile::Builder::new();
         draft.prefix("unfinished-init-").permissions(Permissions::from_mode(0o700));
         let draft = draft.tempdir_in(parent).map_err(failed)?;
-        let mut folder = Self { path: path.clone(), plan, place: draft.path().into(), _lock: None };
+        let mut folder = Self {
+            path: path.clone(),
+            plan,
+            running: Vec::new(),
+            place: draft.path().into(),
+            _lock: None,
+        };
         folder.plan.authorities = folder.make_authorities(0)?.ids;
         let signer = folder.signer(folder.plan.days)?;
         for node in &folder.plan.nodes {
@@ -95,8 +103,13 @@ impl Folder {
             return Err(format!("another command uses {dir:?}: wait until it has ended").into());
         }
         let plan = text::read(&file).and_then(|text| Ok(serde_json::from_str(&text)?));
-        let mut folder =
-            Self { plan: plan.map_err(failed)?, place: path.clone(), path, _lock: Some(lock) };
+        let mut folder = Self {
+            plan: plan.map_err(failed)?,
+            running: Vec::new(),
+            place: path.clone(),
+            path,
+            _lock: Some(lock),
+        };
         folder.plan.keys.began_late |= !folder.plan.keys.knows(super::revoke::ADMIN);
         folder.remember();
         Ok(folder)
@@ -248,7 +261,9 @@ mod tests {
     fn the_files_of_a_folder_are_read_however_they_were_saved() {
         let plan = serde_json::to_string_pretty(&Plan::default()).unwrap();
         type Save = fn(String) -> Vec<u8>;
-        let forms: [(&str, Save); 4] = [
+        let forms: [(&str, Save); 6] = [
+            ("CR", |text| text.replace('\n', "\r").into()),
+            ("spaces", |text| text.replace('\n', " \t\n").into()),
             ("CRLF", |text| text.replace('\n', "\r\n").into()),
             ("UTF-8 with a mark", |text| format!("\u{feff}{text}").into()),
             ("UTF-16LE", |text| {

@@ -29,7 +29,7 @@ use super::plan::{Node, is_name};
 use super::running::{has_started, setups};
 use super::{DAYS, DIR, days, dir, how_to_start, how_to_tell_clients, places, report_steps};
 
-const DRY_RUN: Flag = Flag::switch("dry-run", "Only show the steps.");
+pub(super) const DRY_RUN: Flag = Flag::switch("dry-run", "Only show the steps.");
 const FORCE: Flag = Flag::switch("force", "Go on although the node's keys stay valid.");
 const POOL: Flag =
     Flag::new("pool", "NAME", "The new node's pool. It gets only stores of this pool.");
@@ -101,11 +101,7 @@ fn run(
     }
     let told = Vec::from_iter(steps.iter().map(|step| describe(*step, &wish)));
     if arguments.is_on(DRY_RUN.name) {
-        format.print(&serde_json::json!({ "steps": told }), || {
-            let lines: String = told.iter().map(|step| format!("  {step}\n")).collect();
-            format!("Dry run, without changes. Steps: {}\n{lines}", told.len())
-        })?;
-        return Ok(ExitCode::SUCCESS);
+        return super::report_dry_run(format, &told);
     }
     let text = block_on(execute(&mut folder, &wish, &steps, days, &facts))?;
     report_steps(format, &folder, &text, &told)
@@ -334,6 +330,7 @@ fn initial_cluster(nodes: &[Node], members: &[Member]) -> String {
 
 async fn await_ready(folder: &Folder, node: &Node) -> Result<(), Failure> {
     let connection = folder.connection()?;
+    let _step = Progress::begin(&format!("waiting until {} runs and is ready", node.name));
     let began = Instant::now();
     while !connection.is_ready(&node.urls()[0]).await {
         if began.elapsed() > PATIENCE {

@@ -8,8 +8,9 @@ use conclave_admin::{
 use futures::future::join_all;
 
 use super::folder::Folder;
+use super::members::DRY_RUN;
 use super::plan::{Node, Plan};
-use super::{DIR, dir, how_to_start, how_to_tell_clients, report};
+use super::{DIR, dir, how_to_start, how_to_tell_clients, report_dry_run, report_steps};
 
 pub(crate) const REBUILD: Command = Command {
     name: "init rebuild",
@@ -17,7 +18,7 @@ pub(crate) const REBUILD: Command = Command {
     summary: "Prepare the folders of the nodes for a new start of a lost cluster. With operands, \
               the cluster gets these nodes, and the keys of all other nodes are revoked.",
     connects: false,
-    flags: &[DIR],
+    flags: &[DIR, DRY_RUN],
     run: Run::Plain(run),
 };
 
@@ -62,6 +63,18 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
         folder.check_node(&signer, node)?;
     }
+    folder.inherited(&[])?;
+    folder.check_administrator(&signer)?;
+    let leaving = former.iter().filter(|node| !is_kept(node));
+    let mut steps = Vec::from_iter(leaving.map(|node| format!("revoke the keys of {}", node.name)));
+    steps.extend(nodes.iter().map(|node| {
+        let keys = if is_kept(&node) { "its keys" } else { "new keys" };
+        format!("make {} at {} a founder, with {keys}", node.name, node.host)
+    }));
+    steps.push("renew all certificates".to_owned());
+    if arguments.is_on(DRY_RUN.name) {
+        return report_dry_run(format, &steps);
+    }
     folder.inherit_settings(&[])?;
     // A new node must not get the keys of an earlier one with the same name.
     for node in former.iter().chain(&nodes).filter(|node| !is_kept(node)) {
@@ -79,5 +92,5 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         folder.command("finish"),
         if nodes == former { String::new() } else { how_to_tell_clients(&folder) }
     );
-    report(format, &folder, &text)
+    report_steps(format, &folder, &text, &steps)
 }

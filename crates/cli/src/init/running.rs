@@ -12,7 +12,7 @@ use conclave_admin::{
     Command, Failure, Run,
     arguments::{Arguments, Flag, UsageError},
     connection::{Connection, REQUEST_TIMEOUT, block_on},
-    output::{Format, first_cause, notice},
+    output::{Format, first_cause},
     store::{calls, client, credentials, settings},
 };
 use conclave_api::etcdserverpb::{
@@ -116,6 +116,7 @@ fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let admin = as_administrator(&folder, store.unwrap_or_default())?;
     let shared = block_on(async {
         let (client, began) = (client(&admin).await?, Instant::now());
+        let progress = conclave_admin::progress::Progress::begin("waiting for the nodes");
         let mut told = String::new();
         while let Err(error) = secure(&client).await {
             let why = first_cause(&*error);
@@ -125,11 +126,12 @@ fn finish(arguments: &Arguments) -> Result<ExitCode, Failure> {
             }
             if why != told {
                 folder.compare("").await?;
-                notice(&format!("waiting for the nodes: {why}"));
+                progress.set(&format!("waiting for the nodes: {why}"));
                 told = why;
             }
             sleep(Duration::from_millis(500)).await;
         }
+        drop(progress);
         folder.require_current("").await?;
         super::members::record_addresses(&folder, &client).await?;
         // This also saves the variables, whose full paths are wrong if the folder has moved.

@@ -3,9 +3,11 @@
 //! They form a marked block at the top. All other lines belong to the node, and stay as the
 //! operator has edited them. They come later, so they win in a shell and in systemd.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use conclave_admin::{Failure, output::notice};
+use conclave_config::flags::{FLAGS, clean, nearest_of};
 
 use super::folder::Folder;
 use super::plan::{Node, is_name};
@@ -38,7 +40,7 @@ fn name(line: &str) -> Option<&str> {
 
 /// A line of `settings.env` with its line feed, if a shell and systemd read it in the same way.
 fn checked(line: &str) -> Option<String> {
-    let line = line.trim();
+    let line = clean(line);
     if line.is_empty() || line.starts_with('#') {
         return Some(format!("{line}\n"));
     }
@@ -54,6 +56,38 @@ fn checked(line: &str) -> Option<String> {
         Some(inner) if value.starts_with('\'') && inner.contains('\'') => None,
         _ => Some(format!("{line}\n")),
     }
+}
+
+/// Refuses a variable that looks like a setting, but is none. Unlike the environment of a node,
+/// this file has no variables of etcd's images or of Kubernetes, so the check can be stricter.
+/// Other variables pass, such as `AWS_REGION`.
+fn check_spelling(name: &str) -> Result<(), String> {
+    const PREFIXES: [&str; 2] = ["CONCLAVE_", "ETCD_"];
+    let variable =
+        |prefix, flag: &str| format!("{prefix}{}", flag.replace('-', "_").to_uppercase());
+    let spellings = |prefix| FLAGS.iter().map(move |flag| variable(prefix, flag.name));
+    let known = Vec::from_iter(PREFIXES.into_iter().flat_map(spellings));
+    let capitals = name.to_uppercase();
+    let rest = PREFIXES.iter().find_map(|prefix| capitals.strip_prefix(prefix));
+    // Only the node knows which of etcd's former names it accepts.
+    let is_former = |rest: &str| {
+        (rest.starts_with("EXPERIMENTAL_") || rest == "LOG_OUTPUT")
+            && conclave_config::check_variable(&format!("CONCLAVE_{rest}"), "set").is_ok()
+    };
+    if known.iter().any(|known| known == name) || name == capitals && rest.is_some_and(is_former) {
+        return Ok(());
+    }
+    let without_prefix = Vec::from_iter(spellings(""));
+    let meant = nearest_of(&capitals, known.iter().chain(&without_prefix).map(String::as_str));
+    let hint = match meant {
+        Some(meant) if known.iter().any(|known| known == meant) => {
+            format!(" (did you mean {meant}?)")
+        }
+        Some(meant) => format!(" (did you mean CONCLAVE_{meant}?)"),
+        None if rest.is_some() => String::new(),
+        None => return Ok(()),
+    };
+    Err(format!("unknown setting {name}{hint}: correct or remove it; see conclave help flags"))
 }
 
 fn sets(text: &str, variable: &str) -> bool {
@@ -99,17 +133,23 @@ impl Folder {
     fn shared(&self) -> Result<String, Failure> {
         if !self.file(SHARED).exists() {
             // The file may have stayed with another copy of the folder.
-            let text = self.plan.nodes.iter().find_map(|node| self.read(&file_of(node)).ok());
-            let block = text.as_ref().and_then(|text| text.split_once(BEGIN)?.1.split_once(END));
-            return Ok(HEADING.to_owned() + block.map_or("", |(lines, _)| lines.trim_start()));
+            let block = |node: &Node| {
+                let text = self.read(&file_of(node)).ok()?;
+                let lines = text.split_once(BEGIN)?.1.split_once(END)?.0.trim_start();
+                (!lines.is_empty()).then(|| lines.to_owned())
+            };
+            let found = self.plan.nodes.iter().find_map(block);
+            return Ok(HEADING.to_owned() + &found.unwrap_or_default());
         }
-        let text = self.read(SHARED)?;
+        // If a single CR ended no line, the first comment would hide all settings.
+        let text = self.read(SHARED)?.replace('\r', "\n");
         let check = |(line, number)| {
             let invalid =
                 |why| format!("line {number} of {} is invalid: {why}", self.shown(SHARED));
             let form = "write NAME=value, or NAME='value' if it has spaces or signs such as $";
             let line = checked(line).ok_or_else(|| invalid(form.to_owned()))?;
             if let Some(name) = name(&line) {
+                check_spelling(name).map_err(invalid)?;
                 conclave_config::check_variable(name, &line[name.len() + 1..])
                     .map_err(|error| invalid(error.to_string()))?;
             }
@@ -177,6 +217,43 @@ impl Folder {
         Ok(())
     }
 
+    /// Keeps an old copy of the folder from silently ending the back-ups, or a revocation list.
+    ///
+    /// A copy without `settings.env` gets the settings with which all members run. If the file
+    /// exists, the operator may have removed such a line, so this only warns.
+    pub(super) fn keep_running_settings(&self) -> Result<(), Failure> {
+        let is_missing = !self.file(SHARED).exists();
+        let mut shared = self.shared()?;
+        let of_nodes = self.plan.nodes.iter().flat_map(|node| self.read(&file_of(node)));
+        let known = Vec::from_iter(of_nodes.chain([shared.clone()])).join("\n");
+        // A member also reports the defaults of the other settings for back-ups.
+        let has_backups = sets(&known, "CONCLAVE_BACKUP_DIR");
+        for line in BTreeSet::from_iter(self.running.iter().flatten()) {
+            let Some(name) = name(line) else { continue };
+            if sets(&known, name) || has_backups && name.contains("_BACKUP_") {
+                continue;
+            }
+            if is_missing && self.running.iter().all(|own| own.contains(line)) {
+                notice(&format!("{SHARED} now has {name}, as the members do"));
+                shared.extend([line, "\n"]);
+            } else {
+                notice(&format!(
+                    "warning: a member runs with {line}, which this copy of the folder lacks: \
+                     unless it is a line of that machine, add it to {SHARED}, and renew again"
+                ));
+            }
+        }
+        if is_missing {
+            self.files_in(&shared)?;
+            self.write(SHARED, shared)?;
+            notice(&format!(
+                "{} was missing, and is written again: check it before you copy any file",
+                self.shown(SHARED)
+            ));
+        }
+        Ok(())
+    }
+
     /// Adds the settings to `settings.env` that the operator has made elsewhere: the lines that the
     /// folders of all nodes have, and those that `running` members report.
     pub(super) fn inherit_settings(&self, running: &[String]) -> Result<(), Failure> {
@@ -226,6 +303,24 @@ mod tests {
         }
         assert_eq!(checked(" A='b c'\r").unwrap(), "A='b c'\n");
         assert_eq!(checked("A_FILE=\"./b.crl\"").unwrap(), "A_FILE=./b.crl\n");
+    }
+
+    #[test]
+    fn a_misspelled_name_is_refused_with_the_nearest_one() {
+        for (name, meant) in [
+            ("CONCLAVE_AUTO_COMPACTON_RETENTION", "CONCLAVE_AUTO_COMPACTION_RETENTION"),
+            ("CONCLAV_QUOTA_BACKEND_BYTES", "CONCLAVE_QUOTA_BACKEND_BYTES"),
+            ("ETCD_QUOTA_BACKEND_BYTE", "ETCD_QUOTA_BACKEND_BYTES"),
+            ("conclave_log_level", "CONCLAVE_LOG_LEVEL"),
+            ("BACKUP_DIR", "CONCLAVE_BACKUP_DIR"),
+        ] {
+            let error = check_spelling(name).unwrap_err();
+            assert!(error.contains(&format!("(did you mean {meant}?)")), "{error}");
+        }
+        assert!(check_spelling("CONCLAVE_KEEP").is_err() && check_spelling("ETCD_COLOUR").is_err());
+        let others = "ETCD_NAME CONCLAVE_EXPERIMENTAL_MAX_LEARNERS AWS_REGION AWS_CA_BUNDLE \
+                      TZ HOME SSL_CERT_FILE HTTPS_PROXY NO_PROXY RUST_BACKTRACE TMPDIR";
+        others.split(' ').for_each(|name| check_spelling(name).unwrap());
     }
 
     #[test]

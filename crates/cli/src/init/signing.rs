@@ -70,9 +70,9 @@ impl Folder {
         for node in &self.plan.nodes {
             self.check_node(&signer, node)?;
         }
-        if self.file("admin/tls.crt").exists() {
-            self.check(&signer.trusted[CLIENTS], "admin/tls")?;
-        } else if !self.file("admin/tls.key").exists() {
+        self.check_administrator(&signer)?;
+        self.keep_running_settings()?;
+        if !self.file("admin/tls.crt").exists() && !self.file("admin/tls.key").exists() {
             self.plan.keys.has_unknown |= !self.plan.keys.knows(ADMIN);
             self.retire(ADMIN)?;
             notice(&format!(
@@ -88,6 +88,13 @@ impl Folder {
         }
         self.certify_administrator(&signer)?;
         self.save()
+    }
+
+    pub(super) fn check_administrator(&self, signer: &Signer) -> Result<(), Failure> {
+        if !self.file("admin/tls.crt").exists() {
+            return Ok(());
+        }
+        self.check(&signer.trusted[CLIENTS], "admin/tls")
     }
 
     pub(super) fn check_node(&self, signer: &Signer, node: &Node) -> Result<(), Failure> {

@@ -10,12 +10,13 @@ use conclave_admin::{
     connection::{Connection, block_on},
     dangers::{self, GIVE_UP, given_up},
     nodes,
-    output::Format,
+    output::{Format, notice},
     progress::Progress,
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::safety::sentence;
 use conclave_client::Error;
+use conclave_config::layout::quoted;
 use serde_json::json;
 
 const WAIT: Flag = Flag::switch("wait", "Wait until the nodes may stop.");
@@ -112,6 +113,13 @@ fn remove(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Ok(node.clone())
     })?;
     let id = format!("{:x}", node.id);
+    if connection.endpoints().iter().any(|url| url.starts_with("https://")) {
+        notice(&format!(
+            "the keys of the member still work; in a cluster from init, revoke them and update the \
+             folder with `conclave init remove {}`",
+            if node.name.is_empty() { "NAME".to_owned() } else { quoted(&node.name) }
+        ));
+    }
     let result = json!({ "name": node.name, "id": id });
     format.print(&result, || format!("The member {id} has left the cluster.\n"))?;
     Ok(ExitCode::SUCCESS)

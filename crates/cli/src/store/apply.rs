@@ -1,6 +1,9 @@
-//! `conclave store apply`: makes the stores of a cluster match a file.
+//! `conclave store apply`: makes the stores of a cluster and the settings of its nodes match a
+//! file. `conclave store diff` only compares them.
 
+mod export;
 mod file;
+mod nodes;
 mod plan;
 mod yaml;
 
@@ -12,9 +15,12 @@ use std::process::ExitCode;
 
 use conclave_admin::{
     Command, Failure, Run,
+    advice::with_connection,
     arguments::{Arguments, Flag, UsageError},
     connection::block_on,
-    output::{Format, first_cause, print},
+    nodes::{survey, zone_warnings},
+    output::{Format, first_cause, notice, print},
+    progress::Progress,
     store::{
         calls, client,
         credentials::{DAYS_FLAG, Issuer, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
@@ -24,19 +30,28 @@ use conclave_admin::{
 use conclave_api::conclave::v1::{self as pb, stores_client::StoresClient};
 use conclave_client::Client;
 
-use self::plan::{Request, Step};
+pub(crate) use self::export::EXPORT;
+use self::nodes::NodeStep;
+use self::plan::{CONFLICT, Request, Step};
 
 /// Maximum size of the file. This is enough for 10,000 stores with their authorities.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 const EMPTY: &str = "allow-empty";
+const FILE: Flag = Flag::new(
+    "file",
+    "FILE",
+    "The stores and nodes, in YAML or JSON. A dash means standard input.",
+);
+/// The exit code of `store diff` if the cluster differs from the file.
+const DRIFT: u8 = 3;
 
 pub(crate) const COMMAND: Command = Command {
     name: "store apply",
     operands: &[],
-    summary: "Create and change stores, so that they match a file.",
+    summary: "Make the stores and the settings of the nodes match a file.",
     connects: true,
     flags: &[
-        Flag::new("file", "FILE", "The stores, in YAML or JSON. A dash means standard input."),
+        FILE,
         Flag::switch("dry-run", "Show the changes, and make none."),
         Flag::switch(
             "prune",
@@ -51,7 +66,26 @@ pub(crate) const COMMAND: Command = Command {
     run: Run::Plain(run),
 };
 
+pub(crate) const DIFF: Command = Command {
+    name: "store diff",
+    operands: &[],
+    summary: "Compare the cluster with a file of stores. The exit code is 0 if they agree, and 3 \
+              if they differ.",
+    connects: true,
+    flags: &[FILE],
+    run: Run::Plain(diff),
+};
+
+/// The file of the command line, with its path.
+fn open(arguments: &Arguments) -> Result<(&str, file::File), Failure> {
+    let path =
+        arguments.text(FILE.name).ok_or(UsageError::Contradiction("name the file with -f"))?;
+    Ok((path, read(path).map_err(|error| format!("{path}: {error}"))?))
+}
+
 fn read(path: &str) -> Result<file::File, Failure> {
+    let _step =
+        Progress::begin(if path == "-" { "reading standard input" } else { "reading the file" });
     let source: Box<dyn Read> =
         if path == "-" { Box::new(io::stdin()) } else { Box::new(fs::File::open(path)?) };
     let mut bytes = Vec::new();
@@ -70,13 +104,23 @@ pub fn names_in_file(bytes: &[u8], dir: &Path) -> Result<Vec<String>, String> {
 }
 
 /// Refuses a pool or a number of replicas that the cluster would refuse, before the first change.
-async fn check_nodes(client: &Client, file: &file::File, steps: &[Step]) -> Result<(), Failure> {
+async fn check_nodes(
+    client: &Client,
+    file: &file::File,
+    steps: &[Step],
+    of_nodes: &[NodeStep],
+) -> Result<(), Failure> {
     let placed =
         BTreeSet::from_iter(steps.iter().filter(|step| step.places()).map(|step| &step.store));
     if placed.is_empty() {
         return Ok(());
     }
-    let nodes = observe::nodes(client).await?;
+    let mut nodes = observe::nodes(client).await?;
+    for (before, after) in of_nodes.iter().flat_map(|step| &step.moves) {
+        if let Some(pool) = nodes.usable.iter_mut().find(|pool| *pool == before) {
+            pool.clone_from(after);
+        }
+    }
     for wanted in file.stores.iter().filter(|wanted| placed.contains(&wanted.name)) {
         let replicas = wanted.change.store.as_ref().map_or(0, |store| store.replica_count());
         let pool = observe::checked_pool(wanted.change.settings.as_ref());
@@ -87,14 +131,73 @@ async fn check_nodes(client: &Client, file: &file::File, steps: &[Step]) -> Resu
     Ok(())
 }
 
+async fn node_steps(client: &Client, file: &file::File) -> Result<Vec<NodeStep>, Failure> {
+    let Some(wanted) = &file.nodes else { return Ok(Vec::new()) };
+    Ok(nodes::steps(wanted, &survey(client, None).await?))
+}
+
+/// The line for a step. It is empty if there is nothing to say.
+fn line(action: &str, subject: &str, details: &[String]) -> String {
+    match (action, details) {
+        ("keep", []) => String::new(),
+        (_, []) => format!("{action} {subject}\n"),
+        _ => format!("{action} {subject}: {}\n", details.join(", ")),
+    }
+}
+
+fn store_line(step: &Step) -> String {
+    line(step.action, &step.store, &step.details)
+}
+
+fn node_line(step: &NodeStep) -> String {
+    line(step.action, &format!("node {}", step.node.escape_debug()), &step.details)
+}
+
+/// Each difference counts, also one that `store apply` would keep or refuse.
+fn diff(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let format = Format::of(arguments)?;
+    let (_, file) = open(arguments)?;
+    let (mut stores, mut nodes) = block_on(async {
+        let client = client(arguments).await?;
+        let all = calls::list(&client, "").await?;
+        Ok((plan::steps(&file, &all, true)?, node_steps(&client, &file).await?))
+    })?;
+    stores.retain(|step| !store_line(step).is_empty());
+    nodes.retain(|step| !node_line(step).is_empty());
+    let count = stores.len() + nodes.len();
+    let result = serde_json::json!({ "drift": count > 0, "stores": stores, "nodes": nodes });
+    format.print(&result, || {
+        if count == 0 {
+            return "The cluster matches the file.\n".to_owned();
+        }
+        let of_stores =
+            with_connection(&String::from_iter(stores.iter().map(store_line)), arguments);
+        let of_nodes = String::from_iter(nodes.iter().map(node_line));
+        format!("{of_nodes}{of_stores}The cluster differs from the file. Differences: {count}\n")
+    })?;
+    Ok(ExitCode::from(if count > 0 { DRIFT } else { 0 }))
+}
+
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, is_dry) = (Format::of(arguments)?, arguments.is_on("dry-run"));
-    let path = arguments.text("file").ok_or(UsageError::Contradiction("name the file with -f"))?;
-    let file = read(path).map_err(|error| format!("{path}: {error}"))?;
-    let steps = block_on(async {
+    let (path, file) = open(arguments)?;
+    let tell = |line: String| -> Result<(), Failure> {
+        if format == Format::Table {
+            print(&line)?;
+        }
+        Ok(())
+    };
+    let (steps, of_nodes) = block_on(async {
         let client = client(arguments).await?;
         let all = calls::list(&client, "").await?;
         let steps = plan::steps(&file, &all, arguments.is_on("prune"))?;
+        let of_nodes = node_steps(&client, &file).await?;
+        if let Some(step) = steps.iter().find(|step| step.action == CONFLICT) {
+            return Err(format!("the store {} {}", step.store, step.details.concat()).into());
+        }
+        if let Some(step) = of_nodes.iter().find(|step| step.action == CONFLICT) {
+            return Err(format!("the node {:?} {}", step.node, step.details.concat()).into());
+        }
         // A template that has failed often gives such a file.
         let deletes = steps.iter().any(|step| matches!(step.request, Request::Delete));
         if deletes && file.stores.is_empty() && !arguments.is_on(EMPTY) {
@@ -104,7 +207,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             )
             .into());
         }
-        check_nodes(&client, &file, &steps).await?;
+        check_nodes(&client, &file, &steps, &of_nodes).await?;
         let issuer = match steps.iter().any(|step| step.credentials.is_some()) {
             true => Some(Issuer::new(arguments, &client).await?),
             false => None,
@@ -114,39 +217,56 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             let wanted = issuer.as_ref().zip(step.credentials.as_ref());
             wanted.map(|(issuer, dir)| issuer.order(dir, &step.store, &all)).transpose()
         });
-        for (step, order) in steps.iter().zip(orders.collect::<Result<Vec<_>, _>>()?) {
-            if !is_dry {
-                let new = issuer.as_ref().zip(order).map(|(issuer, order)| issuer.issue(&order));
-                carry_out(&client, step, new.transpose()?).await.map_err(|error| {
-                    format!(
-                        "cannot {} the store {}: {}",
-                        step.action,
-                        step.store,
-                        first_cause(&*error)
-                    )
-                })?;
-            }
-            if format == Format::Table && (step.action != "keep" || !step.details.is_empty()) {
-                let colon = if step.details.is_empty() { "" } else { ": " };
-                print(&format!(
-                    "{} {}{colon}{}\n",
-                    step.action,
-                    step.store,
-                    step.details.join(", ")
-                ))?;
-            }
+        let orders = orders.collect::<Result<Vec<_>, _>>()?;
+        if is_dry {
+            tell(of_nodes.iter().map(node_line).chain(steps.iter().map(store_line)).collect())?;
+            return Ok((steps, of_nodes));
+        }
+        let change_nodes = |left| nodes::carry_out(&client, left, |step| tell(node_line(step)));
+        let apply = async |step: &Step, order| -> Result<(), Failure> {
+            let new = issuer.as_ref().zip(order).map(|(issuer, order)| issuer.issue(&order));
+            carry_out(&client, step, new.transpose()?).await.map_err(|error| {
+                format!("cannot {} the store {}: {}", step.action, step.store, first_cause(&*error))
+            })?;
+            tell(store_line(step))
+        };
+        let (deletions, others): (Vec<_>, Vec<_>) =
+            steps.iter().zip(orders).partition(|(step, _)| matches!(step.request, Request::Delete));
+        // A new pool needs its nodes before its stores, and an old one loses them afterwards.
+        let waiting = change_nodes(of_nodes.iter().collect()).await?;
+        for (step, order) in others {
+            apply(step, order).await?;
+        }
+        let refused = change_nodes(waiting.into_iter().map(|(step, _)| step).collect()).await?;
+        if let Some((_, why)) = refused.into_iter().next() {
+            return Err(why.into());
+        }
+        for (step, order) in deletions {
+            apply(step, order).await?;
         }
         let can_revoke = |step: &Step| !matches!(step.request, Request::None | Request::Create(_));
-        if !is_dry && steps.iter().any(can_revoke) {
+        if steps.iter().any(can_revoke) {
             conclave_admin::uploads::archive_access(&client).await;
         }
-        Ok(steps)
+        if of_nodes.iter().any(|step| step.action == "change")
+            && let Ok(now) = survey(&client, None).await
+        {
+            zone_warnings(&now).iter().for_each(|warning| notice(warning));
+        }
+        Ok((steps, of_nodes))
     })?;
-    format.print(&serde_json::json!({ "dry_run": is_dry, "stores": steps }), || {
+    let result = serde_json::json!({ "dry_run": is_dry, "stores": steps, "nodes": of_nodes });
+    format.print(&result, || {
         let count = |action| steps.iter().filter(|step| step.action == action).count();
         let [created, changed, deleted, kept] = ["create", "change", "delete", "keep"].map(count);
         let mode = if is_dry { "Dry run, without changes. The result would be: " } else { "" };
-        format!("{mode}{created} created, {changed} changed, {deleted} deleted, {kept} kept.\n")
+        let nodes = match of_nodes.iter().filter(|step| step.action == "change").count() {
+            0 => String::new(),
+            changed => format!(" Changed nodes: {changed}."),
+        };
+        format!(
+            "{mode}{created} created, {changed} changed, {deleted} deleted, {kept} kept.{nodes}\n"
+        )
     })?;
     Ok(ExitCode::SUCCESS)
 }

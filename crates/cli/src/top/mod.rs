@@ -113,6 +113,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 /// Refreshes the view until the user ends the command.
 async fn refresh(view: impl AsyncFn() -> Result<View, Failure>) -> Result<(), Failure> {
+    let _quiet = conclave_admin::progress::Progress::quiet();
     let mut screen = Screen::open()?;
     loop {
         let view = tokio::select! {

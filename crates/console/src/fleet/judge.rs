@@ -213,11 +213,13 @@ impl Case<'_> {
         let is_default = self.store.id == DEFAULT.0;
         let remedy = || {
             if is_default {
-                return "Delete keys and compact, or raise --quota-backend-bytes.".to_owned();
+                return "Raise --quota-backend-bytes, or delete keys and run `conclave store \
+                        compact default`"
+                    .to_owned();
             }
             format!(
-                "Delete keys and compact old revisions, or raise the quota: `conclave store set \
-                 {name} --quota-bytes=BYTES`"
+                "Raise the quota with `conclave store set {name} --quota-bytes=BYTES`, or delete \
+                 keys and run `conclave store compact {name}`"
             )
         };
         let used = |quota| format!("uses {} of its quota of {}", bytes(size_bytes), bytes(quota));
@@ -230,7 +232,7 @@ impl Case<'_> {
             (true, None) => self.add(
                 Kind::Full,
                 "The alarm NOSPACE refuses new data, although the quota is not used up.",
-                "If the alarm stays, a client of the store ends it with \"etcdctl alarm disarm\".",
+                format!("If the alarm stays, run `conclave store compact {name}`"),
             ),
             (false, Some(quota)) => {
                 self.add(Kind::AlmostFull, format!("The store {}.", used(quota)), remedy());
@@ -248,8 +250,11 @@ impl Case<'_> {
                 format!(
                     "New data is refused, because the store would fill the disks of {members}."
                 ),
-                "Enlarge the disks or add nodes. Or let the tenant delete most of the data, compact \
-                 and defragment. See docs/operations/disks.md.",
+                format!(
+                    "Enlarge the disks or add nodes. Or let the tenant delete most of the data, \
+                     and run `conclave store compact {}`. See docs/operations/disks.md.",
+                    self.store.name
+                ),
             );
         }
         let Some(pool) = &self.store.outside_pool else { return };

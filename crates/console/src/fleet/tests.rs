@@ -107,7 +107,7 @@ fn each_problem_has_its_kind_cause_and_remedy() {
             "Otherwise use the archive or a back-up",
         ),
         (|all| replica(&mut all[1]).size_bytes = 801, "warning almost-full", "store set s20"),
-        (|all| replica(&mut all[1]).is_full = true, "critical full", "disarm"),
+        (|all| replica(&mut all[1]).is_full = true, "critical full", "store compact s20"),
         (|all| replica(&mut all[1]).is_corrupt = true, "critical corrupt", "CORRUPT"),
         (|all| replica(&mut all[1]).disk_stall_seconds = 5, "critical disk-hangs", "n2 hangs"),
         (|all| all[2].facts.backup_error = Some("x".into()), "warning backup-fails", "failed: x"),

@@ -124,8 +124,7 @@ impl Standby {
             protection,
         };
         let client = conclave_admin::store::client(arguments).await?;
-        let progress = conclave_admin::progress::Progress::begin("waiting for the cluster");
-        replace::with(&client, &self.store.name, upload, arguments, &progress).await?;
+        replace::with(&client, &self.store.name, upload, arguments).await?;
         Ok(events)
     }
 }

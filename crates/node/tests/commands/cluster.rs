@@ -16,6 +16,17 @@ pub(crate) struct Outcome {
     pub(crate) errors: String,
 }
 
+/// The lines of standard error, without those of a waiting command. An error in JSON is its text.
+pub(crate) fn messages(errors: &str) -> String {
+    let text = |line: &str| match serde_json::from_str::<serde_json::Value>(line) {
+        Ok(error) if error["exit_code"].is_number() => {
+            format!("conclave: {}\n", error["error"].as_str().unwrap())
+        }
+        _ => format!("{line}\n"),
+    };
+    errors.lines().filter(|line| !line.ends_with(" s)")).map(text).collect()
+}
+
 /// Starts `conclave` in the testbed with these arguments, separated by spaces.
 pub(crate) fn start(line: &str) -> Process {
     let mut command = Command::new("conclave");
@@ -41,7 +52,8 @@ pub(crate) async fn outcome_of(mut command: Command) -> Outcome {
     Outcome {
         code: output.status.code().unwrap(),
         output: String::from_utf8(output.stdout).unwrap(),
-        errors: String::from_utf8(output.stderr).unwrap(),
+        // On a busy machine, each command can wait for two seconds.
+        errors: messages(&String::from_utf8(output.stderr).unwrap()),
     }
 }
 

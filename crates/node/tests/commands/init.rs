@@ -102,7 +102,8 @@ async fn a_new_cluster_is_never_open_and_an_interrupted_set_up_continues() {
     fails(&finish, 1, "has not started; start all nodes").await;
     works(&format!("{admin} put k v")).await;
     fails(&made.init("viewer ann"), 1, "init finish").await;
-    fails(&format!("{admin} get k --cert= --key="), 1, "").await;
+    let (stranger, _) = admin.split_once("--cert=").unwrap();
+    fails(&format!("{stranger} get k --cert= --key="), 1, "").await;
     for file in ["nodes/root/server", "nodes/root/peer"] {
         fails(&format!("{} get k", admin.replace("admin/tls", file)), 1, "").await;
     }
@@ -233,7 +234,12 @@ async fn an_old_folder_admits_that_it_cannot_revoke_a_lost_key_without_its_certi
 async fn a_cluster_on_other_machines_refuses_revoked_keys_before_any_restore() {
     let made = Made::new().await;
     fails(&made.init("revoke admin"), 1, "may still accept revoked keys").await;
-    works(&made.init(&format!("rebuild {}", operand("n7")))).await;
+    let rebuild = made.init(&format!("rebuild {}", operand("n7")));
+    let before = files(&made.dir, "");
+    let planned = works(&format!("{rebuild} --dry-run")).await;
+    assert!(planned.contains("revoke the keys of n1") && planned.contains("make n7"), "{planned}");
+    assert_eq!(files(&made.dir, ""), before);
+    works(&rebuild).await;
     let _node = made.start("n7");
     let list = format!("{} store list", made.flags("admin"));
     works(&list).await;
@@ -241,4 +247,36 @@ async fn a_cluster_on_other_machines_refuses_revoked_keys_before_any_restore() {
     works(&made.init("finish")).await;
     let listed = works(&list.replace("store list", "store credentials")).await;
     assert_eq!(listed.matches("revoked").count(), 1 + 2 * NAMES.len(), "{listed}");
+}
+
+#[testbed::test]
+async fn an_old_copy_without_settings_keeps_the_back_ups_and_node_remove_names_its_sequel() {
+    let made = Made::new().await;
+    let old = files(&made.dir, "conclave.env");
+    let shared = made.dir.join("settings.env");
+    let line = format!("CONCLAVE_BACKUP_DIR={}/saved\n", made.home.path().display());
+    fs::write(&shared, line.replace("CONCLAVE", "conclave").replace("UP_DIR", "UPDIR")).unwrap();
+    fails(&made.init("renew"), 1, "(did you mean CONCLAVE_BACKUP_DIR?)").await;
+    fs::write(&shared, &line).unwrap();
+    works(&made.init("renew")).await;
+    let _nodes = NAMES.map(|name| made.start(name));
+    works(&made.init("finish")).await;
+
+    let go_back = || old.iter().for_each(|(file, text)| fs::write(file, text).unwrap());
+    go_back();
+    fs::write(&shared, "").unwrap();
+    fails(&made.init("renew"), 0, "which this copy of the folder lacks").await;
+    go_back();
+    fs::remove_file(&shared).unwrap();
+    fails(&made.init("renew"), 0, "settings.env now has CONCLAVE_BACKUP_DIR").await;
+    for file in old.keys().chain([&shared]) {
+        assert!(fs::read_to_string(file).unwrap().contains(&line), "{file:?}");
+    }
+    // The operator can still end the back-ups.
+    fs::write(&shared, "").unwrap();
+    fails(&made.init("renew"), 0, "").await;
+    assert!(old.keys().all(|file| !fs::read_to_string(file).unwrap().contains(&line)));
+
+    fails(&format!("{} node remove n2", made.flags("admin")), 0, "`conclave init remove n2`").await;
+    assert!(works(&made.init("remove n2")).await.contains("Its keys are revoked"));
 }

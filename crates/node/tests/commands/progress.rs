@@ -36,9 +36,35 @@ async fn a_save_that_waits_for_the_member_says_so() {
     sleep(Duration::from_secs(12)).await;
     drop(stalled);
     assert_eq!(save.wait().await, Some(0), "{}", save.errors());
-    let lines = [5, 10].map(|at| format!("conclave: the member prepares the snapshot ({at} s)\n"));
-    assert!(save.errors().starts_with(&lines.concat()), "{}", save.errors());
+    let line = "conclave: the member prepares the snapshot (2 s)\n";
+    assert!(save.errors().starts_with(line), "{}", save.errors());
     serde_json::from_str::<serde_json::Value>(&save.output()).unwrap();
+    cluster.shutdown().await;
+}
+
+#[testbed::test]
+async fn each_command_says_why_it_waits_for_a_cluster_without_a_quorum() {
+    let mut cluster = Cluster::start(3, |_| {}).await;
+    let at = cluster.endpoint(0);
+    let watch = start(&format!("watch key --endpoints={at}"));
+    sleep(Duration::from_secs(9)).await;
+    assert_eq!(watch.errors(), "");
+    watch.kill();
+
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    sleep(Duration::from_secs(5)).await;
+    let lines = ["store create a", "node drain n0", "store domain a.example", "put k v"];
+    let commands = lines.map(|line| start(&format!("{line} --endpoints={at}")));
+    sleep(Duration::from_millis(1_900)).await;
+    assert!(commands.iter().all(|command| command.errors().is_empty()));
+    sleep(Duration::from_millis(200)).await;
+    for command in &commands {
+        assert_eq!(command.errors(), format!("conclave: waiting for the cluster at {at} (2 s)\n"));
+    }
+    assert_eq!(commands[0].wait().await, Some(1));
+    let why = "n1 does not answer; n2 does not answer; there is no leader";
+    assert!(commands[0].errors().contains(why), "{}", commands[0].errors());
     cluster.shutdown().await;
 }
 

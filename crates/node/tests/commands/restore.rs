@@ -154,7 +154,9 @@ async fn a_lost_cluster_gets_its_stores_back() {
 /// Runs a command at the first member, and checks its exit code.
 async fn expect(cluster: &Cluster, code: i32, line: &str) -> Outcome {
     let flags = format!("--endpoints={} --user=root:secret", cluster.endpoint(0));
-    let outcome = conclave(&format!("{line} {flags}")).await;
+    // A recommended command has both flags already, without the password.
+    let rest = if line.contains("--endpoints=") { "--password=secret" } else { &flags };
+    let outcome = conclave(&format!("{line} {rest}")).await;
     assert_eq!(outcome.code, code, "{line}: {outcome:?}");
     outcome
 }

@@ -141,7 +141,7 @@ async fn mistakes_and_silent_endpoints_have_different_exit_codes() {
     let silent = conclave(&format!("status --endpoints {address}")).await;
     assert_eq!(silent.code, 1, "{silent:?}");
     assert!(silent.errors.contains("no answer"), "{silent:?}");
-    assert_eq!(silent.errors.lines().count(), 1, "{silent:?}");
+    assert_eq!(crate::cluster::messages(&silent.errors).lines().count(), 1, "{silent:?}");
     let mistake = conclave("status --endpoint x").await;
     assert_eq!((mistake.code, &*mistake.output), (2, ""), "{mistake:?}");
     assert!(mistake.errors.contains("unknown flag --endpoint"), "{mistake:?}");

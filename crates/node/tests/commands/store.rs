@@ -1,5 +1,6 @@
 //! Tests `conclave store` and the flag `--store`.
 
+mod file;
 mod settings;
 
 use std::time::Duration;

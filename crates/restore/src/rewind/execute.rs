@@ -40,7 +40,7 @@ fn switch(transfer: &Transfer<'_>, jobs: &mut [Job]) {
     if ids.is_empty() {
         return;
     }
-    let _step = source.progress.step("switching to the new data");
+    let _step = conclave_admin::progress::Progress::begin("switching to the new data");
     // A loss of the cluster must not find a store that the archive has never seen.
     let Uploaded { unconfirmed: stale, .. } = match source.ids.contains(&target.history()) {
         true => {

@@ -20,6 +20,7 @@ use conclave_catalog::{DEFAULT_NAME, check_name};
 use conclave_config::{flags::yaml_bool, home};
 use conclave_platform::text::{self, Alphabet};
 
+use super::nodes::{self, WantedNode};
 use super::yaml::{self, Node, at, entries, items, text};
 
 /// The settings that have a single value and a default.
@@ -35,6 +36,8 @@ pub(super) const PLAIN: [&str; 10] = [
     ARCHIVE_KEEP.name,
     settings::POOL.name,
 ];
+/// Begins an item of `client-ca` that is the id of an authority. A cluster tells only these ids.
+pub(super) const BY_ID: &str = "id:";
 const OTHERS: [&str; 7] = [
     "name",
     "engine",
@@ -49,6 +52,8 @@ const OTHERS: [&str; 7] = [
 pub(super) struct File {
     pub(super) close_default: Option<bool>,
     pub(super) stores: Vec<Wanted>,
+    /// `None` if the file says nothing about nodes.
+    pub(super) nodes: Option<Vec<WantedNode>>,
 }
 
 /// A store as the file describes it.
@@ -58,6 +63,8 @@ pub(super) struct Wanted {
     pub(super) engine: Option<String>,
     pub(super) change: pb::SetTenantRequest,
     pub(super) authorities: Option<Vec<pb::Authority>>,
+    /// The ids of further authorities, which the store must have already.
+    pub(super) authority_ids: Vec<String>,
     pub(super) credentials: Option<PathBuf>,
 }
 
@@ -78,7 +85,7 @@ pub(super) fn read(bytes: &[u8], dir: &Path) -> Result<File, String> {
     let decoded = decoded.replace('\u{a0}', " ");
     let missing = "line 1: the list `stores:` is missing";
     let document = yaml::parse(&decoded)?.ok_or(missing)?;
-    let top = entries(&document, &["stores", "close-default"])?;
+    let top = entries(&document, &["stores", "nodes", "close-default"])?;
     let close_default = top.get("close-default").map(|node| {
         yaml_bool(&text(node)?.to_lowercase()).ok_or_else(|| at(node, "expected true or false"))
     });
@@ -101,6 +108,7 @@ pub(super) fn read(bytes: &[u8], dir: &Path) -> Result<File, String> {
     Ok(File {
         close_default: close_default.transpose()?,
         stores: stores.collect::<Result<_, _>>()?,
+        nodes: top.get("nodes").map(|list| nodes::read(list)).transpose()?,
     })
 }
 
@@ -141,23 +149,38 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     let mut change =
         settings::read(name, &setting).map_err(|(key, expected)| invalid(key, &expected))?;
     if let Some(node) = all.get(CLIENTS.name) {
-        let lists = join(node, ",")?;
-        let names = lists.split(',').map(|name| name.trim().to_owned());
-        change.store.get_or_insert_default().client_cert_names = names.collect();
+        change.store.get_or_insert_default().client_cert_names = read_names(node)?;
     }
-    let authorities = all.get(CA_FLAG.name).map(|node| {
-        let read = |item| read_authorities(text(item)?, dir).map_err(|error| at(item, error));
-        items(node).iter().map(read).collect::<Result<Vec<_>, _>>().map(|all| all.concat())
-    });
+    let mut authorities = all.get(CA_FLAG.name).map(|_| Vec::new());
+    let mut authority_ids = Vec::new();
+    for item in all.get(CA_FLAG.name).into_iter().flat_map(|node| items(node)) {
+        let written = text(item)?;
+        if let Some(id) = written.strip_prefix(BY_ID) {
+            authority_ids.push(id.trim().to_lowercase());
+        } else {
+            let found = read_authorities(written, dir).map_err(|error| at(item, error))?;
+            authorities.get_or_insert_default().extend(found);
+        }
+    }
     let credentials = value(DIR_FLAG.name)?.map(|path| locate(path, dir)).transpose();
     let credentials = credentials.map_err(|expected| invalid(DIR_FLAG.name, expected))?;
-    Ok(Wanted {
-        name: name.to_owned(),
-        engine,
-        change,
-        authorities: authorities.transpose()?,
-        credentials,
-    })
+    Ok(Wanted { name: name.to_owned(), engine, change, authorities, authority_ids, credentials })
+}
+
+/// Commas separate the names, except in a quoted item of a list, such as `["Acme, Inc."]`. For an
+/// empty list, the result is one empty name, which removes all names.
+fn read_names(node: &Node<'_>) -> Result<Vec<String>, String> {
+    let mut names = Vec::new();
+    for item in items(node) {
+        match yaml::quoted(item) {
+            Some(name) if yaml::is_list(node) => names.push(name.to_owned()),
+            _ => names.extend(text(item)?.split(',').map(|name| name.trim().to_owned())),
+        }
+    }
+    if names.is_empty() {
+        names.push(String::new());
+    }
+    Ok(names)
 }
 
 fn locate(path: &str, dir: &Path) -> Result<PathBuf, &'static str> {
@@ -224,6 +247,10 @@ mod tests {
             ("- name: '010'", "the same name"),
             ("- name: default", "flags"),
             ("- weight: 1", "no name"),
+            ("nodes: [{zone: a}]", "no name"),
+            ("nodes: [{name: a, weight: 0}]", "invalid weight"),
+            ("nodes: [{name: a, pool: Big}]", "invalid pool"),
+            ("nodes: [{name: a}, {name: a}]", "the same name"),
             ("--- {stores: []}", "a second document"),
             (&"- ".repeat(10_000), "levels"),
         ] {

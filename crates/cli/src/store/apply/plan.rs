@@ -14,11 +14,14 @@ use serde::Serialize;
 
 use super::file::{File, PLAIN, Wanted};
 
+/// The action for a difference that `store apply` refuses to remove.
+pub(super) const CONFLICT: &str = "conflict";
+
 /// What happens to one store, as the JSON output shows it.
 #[derive(Debug, Serialize)]
 pub(super) struct Step {
     pub(super) store: String,
-    /// `create`, `change`, `delete` or `keep`.
+    /// `create`, `change`, `delete`, `keep` or `conflict`.
     pub(super) action: &'static str,
     pub(super) details: Vec<String>,
     #[serde(skip)]
@@ -64,7 +67,7 @@ impl Step {
 /// Deletions come last, so that they happen only after all other steps have succeeded.
 ///
 /// # Errors
-/// Fails if a store cannot become what the file describes.
+/// Fails if the file contradicts itself.
 pub(super) fn steps(
     file: &File,
     all: &pb::ListTenantsResponse,
@@ -90,7 +93,9 @@ pub(super) fn steps(
     for wanted in own.into_iter().chain(others) {
         let existing = present.tenants.get(&*wanted.name).copied();
         let step = check(wanted, &present).and_then(|()| step(wanted, existing, prune));
-        steps.push(step.map_err(|why| format!("the store {} {why}", wanted.name))?);
+        let conflict =
+            |why| Step { action: CONFLICT, ..Step::new(&wanted.name, Request::None, vec![why]) };
+        steps.push(step.unwrap_or_else(conflict));
     }
     let listed: BTreeSet<_> =
         file.stores.iter().map(|it| &*it.name).chain([DEFAULT_NAME]).collect();
@@ -140,6 +145,15 @@ fn check(wanted: &Wanted, present: &Present<'_>) -> Result<(), String> {
             deleted.id
         ));
     }
+    let own = present.tenants.get(&*wanted.name).map_or(&[][..], |tenant| authorities_of(tenant));
+    let is_missing = |listed: &&String| own.iter().all(|authority| id(&authority.key) != **listed);
+    if let Some(missing) = wanted.authority_ids.iter().find(is_missing) {
+        return Err(format!(
+            "lacks the client-ca with the id {}: remove it from the file, or list its certificate \
+             instead",
+            missing.escape_debug()
+        ));
+    }
     let is_buried = |authority: &&pb::Authority| present.buried.contains(&authority.key[..]);
     wanted.authorities.iter().flatten().find(is_buried).map_or(Ok(()), |gone| {
         Err(format!(
@@ -147,6 +161,21 @@ fn check(wanted: &Wanted, present: &Present<'_>) -> Result<(), String> {
             id(&gone.key)
         ))
     })
+}
+
+/// The values that a store has for the [`PLAIN`] settings.
+pub(super) fn present_texts(tenant: &pb::Tenant) -> [String; 10] {
+    let settings = as_change(tenant.settings.clone().unwrap_or_default());
+    texts(tenant.own_quota_bytes, Some(tenant.own_replica_count), &settings)
+}
+
+fn shown(text: &str) -> String {
+    if text.is_empty() { "none".to_owned() } else { text.escape_debug().to_string() }
+}
+
+/// Describes the change of one setting.
+pub(super) fn difference(key: &str, before: &str, after: &str) -> String {
+    format!("{key} {} -> {}", shown(before), shown(after))
 }
 
 /// The values of the [`PLAIN`] settings, in a form that reads back exactly.
@@ -179,7 +208,7 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
     let mut set = wanted.change.store.clone().unwrap_or_default();
     let mut new = wanted.change.settings.clone().unwrap_or_default();
     let present = as_change(old.clone());
-    let before = texts(tenant.own_quota_bytes, Some(tenant.own_replica_count), &present);
+    let before = present_texts(&tenant);
     // These settings stay if the file leaves them out. Their defaults would remove replicas or
     // archived data, or would put the data on other nodes or into the bucket.
     set.replica_count = set.replica_count.or(Some(tenant.own_replica_count));
@@ -190,11 +219,6 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
     new.archive_keep_seconds = new.archive_keep_seconds.or(present.archive_keep_seconds);
     let after = texts(set.quota_bytes.unwrap_or_default(), set.replica_count, &new);
     let mut changes: Vec<_> = PLAIN.into_iter().zip(before.into_iter().zip(after)).collect();
-    if !set.client_cert_names.is_empty() {
-        let sorted = |names: Vec<String>| Vec::from_iter(BTreeSet::from_iter(names)).join(",");
-        changes
-            .push((CLIENTS.name, (sorted(store.client_cert_names), sorted(set.client_cert_names))));
-    }
     if let Some(home) = new.clients_of {
         changes
             .push((settings::HOME.name, (settings::home_text(&tenant).unwrap_or_default(), home)));
@@ -209,13 +233,20 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
     };
     let mut request = settings::read(&wanted.name, &value)
         .map_err(|(key, why)| format!("has an invalid {key}: {why}"))?;
-    let shown = |text: &str| {
-        if text.is_empty() { "none".to_owned() } else { text.escape_debug().to_string() }
+    // A name can contain a comma, so the list does not pass through the text of its flag.
+    let names = |names: &[String]| {
+        BTreeSet::from_iter(names.iter().filter(|name| !name.is_empty()).cloned())
     };
+    let lists = [names(&store.client_cert_names), names(&set.client_cert_names)];
+    if !set.client_cert_names.is_empty() && lists[0] != lists[1] {
+        let [before, after] = lists.map(|names| Vec::from_iter(names).join(","));
+        changes.push((CLIENTS.name, (before, after)));
+        request.store.get_or_insert_default().client_cert_names = set.client_cert_names;
+    }
     let mut details: Vec<_> = changes
         .iter()
         .map(|(key, (before, after))| match existing {
-            Some(_) => format!("{key} {} -> {}", shown(before), shown(after)),
+            Some(_) => difference(key, before, after),
             None => format!("{key} {}", shown(after)),
         })
         .collect();
@@ -231,7 +262,9 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
             change.add_authorities.iter().map(|new| format!("add client-ca {}", id(&new.key))),
         );
         if prune && wanted.credentials.is_none() {
-            let unlisted = present.iter().filter(|old| !has_key(listed, old));
+            let unlisted = present.iter().filter(|old| {
+                !has_key(listed, old) && !wanted.authority_ids.contains(&id(&old.key))
+            });
             change.revoke_keys = unlisted.map(|old| old.key.clone()).collect();
             details.extend(change.revoke_keys.iter().map(|key| format!("revoke {}", id(key))));
         }

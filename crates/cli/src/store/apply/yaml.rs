@@ -83,6 +83,22 @@ pub(super) fn text<'a>(node: &'a Node<'_>) -> Result<&'a str, String> {
     }
 }
 
+/// The text of a value in quotes, with all its spaces. `None` for any other node.
+pub(super) fn quoted<'a>(node: &'a Node<'_>) -> Option<&'a str> {
+    match &node.data {
+        YamlData::Representation(
+            text,
+            ScalarStyle::SingleQuoted | ScalarStyle::DoubleQuoted,
+            _,
+        ) => Some(text),
+        _ => None,
+    }
+}
+
+pub(super) fn is_list(node: &Node<'_>) -> bool {
+    matches!(node.data, YamlData::Sequence(_))
+}
+
 /// The items of a list. Any other node is a list with one item.
 pub(super) fn items<'a, 'b>(node: &'a Node<'b>) -> &'a [Node<'b>] {
     match &node.data {

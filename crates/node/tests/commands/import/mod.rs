@@ -105,7 +105,11 @@ async fn wrong_addresses_are_named_by_their_flags() {
         (format!("import --endpoints {silent} --from {here}"), 1, "check --endpoints"),
     ] {
         let shown = conclave(&line).await;
-        assert_eq!((shown.code, shown.errors.lines().count()), (code, 1), "{line}: {shown:?}");
+        assert_eq!(
+            (shown.code, crate::cluster::messages(&shown.errors).lines().count()),
+            (code, 1),
+            "{line}: {shown:?}"
+        );
         assert!(shown.errors.contains(hint), "{line}: {shown:?}");
     }
     cluster.shutdown().await;

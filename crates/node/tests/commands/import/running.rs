@@ -58,7 +58,7 @@ impl Running {
     pub(super) async fn end(self) -> (i32, String) {
         (
             within("the import ends", self.process.wait()).await.unwrap().into(),
-            self.process.errors(),
+            crate::cluster::messages(&self.process.errors()),
         )
     }
 }
