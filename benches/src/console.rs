@@ -64,7 +64,7 @@ fn views() -> Vec<View> {
     vec![
         view("Now", &[("console/now", "{}"), ("console/series", "{}")]),
         keys,
-        view("Busy", &[("console/busy", "{}")]),
+        view("Busy", &[("console/report", "{}"), ("console/busy", "{}")]),
         view("Leases", &[("console/leases", r#"{"keys_limit": 5}"#)]),
         view("Locks", &[("console/locks", r#"{"waiting_limit": 10}"#)]),
         view("Watches", &[("console/watches", "{}")]),

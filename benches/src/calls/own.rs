@@ -41,6 +41,7 @@ pub(super) async fn administer(site: &Site) -> Result<()> {
             "Console/Busy",
             "Console/Placement",
             "Console/Fleet",
+            "Console/Report",
             "Nodes/List",
             "Nodes/SetMoves",
             "Stores/List",

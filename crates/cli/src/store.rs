@@ -300,7 +300,7 @@ fn show(arguments: &Arguments) -> Result<ExitCode, Failure> {
     if name.is_empty() {
         return Err(UsageError::Operands(SHOW.usage()).into());
     }
-    shown::print_only(&find(arguments, &name)?, format)
+    top::report::show(arguments, &name, format)
 }
 
 fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -346,21 +346,17 @@ fn purge(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let format = Format::of(arguments)?;
-    shown::print_all(&find(arguments, "")?, format)
-}
-
-/// The store with this name or id, or all stores if `name` is empty.
-fn find(arguments: &Arguments, name: &str) -> Result<shown::List, Failure> {
-    block_on(async {
+    let list = block_on(async {
         let client = client(arguments).await?;
-        let found = calls::list(&client, name).await?;
+        let found = calls::list(&client, "").await?;
         // Only the replicas of a store know whether it is a standby.
         let fleet = top::fleet(&client, false).await.unwrap_or_else(|error| {
             notice(&format!("standbys are not marked: {}", error.reason()));
             None
         });
         Ok(shown::List::new(found, &fleet.unwrap_or_default().stores))
-    })
+    })?;
+    shown::print_all(&list, format)
 }
 
 fn close_default(arguments: &Arguments, closed: bool) -> Result<ExitCode, Failure> {

@@ -32,6 +32,7 @@ mod paging;
 mod peer_requests;
 mod placement;
 pub mod problems;
+mod report;
 mod series;
 mod service;
 mod setups;
@@ -80,6 +81,7 @@ pub struct Console {
     state: Mutex<Option<Cached>>,
     collected: Collected,
     meters: Mutex<Meters>,
+    counts: Arc<report::Counts>,
     /// False with `--console=false`. The node then reports only the health and usage of stores.
     is_on: bool,
 }
@@ -110,6 +112,7 @@ impl Console {
             state: Mutex::default(),
             collected: Collected::default(),
             meters: Mutex::new(Meters::new(Instant::now())),
+            counts: Arc::default(),
             is_on: config.console,
         })
     }

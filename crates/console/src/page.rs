@@ -73,6 +73,7 @@ static FILES: &[(&str, &[u8])] = files![
     "views/now.js",
     "views/permitted.js",
     "views/read-key.js",
+    "views/report.js",
     "views/write.js",
 ];
 

@@ -42,6 +42,10 @@ pub(crate) enum Topic {
     Credentials = 7,
     /// The certificates and settings of the member.
     Setup = 8,
+    /// The calls and the lagging watches of a store.
+    Observations = 9,
+    /// The sizes of a store's prefixes and keys.
+    Sizes = 10,
 }
 
 /// A request from another member for data that the console shows.
@@ -127,7 +131,7 @@ impl Console {
     }
 
     /// Answers the request of another member.
-    pub async fn answer(&self, peer_request: PeerRequest) -> Result<Reply, Status> {
+    pub async fn answer(self: &Arc<Self>, peer_request: PeerRequest) -> Result<Reply, Status> {
         let PeerRequest { topic, store, request } = peer_request;
         let unknown = |_| Status::unimplemented("this member does not know the question");
         let topic = Topic::try_from(topic).map_err(unknown)?;
@@ -141,6 +145,8 @@ impl Console {
                 self.own_series(Message::decode(request).map_err(invalid)?).encode_to_vec()
             }
             Topic::Busy => self.own_load(store).encode_to_vec(),
+            Topic::Observations => self.own_observations(store).await.encode_to_vec(),
+            Topic::Sizes => self.own_sizes(store).await.encode_to_vec(),
             Topic::Watches => {
                 let asked = Message::decode(request).map_err(invalid)?;
                 self.own_watches(store, &asked).await.encode_to_vec()

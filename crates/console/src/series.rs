@@ -98,7 +98,7 @@ impl Console {
     fn record(&self, pause: Duration, events: &mut u64) {
         let time_ms = now_ms();
         let (reads, writes) = (self.load.reads.take(), self.load.writes.take());
-        self.load.adapt(reads.count().saturating_add(writes.count()));
+        self.load.adapt();
         let syncs = self.default.backend.metrics().wal_fsync;
         let sync_p99 = {
             let mut all = self.series.syncs.lock();

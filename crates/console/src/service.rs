@@ -5,14 +5,16 @@ use std::sync::Arc;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::console_server;
+use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
-use conclave_catalog::DEFAULT;
+use conclave_catalog::{DEFAULT, DEFAULT_NAME};
 use conclave_kv::auth::{Access, Caller};
 use conclave_services::ServiceContext;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::Console;
 use super::peer_requests::Topic;
+use super::report::Sight;
 
 pub(super) const TURNED_OFF: &str = "the console is turned off (--console=false)";
 
@@ -102,12 +104,33 @@ impl console_server::Console for ConsoleService {
         }
         let mut fleet = match id == DEFAULT.0 {
             true => self.node.fleet(self.context.may_oversee(caller.as_ref())).await.1,
-            false => self.node.one_store(id).await,
+            false => self.node.own_fleet(id).await,
         };
         if request.get_ref().only_problems {
             fleet.stores.clear();
         }
         Ok(Response::new(fleet))
+    }
+
+    async fn report(
+        &self,
+        request: Request<pb::ReportRequest>,
+    ) -> Result<Response<pb::StoreReport>, Status> {
+        let caller = self.identify(&request)?;
+        let own = self.context.backend.store_id();
+        let (id, sight) = match &*request.get_ref().store {
+            name if name.is_empty() || (name == DEFAULT_NAME && own == DEFAULT.0) => {
+                (own, Sight::Inside { context: &self.context, caller: caller.as_ref() })
+            }
+            name => {
+                self.check_default()?;
+                if !self.context.may_oversee(caller.as_ref()) {
+                    return Err(EtcdError::PermissionDenied.into());
+                }
+                (self.node.stores.find(name).await?, Sight::Outside)
+            }
+        };
+        Ok(Response::new(self.node.report_on(id, sight).await))
     }
 
     async fn series(

@@ -2,7 +2,7 @@
 //! HTTP annotations of etcd's services.
 
 /// The gRPC method of each path. The paths in this list are without the prefix `/v3/`.
-pub(super) const ROUTES: [(&str, &str); 85] = [
+pub(super) const ROUTES: [(&str, &str); 86] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -79,6 +79,7 @@ pub(super) const ROUTES: [(&str, &str); 85] = [
     ("transactions/list", "/conclave.v1.Transactions/List"),
     ("console/caller", "/conclave.v1.Console/Caller"),
     ("console/fleet", "/conclave.v1.Console/Fleet"),
+    ("console/report", "/conclave.v1.Console/Report"),
     ("console/now", "/conclave.v1.Console/Now"),
     ("console/series", "/conclave.v1.Console/Series"),
     ("console/busy", "/conclave.v1.Console/Busy"),

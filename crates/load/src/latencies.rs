@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Each range from one power of two to the next is divided into 2^`PARTS_LOG2` buckets.
 const PARTS_LOG2: u32 = 2;
 /// Number of buckets. The last one also counts longer durations: 67 seconds and more.
-const BUCKETS: usize = 25 << PARTS_LOG2;
+pub(crate) const BUCKETS: usize = 25 << PARTS_LOG2;
 
 /// Counts the durations that were recorded since the last call of [`take`](Self::take).
 #[derive(Debug)]
@@ -23,7 +23,7 @@ impl Default for Latencies {
 pub struct Distribution([u32; BUCKETS]);
 
 /// The bucket of a duration in microseconds.
-fn bucket(micros: u64) -> usize {
+pub(crate) fn bucket(micros: u64) -> usize {
     let parts = 1 << PARTS_LOG2;
     if micros < parts {
         return micros as usize;
@@ -68,17 +68,19 @@ impl Distribution {
     /// The `percent`th percentile of the durations, in microseconds. 0 if there are no
     /// observations.
     pub fn percentile(&self, percent: u64) -> u32 {
-        let count = u64::from(self.count());
-        let wanted = (count * percent).div_ceil(100);
-        let mut seen = 0;
-        for (at, count) in self.0.iter().enumerate() {
-            seen += u64::from(*count);
-            if seen >= wanted {
-                return if wanted == 0 { 0 } else { bound(at) };
-            }
-        }
-        0
+        percentile(&self.0.map(f64::from), percent)
     }
+}
+
+/// The `percent`th percentile of a histogram, in microseconds. 0 if it is empty.
+pub(crate) fn percentile(buckets: &[f64], percent: u64) -> u32 {
+    let wanted = buckets.iter().sum::<f64>() * percent as f64 / 100.0;
+    let mut seen = 0.0;
+    let reached = buckets.iter().take(BUCKETS).position(|count| {
+        seen += count;
+        seen > 0.0 && seen >= wanted
+    });
+    reached.map_or(0, bound)
 }
 
 #[cfg(test)]

@@ -301,7 +301,7 @@ impl Dispatch {
                 Err(status) => return Answer { of, ..Answer::ready(status) },
             };
         let mut request = request.map(|body| body.limited(stream, &memory));
-        self.mark(method, &mut request);
+        self.mark(method, payer, &mut request);
         // The servers of `default` answer these calls, but the client's own store pays.
         if called.need == Need::Parts {
             request.extensions_mut().insert(memory.account().clone());
@@ -324,16 +324,19 @@ impl Dispatch {
     }
 
     /// Attaches data for the console to a request. Watch, lease, lock and election calls get the
-    /// client's connection. Other calls can get a `Sample`, for the load statistics.
-    fn mark(&self, method: usize, request: &mut Request<CallBody>) {
-        let Some(connected) = &self.connected else { return };
+    /// client's connection. Other calls can get a `Sample`, for the load statistics. Only the
+    /// replica that serves a call records it, so a forwarded call is sampled again there.
+    fn mark(&self, method: usize, store: Option<u64>, request: &mut Request<CallBody>) {
+        let Some(load) = &self.shared.records.load else { return };
         if matches!(
             METHODS[method].server,
             Server::Watch | Server::Lease | Server::Lock | Server::Election
         ) {
-            request.extensions_mut().insert(Arc::clone(connected));
+            if let Some(connected) = &self.connected {
+                request.extensions_mut().insert(Arc::clone(connected));
+            }
         } else if METHODS[method].kind().is_some()
-            && let Some(sample) = connected.sample()
+            && let Some(sample) = load.sample(store.unwrap_or_default(), self.from)
         {
             request.extensions_mut().insert(sample);
         }

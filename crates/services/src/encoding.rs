@@ -31,6 +31,10 @@ pub(crate) const SHORT_BYTES: usize = 4 << 20;
 pub(crate) const ANSWER_TOO_LARGE: &str =
     "etcdserver: the answer is too large: read the ranges in separate requests, or with a limit";
 
+/// The extension of a response whose message is [`Encoded`]: the size of that message.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EncodedBytes(pub(crate) usize);
+
 /// An answer that can be large.
 pub(crate) trait Answer: Message + Default + Send + 'static {
     /// Writes the same bytes as [`Message::encode`].
@@ -149,6 +153,7 @@ fn in_pieces<A: Default>(
     write(&mut pieces);
     let mut response = Response::new(A::default());
     response.extensions_mut().insert(Encoded::new(pieces.finish(Some(&Status::ok("")))));
+    response.extensions_mut().insert(EncodedBytes(bytes));
     Ok(response)
 }
 

@@ -14,7 +14,7 @@ use conclave_kv::validate::{
     validate_compaction, validate_delete_range, validate_put, validate_range, validate_txn,
 };
 use conclave_kv::{Reply, only_reads};
-use conclave_load::{Kind, Sample};
+use conclave_load::Call;
 use conclave_metrics::{Counter, Metrics};
 use tokio::time::{Duration, Instant, sleep};
 use tonic::{Request, Response, Status, async_trait};
@@ -46,14 +46,6 @@ impl KvService {
         Ok(())
     }
 
-    /// If the request is sampled, records its key and its client, so that the console can show the
-    /// busiest keys and clients.
-    fn examine<T>(&self, request: &Request<T>, kind: Kind, key: impl FnOnce(&T) -> &[u8]) {
-        if let Some(sample) = request.extensions().get::<Sample>() {
-            self.0.busy.record(*sample, kind, key(request.get_ref()), Instant::now().into_std());
-        }
-    }
-
     fn count(&self, counter: fn(&Metrics) -> &Counter) {
         counter(&self.0.metrics).increment();
         counter(&self.0.totals).increment();
@@ -68,11 +60,12 @@ impl KvService {
         &self,
         request: Request<TxnRequest>,
     ) -> Result<Response<TxnResponse>, Status> {
-        let read = self.0.admit_read(&request, is_serializable(request.get_ref()))?;
+        let mut read = self.0.admit_read(&request, is_serializable(request.get_ref()))?;
         // Ignore a valid request id, because a read is always safe to repeat. But refuse a
         // malformed id. To test whether the server supports ids, clients send an empty transaction
         // with a malformed id, and expect an error.
         Origin::of(&request)?;
+        read.sampled = self.0.follow(&request, Call::Get, first_key);
         let request = request.into_inner();
         validate_txn(&request, &self.0.limits).map_err(refusal)?;
         let response = self.0.read(&read, request).await?;
@@ -122,8 +115,8 @@ impl Kv for KvService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
-        let read = self.0.admit_read(&request, request.get_ref().serializable)?;
-        self.examine(&request, Kind::Read, |range| &range.key);
+        let mut read = self.0.admit_read(&request, request.get_ref().serializable)?;
+        read.sampled = self.0.follow_range(&request);
         let request = request.into_inner();
         validate_range(&request).map_err(refusal)?;
         let response = self.0.read(&read, request).await?;
@@ -135,7 +128,6 @@ impl Kv for KvService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Parts>, Status> {
-        self.examine(&request, Kind::Read, |range| &range.key);
         let response = self.0.list(request).await?;
         self.count(|of| &of.ranges);
         Ok(response)
@@ -144,11 +136,13 @@ impl Kv for KvService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
-        self.examine(&request, Kind::Write, |put| &put.key);
+        let sampled = self.0.follow(&request, Call::Put, |put| &put.key);
         let request = request.into_inner();
         validate_put(&request, &self.0.limits).map_err(refusal)?;
         match self.0.apply(&origin, command::put(Revision::Next, &request)).await? {
             Reply::Put(mut response) => {
+                sampled.confirm();
+                sampled.succeed(true);
                 self.count(|of| &of.puts);
                 self.fill(&mut response.header);
                 self.0.respond(response).await
@@ -163,11 +157,13 @@ impl Kv for KvService {
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
-        self.examine(&request, Kind::Write, |delete| &delete.key);
+        let sampled = self.0.follow(&request, Call::Delete, |delete| &delete.key);
         let request = request.into_inner();
         validate_delete_range(&request, &self.0.limits).map_err(refusal)?;
         match self.0.apply(&origin, command::delete_range(Revision::Next, &request)).await? {
             Reply::DeleteRange(mut response) => {
+                sampled.confirm();
+                sampled.succeed(response.deleted > 0);
                 self.count(|of| &of.deletes);
                 self.fill(&mut response.header);
                 self.0.respond(response).await
@@ -177,13 +173,12 @@ impl Kv for KvService {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let reads = only_reads(request.get_ref());
-        self.examine(&request, if reads { Kind::Read } else { Kind::Write }, first_key);
-        if reads {
+        if only_reads(request.get_ref()) {
             return self.read_txn(request).await;
         }
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
+        let sampled = self.0.follow(&request, Call::Txn, first_key);
         let request = request.into_inner();
         validate_txn(&request, &self.0.limits).map_err(refusal)?;
         let command = command::txn(Revision::Next, &request);
@@ -193,6 +188,8 @@ impl Kv for KvService {
             false => self.0.apply(&origin, command).await?,
         };
         let Reply::Txn(mut response) = reply else { return Err(mismatched(origin.id)) };
+        sampled.confirm();
+        sampled.succeed(response.succeeded);
         self.count(|of| &of.txns);
         count_operations(&response, &self.0.totals);
         self.fill(&mut response.header);

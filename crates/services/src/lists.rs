@@ -20,6 +20,7 @@ use crate::consistency::{CONSISTENCY, with_freshness};
 use crate::context::{ServiceContext, refusal};
 use crate::encoding::SHORT_BYTES;
 use crate::reading::{ATTEMPTS_MAX, ReadRequest as _, SHORT_RANGE_KEYS, access};
+use crate::sampling::Sampled;
 
 /// The metadata with the position in a list. In a request, an empty value says that the sender can
 /// continue the list elsewhere. In the headers of an answer, it confirms a continuation.
@@ -74,6 +75,7 @@ struct List {
     first: Option<Part>,
     /// `None` after the last part.
     rest: Option<RangeStream>,
+    sampled: Sampled,
 }
 
 impl List {
@@ -89,7 +91,9 @@ impl List {
             }
         };
         self.context.confirm(self.permit)?;
+        self.sampled.add_part(&part);
         if let Some(header) = &mut part.header {
+            self.sampled.succeed(true);
             self.context.fill(header);
             if self.is_newest {
                 header.revision = self.cursor.revision;
@@ -138,7 +142,8 @@ impl ServiceContext {
             cursor.advance(&mut request);
             earlier = cursor.count;
         }
-        let read = self.admit_read(&request, request.get_ref().serializable)?;
+        let mut read = self.admit_read(&request, request.get_ref().serializable)?;
+        read.sampled = self.follow_range(&request);
         let request = request.into_inner();
         validate_range_stream(&request).map_err(refusal)?;
         let mut attempts = 1;
@@ -166,6 +171,7 @@ impl ServiceContext {
             earlier,
             first: Some(first),
             rest: Some(rest),
+            sampled: read.sampled,
         };
         let mut response = Response::new(stream::try_unfold(list, List::next).boxed());
         // A member of `1b99059a` ends a continued list without this confirmation.

@@ -169,7 +169,7 @@ use Server::{
 };
 
 /// All methods. The most frequent ones come first.
-pub static METHODS: [Method; 91] = [
+pub static METHODS: [Method; 92] = [
     method("/etcdserverpb.KV/Put", Kv, Request, Log, UNARY),
     method("/etcdserverpb.KV/Range", Kv, Request, Read, UNARY),
     method("/etcdserverpb.KV/Txn", Kv, Request, ReadOrLog, UNARY),
@@ -258,6 +258,7 @@ pub static METHODS: [Method; 91] = [
     method("/conclave.v1.Console/Watches", Console, User, Users, UNARY),
     method("/conclave.v1.Console/Placement", Console, Overview, Users, UNARY),
     method("/conclave.v1.Console/Fleet", Console, User, Users, UNARY),
+    method("/conclave.v1.Console/Report", Console, User, Users, UNARY),
     method("/conclave.v1.Console/Keys", Console, Request, Rescue, UNARY),
     method("/conclave.v1.Console/History", Console, Request, Rescue, UNARY),
     method("/grpc.health.v1.Health/List", Unimplemented, Nothing, NoState, UNARY),

@@ -30,6 +30,7 @@ use super::ServiceContext;
 use super::consistency::{chosen_level, unknown_revision, with_freshness};
 use super::context::{Origin, refusal};
 use super::encoding::{ANSWER_TOO_LARGE, Answer, SHORT_BYTES, encode, encode_list};
+use super::sampling::Sampled;
 
 /// Maximum number of attempts to read the newest revision. A read starts again if a compaction has
 /// removed the chosen revision in the meantime.
@@ -57,6 +58,7 @@ pub(super) struct Read {
     consistency: Consistency,
     /// When the read arrived. `None` if the client does not want to know how fresh the answer is.
     arrived: Option<Instant>,
+    pub(super) sampled: Sampled,
 }
 
 /// A request that reads keys at a single revision, and gets its answer in one message.
@@ -249,7 +251,12 @@ impl ServiceContext {
         let consistency = chosen.unwrap_or(default);
         self.admit(request.metadata(), consistency != Consistency::Linearizable)?;
         let arrived = chosen.map(|_| Instant::now());
-        Ok(Read { credentials: Credentials::of(request), consistency, arrived })
+        Ok(Read {
+            credentials: Credentials::of(request),
+            consistency,
+            arrived,
+            sampled: Sampled::default(),
+        })
     }
 
     /// Answers a request that the caller has validated. If the answer has no room, the read waits
@@ -282,7 +289,9 @@ impl ServiceContext {
             match attempt {
                 Attempt::Answered(response) => {
                     self.confirm(permit)?;
-                    return Ok(with_freshness(response?, fresh_within));
+                    let response = response?;
+                    read.sampled.answer(&response);
+                    return Ok(with_freshness(response, fresh_within));
                 }
                 Attempt::NeedsBytes(_) if attempts >= ATTEMPTS_MAX => {
                     return Err(refuse(&self.account, Limit::Memory));
@@ -354,6 +363,7 @@ impl ServiceContext {
             }
             _ => self.backend.reader().view(),
         };
+        read.sampled.confirm();
         Ok((view, fresh_within))
     }
 }

@@ -1,8 +1,9 @@
 //! Keeps the requests of a store within its share of the node's memory and threads.
 
 use conclave_api::errors::EtcdError;
-use conclave_fair::{Limit, Memory, Reservation};
+use conclave_fair::{Limit, Memory, Reservation, Resource};
 use conclave_kv::{KvError, Reader};
+use conclave_runtime::limiter::Limiter;
 use conclave_runtime::limits::{refuse, refuse_with, reserve};
 use tokio::time::timeout;
 use tonic::Status;
@@ -21,6 +22,11 @@ impl ServiceContext {
         let turn = turn.map_err(late)?;
         let reader = self.backend.reader().clone();
         turn.run(move || read(&reader)).await?.map_err(refusal)
+    }
+
+    /// The turns of any store of this node for long reads, even if no client uses it here.
+    pub fn long_reads_of(&self, store: u64) -> Limiter {
+        self.long_reads.of_store(&self.budget.account(store), Resource::Reads)
     }
 
     /// Runs a short read directly, and any other read like [`blocking`](Self::blocking).

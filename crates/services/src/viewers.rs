@@ -8,7 +8,7 @@ use conclave_kv::auth::Caller;
 use super::ServiceContext;
 
 /// The methods that the role allows. `Alarm` checks for itself that only `root` changes an alarm.
-pub(crate) const PATHS: [&str; 15] = [
+pub(crate) const PATHS: [&str; 16] = [
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Alarm",
@@ -24,6 +24,7 @@ pub(crate) const PATHS: [&str; 15] = [
     "/conclave.v1.Console/Busy",
     "/conclave.v1.Console/Placement",
     "/conclave.v1.Console/Fleet",
+    "/conclave.v1.Console/Report",
 ];
 
 impl ServiceContext {

@@ -135,6 +135,16 @@ fn busy_shows_the_load_of_a_named_store(site: &Site) -> Result<()> {
     let only_writes = format!("{row}?.cells[1].innerText === '0' && {row}.cells[2].innerText > 0");
     site.open("busy?store=loaded")?;
     site.page.until(&format!("{only_writes} && !pick('td a', 'default')"))?;
+    site.page
+        .until("pick('.notice', 'No finding') && pick('td', 'leader') && pick('td', 'put')")?;
+    site.page.run(
+        "window.controller = setInterval(() => fetch('/v3/kv/put', { method: 'POST', headers: \
+         { 'conclave-store': 'loaded' }, body: JSON.stringify({ key: btoa('<b>hot') }) }), 40);",
+    )?;
+    site.page.until(r#"text('.notice strong')?.includes('rewrites the key "<b>hot"')"#)?;
+    site.page.until(r#"pick('.notice code', "conclave get '<b>hot' --store=loaded")"#)?;
+    site.page.until(r#"pick('td[data-title="Key"] a', '<b>hot')"#)?;
+    site.page.run("clearInterval(window.controller);")?;
     site.open("busy")?;
     site.page.until(&format!("{only_writes} && pick('td a', 'default')"))
 }

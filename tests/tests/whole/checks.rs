@@ -112,6 +112,12 @@ impl Operator {
         let (cluster, Store { name, id, .. }) = (&self.clusters[at], &self.stores[index]);
         let shown = cluster.run_as_viewer(&format!("store show {name}")).await;
         ensure!(shown.json["id"] == *id, "check access: the viewer sees {}", shown.text);
+        let report = &shown.json["report"];
+        let keys = [&report["prefixes"], &report["sizes"]["prefixes"], &report["clients"]];
+        ensure!(
+            report["health"]["name"] == **name && keys.into_iter().all(Value::is_null),
+            "check access: the viewer gets the report {report}"
+        );
         let words = self.random.pick(&["store delete ", "get key --store=", "put key v --store="]);
         let said = cluster.run_as_viewer(&format!("{words}{name}")).await;
         ensure!(said.text.contains("permission denied"), "check access: the viewer gets {said:?}");

@@ -15,7 +15,7 @@ use crate::output::{Format, bytes, table};
 
 /// A store, as the JSON output shows it.
 #[derive(Serialize)]
-struct Store {
+pub struct Store {
     name: String,
     id: u64,
     state: String,
@@ -129,6 +129,11 @@ impl From<pb::Tenant> for Store {
 }
 
 impl Store {
+    /// The store as a table.
+    pub fn text(&self) -> String {
+        text(std::slice::from_ref(self))
+    }
+
     fn row(&self) -> [String; 9] {
         let state = match &self.removal {
             Some(time) => format!("{} until {}", self.state, time.replace(".000000", "")),
@@ -214,18 +219,17 @@ impl List {
         let archive_recipient = found.archive_recipients.unwrap_or_default();
         Self { stores, domain: found.domain, default_closed, archive_recipient }
     }
+
+    /// The store in the answer to a request for one store.
+    pub fn into_first(self) -> Option<Store> {
+        self.stores.into_iter().next()
+    }
 }
 
 /// Prints one store.
 pub fn print(tenant: pb::Tenant, format: Format) -> Result<ExitCode, Failure> {
     let store = Store::from(tenant);
-    format.print(&store, || text(std::slice::from_ref(&store)))?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Prints the answer to a request for one store.
-pub fn print_only(list: &List, format: Format) -> Result<ExitCode, Failure> {
-    format.print(&list.stores.first(), || text(&list.stores))?;
+    format.print(&store, || store.text())?;
     Ok(ExitCode::SUCCESS)
 }
 

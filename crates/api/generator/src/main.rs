@@ -31,6 +31,7 @@ const GROWING: &[&str] = &[
     "conclave/v1/archive.proto",
     "conclave/v1/fleet.proto",
     "conclave/v1/following.proto",
+    "conclave/v1/report.proto",
     "conclave/v1/room.proto",
     "conclave/v1/tenants.proto",
 ];

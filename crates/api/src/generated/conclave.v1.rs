@@ -527,6 +527,220 @@ pub struct FleetStore {
     #[prost(uint64, optional, tag = "18")]
     pub backup_age_seconds: ::core::option::Option<u64>,
 }
+/// Asks why a store is slow or full.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportRequest {
+    /// Empty for the store of the call. In `default`, a viewer or a user who can read all keys can
+    /// name another store. The answer then has no keys, prefixes or clients of that store.
+    #[prost(string, tag = "1")]
+    pub store: ::prost::alloc::string::String,
+}
+/// What the members know about one store. Rates are sums over all members. They are estimates from a
+/// sample of the last minute's calls. Each list of keys or clients has at most ten rows, the largest
+/// first, and only keys that the caller can read. Only a user who can read all keys sees clients.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoreReport {
+    /// The name, the leader, the size and the quota.
+    #[prost(message, optional, tag = "1")]
+    pub health: ::core::option::Option<FleetStore>,
+    #[prost(string, tag = "2")]
+    pub pool: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaReport>,
+    /// The same problems as in FleetResponse.
+    #[prost(message, repeated, tag = "4")]
+    pub problems: ::prost::alloc::vec::Vec<FleetProblem>,
+    /// The kinds of calls that clients have made.
+    #[prost(message, repeated, tag = "5")]
+    pub calls: ::prost::alloc::vec::Vec<CallTimes>,
+    /// The shared resources that the store has used in the last 10 to 20 seconds.
+    #[prost(message, repeated, tag = "6")]
+    pub resources: ::prost::alloc::vec::Vec<ResourceTimes>,
+    /// The limits that have refused calls in the last minute.
+    #[prost(string, repeated, tag = "7")]
+    pub refusing_limits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Missing if no replica has counted its keys yet.
+    #[prost(message, optional, tag = "8")]
+    pub sizes: ::core::option::Option<StoreSizes>,
+    /// Whether a replica still counts its keys. Ask again to get the result.
+    #[prost(bool, tag = "9")]
+    pub is_counting: bool,
+    /// The load by client, and by prefix.
+    #[prost(message, repeated, tag = "10")]
+    pub clients: ::prost::alloc::vec::Vec<Traffic>,
+    #[prost(message, repeated, tag = "11")]
+    pub prefixes: ::prost::alloc::vec::Vec<Traffic>,
+    /// The number of open watches.
+    #[prost(uint64, tag = "12")]
+    pub watch_count: u64,
+    #[prost(message, repeated, tag = "13")]
+    pub lagging_watches: ::prost::alloc::vec::Vec<LaggingWatch>,
+    /// One sentence for each thing that this answer lacks.
+    #[prost(string, repeated, tag = "14")]
+    pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The reasons why the store is slow or full, the most important first.
+    #[prost(message, repeated, tag = "15")]
+    pub findings: ::prost::alloc::vec::Vec<Finding>,
+}
+/// One replica of a store.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaReport {
+    /// The name of its member.
+    #[prost(string, tag = "1")]
+    pub member: ::prost::alloc::string::String,
+    /// `leader`, `follower`, or `silent` if the member reports no running replica.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// Why the member is sick. Empty if it is fit.
+    #[prost(string, tag = "3")]
+    pub sickness: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub size_bytes: u64,
+    /// The newest revision that the replica has applied. 0 if it is unknown.
+    #[prost(int64, tag = "5")]
+    pub revision: i64,
+    /// The 99th percentile of the member's syncs to disk in the last minute, in microseconds.
+    #[prost(uint32, tag = "6")]
+    pub sync_p99_us: u32,
+}
+/// The durations of one kind of call at the replicas, in microseconds. They do not include the
+/// network to the client, or a member that forwards the call.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallTimes {
+    /// `get`, `list`, `put`, `delete` or `txn`. A transaction that only reads counts as `get`.
+    #[prost(string, tag = "1")]
+    pub call: ::prost::alloc::string::String,
+    #[prost(double, tag = "2")]
+    pub per_second: f64,
+    /// The calls that have failed, or that their client has cancelled.
+    #[prost(double, tag = "3")]
+    pub failed_per_second: f64,
+    #[prost(uint32, tag = "4")]
+    pub p50_us: u32,
+    #[prost(uint32, tag = "5")]
+    pub p99_us: u32,
+    /// The mean time until the call has arrived completely, and a replica can serve it.
+    #[prost(uint32, tag = "6")]
+    pub arrival_us: u32,
+    /// The mean time until a quorum has confirmed the call, and the replica has applied its log up to
+    /// there.
+    #[prost(uint32, tag = "7")]
+    pub quorum_us: u32,
+    /// The mean time to read the keys and to build the answer.
+    #[prost(uint32, tag = "8")]
+    pub answer_us: u32,
+}
+/// For how many seconds in each second a store occupies a shared resource, and waits for it.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResourceTimes {
+    #[prost(string, tag = "1")]
+    pub resource: ::prost::alloc::string::String,
+    #[prost(double, tag = "2")]
+    pub work: f64,
+    #[prost(double, tag = "3")]
+    pub waiting: f64,
+}
+/// The sizes of the keys and values in one replica, without the overhead of the state engine.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoreSizes {
+    /// The member that has counted.
+    #[prost(string, tag = "1")]
+    pub member: ::prost::alloc::string::String,
+    /// The newest revision at the time of the count.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// The revision of the last compaction. 0 if there was none.
+    #[prost(int64, tag = "3")]
+    pub compact_revision: i64,
+    #[prost(message, optional, tag = "4")]
+    pub total: ::core::option::Option<KeySizes>,
+    #[prost(message, repeated, tag = "5")]
+    pub prefixes: ::prost::alloc::vec::Vec<KeySizes>,
+    /// The keys that take most space, together with their history.
+    #[prost(message, repeated, tag = "6")]
+    pub largest_keys: ::prost::alloc::vec::Vec<KeySizes>,
+}
+/// The size of a key, or of all keys with a prefix.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeySizes {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The number of keys that exist.
+    #[prost(uint64, tag = "2")]
+    pub key_count: u64,
+    /// The size of these keys with their newest values.
+    #[prost(uint64, tag = "3")]
+    pub live_bytes: u64,
+    /// The size of the older versions, which a compaction would remove.
+    #[prost(uint64, tag = "4")]
+    pub history_bytes: u64,
+}
+/// The calls of one client, or those for one prefix.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Traffic {
+    /// The user, or else the common name of the certificate, or else the IP address.
+    #[prost(string, tag = "1")]
+    pub client: ::prost::alloc::string::String,
+    /// Empty for a list of all keys.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(double, tag = "3")]
+    pub reads_per_second: f64,
+    #[prost(double, tag = "4")]
+    pub writes_per_second: f64,
+    #[prost(double, tag = "5")]
+    pub read_bytes_per_second: f64,
+    #[prost(double, tag = "6")]
+    pub written_bytes_per_second: f64,
+}
+/// A watch that is far behind its store, or whose client does not read.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LaggingWatch {
+    /// The name of the member that serves the watch.
+    #[prost(string, tag = "1")]
+    pub member: ::prost::alloc::string::String,
+    /// See Traffic.
+    #[prost(string, tag = "2")]
+    pub client: ::prost::alloc::string::String,
+    /// The client's IP address and port. Empty if another member forwards the watch.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// The watched keys, as in etcdserverpb.WatchCreateRequest.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub range_end: ::prost::bytes::Bytes,
+    /// The number of revisions by which the watch is behind.
+    #[prost(uint64, tag = "6")]
+    pub lag: u64,
+    /// Whether events have waited for the client for five seconds.
+    #[prost(bool, tag = "7")]
+    pub is_stalled: bool,
+}
+/// A reason why a store is slow or full.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Finding {
+    /// A stable name, such as `rewritten-key`. docs/operations/slow-or-full.md lists all kinds.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub cause: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub remedy: ::prost::alloc::string::String,
+    /// The next step, for a shell. It lacks the flags for the connection.
+    #[prost(string, tag = "4")]
+    pub command: ::prost::alloc::string::String,
+}
 /// Requests the name of the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallerRequest {}
@@ -780,7 +994,8 @@ pub struct BusyResponse {
     /// The busiest clients of the store. Only a user who can read all keys sees them.
     #[prost(message, repeated, tag = "2")]
     pub clients: ::prost::alloc::vec::Vec<BusyClient>,
-    /// The busiest stores. Only a user who can read all keys of `default` sees them.
+    /// The busiest stores. Only a user who can read all keys sees them. A named store lists only
+    /// itself.
     #[prost(message, repeated, tag = "3")]
     pub stores: ::prost::alloc::vec::Vec<BusyStore>,
     /// The names of the members that did not answer. The numbers do not include the requests that
@@ -1505,6 +1720,29 @@ pub mod console_client {
             req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Console", "Fleet"));
             self.inner.unary(req, path, codec).await
         }
+        /// Says why a store is slow or full. If the console is turned off, the answer has only the health
+        /// of the store.
+        pub async fn report(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportRequest>,
+        ) -> std::result::Result<tonic::Response<super::StoreReport>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ExactCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conclave.v1.Console/Report",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("conclave.v1.Console", "Report"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1612,6 +1850,14 @@ pub mod console_server {
             &self,
             request: tonic::Request<super::FleetRequest>,
         ) -> std::result::Result<tonic::Response<super::FleetResponse>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Says why a store is slow or full. If the console is turned off, the answer has only the health
+        /// of the store.
+        async fn report(
+            &self,
+            request: tonic::Request<super::ReportRequest>,
+        ) -> std::result::Result<tonic::Response<super::StoreReport>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
     }
@@ -2156,6 +2402,49 @@ pub mod console_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FleetSvc(inner);
+                        let codec = crate::codec::ExactCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conclave.v1.Console/Report" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportSvc<T: Console>(pub Arc<T>);
+                    impl<T: Console> tonic::server::UnaryService<super::ReportRequest>
+                    for ReportSvc<T> {
+                        type Response = super::StoreReport;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Console>::report(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportSvc(inner);
                         let codec = crate::codec::ExactCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

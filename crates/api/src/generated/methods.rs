@@ -47,6 +47,7 @@
     "/conclave.v1.Console/Keys",
     "/conclave.v1.Console/History",
     "/conclave.v1.Console/Fleet",
+    "/conclave.v1.Console/Report",
     "/conclave.v1.Following/Position",
     "/conclave.v1.Following/Apply",
     "/conclave.v1.Nodes/List",

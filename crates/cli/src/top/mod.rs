@@ -2,6 +2,7 @@
 //! the view until the user presses `q`. If the output goes to a file or to another program, the
 //! command prints the view once.
 
+pub(crate) mod report;
 mod screen;
 mod stores;
 mod view;
@@ -83,14 +84,16 @@ impl Report {
 
     /// The answers as JSON, in the format of the JSON gateway.
     fn json(&self) -> Result<String, Failure> {
-        let json = |name: &str, message: Vec<u8>| -> Result<String, Failure> {
-            let kind = MessageType::named(name).ok_or("the message is unknown")?;
-            Ok(String::from_utf8(kind.to_json(message.into())?)?)
-        };
-        let now = json("conclave.v1.NowResponse", self.now.encode_to_vec())?;
-        let busy = json("conclave.v1.BusyResponse", self.busy.encode_to_vec())?;
+        let now = json_of("conclave.v1.NowResponse", self.now.encode_to_vec())?;
+        let busy = json_of("conclave.v1.BusyResponse", self.busy.encode_to_vec())?;
         Ok(format!("{{\"now\":{now},\"busy\":{busy}}}\n"))
     }
+}
+
+/// An encoded message of this type as JSON, in the format of the JSON gateway.
+fn json_of(name: &str, message: Vec<u8>) -> Result<String, Failure> {
+    let kind = MessageType::named(name).ok_or("the message is unknown")?;
+    Ok(String::from_utf8(kind.to_json(message.into())?)?)
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {

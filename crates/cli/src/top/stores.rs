@@ -99,7 +99,7 @@ fn share(store: &pb::FleetStore) -> Option<f64> {
     store.quota_bytes.map(|quota| store.size_bytes as f64 / quota.max(1) as f64)
 }
 
-fn health(store: &pb::FleetStore) -> String {
+pub(super) fn health(store: &pb::FleetStore) -> String {
     let mut words: Vec<&str> = store.problems.iter().map(String::as_str).collect();
     words.extend(store.is_following.then_some("following"));
     if words.is_empty() { store.health.clone() } else { words.join(",") }

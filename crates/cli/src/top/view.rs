@@ -63,7 +63,7 @@ pub(super) fn rate(per_second: f64) -> String {
     format!("{per_second:.digits$}")
 }
 
-fn millis(micros: u32) -> String {
+pub(super) fn millis(micros: u32) -> String {
     match micros {
         0 => "-".to_owned(),
         _ => format!("{:.1} ms", f64::from(micros) / 1_000.0),

@@ -7,6 +7,7 @@
 mod judge;
 mod margins;
 mod metrics;
+mod one;
 mod report;
 mod room;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use futures::future::{join, join3};
 use tokio::time::sleep;
 
 use self::judge::{Finding, Kind, Names, View, is_electing, judge};
+pub(crate) use self::one::{LEADER, SILENT};
 pub(crate) use self::report::Collected;
 use self::report::Report;
 pub(crate) use self::usage::Meters;
@@ -89,7 +91,11 @@ impl Console {
     }
 
     /// One store, as its own users may see it.
-    pub(crate) async fn one_store(&self, id: u64) -> pb::FleetResponse {
+    pub(crate) async fn own_fleet(&self, id: u64) -> pb::FleetResponse {
+        self.one_store(id).await.0
+    }
+
+    async fn one_store(&self, id: u64) -> (pb::FleetResponse, Views) {
         let (Gathered { mut views, .. }, census) =
             join(self.gather(id), self.stores.health().census(Some(id))).await;
         // These errors contain paths of the nodes, which can belong to other stores.
@@ -102,7 +108,7 @@ impl Console {
         }
         let mut fleet = overview(&views, &self.names(), &[], |_| true);
         margins::add(&mut fleet, &census, &views, &self.default.backend.members(), |_| true);
-        fleet
+        (fleet, views)
     }
 
     fn names(&self) -> Names {

@@ -1,11 +1,12 @@
-//! Provides the reads that a person needs to browse a store: folders of keys, and the history of
-//! one key.
+//! Provides the reads that a person needs to browse a store: folders of keys, the history of one
+//! key, and the sizes of prefixes.
 //!
 //! These reads return only excerpts of the values, because the whole values in one list can take
 //! many megabytes.
 
 mod folders;
 mod past;
+mod sizes;
 
 use bytes::Bytes;
 use conclave_api::mvccpb::KeyValue;
@@ -13,6 +14,7 @@ use conclave_api::mvccpb::KeyValue;
 pub use self::{
     folders::{Folder, Listing, Row, Rows},
     past::Past,
+    sizes::{Size, SizeCount, Sizes, prefix_of},
 };
 
 /// Maximum size of the values that one call reads, in bytes. A call that reaches this size returns

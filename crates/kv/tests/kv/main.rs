@@ -31,6 +31,7 @@ mod read_txn;
 mod registry;
 mod removal;
 mod retries;
+mod sizes;
 mod snapshot_file;
 mod stored_once;
 mod stores;

@@ -20,6 +20,7 @@ mod metrics;
 mod node;
 mod old_folders;
 mod progress;
+mod report;
 mod restore;
 mod secrets;
 mod secured;

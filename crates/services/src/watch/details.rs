@@ -3,14 +3,29 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use conclave_kv::watch::{Body, Frame};
+use conclave_kv::watch::{Body, Frame, OpenWatch};
 use conclave_load::Connected;
 use conclave_runtime::utc::now_ms;
+
+/// A watch that has not got all changes.
+#[derive(Debug)]
+pub struct Lagging {
+    /// The watch.
+    pub watch: OpenWatch,
+    /// The user, or else the common name of the certificate. Empty if there is neither.
+    pub name: String,
+    /// The client's IP address and port, if this member knows them.
+    pub address: String,
+    /// Whether the client reads its events too slowly, or not at all.
+    pub is_stalled: bool,
+}
 
 /// What the console shows about a stream.
 pub(super) struct Details {
     /// The client's connection. `None` if another member has forwarded the call.
     pub(super) connected: Option<Arc<Connected>>,
+    /// See [`Lagging::name`].
+    pub(super) name: Box<str>,
     /// The id and the creation time of each open watch, ordered by id. Most streams have one watch,
     /// so a map would waste memory. Removal from a deque is cheap, because clients usually cancel
     /// the oldest or the newest watch.
@@ -18,8 +33,8 @@ pub(super) struct Details {
 }
 
 impl Details {
-    pub(super) fn new(connected: Option<Arc<Connected>>) -> Self {
-        Self { connected, created: VecDeque::new() }
+    pub(super) fn new(connected: Option<Arc<Connected>>, name: Box<str>) -> Self {
+        Self { connected, name, created: VecDeque::new() }
     }
 
     fn find(&self, watch: i64) -> Result<usize, usize> {

@@ -53,6 +53,7 @@ use self::codec::WatchCodec;
 use self::responses::Responses;
 use super::ServiceContext;
 
+pub use self::details::Lagging;
 pub use self::streams::Watches;
 
 /// The watch id of a *mark*: a progress response about the whole stream, which follows each
@@ -110,8 +111,12 @@ impl StreamingService<WatchRequest> for &mut Opening {
         let opened = self.context.admit(request.metadata(), false).and_then(|()| {
             let connected = request.extensions().get::<Arc<Connected>>().cloned();
             let takes_marks = request.metadata().as_ref().contains_key(TAKES_MARKS);
-            let stream =
-                self.context.watches.open(connected, takes_marks).ok_or(EtcdError::Stopped)?;
+            let name = self.context.client_name(&request).into();
+            let stream = self
+                .context
+                .watches
+                .open(connected, name, takes_marks)
+                .ok_or(EtcdError::Stopped)?;
             let context = Arc::clone(&self.context);
             self.responses = Some(Responses::new(context, stream, request, takes_marks));
             Ok(Response::new(empty()))

@@ -88,6 +88,11 @@ impl Outbox {
         self.size_bytes > 0 && *self.stalled_at.get_or_insert(now + LAG_MAX) <= now
     }
 
+    /// Like [`check_stalled`](Self::check_stalled), but never starts the client's time.
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        self.stalled_at.is_some_and(|at| at <= now)
+    }
+
     /// Whether only a part of the last response was taken.
     pub(super) fn is_within_response(&self) -> bool {
         !self.rest.is_empty()

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::MARK;
-use super::details::Details;
+use super::details::{Details, Lagging};
 use super::outbox::Outbox;
 use super::pace::{Pace, Position};
 
@@ -55,6 +55,7 @@ const STALLED: &str = "the client reads its watches too slowly, and the member i
 pub(super) enum Order {
     Open {
         connected: Option<Arc<Connected>>,
+        name: Box<str>,
         takes_marks: bool,
     },
     Create(Box<WatchCreateRequest>),
@@ -168,6 +169,29 @@ impl Pump {
         self.hub.list(after, watches_max).into_iter().map(describe).collect()
     }
 
+    pub(super) fn lagging(
+        &self,
+        revision: i64,
+        after: Option<(usize, i64)>,
+        watches_max: usize,
+    ) -> (Vec<Lagging>, Option<(usize, i64)>) {
+        let watches = self.hub.list(after, watches_max);
+        let next = watches.get(watches_max - 1).map(|last| (last.stream.number(), last.id));
+        let now = Instant::now();
+        let describe = |watch: OpenWatch| {
+            let stream = self.stream(watch.stream)?;
+            let details = stream.details.as_ref()?;
+            Some(Lagging {
+                watch,
+                name: details.name.to_string(),
+                address: details.connected.as_deref().map(Connected::address).unwrap_or_default(),
+                is_stalled: stream.outbox.lock().is_stalled(now),
+            })
+        };
+        let behind = watches.into_iter().filter(|watch| watch.reached < revision);
+        (behind.filter_map(describe).collect(), next)
+    }
+
     fn stream(&self, id: StreamId) -> Option<&Stream> {
         self.streams.get(id.number())?.as_ref()
     }
@@ -186,8 +210,8 @@ impl Pump {
         let id = of.id;
         drop(of);
         match (order, id) {
-            (Order::Open { connected, takes_marks }, _) => {
-                self.open(outbox, connected, takes_marks)
+            (Order::Open { connected, name, takes_marks }, _) => {
+                self.open(outbox, connected, name, takes_marks)
             }
             (_, None) => {}
             (Order::Create(request), Some(id)) => match self.admit_watch() {
@@ -211,6 +235,7 @@ impl Pump {
         &mut self,
         outbox: &Arc<Mutex<Outbox>>,
         connected: Option<Arc<Connected>>,
+        name: Box<str>,
         takes_marks: bool,
     ) {
         if self.hub.stats().streams == 0 {
@@ -221,7 +246,7 @@ impl Pump {
         if self.streams.len() <= id.number() {
             self.streams.resize_with(id.number() + 1, || None);
         }
-        let details = self.has_console.then(|| Box::new(Details::new(connected)));
+        let details = self.has_console.then(|| Box::new(Details::new(connected, name)));
         self.streams[id.number()] =
             Some(Stream { outbox: Arc::clone(outbox), details, takes_marks });
     }

@@ -19,6 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::details::Lagging;
 use super::outbox::Outbox;
 use super::pool::{Pool, Reminder, Task};
 use super::pump::{Order, Pump};
@@ -200,17 +201,29 @@ impl Watches {
         self.shared.pump.lock().0.list(after, watches_max)
     }
 
+    /// Like [`list`](Self::list), but returns only those of the watches that have not reached
+    /// `revision`. Also returns the `after` of the next call, if more watches can follow.
+    pub fn lagging(
+        &self,
+        revision: i64,
+        after: Option<(usize, i64)>,
+        watches_max: usize,
+    ) -> (Vec<Lagging>, Option<(usize, i64)>) {
+        self.shared.pump.lock().0.lagging(revision, after, watches_max)
+    }
+
     /// Opens a stream. Returns `None` if the node has no thread for watches.
     pub(super) fn open(
         &self,
         connected: Option<Arc<Connected>>,
+        name: Box<str>,
         takes_marks: bool,
     ) -> Option<OpenStream> {
         self.shared.pool.start().then(|| {
             self.shared.open.fetch_add(1, SeqCst);
             let outbox = Arc::new(Mutex::new(Outbox::new(&self.shared.account)));
             let stream = OpenStream { shared: Arc::clone(&self.shared), outbox };
-            stream.order(Order::Open { connected, takes_marks });
+            stream.order(Order::Open { connected, name, takes_marks });
             stream
         })
     }

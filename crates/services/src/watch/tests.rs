@@ -50,7 +50,10 @@ impl Store {
 
     fn watch(&mut self) -> (Stream, WatchResponse) {
         let stream = Arc::new(Mutex::new(Outbox::new(&self.account)));
-        self.order(&stream, Order::Open { connected: None, takes_marks: false });
+        self.order(
+            &stream,
+            Order::Open { connected: None, name: Box::default(), takes_marks: false },
+        );
         let request = WatchCreateRequest { key: "k".into(), ..Default::default() };
         self.order(&stream, Order::Create(request.into()));
         let created = self.read(&stream).unwrap().remove(0);

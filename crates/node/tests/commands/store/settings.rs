@@ -81,6 +81,7 @@ async fn changes_are_logged_and_a_restore_admits_the_same_clients() {
     shown(&run(&new, &format!("store restore {dir}/saved")).await);
     let mut after = shown(&run(&new, "store show a").await);
     (after["id"], after["replicas"]) = (before["id"].clone(), before["replicas"].clone());
+    after["report"] = before["report"].clone();
     assert_eq!(after, before);
     assert_eq!(shown(&run(&new, "store list").await)["default_closed"], true);
     let cases = [

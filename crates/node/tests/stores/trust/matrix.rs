@@ -160,7 +160,7 @@ async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
 async fn a_viewer_sees_all_stores_but_no_key_and_changes_nothing() {
     const ALLOWED: &str = "Cluster/MemberList Maintenance/Status Maintenance/Alarm Stores/List \
         Stores/Show Tenants/List Nodes/List Transactions/List Console/Now Console/Series \
-        Console/Busy Console/Placement Console/Fleet Room/Survey Room/Check";
+        Console/Busy Console/Placement Console/Fleet Console/Report Room/Survey Room/Check";
     let (fleet, all) = (Fleet::start().await, ["default", "protected", "unprotected"]);
     fleet.create(all[1], &[&kubeadm()]).await.unwrap();
     fleet.create_listing(all[2], &[]).await;

@@ -118,7 +118,7 @@ fn needed(path: &str) -> &'static str {
         "MemberList" | "Status" | "Alarm" => "any",
         // The answers contain only what the caller is allowed to read. The test
         // `console::users::a_reader_sees_only_its_keys_and_root_sees_everything` checks this.
-        "Now" | "Fleet" | "Series" | "Busy" | "Leases" | "Locks" | "Watches" => "any",
+        "Now" | "Fleet" | "Report" | "Series" | "Busy" | "Leases" | "Locks" | "Watches" => "any",
         "Keys" | "History" => "read",
         "Placement" | "Survey" | "Check" => "read all",
         "List" if service.ends_with(".Nodes") || service.ends_with(".Transactions") => "read all",

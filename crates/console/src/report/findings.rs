@@ -1,0 +1,304 @@
+//! Decides why a store is slow or full, and which command is the next step.
+//!
+//! A finding appears even if the caller may not see its key or its client. It then names neither.
+
+use bytes::Bytes;
+use conclave_api::conclave::v1 as pb;
+use conclave_api::end_of_prefix;
+use conclave_config::layout::quoted;
+use conclave_kv::browse::prefix_of;
+use conclave_load::{Flow, Rates};
+
+use super::observed::Observed;
+use super::{Sight, filled};
+use crate::busy::busiest;
+use crate::problems::{CRITICAL, bytes};
+
+/// A key is rewritten too often from this rate on. Kubernetes renews a lease every two seconds.
+const REWRITES_MIN: f64 = 5.0;
+/// The number of recent samples that show that the rewriting is no short burst.
+const REWRITE_SAMPLES_MIN: f64 = 30.0;
+/// The same for lists. When three API servers start, each lists a prefix once.
+const LIST_SAMPLES_MIN: f64 = 4.0;
+/// Repeated lists matter if their client reads this many bytes of the prefix in each second.
+const LISTED_BYTES_MIN: f64 = (256 << 10) as f64;
+/// A history that nobody compacts matters from this size on, or from a quarter of the quota.
+const HISTORY_BYTES_MIN: u64 = 64 << 20;
+/// Calls are slow if their median takes this long.
+const SLOW_US: u32 = 100_000;
+/// Maximum length of a key in a sentence.
+const KEY_BYTES_MAX: usize = 256;
+
+/// A store that is being examined.
+pub(super) struct Case<'a> {
+    /// The report before anything is concealed.
+    report: &'a pb::StoreReport,
+    observed: &'a [Observed],
+    /// Whether somebody compacts the store regularly.
+    is_compacting: bool,
+    sight: Sight<'a>,
+    name: &'a str,
+}
+
+fn finding(kind: &str, cause: String, remedy: &str, command: String) -> pb::Finding {
+    filled!(pb::Finding {
+        kind: kind.to_owned(),
+        cause: cause,
+        remedy: remedy.to_owned(),
+        command: command,
+    })
+}
+
+/// A key in quotes, with escapes for control characters. A very long key is cut off.
+fn text(key: &[u8]) -> String {
+    let (head, rest) = key.split_at(key.len().min(KEY_BYTES_MAX));
+    format!("{:?}{}", String::from_utf8_lossy(head), if rest.is_empty() { "" } else { "..." })
+}
+
+/// A key as the operand of a command. `None` if a terminal or the parser could change it.
+fn operand(key: &[u8]) -> Option<String> {
+    let is_plain = key.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'`');
+    let begins_well = key.first().is_none_or(|byte| !b"-~".contains(byte));
+    (is_plain && begins_well).then(|| quoted(&*String::from_utf8_lossy(key)))
+}
+
+impl<'a> Case<'a> {
+    pub(super) fn new(
+        report: &'a pb::StoreReport,
+        observed: &'a [Observed],
+        is_compacting: bool,
+        sight: Sight<'a>,
+    ) -> Self {
+        let name = report.health.as_ref().map_or("", |health| &*health.name);
+        Self { report, observed, is_compacting, sight, name }
+    }
+
+    /// The findings, the most important first.
+    pub(super) fn findings(&self) -> Vec<pb::Finding> {
+        let is_of_space = |problem: &pb::FleetProblem| problem.kind.ends_with("full");
+        let mut found =
+            self.problems(|problem| problem.severity == CRITICAL && !is_of_space(problem));
+        let full = self.report.problems.iter().find(|problem| is_of_space(problem));
+        found.extend(full.map(|problem| self.full(problem)));
+        found.extend(self.problems(|problem| problem.kind == "sick-member"));
+        found.extend([self.rewritten_key(), self.lists(), self.watch()].into_iter().flatten());
+        if full.is_none() {
+            found.extend(self.long_history());
+        }
+        found.extend(self.problems(|problem| problem.kind == "refusals"));
+        if found.is_empty() {
+            found.extend(self.slow_quorum());
+        }
+        found
+    }
+
+    fn problems(&self, matters: impl Fn(&pb::FleetProblem) -> bool) -> Vec<pb::Finding> {
+        let problems = self.report.problems.iter().filter(|problem| matters(problem));
+        problems.map(|problem| self.of_problem(problem)).collect()
+    }
+
+    fn of_problem(&self, problem: &pb::FleetProblem) -> pb::Finding {
+        finding(&problem.kind, problem.cause.clone(), &problem.remedy, self.status())
+    }
+
+    fn status(&self) -> String {
+        match self.sight {
+            Sight::Inside { .. } => format!("conclave status --store={}", self.name),
+            Sight::Outside => "conclave status".to_owned(),
+        }
+    }
+
+    /// The command that shows whether a remedy has helped.
+    fn show_again(&self) -> String {
+        format!("conclave store show {}", self.name)
+    }
+
+    fn client(&self, name: &str) -> String {
+        if self.sight.shows_clients() && !name.is_empty() {
+            format!("The client {name:?}")
+        } else {
+            "A client".to_owned()
+        }
+    }
+
+    fn prefix(&self, prefix: &Bytes) -> String {
+        match prefix {
+            _ if !self.sight.shows_prefix(prefix) => "one prefix".to_owned(),
+            _ if prefix.is_empty() => "all keys".to_owned(),
+            _ => format!("the prefix {}", text(prefix)),
+        }
+    }
+
+    fn repeats(&self) -> impl Iterator<Item = &'a Flow> + use<'a> {
+        self.observed.iter().flat_map(|own| &own.load.repeats)
+    }
+
+    fn rewritten_key(&self) -> Option<pb::Finding> {
+        let writes = || self.repeats().filter(|flow| flow.rates.writes > 0.0);
+        let keys = busiest(writes().map(|flow| (&flow.source.keys, flow.rates)));
+        let (key, rates) = keys.into_iter().find(|(_, rates)| {
+            rates.writes >= REWRITES_MIN && rates.samples >= REWRITE_SAMPLES_MIN
+        })?;
+        let writers = writes().filter(|flow| flow.source.keys == key);
+        let writers = busiest(writers.map(|flow| (flow.source.client(), flow.rates)));
+        let shown = self.sight.shows_key(key).then_some(key);
+        let others = if writers.len() > 1 { ", together with others," } else { "" };
+        let cause = format!(
+            "{}{others} rewrites {} {:.0} times a second, with {} a second. Each write stays in \
+             the history, and goes to every watch of the key.",
+            self.client(writers.first()?.0),
+            shown.map_or("one key".to_owned(), |key| format!("the key {}", text(key))),
+            rates.writes,
+            bytes(rates.written_bytes as u64),
+        );
+        let command = match shown.and_then(|key| operand(key)) {
+            Some(key) => format!("conclave get {key} --store={}", self.name),
+            None => self.show_again(),
+        };
+        let remedy = "Let the client write only if the value has changed. Often two controllers \
+                      undo each other's changes.";
+        Some(finding("rewritten-key", cause, remedy, command))
+    }
+
+    fn lists(&self) -> Option<pb::Finding> {
+        let lists = self.repeats().filter(|flow| flow.rates.reads > 0.0);
+        let lists = lists.map(|Flow { source, rates }| ((source.client(), &source.keys), *rates));
+        // The later pages of a list count only for the prefix.
+        let read_bytes = |client: &str, key: &[u8]| -> f64 {
+            let flows = self.observed.iter().flat_map(|own| &own.load.prefixes);
+            let own = flows.filter(|Flow { source, .. }| {
+                source.client() == client && source.keys == prefix_of(key)
+            });
+            own.map(|flow| flow.rates.read_bytes).sum()
+        };
+        let is_repeated = |(_, rates): &(_, Rates)| rates.samples >= LIST_SAMPLES_MIN;
+        let ((client, key), rates) = busiest(lists)
+            .into_iter()
+            .filter(is_repeated)
+            .find(|((client, key), _)| read_bytes(client, key) >= LISTED_BYTES_MIN)?;
+        // Unlike a counted prefix, the prefix of a list need not end with a slash.
+        let first = if key.is_empty() { Bytes::from_static(&[0]) } else { key.clone() };
+        let shown = self.sight.shows_range(&first, &end_of_prefix(key)).then_some(key);
+        let cause = format!(
+            "{} lists {} {:.0} times a minute, and reads {} a second.",
+            self.client(client),
+            shown.map_or("one prefix".to_owned(), |key| self.prefix(key)),
+            rates.reads * 60.0,
+            bytes(read_bytes(client, key) as u64),
+        );
+        let command = match shown.and_then(|key| operand(key)) {
+            Some(key) => format!("conclave watch {key} --prefix --store={}", self.name),
+            None => self.show_again(),
+        };
+        let remedy = "Let the client list once, and then watch the changes.";
+        Some(finding("repeated-lists", cause, remedy, command))
+    }
+
+    fn watch(&self) -> Option<pb::Finding> {
+        let watch = self.report.lagging_watches.iter().find(|watch| watch.is_stalled)?;
+        let keys = if self.sight.shows_range(&watch.key, &watch.range_end) {
+            format!(" of {}", text(&watch.key))
+        } else {
+            String::new()
+        };
+        let cause = format!(
+            "{} does not read its watch{keys} on member {}. The watch is {} revisions behind, so \
+             the client works with old data.",
+            self.client(&watch.client),
+            watch.member,
+            watch.lag,
+        );
+        let remedy = "Restart the client, or find out what blocks it. Then look again.";
+        Some(finding("stalled-watch", cause, remedy, self.show_again()))
+    }
+
+    fn sizes(&self) -> Option<(&'a pb::StoreSizes, &'a pb::KeySizes)> {
+        let sizes = self.report.sizes.as_ref()?;
+        Some((sizes, sizes.total.as_ref()?))
+    }
+
+    /// Explains what fills a store that is full, or almost full.
+    fn full(&self, problem: &pb::FleetProblem) -> pb::Finding {
+        let mut found = self.of_problem(problem);
+        let Some((sizes, total)) = self.sizes() else { return found };
+        if 3 * total.history_bytes > total.live_bytes {
+            found = self.history(sizes, total);
+            found.cause = format!("{} {}", problem.cause, found.cause);
+        } else if let Some(most) = sizes.prefixes.iter().max_by_key(|row| row.live_bytes) {
+            found.cause += &format!(
+                " A compaction would free little. Of {} of live data, {} belong to {}.",
+                bytes(total.live_bytes),
+                bytes(most.live_bytes),
+                self.prefix(&most.key),
+            );
+            if self.sight.shows_prefix(&most.key)
+                && let Some(prefix) = operand(&most.key)
+            {
+                let range = if most.key.ends_with(b"/") { " --prefix --limit=20" } else { "" };
+                found.command =
+                    format!("conclave get {prefix}{range} --keys-only --store={}", self.name);
+            }
+        }
+        found
+    }
+
+    fn long_history(&self) -> Option<pb::Finding> {
+        let (sizes, total) = self.sizes()?;
+        let quota_bytes = self.report.health.as_ref()?.quota_bytes.unwrap_or(u64::MAX);
+        let bytes_min = if self.is_compacting {
+            quota_bytes / 2
+        } else {
+            HISTORY_BYTES_MIN.min(quota_bytes / 4)
+        };
+        (total.history_bytes > total.live_bytes.max(bytes_min)).then(|| self.history(sizes, total))
+    }
+
+    fn history(&self, sizes: &pb::StoreSizes, total: &pb::KeySizes) -> pb::Finding {
+        let mut cause = format!(
+            "Old revisions take {}, and live data {}.",
+            bytes(total.history_bytes),
+            bytes(total.live_bytes),
+        );
+        if let Some(most) = sizes.prefixes.iter().max_by_key(|row| row.history_bytes) {
+            cause += &format!(" The largest history belongs to {}.", self.prefix(&most.key));
+        }
+        cause += &match sizes.compact_revision {
+            0 => " Nobody has ever compacted the store.".to_owned(),
+            oldest => format!(" The store keeps {} revisions.", sizes.revision - oldest),
+        };
+        let remedy = "Compact the store now. Then let its clients compact, or let an administrator \
+                      limit the history: see docs/operations/quota.md.";
+        finding("history", cause, remedy, format!("conclave store compact {}", self.name))
+    }
+
+    /// No member counts as sick if all are equally slow.
+    fn slow_quorum(&self) -> Option<pb::Finding> {
+        let mut calls = self.report.calls.iter();
+        let slow = calls.find(|call| call.p50_us >= SLOW_US && call.quorum_us >= SLOW_US / 2)?;
+        let sync_us = self.report.replicas.iter().map(|replica| replica.sync_p99_us).max()?;
+        let cause = format!(
+            "A {} waits {} ms for its quorum on average. The slowest disk needs up to {} ms for a \
+             sync.",
+            slow.call,
+            slow.quorum_us / 1_000,
+            sync_us / 1_000,
+        );
+        let remedy = "If the syncs are slow, give the members faster disks. Otherwise check their \
+                      network, and the load of other stores.";
+        Some(finding("slow-quorum", cause, remedy, self.status()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_stays_text_in_a_sentence_and_in_a_command() {
+        assert_eq!(text(b"\x1b[2J\n"), r#""\u{1b}[2J\n""#);
+        assert_eq!(operand(b"$(reboot);x").unwrap(), "'$(reboot);x'");
+        for key in [&b"--help"[..], b"~/a", b"a`b`", b"a\nb", b"a b", b"\xff"] {
+            assert_eq!(operand(key), None, "{key:?}");
+        }
+    }
+}
