@@ -219,11 +219,12 @@ minReadySeconds: 0
 terminationGracePeriodSeconds: 30
 # The requests and limits of a member. A namespace with a ResourceQuota needs them.
 resources: {}
-# The jobs that add the user `root` and the stores.
+# The jobs that add the user `root` and the stores. A LimitRange can bound the ratio of a limit to its
+# request, so both are equal.
 jobs:
   resources:
-    requests: {cpu: 50m, memory: 64Mi}
-    limits: {cpu: 500m, memory: 256Mi}
+    requests: {cpu: 250m, memory: 256Mi}
+    limits: {cpu: 250m, memory: 256Mi}
 
 # A new member waits for the others before it answers.
 startupProbe:

@@ -539,6 +539,21 @@ fn all_containers_pass_a_resource_quota_if_the_members_have_resources() -> Resul
     Ok(())
 }
 
+/// The command refuses a repeated flag.
+#[test]
+fn a_further_flag_of_the_restore_replaces_that_of_the_chart() -> Result<()> {
+    let Some(helm) = Helm::find() else { return Ok(()) };
+    let restore = json!({
+        "enabled": true, "existingClaim": "a", "snapshotFilename": "b",
+        "extraArgs": ["--data-dir=/other"],
+    });
+    let objects = helm.render(&folder(), &json!({ "startFromSnapshot": restore }))?;
+    let words = objects.iter().flat_map(|it| list(it, "/spec/template/spec/initContainers/0/args"));
+    let directories = words.filter_map(|word| word.as_str()?.strip_prefix("--data-dir="));
+    assert_eq!(Vec::from_iter(directories), ["/other"]);
+    Ok(())
+}
+
 /// Prometheus has no target for a pod that is Pending or gone. If all members are missing, only a
 /// rule that knows the release can notice it.
 #[test]

@@ -82,11 +82,12 @@ spec:
             - snapshot
             - restore
             - {{ printf "/snapshots/%s" $restore.snapshotFilename | quote }}
-            - --name=$(ETCD_NAME)
-            - --data-dir=$(ETCD_DATA_DIR)
-            - --initial-cluster=$(ETCD_INITIAL_CLUSTER)
-            - --initial-cluster-token=$(ETCD_INITIAL_CLUSTER_TOKEN)
-            - --initial-advertise-peer-urls=$(ETCD_INITIAL_ADVERTISE_PEER_URLS)
+            {{- /* The command refuses a repeated flag, so `extraArgs` replaces these. */}}
+            {{- range $flag := list "name" "data-dir" "initial-cluster" "initial-cluster-token" "initial-advertise-peer-urls" }}
+            {{- if not (regexMatch (printf "(^| )--%s[= ]" $flag) (join " " $restore.extraArgs)) }}
+            - --{{ $flag }}=$(ETCD_{{ $flag | upper | replace "-" "_" }})
+            {{- end }}
+            {{- end }}
             {{- range $restore.extraArgs }}
             - {{ include "conclave.text" . | quote }}
             {{- end }}
