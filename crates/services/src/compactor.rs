@@ -96,8 +96,12 @@ impl ServiceContext {
             let _ = self.propose(command::end_alarm(alarm)).await;
         }
         let outcome = self.apply_admitted(origin, command).await;
+        let deadline = Instant::now() + self.request_timeout;
         for alarm in &alarms {
-            let _ = self.propose(command::raise_alarm(alarm)).await;
+            // The writers that the pause has admitted can overload the store just now.
+            while self.propose(command::raise_alarm(alarm)).await.is_err()
+                && self.pause(deadline).await.is_ok()
+            {}
         }
         outcome
     }

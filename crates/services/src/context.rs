@@ -458,7 +458,7 @@ impl ServiceContext {
         }
     }
 
-    async fn pause(&self, deadline: Instant) -> Result<(), EtcdError> {
+    pub(crate) async fn pause(&self, deadline: Instant) -> Result<(), EtcdError> {
         if Instant::now() + RETRY_PAUSE >= deadline {
             return Err(self.timed_out());
         }
