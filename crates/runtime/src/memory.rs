@@ -127,12 +127,13 @@ fn limit() -> Option<usize> {
     Some(group_bytes(&groups, Path::new(CONTROL_GROUPS))?.min(machine))
 }
 
-/// A file that is missing or forbidden counts as empty. Other errors, such as a lack of file
-/// descriptors, return `None`, because they must not look like a container without a limit.
+/// A file that is missing, forbidden or not offered by a sandbox counts as empty. Other errors,
+/// such as a lack of file descriptors, return `None`. They must not look like a container without a
+/// limit.
 fn read(file: &Path) -> Option<String> {
-    use ErrorKind::{NotFound, PermissionDenied};
-    match fs::read_to_string(file) {
-        Err(error) if matches!(error.kind(), NotFound | PermissionDenied) => Some(String::new()),
+    use ErrorKind::{InvalidInput, NotFound, PermissionDenied, Unsupported};
+    match fs::read_to_string(file).map_err(|error| error.kind()) {
+        Err(NotFound | PermissionDenied | InvalidInput | Unsupported) => Some(String::new()),
         text => text.ok(),
     }
 }
