@@ -126,7 +126,8 @@ pub fn is_served_with_metrics(path: &str) -> bool {
         "/v3/console/series",
         "/v3/auth/authenticate",
     ];
-    serves(path) || calls.contains(&path)
+    let is_file = serves(path) && path.strip_prefix(FOLDER) != Some(objects::NAME);
+    is_file || calls.contains(&path)
 }
 
 fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
