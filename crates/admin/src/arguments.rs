@@ -98,7 +98,7 @@ pub enum UsageError {
     UnknownCommand,
     #[error("unknown flag {flag}{}; see conclave {command} --help", suggest(*.meant))]
     UnknownFlag { flag: String, command: &'static str, meant: Option<&'static str> },
-    #[error("--{0} is given twice: give it once, and separate the items of a list by commas")]
+    #[error("--{0} is given twice: give it once")]
     Repeated(&'static str),
     #[error("invalid operand {0:?}: {1}")]
     InvalidOperand(String, &'static str),
@@ -226,14 +226,16 @@ impl Arguments {
 
     fn read_flags(&mut self, command: &Command, matches: &ArgMatches) -> Result<(), UsageError> {
         let brings_password = |value: &str| {
-            let name = value.split('=').next().and_then(|word| word.strip_prefix("--"));
-            command.all_flags().any(|flag| flag.has_password() && Some(flag.name) == name)
+            let name = value.split(['=', ' ']).next().and_then(|word| word.strip_prefix("--"));
+            // People know `-uroot:secret` from curl.
+            value.starts_with("-u") && value.contains(':')
+                || command.all_flags().any(|flag| flag.has_password() && Some(flag.name) == name)
         };
         for flag in command.all_flags().filter(|flag| matches.contains_id(flag.name)) {
             let values = Vec::from_iter(given(matches, flag.name).map(|text| flag.clean(text)));
             let value = values.join(flag.separator().unwrap_or_default());
             // After `--cacert $EMPTY --password=secret`, an error would quote the password.
-            if !flag.has_password() && values.iter().any(|value| brings_password(value)) {
+            if values.iter().any(|value| brings_password(value)) {
                 return Err(UsageError::MissingValue(flag.name));
             }
             if flag.value.is_empty() && parse_bool(&value).is_none() {

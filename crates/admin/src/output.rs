@@ -80,6 +80,8 @@ pub fn print_error(text: &str, exit_code: u8, format: Format) {
 /// # Errors
 /// Fails if the output cannot be written, for example because the process that reads it has ended.
 pub fn print(text: &str) -> io::Result<()> {
+    // A pager lets the write wait, and a line on standard error would land on its screen.
+    let _quiet = crate::progress::Progress::quiet();
     Output::Standard.print(text)
 }
 

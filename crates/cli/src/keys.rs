@@ -156,7 +156,12 @@ fn get(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Some("s") => get.stale(),
         Some(_) => return Err(UsageError::Contradiction("--consistency must be l or s").into()),
     };
-    in_store(arguments, async |client, printer| Ok(printer.found(&client.read(get).await?)?))
+    in_store(arguments, async |client, printer| {
+        let found = client.read(get).await?;
+        // A pager lets the output wait.
+        let _quiet = Progress::quiet();
+        Ok(printer.found(&found)?)
+    })
 }
 
 fn put(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -185,7 +190,11 @@ fn del(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let why = "two keys mean all keys between them: add --range, or delete one at a time";
         return Err(UsageError::Contradiction(why).into());
     }
-    in_store(arguments, async |client, printer| Ok(printer.deleted(&client.remove(delete).await?)?))
+    in_store(arguments, async |client, printer| {
+        let deleted = client.remove(delete).await?;
+        let _quiet = Progress::quiet();
+        Ok(printer.deleted(&deleted)?)
+    })
 }
 
 fn watch(arguments: &Arguments) -> Result<ExitCode, Failure> {

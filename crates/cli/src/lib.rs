@@ -177,6 +177,11 @@ fn explained(error: Failure, arguments: &Arguments) -> Failure {
 fn leading_flags(words: &[&str]) -> usize {
     let mut count = 0;
     while let Some(word) = words.get(count) {
+        // `-wal-dir` is a flag of a node.
+        if word.strip_prefix("-w").is_some_and(|rest| rest.parse::<Format>().is_ok()) {
+            count += 1;
+            continue;
+        }
         let name = word.split('=').next().unwrap_or_default();
         let name = if name == "-w" { Some("write-out") } else { name.strip_prefix("--") };
         let Some(flag) = status::COMMAND.all_flags().find(|it| Some(it.name) == name) else {

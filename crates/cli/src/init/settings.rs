@@ -138,8 +138,14 @@ impl Folder {
                 let lines = text.split_once(BEGIN)?.1.split_once(END)?.0.trim_start();
                 (!lines.is_empty()).then(|| lines.to_owned())
             };
-            let found = self.plan.nodes.iter().find_map(block);
-            return Ok(HEADING.to_owned() + &found.unwrap_or_default());
+            let found = self.plan.nodes.iter().find_map(block).unwrap_or_default();
+            found.lines().filter_map(name).try_for_each(check_spelling).map_err(|why| {
+                format!(
+                    "write {} again, because its copy in nodes has an {why}",
+                    self.shown(SHARED)
+                )
+            })?;
+            return Ok(HEADING.to_owned() + &found);
         }
         // If a single CR ended no line, the first comment would hide all settings.
         let text = self.read(SHARED)?.replace('\r', "\n");
@@ -281,7 +287,8 @@ impl Folder {
         for line in common.chain(running.map(String::as_str)) {
             let Some(name) = name(line) else { continue };
             let is_own = sets(&generated, name) || OWN.iter().any(|end| name.ends_with(end));
-            if !is_own && !sets(&shared, name) {
+            // A node ignores an unknown `ETCD_` variable, but `settings.env` would refuse it.
+            if !is_own && !sets(&shared, name) && check_spelling(name).is_ok() {
                 shared.extend([line, "\n"]);
             }
         }

@@ -12,11 +12,10 @@ use conclave_admin::{
     Command, Failure, Run,
     advice::advise,
     arguments::{Arguments, Flag, UsageError},
-    connection::{Connection, REQUEST_TIMEOUT, block_on},
+    connection::{Connection, block_on},
     members::{self, MEMBER_TIMEOUT, Member, Role},
     output::{Format, bytes, table},
     progress::Progress,
-    store::{self, calls, credentials},
 };
 use conclave_api::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, alarm_request::AlarmAction,
@@ -79,12 +78,17 @@ struct Replica {
     bytes_after: Option<u64>,
 }
 
+/// What a store does with a write.
+enum Writes {
+    Taken,
+    /// The store refuses them for another reason than space, for example as a standby.
+    Closed,
+    LackSpace(Error),
+}
+
 struct Store {
     connection: Connection,
     client: Client,
-    /// The ids of the members with a replica. `None` if the caller may not list them. The other
-    /// members then pass each call on to a replica.
-    holders: Option<Vec<String>>,
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -124,15 +128,7 @@ impl Store {
         let client = connection.client().await?;
         // A member of etcd stops serving while it frees space, and all would do so at once.
         crate::keys::require_stores(&client, name).await?;
-        if name == DEFAULT_NAME {
-            return Ok(Self { connection, client, holders: None });
-        }
-        let administrator = store::client(arguments).await?.with_timeout(REQUEST_TIMEOUT);
-        let listed = calls::list(&administrator, name).await.unwrap_or_default();
-        let found = credentials::find(&listed, name).and_then(|tenant| tenant.store.as_ref());
-        let ids = found
-            .map(|store| store.replicas.iter().map(|replica| format!("{:x}", replica.node_id)));
-        Ok(Self { connection, client, holders: ids.map(Vec::from_iter) })
+        Ok(Self { connection, client })
     }
 
     /// Also returns the error with which the store still refuses writes.
@@ -151,7 +147,8 @@ impl Store {
             self.client.read(Get::new(KEY).count_only()).await.map_err(forbidden)?.revision;
         let revision = Revision((newest.0 - i64::from(keep.unwrap_or(0))).max(1));
         let before = self.replicas().await?;
-        let refused_writes_before = self.refusal().await.map_err(forbidden)?.is_some();
+        let refused_writes_before =
+            matches!(self.writes().await.map_err(forbidden)?, Writes::LackSpace(_));
         let was_compacted = !self.has_history_before(revision).await?;
         if !was_compacted {
             if keep.is_none() {
@@ -175,11 +172,15 @@ impl Store {
         let mut after = self.await_rest(still).await?;
         progress.set("waiting until the store takes writes");
         let deadline = Instant::now() + PATIENCE_FACTOR * still;
-        let refusal = loop {
+        let (takes_writes, refusal) = loop {
             self.end_alarms_if_it_fits(&after).await?;
-            let refusal = self.refusal().await?;
-            if refusal.is_none() || Instant::now() > deadline {
-                break refusal;
+            match self.writes().await? {
+                Writes::Taken => break (true, None),
+                Writes::Closed => break (false, None),
+                Writes::LackSpace(error) if Instant::now() > deadline => {
+                    break (false, Some(error));
+                }
+                Writes::LackSpace(_) => {}
             }
             sleep(PAUSE).await;
             after = self.replicas().await?;
@@ -195,15 +196,13 @@ impl Store {
             was_compacted,
             replicas: replicas.collect(),
             refused_writes_before,
-            takes_writes: refusal.is_none(),
+            takes_writes,
         };
         Ok((report, refusal))
     }
 
     async fn replicas(&self) -> Result<Vec<Member>, Failure> {
-        let mut members = members::find(&self.connection).await?.members;
-        members.retain(|member| self.holders.as_ref().is_none_or(|ids| ids.contains(&member.id)));
-        Ok(members)
+        Ok(members::find(&self.connection).await?.members)
     }
 
     async fn has_history_before(&self, revision: Revision) -> Result<bool, Error> {
@@ -218,7 +217,7 @@ impl Store {
 
     /// Finds out whether the store lacks space. A store refuses a transaction that contains a put,
     /// even if its condition can never hold.
-    async fn refusal(&self) -> Result<Option<Error>, Error> {
+    async fn writes(&self) -> Result<Writes, Error> {
         let never = Txn::new().when(Compare::version(KEY, Is::Less, 0)).then(Put::new(KEY, ""));
         let probe = || self.client.txn(never.clone());
         // A repetition has no effect, so an election during the first attempt need not fail it.
@@ -227,11 +226,12 @@ impl Store {
             outcome => outcome,
         };
         match outcome {
-            Ok(_) => Ok(None),
+            Ok(_) => Ok(Writes::Taken),
+            Err(Error::Answered { code: Code::FailedPrecondition, .. }) => Ok(Writes::Closed),
             Err(
                 error @ (Error::Refused(EtcdError::NoSpace)
                 | Error::Answered { code: Code::ResourceExhausted, .. }),
-            ) => Ok(Some(error)),
+            ) => Ok(Writes::LackSpace(error)),
             Err(error) => Err(error),
         }
     }

@@ -105,6 +105,26 @@ async fn root_compacts_the_store_default_and_ends_the_alarm_of_a_client() {
 }
 
 #[testbed::test]
+async fn a_standby_is_compacted_and_stays_closed() {
+    let source = Cluster::start(1, |_| {}).await;
+    let target = Cluster::start(1, |_| {}).await;
+    let at = format!("--endpoints={}", target.endpoint(0));
+    let follower = start(&format!("store create copy --from={} {at}", source.endpoint(0)));
+    sleep(Duration::from_secs(20)).await;
+    for value in ["a", "b", "c"] {
+        source.put(0, "key", value).await;
+    }
+    sleep(Duration::from_secs(2)).await;
+    let report = shown(&conclave(&format!("store compact copy --json {at}")).await);
+    assert!(report["takes_writes"] == false && report["refused_writes_before"] == false);
+    fails(&format!("get key --rev=2 --store=copy {at}"), 1, "compacted").await;
+    assert!(!follower.has_ended(), "{}", follower.errors());
+    follower.kill();
+    source.shutdown().await;
+    target.shutdown().await;
+}
+
+#[testbed::test]
 async fn only_a_physical_compaction_waits_for_the_removal() {
     let cluster = Cluster::start(1, |_| {}).await;
     let at = format!("--endpoints={}", cluster.endpoint(0));

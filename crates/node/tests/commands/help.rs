@@ -67,8 +67,13 @@ async fn no_help_and_no_error_shows_a_password() {
         "--user ann HUNTER2 status --json",
         "store --password HUNTER2",
         "store list",
+        "status --cacert --password\tHUNTER2",
+        "get --cacert -uroot:HUNTER2 k",
+        "store compact --user --password HUNTER2",
     ] {
-        let said = run_with(&Vec::from_iter(line.split(' ')), &variables).await;
+        // A tab stands for a space inside a word.
+        let words = Vec::from_iter(line.split(' ').map(|word| word.replace('\t', " ")));
+        let said = run_with(&Vec::from_iter(words.iter().map(String::as_str)), &variables).await;
         let shown = said.output + &said.errors;
         assert!(!shown.is_empty() && !shown.contains("HUNTER2"), "{line}: {shown}");
     }
@@ -81,6 +86,7 @@ async fn with_json_each_error_is_json() {
         ("-w json store craete a", 2, "did you mean conclave store create?"),
         ("store --write-out=json", 2, "use one of"),
         ("nonsense --json", 2, "unknown command"),
+        ("-wjson get", 2, "expected: conclave get KEY"),
         ("get --json", 2, "expected: conclave get KEY"),
         ("get k --rev=1 --rev=2 -wjson", 2, "--rev is given twice"),
         ("get k --rev=x --json", 2, "invalid value \"x\""),

@@ -235,6 +235,9 @@ async fn a_cluster_on_other_machines_refuses_revoked_keys_before_any_restore() {
     let made = Made::new().await;
     fails(&made.init("revoke admin"), 1, "may still accept revoked keys").await;
     let rebuild = made.init(&format!("rebuild {}", operand("n7")));
+    for (file, text) in files(&made.dir, "conclave.env") {
+        fs::write(file, [&text[..], b"ETCD_UNSUPPORTED_ARCH=arm64\n"].concat()).unwrap();
+    }
     let before = files(&made.dir, "");
     let planned = works(&format!("{rebuild} --dry-run")).await;
     assert!(planned.contains("revoke the keys of n1") && planned.contains("make n7"), "{planned}");

@@ -19,11 +19,11 @@ use conclave_admin::{
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{DEFAULT_NAME, pool_text};
-use conclave_config::flags::yaml_bool;
+use conclave_config::flags::{clean, yaml_bool};
 use serde_json::{Value, json};
 
 use super::{
-    file::{BY_ID, PLAIN},
+    file::{BY_ID, EXACT, PLAIN},
     nodes,
     plan::present_texts,
 };
@@ -128,7 +128,11 @@ fn store(tenant: &pb::Tenant) -> Option<Entry> {
         keys => keys.split(',').collect(),
     };
     entry.push((RECIPIENT.name, recipients));
-    entry.push((CLIENTS.name, store.client_cert_names.into()));
+    let names = store.client_cert_names.into_iter().map(|name| {
+        let would_change = name.contains(',') || clean(&name) != name;
+        if would_change { json!({ EXACT: name }) } else { name.into() }
+    });
+    entry.push((CLIENTS.name, names.collect()));
     if !has_deleted_home(tenant) {
         entry.push((HOME.name, tenant.clients_of.clone().into()));
     }

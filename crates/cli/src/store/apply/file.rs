@@ -38,6 +38,8 @@ pub(super) const PLAIN: [&str; 10] = [
 ];
 /// Begins an item of `client-ca` that is the id of an authority. A cluster tells only these ids.
 pub(super) const BY_ID: &str = "id:";
+/// The key of an item of `client-cert-name` that keeps its commas and spaces.
+pub(super) const EXACT: &str = "exact";
 const OTHERS: [&str; 7] = [
     "name",
     "engine",
@@ -167,14 +169,16 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     Ok(Wanted { name: name.to_owned(), engine, change, authorities, authority_ids, credentials })
 }
 
-/// Commas separate the names, except in a quoted item of a list, such as `["Acme, Inc."]`. For an
-/// empty list, the result is one empty name, which removes all names.
+/// Commas separate the names, except in an item such as `{exact: "Acme, Inc."}`. For an empty list,
+/// the result is one empty name, which removes all names.
 fn read_names(node: &Node<'_>) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     for item in items(node) {
-        match yaml::quoted(item) {
-            Some(name) if yaml::is_list(node) => names.push(name.to_owned()),
-            _ => names.extend(text(item)?.split(',').map(|name| name.trim().to_owned())),
+        if yaml::is_mapping(item) {
+            let name = entries(item, &[EXACT])?.remove(EXACT).ok_or_else(|| at(item, "no name"))?;
+            names.push(yaml::quoted(name).map_or_else(|| text(name), Ok)?.to_owned());
+        } else {
+            names.extend(text(item)?.split(',').map(|name| name.trim().to_owned()));
         }
     }
     if names.is_empty() {
@@ -231,6 +235,13 @@ mod tests {
         ] {
             assert_eq!(parse(&text).unwrap(), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn commas_separate_names_unless_the_item_is_exact() {
+        let file = parse(r#"stores: [{name: a, client-cert-name: ["app,web", {exact: "b, c"}]}]"#);
+        let store = file.unwrap().stores.remove(0).change.store.unwrap();
+        assert_eq!(store.client_cert_names, ["app", "web", "b, c"]);
     }
 
     #[test]

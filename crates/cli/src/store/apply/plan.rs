@@ -266,6 +266,17 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
                 !has_key(listed, old) && !wanted.authority_ids.contains(&id(&old.key))
             });
             change.revoke_keys = unlisted.map(|old| old.key.clone()).collect();
+            // An export from before a rotation would revoke the credentials that are in use.
+            if let Some(key) = change.revoke_keys.first()
+                && !wanted.authority_ids.is_empty()
+            {
+                return Err(format!(
+                    "has the client-ca {0}, which the file lacks: add id:{0} to the file, or run \
+                     `conclave store revoke {1} --id={0}`",
+                    id(key),
+                    wanted.name
+                ));
+            }
             details.extend(change.revoke_keys.iter().map(|key| format!("revoke {}", id(key))));
         }
         let protects = listed.is_empty() && !old.had_authority;

@@ -95,8 +95,8 @@ pub(super) fn quoted<'a>(node: &'a Node<'_>) -> Option<&'a str> {
     }
 }
 
-pub(super) fn is_list(node: &Node<'_>) -> bool {
-    matches!(node.data, YamlData::Sequence(_))
+pub(super) fn is_mapping(node: &Node<'_>) -> bool {
+    matches!(node.data, YamlData::Mapping(_))
 }
 
 /// The items of a list. Any other node is a list with one item.

@@ -13,7 +13,7 @@ async fn an_export_with_every_setting_changes_nothing_and_each_later_change_is_d
     let keys = [(); 2].map(|()| conclave_encryption::new_key_pair(false).0);
     let file = made.dir.join("stores.yaml");
     let odd = r#"stores: [{name: "010", replicas: 1,
-        client-cert-name: ["Acme, Inc.", " a\u00a0#: 'b'"]}]"#;
+        client-cert-name: [{exact: "Acme, Inc."}, " a\u00a0#: 'b'"]}]"#;
     fs::write(&file, odd).unwrap();
     let [apply, diff] = ["apply", "diff"].map(|word| format!("store {word} -f {}", file.display()));
     for line in [
@@ -38,7 +38,10 @@ async fn an_export_with_every_setting_changes_nothing_and_each_later_change_is_d
         run(line).await;
     }
     let exported = run("store export").await;
-    assert!(exported.contains(r#"- "Acme, Inc.""#) && !exported.contains("gone"), "{exported}");
+    assert!(
+        exported.contains(r#"- {"exact":"Acme, Inc."}"#) && !exported.contains("gone"),
+        "{exported}"
+    );
     for text in [run("store export --json").await, exported.clone()] {
         fs::write(&file, &text).unwrap();
         let applied = run(&format!("{apply} --prune")).await;
@@ -52,7 +55,6 @@ async fn an_export_with_every_setting_changes_nothing_and_each_later_change_is_d
         ("store set shop --archive-keep=2d", "archive-keep 2d -> default"),
         ("store set shop --client-cert-name=x", "client-cert-name x -> none"),
         ("store set open --archive=off", "archive off -> on"),
-        (&format!("store rotate shop --credentials={dir}/third"), "change shop: revoke"),
         ("store create extra --replicas=1", "delete extra: not in the file"),
         ("store open-default", "close-default false -> true"),
         ("node set n1 --zone=east", "change node n1: zone east -> #no:"),
@@ -65,6 +67,10 @@ async fn an_export_with_every_setting_changes_nothing_and_each_later_change_is_d
         assert_eq!(run("store export").await, exported, "{change}");
     }
     // A difference that `apply` refuses is drift, and a broken file is an error.
+    run(&format!("store rotate shop --credentials={dir}/third")).await;
+    fails(&format!("{admin} {diff}"), 3, "").await;
+    fails(&format!("{admin} {apply} --prune"), 1, "which the file lacks").await;
+    works(&(made.flags("third") + "put k v")).await;
     run(&format!("store revoke null --except={dir}/second/authority.crt")).await;
     fails(&format!("{admin} {diff}"), 3, "").await;
     fails(&format!("{admin} {apply}"), 1, "the store null lacks the client-ca").await;
