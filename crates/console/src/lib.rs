@@ -75,6 +75,8 @@ pub struct Console {
     variables: Vec<String>,
     uses: credentials::Uses,
     backup_interval: Option<Duration>,
+    /// Whether the flags compact the stores that have no setting of their own.
+    compacts: bool,
     /// When this member started, in milliseconds since 1970.
     started_ms: u64,
     started: Instant,
@@ -107,6 +109,7 @@ impl Console {
             restricts_peers: config.peer_tls.allowed_names != conclave_tls::Names::Any,
             variables: setups::variables(config),
             backup_interval: config.backup.as_ref().map(|backup| backup.interval),
+            compacts: config.auto_compaction.is_some(),
             started_ms: now_ms(),
             started: Instant::now(),
             state: Mutex::default(),

@@ -248,6 +248,7 @@ impl Busy {
         }
         let timing = sums.timings.entry(ended.call).or_default();
         timing.record(ended.stages, ended.has_failed, calls * growth);
+        timing.samples += growth;
     }
 
     /// The load at the time `now`.
@@ -263,6 +264,7 @@ impl Busy {
         let timing = |(call, sums): (&Call, &Timing)| {
             let mut timing = sums.clone();
             timing.scale(scale);
+            timing.samples = sums.samples * decay;
             (call.name().to_owned(), timing)
         };
         Measured {

@@ -56,6 +56,9 @@ pub struct Timing {
     /// The microseconds of all calls in each of the [`Stages`].
     #[prost(double, repeated, tag = "3")]
     stages_us: Vec<f64>,
+    /// See [`Rates::samples`](crate::Rates::samples).
+    #[prost(double, tag = "4")]
+    pub samples: f64,
 }
 
 /// Adds each number to the sum at the same position.
@@ -79,7 +82,7 @@ impl Timing {
 
     pub(crate) fn scale(&mut self, factor: f64) {
         let sums = self.buckets.iter_mut().chain(&mut self.stages_us);
-        sums.chain([&mut self.failures]).for_each(|sum| *sum *= factor);
+        sums.chain([&mut self.failures, &mut self.samples]).for_each(|sum| *sum *= factor);
     }
 
     /// Adds the calls of another member.
@@ -87,6 +90,7 @@ impl Timing {
         add_each(&mut self.buckets, &other.buckets);
         add_each(&mut self.stages_us, &other.stages_us);
         self.failures += other.failures;
+        self.samples += other.samples;
     }
 
     /// All calls.

@@ -88,6 +88,14 @@ pub struct Sample {
     pub began: Instant,
 }
 
+impl Sample {
+    /// The sample of a call that is always recorded, so it stands only for itself. The client's
+    /// address is known only if the call is `marked` too.
+    pub fn exact(marked: Option<Self>, now: Instant) -> Self {
+        Self { weight: 1, ..marked.unwrap_or(Self { from: None, weight: 1, began: now }) }
+    }
+}
+
 /// An open connection of a client. Dropping this value counts the connection as closed.
 #[derive(Debug)]
 pub struct Connected {

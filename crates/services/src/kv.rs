@@ -109,6 +109,16 @@ fn first_key(txn: &TxnRequest) -> &[u8] {
     compared.or_else(|| txn.success.iter().find_map(key)).unwrap_or_default()
 }
 
+/// The first key that a transaction writes if its comparisons hold. The compared key is often only
+/// a lock.
+fn written_key(txn: &TxnRequest) -> Option<&[u8]> {
+    txn.success.iter().find_map(|op| match op.request.as_ref()? {
+        Op::RequestPut(put) => Some(&*put.key),
+        Op::RequestDeleteRange(delete) => Some(&*delete.key),
+        Op::RequestRange(_) | Op::RequestTxn(_) => None,
+    })
+}
+
 #[async_trait]
 impl Kv for KvService {
     async fn range(
@@ -178,7 +188,9 @@ impl Kv for KvService {
         }
         self.0.admit(request.metadata(), false)?;
         let origin = Origin::of(&request)?;
-        let sampled = self.0.follow(&request, Call::Txn, first_key);
+        let sampled = self
+            .0
+            .follow(&request, Call::Txn, |txn| written_key(txn).unwrap_or_else(|| first_key(txn)));
         let request = request.into_inner();
         validate_txn(&request, &self.0.limits).map_err(refusal)?;
         let command = command::txn(Revision::Next, &request);
@@ -189,7 +201,7 @@ impl Kv for KvService {
         };
         let Reply::Txn(mut response) = reply else { return Err(mismatched(origin.id)) };
         sampled.confirm();
-        sampled.succeed(response.succeeded);
+        sampled.succeed(response.succeeded && written_key(&request).is_some());
         self.count(|of| &of.txns);
         count_operations(&response, &self.0.totals);
         self.fill(&mut response.header);

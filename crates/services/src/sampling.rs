@@ -17,6 +17,9 @@ use crate::encoding::EncodedBytes;
 
 /// A longer name of a client is cut off, so that the sums of a store stay small.
 const NAME_BYTES_MAX: usize = 128;
+/// A list with no limit, or with at least this one, is always recorded. One such call can cost
+/// more than all others of its second, so a sample must not miss it.
+const LONG_LIST_KEYS: i64 = 100;
 
 /// A call, if it is sampled. Dropping this value records the call. It counts as failed unless
 /// [`succeed`](Self::succeed) was called.
@@ -60,12 +63,22 @@ impl ServiceContext {
         key: impl FnOnce(&T) -> &[u8],
     ) -> Sampled {
         let Some(&sample) = request.extensions().get::<Sample>() else { return Sampled(None) };
+        self.follow_as(sample, request, call, key(request.get_ref()))
+    }
+
+    fn follow_as<T: Message>(
+        self: &Arc<Self>,
+        sample: Sample,
+        request: &Request<T>,
+        call: Call,
+        key: &[u8],
+    ) -> Sampled {
         let is_write = call > Call::List;
         Sampled(Some(Box::new(Followed {
             context: Arc::clone(self),
             sample,
             call,
-            key: key(request.get_ref()).to_vec(),
+            key: key.to_vec(),
             name: self.client_name(request),
             can_repeat: is_write,
             entered: now(),
@@ -77,18 +90,29 @@ impl ServiceContext {
 
     /// Like [`follow`](Self::follow), for a range.
     pub(crate) fn follow_range(self: &Arc<Self>, request: &Request<RangeRequest>) -> Sampled {
-        let RangeRequest { key, range_end, .. } = request.get_ref();
-        let call = if range_end.is_empty() { Call::Get } else { Call::List };
-        let mut sampled = self.follow(request, call, |range| &range.key);
-        if let (Some(followed), Call::List) = (&mut sampled.0, call) {
-            if key[..] == [0] {
-                followed.key.clear();
-            }
-            // A later page begins in the middle of its prefix.
-            followed.can_repeat = end_of_prefix(&followed.key) == range_end;
+        let RangeRequest { key, range_end, limit, .. } = request.get_ref();
+        if range_end.is_empty() {
+            return self.follow(request, Call::Get, |range| &range.key);
+        }
+        let mut sample = request.extensions().get::<Sample>().copied();
+        let has_console = self.lease_clients.is_some();
+        if has_console && !(1..LONG_LIST_KEYS).contains(limit) {
+            sample = Some(Sample::exact(sample, now()));
+        }
+        let Some(sample) = sample else { return Sampled(None) };
+        let prefix = listed_prefix(key, range_end);
+        let mut sampled = self.follow_as(sample, request, Call::List, prefix.unwrap_or(key));
+        if let Some(followed) = &mut sampled.0 {
+            followed.can_repeat = prefix.is_some_and(|prefix| key[..] == *prefix || key[..] == [0]);
         }
         sampled
     }
+}
+
+/// The prefix that a range lists. A later page begins in the middle of it, but has the same end.
+fn listed_prefix<'a>(key: &'a [u8], range_end: &[u8]) -> Option<&'a [u8]> {
+    let prefix = if range_end == [0] { &[] } else { key.get(..range_end.len())? };
+    (end_of_prefix(prefix) == range_end).then_some(prefix)
 }
 
 impl Sampled {

@@ -16,6 +16,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::console_client::ConsoleClient;
 use conclave_catalog::DEFAULT_NAME;
 use conclave_client::{Client, Error};
+use futures::future::try_join;
 use prost::Message as _;
 use serde::Serialize;
 use serde_json::Value;
@@ -48,8 +49,9 @@ pub(crate) fn show(arguments: &Arguments, name: &str, format: Format) -> Result<
     let connection = Connection::of(arguments)?;
     let (settings, mut report, code) = block_on(async {
         // One attempt gets a third of this time. It can include waits for several silent members.
-        let client = connection.client_of(connection.endpoints().to_vec(), 3 * REQUEST_TIMEOUT);
-        find(&client.await?.with_timeout(REQUEST_TIMEOUT), name).await
+        let patient = connection.client_of(connection.endpoints().to_vec(), 3 * REQUEST_TIMEOUT);
+        let (quick, patient) = try_join(connection.client(), patient).await?;
+        find(&quick.with_timeout(REQUEST_TIMEOUT), &patient, name).await
     })?;
     if let Some(report) = &mut report {
         complete(report, arguments);
@@ -66,12 +68,14 @@ pub(crate) fn show(arguments: &Arguments, name: &str, format: Format) -> Result<
     Ok(code)
 }
 
-/// Returns the settings and the report, as far as the caller can get them.
+/// Returns the settings and the report, as far as the caller can get them. `quick` asks for the
+/// settings: it soon leaves a member that hangs.
 async fn find(
+    quick: &Client,
     client: &Client,
     name: &str,
 ) -> Result<(Option<shown::Store>, Option<pb::StoreReport>, ExitCode), Failure> {
-    let failure = match calls::list(&client.in_store(DEFAULT_NAME)?, name).await {
+    let failure = match calls::list(&quick.in_store(DEFAULT_NAME)?, name).await {
         Ok(found) => {
             let mut report = None;
             let store = found.tenants.first().and_then(|tenant| tenant.store.as_ref());

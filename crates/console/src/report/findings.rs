@@ -7,7 +7,7 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::end_of_prefix;
 use conclave_config::layout::quoted;
 use conclave_kv::browse::prefix_of;
-use conclave_load::{Flow, Rates};
+use conclave_load::Flow;
 
 use super::observed::Observed;
 use super::{Sight, filled};
@@ -22,10 +22,15 @@ const REWRITE_SAMPLES_MIN: f64 = 30.0;
 const LIST_SAMPLES_MIN: f64 = 4.0;
 /// Repeated lists matter if their client reads this many bytes of the prefix in each second.
 const LISTED_BYTES_MIN: f64 = (256 << 10) as f64;
+/// A client that reads this much in each second needs only two recent lists. A huge list takes so
+/// long that it is never repeated often.
+const HUGE_LISTS_BYTES: f64 = (16 << 20) as f64;
 /// A history that nobody compacts matters from this size on, or from a quarter of the quota.
 const HISTORY_BYTES_MIN: u64 = 64 << 20;
 /// Calls are slow if their median takes this long.
 const SLOW_US: u32 = 100_000;
+/// The number of recent samples that show that more than a single call is slow.
+const SLOW_SAMPLES_MIN: f64 = 5.0;
 /// Maximum length of a key in a sentence.
 const KEY_BYTES_MAX: usize = 256;
 
@@ -87,7 +92,7 @@ impl<'a> Case<'a> {
         }
         found.extend(self.problems(|problem| problem.kind == "refusals"));
         if found.is_empty() {
-            found.extend(self.slow_quorum());
+            found.extend(self.slow_calls());
         }
         found
     }
@@ -171,11 +176,15 @@ impl<'a> Case<'a> {
             });
             own.map(|flow| flow.rates.read_bytes).sum()
         };
-        let is_repeated = |(_, rates): &(_, Rates)| rates.samples >= LIST_SAMPLES_MIN;
-        let ((client, key), rates) = busiest(lists)
-            .into_iter()
-            .filter(is_repeated)
-            .find(|((client, key), _)| read_bytes(client, key) >= LISTED_BYTES_MIN)?;
+        let ((client, key), rates) =
+            busiest(lists).into_iter().find(|((client, key), rates)| {
+                let bytes_min = match rates.samples {
+                    LIST_SAMPLES_MIN.. => LISTED_BYTES_MIN,
+                    1.5.. => HUGE_LISTS_BYTES,
+                    _ => return false,
+                };
+                read_bytes(client, key) >= bytes_min
+            })?;
         // Unlike a counted prefix, the prefix of a list need not end with a slash.
         let first = if key.is_empty() { Bytes::from_static(&[0]) } else { key.clone() };
         let shown = self.sight.shows_range(&first, &end_of_prefix(key)).then_some(key);
@@ -221,9 +230,15 @@ impl<'a> Case<'a> {
     fn full(&self, problem: &pb::FleetProblem) -> pb::Finding {
         let mut found = self.of_problem(problem);
         let Some((sizes, total)) = self.sizes() else { return found };
+        let health = self.report.health.clone().unwrap_or_default();
+        let is_near_quota =
+            health.quota_bytes.is_some_and(|quota| health.size_bytes > quota / 5 * 4);
         if 3 * total.history_bytes > total.live_bytes {
             found = self.history(sizes, total);
             found.cause = format!("{} {}", problem.cause, found.cause);
+        } else if !is_near_quota || 2 * total.live_bytes < health.size_bytes {
+            // The alarm has outlived its cause, or the space of a compaction is not free yet.
+            found.command = format!("conclave store compact {}", self.name);
         } else if let Some(most) = sizes.prefixes.iter().max_by_key(|row| row.live_bytes) {
             found.cause += &format!(
                 " A compaction would free little. Of {} of live data, {} belong to {}.",
@@ -271,21 +286,35 @@ impl<'a> Case<'a> {
         finding("history", cause, remedy, format!("conclave store compact {}", self.name))
     }
 
-    /// No member counts as sick if all are equally slow.
-    fn slow_quorum(&self) -> Option<pb::Finding> {
+    /// Names the stage that takes longest. No member counts as sick if all are equally slow.
+    fn slow_calls(&self) -> Option<pb::Finding> {
+        let samples = |call: &String| -> f64 {
+            let timings = self.observed.iter().filter_map(|own| own.load.timings.get(call));
+            timings.map(|timing| timing.samples).sum()
+        };
         let mut calls = self.report.calls.iter();
-        let slow = calls.find(|call| call.p50_us >= SLOW_US && call.quorum_us >= SLOW_US / 2)?;
-        let sync_us = self.report.replicas.iter().map(|replica| replica.sync_p99_us).max()?;
-        let cause = format!(
-            "A {} waits {} ms for its quorum on average. The slowest disk needs up to {} ms for a \
-             sync.",
-            slow.call,
-            slow.quorum_us / 1_000,
-            sync_us / 1_000,
-        );
-        let remedy = "If the syncs are slow, give the members faster disks. Otherwise check their \
-                      network, and the load of other stores.";
-        Some(finding("slow-quorum", cause, remedy, self.status()))
+        let slow =
+            calls.find(|call| call.p50_us >= SLOW_US && samples(&call.call) >= SLOW_SAMPLES_MIN)?;
+        let longest_us = slow.quorum_us.max(slow.answer_us).max(slow.arrival_us);
+        let (kind, stage, remedy) = if longest_us == slow.quorum_us {
+            let remedy = "If the syncs are slow, give the members faster disks. Otherwise check \
+                          their network, and the load of other stores.";
+            ("slow-quorum", "for its quorum", remedy)
+        } else if longest_us == slow.answer_us {
+            let remedy = "Let the clients read less at once. If the store waits for a resource, \
+                          an administrator can raise its weight.";
+            ("slow-answers", "until its keys are read", remedy)
+        } else {
+            let remedy = "Check the network of the clients, and whether a member has just started.";
+            ("slow-arrival", "until a replica can begin with it", remedy)
+        };
+        let mut cause =
+            format!("A {} waits {} ms {stage} on average.", slow.call, longest_us / 1_000);
+        let resources = self.report.resources.iter().filter(|times| times.waiting >= 0.1);
+        if let Some(most) = resources.max_by(|a, b| a.waiting.total_cmp(&b.waiting)) {
+            cause += &format!(" The store waits most for the resource {}.", most.resource);
+        }
+        Some(finding(kind, cause, remedy, self.status()))
     }
 }
 

@@ -2,11 +2,11 @@
 //!
 //! A count reads every version of a store. These rules bound what it costs the others:
 //!
-//! 1. A member runs one count at a time, however many clients ask.
+//! 1. A member runs one count for a store, and [`RUNNING_MAX`] in total, however many clients ask.
 //! 2. A count works in small steps on the threads for long reads. Each step waits for a turn of its
 //!    store, and is followed by a pause of the same length.
-//! 3. The member reuses a result for [`REUSE`] times as long as the count took, unless a compaction
-//!    has changed the sizes. It reuses the result for ever if the store does not change.
+//! 3. The member reuses a result for [`REUSE`] times as long as the count took. After a compaction,
+//!    the factor is 1. It reuses the result for ever if the store does not change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use conclave_kv::browse::{Size, Sizes};
 use conclave_platform::task::spawn;
 use conclave_runtime::limiter::Limiter;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::filled;
@@ -28,6 +28,8 @@ use crate::{Console, now_ms};
 
 /// The size of a step. It has at most 2,600 versions.
 const STEP_BYTES: usize = 256 << 10;
+/// Further counts wait. With only one, a large store would keep all others waiting.
+const RUNNING_MAX: usize = 2;
 /// See rule 3.
 const REUSE: u32 = 10;
 /// A request waits this long for a count. The count goes on, and a later request gets its result.
@@ -45,26 +47,45 @@ pub(crate) struct Counted {
     pub(super) sizes: Option<pb::StoreSizes>,
     #[prost(bool, tag = "2")]
     pub(super) is_counting: bool,
-    /// Whether the store's history is known to reach back only a few hours.
+    /// Whether a setting or a client compacts the store regularly.
     #[prost(bool, tag = "3")]
     pub(super) is_compacting: bool,
 }
 
 /// The counts of a member.
-#[derive(Default)]
 pub(crate) struct Counts {
-    /// The running count holds this lock.
-    turn: tokio::sync::Mutex<()>,
+    running: Semaphore,
     /// The counts that run or wait, by store. The channel closes when the count has ended.
     begun: Mutex<BTreeMap<u64, watch::Receiver<()>>>,
     results: Mutex<BTreeMap<u64, Finished>>,
+}
+
+impl Default for Counts {
+    fn default() -> Self {
+        let running = Semaphore::new(RUNNING_MAX);
+        Self { running, begun: Mutex::default(), results: Mutex::default() }
+    }
 }
 
 #[derive(Clone)]
 struct Finished {
     /// `None` if the count has failed.
     sizes: Option<pb::StoreSizes>,
-    reused_until: Instant,
+    ended: Instant,
+    took: Duration,
+}
+
+impl Finished {
+    fn is_fresh(&self, reader: &Reader) -> bool {
+        let age = self.ended.elapsed();
+        match &self.sizes {
+            Some(sizes) if sizes.compact_revision != reader.compact_revision().max(0) => {
+                age < self.took
+            }
+            Some(sizes) if sizes.revision == reader.revision() => true,
+            _ => age < REUSE * self.took,
+        }
+    }
 }
 
 impl Counts {
@@ -77,13 +98,10 @@ impl Counts {
         replica: impl Fn() -> Option<Reader> + Send + Sync + 'static,
     ) -> Counted {
         let Some(reader) = replica() else { return Counted::default() };
-        let is_fresh = self.last(id, &reader).is_some_and(|last| {
-            Instant::now() < last.reused_until
-                || last.sizes.is_some_and(|sizes| sizes.revision == reader.revision())
-        });
+        let is_fresh = self.last(id).is_some_and(|last| last.is_fresh(&reader));
         let is_counting =
             !is_fresh && timeout(WAIT_MAX, self.begin(id, turns, replica).changed()).await.is_err();
-        let sizes = self.last(id, &reader).and_then(|last| last.sizes);
+        let sizes = self.last(id).and_then(|last| last.sizes);
         Counted { sizes, is_counting, is_compacting: false }
     }
 
@@ -101,27 +119,23 @@ impl Counts {
             let counts = Arc::clone(self);
             spawn(async move {
                 let _running = running;
-                let _turn = counts.turn.lock().await;
+                let _turn = counts.running.acquire().await;
                 let began = Instant::now();
                 let sizes = count(&turns, replica).await.map(describe);
-                let reused_until = Instant::now() + REUSE * began.elapsed();
-                counts.keep(id, Finished { sizes, reused_until });
+                counts.keep(id, Finished { sizes, ended: Instant::now(), took: began.elapsed() });
             });
             end
         };
         begun.entry(id).or_insert_with(begin).clone()
     }
 
-    /// The last result, unless a compaction has outdated it.
-    fn last(&self, id: u64, reader: &Reader) -> Option<Finished> {
-        let last = self.results.lock().get(&id)?.clone();
-        let compacted = reader.compact_revision().max(0);
-        last.sizes.as_ref().is_none_or(|sizes| sizes.compact_revision == compacted).then_some(last)
+    fn last(&self, id: u64) -> Option<Finished> {
+        self.results.lock().get(&id).cloned()
     }
 
     fn keep(&self, id: u64, finished: Finished) {
         let mut results = self.results.lock();
-        let oldest = results.iter().min_by_key(|(_, result)| result.reused_until);
+        let oldest = results.iter().min_by_key(|(_, result)| result.ended);
         if let Some((&oldest, _)) = oldest
             && results.len() == RESULTS_MAX
         {
@@ -147,10 +161,19 @@ impl Console {
         let console = Arc::downgrade(self);
         let replica = move || console.upgrade()?.reader_of(id);
         let counted = self.counts.sizes(id, self.default.long_reads_of(id), replica).await;
-        let oldest_ms =
-            self.serving(id).map_or(0, |store| store.timeline.time_ms(reader.compact_revision()));
-        let is_compacting = oldest_ms > 0 && now_ms() < oldest_ms + COMPACTED_WITHIN_MS;
-        Counted { is_compacting, ..counted }
+        let compacted = reader.compact_revision().max(0);
+        let is_outdated = counted.sizes.as_ref().is_some_and(|of| of.compact_revision != compacted);
+        Counted { is_compacting: is_outdated || self.is_compacting(id, compacted), ..counted }
+    }
+
+    fn is_compacting(&self, id: u64, compacted: i64) -> bool {
+        let retention = self.stores.catalog().settings(id).and_then(|own| own.retention);
+        if retention.map_or(self.compacts, |kept| kept.seconds > 0 || kept.revisions > 0) {
+            return true;
+        }
+        // The member knows no time for a revision from before its start.
+        let oldest_ms = self.serving(id).map_or(0, |store| store.timeline.time_ms(compacted));
+        compacted > 0 && now_ms() < oldest_ms.max(self.started_ms) + COMPACTED_WITHIN_MS
     }
 }
 
@@ -228,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_runs_one_count_at_a_time_and_gives_up_its_turn_after_each_step() {
+    async fn a_member_runs_few_counts_at_a_time_and_gives_up_its_turn_after_each_step() {
         const STEPS: usize = 20;
         let (_machine, reader) = store(STEPS as u64);
         let (counts, budget) = (Arc::<Counts>::default(), Budget::default());
@@ -247,15 +270,25 @@ mod tests {
         };
 
         let taken = turns(9).next().await;
-        let early = join_all([1, 2].repeat(10).into_iter().map(ask)).await;
+        let early = join_all([1, 2, 3].repeat(10).into_iter().map(ask)).await;
         assert!(early.iter().all(|counted| counted.is_counting && counted.sizes.is_none()));
-        assert_eq!(looks.lock().len(), requests.load(Relaxed) + 1, "only one count has begun");
+        assert_eq!(
+            looks.lock().len(),
+            requests.load(Relaxed) + RUNNING_MAX,
+            "the third count waits"
+        );
         looks.lock().clear();
         drop(taken);
         sleep(WAIT_MAX).await;
         let steps = std::mem::take(&mut *looks.lock());
-        // The last step finds the end. The second count also looks once before it begins.
-        assert_eq!(steps, [vec![(1, true); STEPS + 1], vec![(2, true); STEPS + 2]].concat());
+        // The last step finds the end. The third count also looks once before it begins.
+        let steps_of = |id| steps.iter().filter(|(store, _)| *store == id).count();
+        assert_eq!([1, 2, 3].map(steps_of), [STEPS + 1, STEPS + 1, STEPS + 2]);
+
+        looks.lock().clear();
+        ask(4).await;
+        let alone = std::mem::take(&mut *looks.lock());
+        assert_eq!(alone, [(4, true); STEPS + 3], "a neighbour gets a turn after each step");
 
         sleep(1_000 * WAIT_MAX).await;
         assert_eq!(ask(1).await.sizes.unwrap().total.unwrap().key_count, STEPS as u64);

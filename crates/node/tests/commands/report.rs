@@ -8,6 +8,7 @@ use conclave_api::authpb::{Permission, permission::Type};
 use conclave_api::etcdserverpb::{
     self as etcd, auth_client::AuthClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
+use conclave_api::etcdserverpb::{kv_client::KvClient, request_op::Request as Op};
 use conclave_client::{Client, Config, Get, Keys, Tls};
 use futures::future::join_all;
 use futures::stream;
@@ -135,13 +136,26 @@ async fn a_rewritten_key_and_repeated_lists_are_named_only_to_those_who_may_read
         }
     })
     .await;
+    // Each write checks the same lock, but changes another key.
+    repeat(100, SECOND / 50, async |turn| {
+        let put =
+            etcd::PutRequest { key: format!("/secret/pods/{turn}-a").into(), ..<_>::default() };
+        let txn = etcd::TxnRequest {
+            compare: vec![etcd::Compare { key: "/secret/lock".into(), ..<_>::default() }],
+            success: vec![etcd::RequestOp { request: Some(Op::RequestPut(put)) }],
+            failure: Vec::new(),
+        };
+        let answer = KvClient::new(channel(&clients[0]).await).txn(txn).await.unwrap();
+        assert!(answer.get_ref().succeeded);
+    })
+    .await;
     let list = || Get::new(Keys::prefix("/secret/pods/"));
     for client in &clients {
         client.read(list()).await.unwrap();
     }
     let found = no_finding(tenant, "shop").await;
     assert!(found.get("missing").is_none() && found.get("problems").is_none(), "{found}");
-    assert!(column(&found["calls"], "call").ends_with(&["list", "put"]), "{found}");
+    assert!(column(&found["calls"], "call").ends_with(&["list", "put", "txn"]), "{found}");
     assert!(!found.to_string().contains("failed_per_second"), "{found}");
     assert_eq!(keys(&found["sizes"]["prefixes"], "key"), ["/secret/pods/", "/app/"]);
     assert_eq!(found["sizes"]["prefixes"][1]["history_bytes"], "32", "{found}");
