@@ -110,8 +110,8 @@ struct Cursor<'a> {
     /// The first byte of the keys.
     kind: u8,
     scan: Option<Peekable<Scan<'static>>>,
-    /// The cost of the saved lookups, less that of the skipped pairs. `None` after the cursor has given
-    /// up, for example because its keys have long histories.
+    /// The cost of the saved lookups, less that of the skipped pairs. `None` after the cursor has
+    /// given up, for example because its keys have long histories.
     credit_bytes: Option<usize>,
 }
 

@@ -25,7 +25,9 @@ async fn a_command_skips_addresses_that_refuse_connections_or_never_answer() {
         format!("store domain stores.test --endpoints {to_all}"),
     ] {
         let shown = conclave(&command).await;
-        assert_eq!((shown.code, &*shown.errors), (0, ""), "{command}: {shown:?}");
+        // The silent addresses can cost two seconds, after which a command says why it waits.
+        let is_wait = |line: &str| line.starts_with("conclave: waiting for the cluster at ");
+        assert!(shown.code == 0 && shown.errors.lines().all(is_wait), "{command}: {shown:?}");
     }
     assert_equal(&source, &target).await;
     from.shutdown().await;
