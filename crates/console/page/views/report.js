@@ -140,7 +140,7 @@ function cards({ findings = [], problems = [], missing }) {
     .filter((problem) => !findings.some(({ cause }) => cause.startsWith(problem.cause)))
     .map((problem) => problemCard({ ...problem, what: problem.cause }));
   const none = `No finding: nothing${missing ? ' in these figures' : ''} slows or fills the store.`;
-  return [found.length ? found : el('li', { class: 'notice' }, none), others];
+  return [found.length ? found : el('li', { class: 'notice unfound' }, none), others];
 }
 
 /**
@@ -185,5 +185,6 @@ export function report({ address, store, signal }) {
     return isOutside ? 'default' : store;
   }
 
-  return { element: el('div', null, lead, findings, missing, grid), grid, refresh };
+  const element = el('div', { class: 'report' }, lead, findings, missing, grid);
+  return { element, grid, refresh };
 }
