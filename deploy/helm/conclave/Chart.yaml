@@ -2,6 +2,6 @@ apiVersion: v2
 name: conclave
 description: A strongly consistent key-value server with the API of etcd
 type: application
-version: 0.1.2
-appVersion: 0.1.2
+version: 0.2.0
+appVersion: 0.2.0
 keywords: [etcd, key-value, coordination, raft]
