@@ -11,7 +11,7 @@
 //! The pieces have the names of released segments. A boot without ballast, for example of an older
 //! version, therefore removes them.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, thread, time::Duration};
 
 use parking_lot::Mutex;
 
@@ -22,6 +22,10 @@ use crate::{Disk, DiskFile, DiskSpace, disk_space::is_full};
 const PIECES: u32 = 16;
 /// A running log leaves this many pieces for later boots. Each boot on a full disk may use one.
 const PIECES_FOR_BOOTS: usize = 4;
+/// ZFS frees the space of a removed file with its next transaction group, which it writes every
+/// five seconds by default. The pauses together last for two such groups.
+const PAUSES_MAX: u32 = 200;
+const PAUSE: Duration = Duration::from_millis(50);
 
 fn names() -> impl Iterator<Item = String> {
     (u32::MAX - PIECES..u32::MAX).map(spare_name)
@@ -110,11 +114,17 @@ impl Ballast {
         file.sync()
     }
 
-    /// Repeats a write that finds the disk full, and removes a piece before each new attempt.
+    /// Repeats a write that finds the disk full, and removes a piece before each new attempt. After
+    /// the last piece, it waits for the space of those that it has removed.
     fn make_room_for(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        let mut pauses = 0;
         loop {
             match write() {
-                Err(error) if is_full(&error) && self.remove_piece() => {}
+                Err(error) if is_full(&error) && self.remove_piece() => pauses = PAUSES_MAX,
+                Err(error) if is_full(&error) && pauses > 0 => {
+                    pauses -= 1;
+                    thread::sleep(PAUSE);
+                }
                 outcome => return outcome,
             }
         }

@@ -60,6 +60,13 @@ fn the_log_takes_deletions_and_has_its_reserve_again_when_there_is_room() {
 }
 
 #[test]
+fn a_write_waits_for_the_space_that_zfs_frees_late() {
+    let (disk, log) = on_full_disk();
+    disk.free_after(16);
+    assert!(!write(&log).unwrap());
+}
+
+#[test]
 fn a_node_starts_again_after_its_log_has_used_all_space() {
     let (mut disk, log) = on_full_disk();
     let mut synced = Slot(1);

@@ -72,6 +72,9 @@ struct Model {
     used_bytes: u64,
     /// Whether the disk refuses writes, including writes into existing files.
     refuses_writes: bool,
+    /// The number of writes that must still fail before removed files give their space back.
+    late_refusals: u32,
+    late_bytes: u64,
     /// The space for new files and for writes. `None` if an overwrite needs no space.
     copy_bytes: Option<u64>,
     /// Injects a failure into the next sync of a file whose name ends with this suffix.
@@ -171,7 +174,14 @@ impl FaultDisk {
     /// From now on, each write uses up space, and only the removal of a file gives space back. The
     /// disk has `free_bytes`, but does not report them.
     pub(super) fn copy_on_write(&self, free_bytes: u64) {
-        self.0.lock().unwrap().copy_bytes = Some(free_bytes);
+        let mut model = self.0.lock().unwrap();
+        model.copy_bytes = Some(free_bytes);
+        model.late_bytes = 0;
+    }
+
+    /// As on ZFS, removed files give their space back only after this many attempts to write.
+    pub(super) fn free_after(&self, attempts: u32) {
+        self.0.lock().unwrap().late_refusals = attempts;
     }
 
     /// Makes the next sync fail with a "disk full" error.
@@ -286,6 +296,10 @@ impl Model {
 
     fn take_space(&mut self, bytes: u64) -> io::Result<()> {
         if let Some(free_bytes) = &mut self.copy_bytes {
+            match self.late_refusals.checked_sub(1) {
+                Some(rest) => self.late_refusals = rest,
+                None => *free_bytes += std::mem::take(&mut self.late_bytes),
+            }
             *free_bytes = free_bytes.checked_sub(bytes).ok_or(io::ErrorKind::StorageFull)?;
         }
         Ok(())
@@ -345,9 +359,7 @@ impl Disk for FaultDisk {
         self.run(|model| {
             let inode = model.find(name)?;
             model.has_room()?;
-            if let Some(free_bytes) = &mut model.copy_bytes {
-                *free_bytes += model.inodes[inode].visible.len() as u64;
-            }
+            model.late_bytes += model.inodes[inode].visible.len() as u64;
             model.visible.remove(name);
             model.pending.push(NameChange::Unlink(name.to_owned()));
             Ok(())
