@@ -419,10 +419,13 @@ impl Dispatch {
                 gateway.answer(request, memory, call).await
             }
             _ => {
-                // Show the metrics only to clients that can use the store `default`, because the
-                // metrics reveal the names of all stores.
-                let shown =
-                    if self.check_default().is_ok() { Shown::All } else { Shown::AllButMetrics };
+                // The metrics reveal the names of all stores.
+                let client = self.client.as_deref().and_then(Client::access);
+                let shown = match self.check_default() {
+                    Ok(()) if client.is_some_and(StoreAccess::has_certificate) => Shown::All,
+                    Ok(()) => Shown::Anonymous,
+                    Err(_) => Shown::AllButMetrics,
+                };
                 endpoints.answer(request.method(), request.uri(), shown).await
             }
         };

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_backend::Stores;
@@ -13,6 +14,7 @@ use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use http::{Method, Response, StatusCode, Uri};
 use http_body_util::Full;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use tonic::body::Body;
 
 use super::checks::{CHECKS, Check, CheckCounts, LIVEZ, READYZ, alarms_of_node, read_of_node};
@@ -23,6 +25,9 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+/// After its start, a member needs a quorum to learn whether `default` has users. The metrics must
+/// also come without a quorum, so they wait only this long.
+const USERS_WAIT_MAX: Duration = Duration::from_millis(500);
 
 enum Page {
     Checks(&'static str, &'static [Check]),
@@ -37,6 +42,9 @@ enum Page {
 pub(super) enum Shown {
     /// All pages.
     All,
+    /// All pages, for a client without a certificate. If `default` has users, the metrics name no
+    /// store, because a list of the stores needs a login then.
+    Anonymous,
     /// Only metrics and health checks.
     Metrics,
     /// All pages except the metrics.
@@ -131,10 +139,17 @@ impl Endpoints {
                     self.console.as_deref(),
                     &self.transactions,
                 );
+                if shown == Shown::Anonymous && self.may_have_users().await {
+                    return text(StatusCode::OK, PROMETHEUS, exposition::without_stores(&metrics));
+                }
                 text(StatusCode::OK, PROMETHEUS, metrics)
             }
             Page::Variables => text(StatusCode::OK, JSON, self.variables().to_string()),
         }
+    }
+
+    async fn may_have_users(&self) -> bool {
+        !matches!(timeout(USERS_WAIT_MAX, self.context.has_users()).await, Ok(Ok(false)))
     }
 
     /// The variables of `/debug/vars`. The result includes only those etcd variables that also

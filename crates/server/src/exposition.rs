@@ -44,6 +44,14 @@ pub(super) fn text(
     out.finish()
 }
 
+/// Removes the samples that name a store, and says where to find them.
+pub(super) fn without_stores(metrics: &str) -> String {
+    let note = "# The metrics of single stores need a client certificate, or an address of \
+                --listen-metrics-urls.\n";
+    let kept = metrics.split_inclusive('\n').filter(|line| !line.contains("store=\""));
+    std::iter::once(note).chain(kept).collect()
+}
+
 fn server(out: &mut Exposition, context: &ServiceContext, backend: &BackendMetrics) {
     let (raft, identity) = (context.backend.raft(), context.backend.identity());
     out.family("conclave_build_info", "gauge", "Conclave's own version. 1 for the running one.");

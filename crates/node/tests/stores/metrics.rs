@@ -7,6 +7,38 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
+async fn metrics_at(address: &str) -> String {
+    let mut page = TcpStream::connect(address.to_owned()).await.unwrap();
+    page.write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
+    let mut text = String::new();
+    page.read_to_string(&mut text).await.unwrap();
+    text
+}
+
+/// In Kubernetes, each pod can reach a port that no network policy limits. The client port must
+/// stay open for the tenants.
+#[testbed::test]
+async fn with_users_the_client_port_names_no_store_to_a_client_without_a_certificate() {
+    const FOR_METRICS: &str = "127.0.0.1:9090";
+    let cluster = Cluster::start_with(1, |config| {
+        config.listen_metrics_urls = vec![format!("http://{FOR_METRICS}").parse().unwrap()];
+    })
+    .await;
+    cluster.create(0, "hidden").await;
+    cluster.plain_client(0, "hidden").put("k").await.unwrap();
+    let for_clients = cluster.node(0).client_addr().to_string();
+    sleep(Duration::from_secs(5)).await;
+    assert!(metrics_at(&for_clients).await.contains("hidden"), "anybody can list the stores");
+
+    cluster.plain_client(0, "default").require_users().await;
+    let text = metrics_at(&for_clients).await;
+    assert!(!text.contains("hidden"), "{text}");
+    assert!(
+        text.contains("\netcd_server_has_leader 1\n") && text.contains("\nconclave_stores 1\n")
+    );
+    assert!(metrics_at(FOR_METRICS).await.contains("hidden"));
+}
+
 #[testbed::test]
 async fn the_metrics_of_etcd_cover_all_stores_and_no_wait_for_a_lock() {
     let cluster = Cluster::start(1).await;
@@ -22,10 +54,7 @@ async fn the_metrics_of_etcd_cover_all_stores_and_no_wait_for_a_lock() {
     LockClient::new(client.channel.clone()).lock(lock).await.unwrap();
     sleep(Duration::from_secs(5)).await;
 
-    let mut page = TcpStream::connect(cluster.node(0).client_addr().to_string()).await.unwrap();
-    page.write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut text = String::new();
-    page.read_to_string(&mut text).await.unwrap();
+    let text = metrics_at(&cluster.node(0).client_addr().to_string()).await;
     for (series, value) in [
         ("etcd_mvcc_put_total", Some("2")),
         ("etcd_debugging_mvcc_keys_total", Some("3")),
