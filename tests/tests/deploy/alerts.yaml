@@ -116,7 +116,7 @@ tests:
           - exp_labels: {severity: critical, store: t-full}
             exp_annotations:
               summary: A store is full.
-              description: "The store t-full refuses new data (alarm NOSPACE). Delete keys and compact, or run `conclave store set t-full --quota-bytes=BYTES`."
+              description: "The store t-full refuses new data (alarm NOSPACE). Delete keys and run `conclave store compact t-full`, or run `conclave store set t-full --quota-bytes=BYTES`."
       - alertname: ConclaveStoreCorrupt
         eval_time: 0m
         exp_alerts:
@@ -131,7 +131,7 @@ tests:
           - exp_labels: {severity: warning, store: t-almost-full}
             exp_annotations:
               summary: A store has almost reached its quota.
-              description: "The store t-almost-full uses more than 80 % of its quota. Delete keys and compact, or run `conclave store set t-almost-full --quota-bytes=BYTES`."
+              description: "The store t-almost-full uses more than 80 % of its quota. Delete keys and run `conclave store compact t-almost-full`, or run `conclave store set t-almost-full --quota-bytes=BYTES`."
       - {alertname: ConclaveStoresBackupFails, eval_time: 14m}
       - alertname: ConclaveStoresBackupFails
         eval_time: 15m

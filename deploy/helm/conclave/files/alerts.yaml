@@ -154,7 +154,7 @@ groups:
           severity: critical
         annotations:
           summary: A store is full.
-          description: "The store {{ $labels.store }} refuses new data (alarm NOSPACE). Delete keys and compact, or run `conclave store set {{ $labels.store }} --quota-bytes=BYTES`."
+          description: "The store {{ $labels.store }} refuses new data (alarm NOSPACE). Delete keys and run `conclave store compact {{ $labels.store }}`, or run `conclave store set {{ $labels.store }} --quota-bytes=BYTES`."
       - alert: ConclaveStoreCorrupt
         expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="corrupt",store!="default"})
         labels:
@@ -169,7 +169,7 @@ groups:
           severity: warning
         annotations:
           summary: A store has almost reached its quota.
-          description: "The store {{ $labels.store }} uses more than 80 % of its quota. Delete keys and compact, or run `conclave store set {{ $labels.store }} --quota-bytes=BYTES`."
+          description: "The store {{ $labels.store }} uses more than 80 % of its quota. Delete keys and run `conclave store compact {{ $labels.store }}`, or run `conclave store set {{ $labels.store }} --quota-bytes=BYTES`."
       - alert: ConclaveStoresBackupFails
         expr: conclave_store_problem{problem="backup-fails",store!="default"}
         for: 15m
