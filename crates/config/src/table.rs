@@ -498,6 +498,13 @@ pub static FLAGS: &[Flag] = &[
         "Comma-separated host names. A member's certificate must contain one of them.",
     ),
     served(
+        "peer-only-own-issuer",
+        Security,
+        Bool,
+        "false",
+        "Accept only members whose certificate has the same issuer as this member's.",
+    ),
+    served(
         "peer-skip-client-san-verification",
         Security,
         Bool,

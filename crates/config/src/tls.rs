@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use conclave_tls::{Names, Protocol};
+use conclave_tls::{Names, Protocol, Trust};
 
 use super::Config;
 use super::error::ConfigError;
@@ -32,6 +32,9 @@ pub struct Tls {
     pub crl_file: Option<PathBuf>,
     /// The allowed names in the certificates of clients or of other members. Default: any.
     pub allowed_names: Names,
+    /// Whether to trust only the authority that has signed this member's certificate. Only the peer
+    /// port has a flag for this. Default: false.
+    pub only_own_issuer: bool,
     /// Whether the member creates a self-signed certificate if `cert_file` is not set. Default:
     /// false.
     pub auto: bool,
@@ -64,7 +67,18 @@ impl Tls {
     /// Whether a client or member that connects must present a certificate.
     #[must_use]
     pub fn asks_for_certificates(&self) -> bool {
-        self.client_cert_auth || self.trusted_ca_file.is_some()
+        self.client_cert_auth || self.trusted_ca_file.is_some() || self.only_own_issuer
+    }
+
+    /// The conditions for the certificate of the other side.
+    #[must_use]
+    pub fn trust(&self) -> Trust {
+        Trust {
+            authorities: self.trusted_ca_file.clone(),
+            revoked: self.crl_file.clone(),
+            names: self.allowed_names.clone(),
+            only_own_issuer: self.only_own_issuer,
+        }
     }
 
     pub(super) fn of_clients(settings: &Settings) -> Result<Self, ConfigError> {
@@ -79,6 +93,7 @@ impl Tls {
             crl_file: reader.path("client-crl-file"),
             allowed_names: reader
                 .names("client-cert-allowed-cn", "client-cert-allowed-hostname")?,
+            only_own_issuer: false,
             auto: reader.boolean("auto-tls"),
             skip_client_san_verification: true,
         })
@@ -95,6 +110,7 @@ impl Tls {
             trusted_ca_file: reader.path("peer-trusted-ca-file"),
             crl_file: reader.path("peer-crl-file"),
             allowed_names: reader.names("peer-cert-allowed-cn", "peer-cert-allowed-hostname")?,
+            only_own_issuer: reader.boolean("peer-only-own-issuer"),
             auto: reader.boolean("peer-auto-tls"),
             skip_client_san_verification: reader.boolean("peer-skip-client-san-verification"),
         })
@@ -138,6 +154,7 @@ fn certificate_setting(peers: &Tls) -> Option<&'static str> {
         (peers.crl_file.is_some(), "peer-crl-file"),
         (matches!(peers.allowed_names, Names::Common(_)), "peer-cert-allowed-cn"),
         (matches!(peers.allowed_names, Names::Hosts(_)), "peer-cert-allowed-hostname"),
+        (peers.only_own_issuer, "peer-only-own-issuer"),
     ];
     settings.into_iter().find_map(|(is_set, flag)| is_set.then_some(flag))
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use conclave_config::{Config, layout};
 use conclave_datadir::{DataDirError, failed};
 use conclave_tls::{
-    Certificate, KeyPair, Made, Server, ServerSettings, Subject, TlsError, Trust, self_signed,
+    Certificate, KeyPair, Made, Server, ServerSettings, Subject, TlsError, self_signed,
 };
 
 /// The protocols that clients can choose from. gRPC needs `h2`.
@@ -55,11 +55,7 @@ impl OwnCertificate {
     /// The TLS server of the client port.
     pub(super) fn server(&self, config: &Config) -> Result<Server, TlsError> {
         let tls = &config.client_tls;
-        let clients = tls.asks_for_certificates().then(|| Trust {
-            authorities: tls.trusted_ca_file.clone(),
-            revoked: tls.crl_file.clone(),
-            names: tls.allowed_names.clone(),
-        });
+        let clients = tls.asks_for_certificates().then(|| tls.trust());
         let protocol = config.tls_protocol.clone();
         Server::new(
             ServerSettings { key_pair: self.key_pair.clone(), clients, protocol },

@@ -68,6 +68,7 @@ pub(crate) struct Contents {
     key: Option<File>,
     authorities: Option<File>,
     revoked: Option<File>,
+    only_own_issuer: bool,
 }
 
 impl Contents {
@@ -101,6 +102,7 @@ impl Contents {
             revoked: revoked
                 .map(|file| if file.is_der() { Ok(file) } else { file.into_text(REVOKED) })
                 .transpose()?,
+            only_own_issuer: trust.is_some_and(|trust| trust.only_own_issuer),
         })
     }
 
@@ -135,13 +137,33 @@ impl Contents {
         Err(explained(error))
     }
 
-    /// The certificates in the file of trusted authorities. `None` if the settings specify no such
-    /// file.
+    /// The trusted certificates. `None` stands for those of the operating system.
     ///
     /// # Errors
-    /// Fails if the file holds no certificate.
+    /// Fails if the file of trusted authorities holds no certificate, or if the own issuer is
+    /// needed and missing.
     pub(crate) fn authorities(&self) -> Result<Option<Vec<CertificateDer<'static>>>, TlsError> {
-        self.authorities.as_ref().map(|file| certificates(AUTHORITIES, file)).transpose()
+        let listed = self.authorities.as_ref().map(|file| certificates(AUTHORITIES, file));
+        let listed = listed.transpose()?;
+        if !self.only_own_issuer {
+            return Ok(listed);
+        }
+        let file = self.certificate.as_ref().ok_or(Error::NoCertificatesPresented)?;
+        let mut known = certificates(CERTIFICATE, file)?;
+        let own = Certificate::parse(&known[0]).map_err(|error| malformed(&file.path, &error))?;
+        known.extend(listed.into_iter().flatten());
+        known.retain(|der| Certificate::parse(der).is_ok_and(|other| own.is_issued_by(&other)));
+        if known.is_empty() {
+            let why = "lacks the certificate of its issuer: append it to this file";
+            return Err(unusable(CERTIFICATE, file, why.to_owned()));
+        }
+        Ok(Some(known))
+    }
+
+    /// Like [`authorities`](Self::authorities), without errors and malformed certificates.
+    fn trusted(&self) -> Vec<Certificate> {
+        let all = self.authorities().ok().flatten().unwrap_or_default();
+        all.iter().flat_map(|der| Certificate::parse(der)).collect()
     }
 
     /// Converts `error` into a `TlsError` that names the file of trusted authorities. Use it when
@@ -226,8 +248,7 @@ impl Contents {
 
     /// `None` if the settings have no certificate.
     pub(crate) fn describe(&self) -> Option<InUse> {
-        let trusted = self.authorities.as_ref().map(parsed).unwrap_or_default();
-        Some(InUse::new(parsed(self.certificate.as_ref()?).first()?, &trusted))
+        Some(InUse::new(parsed(self.certificate.as_ref()?).first()?, &self.trusted()))
     }
 
     /// The next time at which one of the certificates becomes valid or expires.
@@ -281,6 +302,14 @@ pub fn read_authorities(path: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
         .iter()
         .map(|der| der.to_vec())
         .collect())
+}
+
+/// The authorities that a server or client would trust with its present files. The list is empty if
+/// the files cannot be used, and has no authority of the operating system.
+#[doc(hidden)]
+#[must_use]
+pub fn trusted_authorities(own: Option<&KeyPair>, trust: &Trust) -> Vec<Certificate> {
+    Contents::read(own, Some(trust)).map(|contents| contents.trusted()).unwrap_or_default()
 }
 
 pub(crate) fn malformed(path: &Path, error: &x509_cert::der::Error) -> TlsError {

@@ -44,6 +44,8 @@ pub use error::TlsError;
 pub use failure::Failure;
 #[doc(hidden)]
 pub use failure::is_own_revoked;
+#[doc(hidden)]
+pub use files::trusted_authorities;
 pub use files::{open_key_warning, read_authorities};
 pub use foreign::{AuthorityError, check_authority};
 pub use issuers::Issuers;

@@ -144,12 +144,26 @@ impl Authority {
         Self::of(name, KeyPair::from_pem(key)?, AUTHORITY_DAYS)
     }
 
+    /// Makes an intermediate authority below this one. Append its certificate to those that it
+    /// issues, so that the other side can follow the chain.
+    ///
+    /// # Errors
+    /// Fails if the operating system gives no random numbers.
+    pub fn intermediate(&self, name: &str) -> Result<Self, TlsError> {
+        let params = Self::params(name, AUTHORITY_DAYS)?;
+        Ok(Self(CertifiedIssuer::signed_by(params, new_key()?, &self.0)?))
+    }
+
     fn of(name: &str, key: KeyPair, days: i64) -> Result<Self, TlsError> {
+        Ok(Self(CertifiedIssuer::self_signed(Self::params(name, days)?, key)?))
+    }
+
+    fn params(name: &str, days: i64) -> Result<CertificateParams, TlsError> {
         let mut params = Subject { days: -1..days, ..Subject::new(name, [""; 0]) }.params()?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.extended_key_usages.clear();
-        Ok(Self(CertifiedIssuer::self_signed(params, key)?))
+        Ok(params)
     }
 
     /// The authority's own certificate in PEM form.

@@ -48,6 +48,9 @@ pub struct Trust {
     /// The allowed names. A certificate must have at least one of them. Default: any name is
     /// allowed.
     pub names: Names,
+    /// Whether to trust only the authority that has signed this side's own certificate. This
+    /// authority must follow in the certificate's file, or be in `authorities`. Default: false.
+    pub only_own_issuer: bool,
 }
 
 /// The names that are allowed in the other side's certificate.

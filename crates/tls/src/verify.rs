@@ -57,8 +57,8 @@ impl Checks {
     /// operating system's list.
     fn new(contents: &Contents, trust: &Trust) -> Result<Self, TlsError> {
         let (mut roots, mut others) = (RootCertStore::empty(), RootCertStore::empty());
-        let listed = contents.authorities()?.unwrap_or_default();
-        if trust.authorities.is_none() {
+        let listed = contents.authorities()?;
+        if listed.is_none() {
             let found = rustls_native_certs::load_native_certs();
             roots.add_parsable_certificates(found.certs);
             if roots.is_empty() {
@@ -66,6 +66,7 @@ impl Checks {
                 return Err(TlsError::NoSystemRoots(why));
             }
         }
+        let listed = listed.unwrap_or_default();
         for bytes in &listed {
             if is_authority(bytes) {
                 roots.add(bytes.clone()).map_err(|error| contents.broken_authority(&error))?;

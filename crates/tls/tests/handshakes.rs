@@ -372,3 +372,37 @@ async fn files_are_read_however_they_were_saved() {
     }
     assert!(broken.is_empty(), "{broken:#?}");
 }
+
+/// cert-manager writes the root into `ca.crt`, and the intermediates behind the certificate.
+#[tokio::test]
+async fn both_sides_can_refuse_the_other_issuers_below_their_root() {
+    let office = Office::open();
+    let issue = |issuer: &Authority| {
+        let made = issuer.issue(&Subject::new("member", ["127.0.0.1", "localhost"])).unwrap();
+        Made { certificate: made.certificate + &issuer.certificate(), key: made.key }
+    };
+    // Whoever can use the other issuer can give it the same name.
+    let [members, other] = [(); 2].map(|()| office.authority.intermediate("members").unwrap());
+    let connect = async |of_server: &Authority, of_client: &Authority, is_strict: [bool; 2]| {
+        let [clients, servers] =
+            is_strict.map(|only_own_issuer| Some(Trust { only_own_issuer, ..office.trust() }));
+        let key_pair = office.store("own.pem", &issue(of_server));
+        let server = ServerSettings { key_pair, clients, protocol: Protocol::default() };
+        let client = ClientSettings { servers, ..office.client(&issue(of_client)) };
+        shake(&Server::new(server, &[]).unwrap(), &Client::new(client, &[]).unwrap()).await
+    };
+    connect(&members, &members, [true, true]).await.unwrap();
+    connect(&office.authority, &office.authority, [true, true]).await.unwrap();
+    for stranger in [&other, &office.authority] {
+        connect(&members, stranger, [false, false]).await.unwrap();
+        let refused = connect(&members, stranger, [true, false]).await.unwrap_err().concat();
+        assert!(refused.contains("not signed by a trusted authority"), "{refused}");
+        let refused = connect(stranger, &members, [false, true]).await.unwrap_err().concat();
+        assert!(refused.contains("not signed by a trusted authority"), "{refused}");
+    }
+
+    let alone = members.issue(&Subject::new("member", ["127.0.0.1"])).unwrap();
+    let servers = Some(Trust { only_own_issuer: true, ..office.trust() });
+    let error = Client::new(ClientSettings { servers, ..office.client(&alone) }, &[]).unwrap_err();
+    assert!(error.to_string().contains("lacks the certificate of its issuer"), "{error}");
+}

@@ -98,30 +98,16 @@ fn members_accept_each_other_during_each_step() -> Result<()> {
     Ok(())
 }
 
-/// cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. So with the
-/// operator's issuer, only a name tells a member from the other certificates of the company.
+/// cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate.
 #[test]
-fn the_operators_issuer_gives_members_a_name_before_the_peer_port_requires_it() -> Result<()> {
+fn the_peer_port_trusts_only_the_operators_issuer_once_all_members_use_it() -> Result<()> {
     let Some(helm) = Helm::find() else { return Ok(()) };
-    let render = |step| {
+    for step in ["trust-both", "switch", "separate"] {
         let settings = json!({ "peerAuthority": step, "peerIssuerRef": { "name": "members" } });
-        helm.render(&folder(), &managed_with(settings))
-    };
-    let required = |objects: &[Json]| {
-        let mut variables = list(members(objects)?, "/spec/template/spec/containers/0/env").iter();
-        let found =
-            variables.find(|variable| variable["name"] == "ETCD_PEER_CERT_ALLOWED_HOSTNAME");
-        anyhow::Ok(found.map(|variable| variable["value"].clone()))
-    };
-    let (switch, separate) = (render("switch")?, render("separate")?);
-    assert_eq!(required(&switch)?, None);
-    let name = required(&separate)?.context("the peer port accepts all names")?;
-    for objects in [&switch, &separate] {
-        let presented = Port::of(objects)?.presented;
-        let mut certificates = objects.iter().map(|object| &object["spec"]);
-        let own =
-            certificates.find(|spec| spec["secretName"] == presented).context(name.clone())?;
-        assert!(list(own, "/dnsNames").contains(&name), "{own}");
+        let objects = helm.render(&folder(), &managed_with(settings))?;
+        let variables = list(members(&objects)?, "/spec/template/spec/containers/0/env");
+        let strict = json!({ "name": "CONCLAVE_PEER_ONLY_OWN_ISSUER", "value": "true" });
+        assert_eq!(variables.contains(&strict), step == "separate", "{step}");
     }
     Ok(())
 }

@@ -281,8 +281,8 @@ fn a_rollout_ends_a_plain_watch_only_with_its_pod() -> Result<()> {
     Ok(())
 }
 
-/// cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. The peer port
-/// then trusts all issuers of the company, so this test lets the root sign all certificates.
+/// cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. Another issuer
+/// of the company can sign a certificate with all names of a member.
 #[test]
 fn the_peer_port_refuses_other_certificates_of_the_company() -> Result<()> {
     let secure = json!({ "secureTransport": true });
@@ -296,18 +296,23 @@ fn the_peer_port_refuses_other_certificates_of_the_company() -> Result<()> {
     });
     let mut release = Release { pods: Pods::new()?, values, password: "", tls: "" };
     let company = Authority::new("company")?;
-    let write = |secret: &str, file: &str, names: Vec<&str>| {
-        let made = company.issue(&Subject::new("", names))?;
+    let (members, others) = (company.intermediate("members")?, company.intermediate("others")?);
+    let write = |issuer: &Authority, secret: &str, file: &str, names: &[&str]| {
+        let made = issuer.issue(&Subject::new("", names.iter().copied()))?;
         let dir = release.pods.volume(secret)?;
         fs::write(dir.join("ca.crt"), company.certificate())?;
-        fs::write(dir.join(format!("{file}.crt")), made.certificate)?;
+        fs::write(dir.join(format!("{file}.crt")), made.certificate + &issuer.certificate())?;
         anyhow::Ok(fs::write(dir.join(format!("{file}.key")), made.key)?)
     };
     for object in release.render(UPGRADE)?.iter().filter(|object| object["kind"] == "Certificate") {
-        let names = list(object, "/spec/dnsNames").iter().map(|name| word(name, ""));
-        write(word(object, "/spec/secretName"), "tls", names.collect())?;
+        let names = Vec::from_iter(list(object, "/spec/dnsNames").iter().map(|it| word(it, "")));
+        let is_of_members = word(object, "/spec/issuerRef/name") == "members";
+        let issuer = if is_of_members { &members } else { &others };
+        write(issuer, word(object, "/spec/secretName"), "tls", &names)?;
+        if is_of_members {
+            write(&others, &format!("{NAME}-client-tls"), "employee", &names)?;
+        }
     }
-    write(&format!("{NAME}-client-tls"), "employee", Vec::new())?;
     release.helm(UPGRADE)?;
     // The peer port speaks no HTTP, so curl always fails. Only a refusal causes an alert of TLS.
     for (file, is_member) in [("peer/tls", true), ("client/tls", false), ("client/employee", false)]

@@ -32,7 +32,7 @@ use conclave_platform::{net::TcpStream, task::spawn_in_on};
 use conclave_runtime::{refusals::Refusals, thread::Thread};
 use conclave_tls::{
     Certificate, Client, ClientSettings, ClientStream, Failure, Issuers, KeyPair, Server,
-    ServerSettings, Subject, TlsError, Trust, client_certificate, self_signed,
+    ServerSettings, Subject, TlsError, client_certificate, self_signed,
 };
 use conclave_transport::{Acceptor, Connector, Plain, Stream, StreamFuture};
 use socket2::SockRef;
@@ -127,11 +127,6 @@ impl Peering {
         let needs_client = tls.has_files() || tls.auto || own_urls().chain(founders).any(is_secure);
         let needs_server = config.listen_peer_urls.iter().any(is_secure);
         let own = key_pair(config)?;
-        let trust = || Trust {
-            authorities: tls.trusted_ca_file.clone(),
-            revoked: tls.crl_file.clone(),
-            names: tls.allowed_names.clone(),
-        };
         let client = || {
             let dialing = match (&tls.client_cert_file, &tls.client_key_file) {
                 (Some(certificate), Some(key)) => {
@@ -143,7 +138,7 @@ impl Peering {
                 key_pair: dialing,
                 // No member can verify certificates that the members have generated themselves. So
                 // if this member uses such a certificate, it accepts every server.
-                servers: (!tls.is_made()).then(trust),
+                servers: (!tls.is_made()).then(|| tls.trust()),
                 // With DNS discovery and without a configured CA, each certificate must contain the
                 // discovery domain instead of the host name. So all members can share one public
                 // certificate, as in etcd.
@@ -155,7 +150,7 @@ impl Peering {
         let server = |key_pair: &KeyPair| {
             let settings = ServerSettings {
                 key_pair: key_pair.clone(),
-                clients: tls.asks_for_certificates().then(trust),
+                clients: tls.asks_for_certificates().then(|| tls.trust()),
                 protocol: config.tls_protocol.clone(),
             };
             Server::new(settings, &[]).map(Arc::new)

@@ -1,13 +1,12 @@
 //! Refuses to protect a store if the protection would not hold, or would lock the caller out.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use conclave_api::errors::EtcdError;
 use conclave_catalog::{Reader, SettingsChange};
-use conclave_config::{Config, url::Url};
+use conclave_config::{Config, Tls, url::Url};
 use conclave_platform::task::spawn_blocking;
-use conclave_tls::{Certificate, Names, read_authorities};
+use conclave_tls::{Certificate, KeyPair, Names, trusted_authorities};
 use tonic::Status;
 
 use super::{Actor, StoresService};
@@ -66,8 +65,8 @@ fn why_peer_port_is_open(config: &Config) -> Option<&'static str> {
     if peers.allowed_names != Names::Any || !config.listen_peer_urls.iter().any(checks) {
         return None;
     }
-    let of_peers = authorities(peers.trusted_ca_file.as_deref());
-    let is_shared = authorities(clients.trusted_ca_file.as_deref()).iter().any(|own| {
+    let of_peers = authorities(peers);
+    let is_shared = authorities(clients).iter().any(|own| {
         of_peers.iter().any(|other| own.key_id() == other.key_id() || own.is_issued_by(other))
     });
     is_shared.then_some(
@@ -76,7 +75,8 @@ fn why_peer_port_is_open(config: &Config) -> Option<&'static str> {
     )
 }
 
-fn authorities(file: Option<&Path>) -> Vec<Certificate> {
-    let all = file.and_then(|file| read_authorities(file).ok()).unwrap_or_default();
-    all.iter().flat_map(|der| Certificate::parse(der)).collect()
+fn authorities(port: &Tls) -> Vec<Certificate> {
+    let files = port.cert_file.clone().zip(port.key_file.clone());
+    let own = files.map(|(certificate, key)| KeyPair::Files { certificate, key });
+    trusted_authorities(own.as_ref(), &port.trust())
 }

@@ -43,13 +43,3 @@ name: {{ include "conclave.fullname" . }}-peer
 kind: Issuer
 {{- end -}}
 {{- end -}}
-
-{{- /* The name that the peer port requires in a certificate, if the operator's issuer signs for the
-members. cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. Without
-this name, the peer port would accept each certificate below that root. The name has one label more
-than the names of the pods, because the wildcard of the client port matches those. */ -}}
-{{- define "conclave.memberName" -}}
-{{- if (.Values.certManager.peerIssuerRef).name -}}
-member.peer.{{ include "conclave.domain" . }}
-{{- end -}}
-{{- end -}}

@@ -102,10 +102,11 @@ the prefix CONCLAVE_ in extraEnvVars overrides them. */ -}}
   value: "true"
 {{- end }}
 {{- end }}
-{{- /* In the earlier steps, some members still present certificates without this name. */}}
-{{- if and (include "conclave.memberName" .) (eq (include "conclave.peerAuthority" .) "separate") }}
-- name: ETCD_PEER_CERT_ALLOWED_HOSTNAME
-  value: {{ include "conclave.memberName" . }}
+{{- /* cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. In the
+earlier steps, some members still present a certificate of the other issuer. */}}
+{{- if and (.Values.certManager.peerIssuerRef).name (eq (include "conclave.peerAuthority" .) "separate") }}
+- name: CONCLAVE_PEER_ONLY_OWN_ISSUER
+  value: "true"
 {{- end }}
 {{- with .Values.zoneLabel }}
 - name: CONCLAVE_ZONE

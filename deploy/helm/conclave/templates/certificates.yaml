@@ -46,11 +46,6 @@ spec:
     {{- range $i := until (int $.Values.replicaCount) }}
     - {{ $name }}-{{ $i }}.{{ $domain }}
     {{- end }}
-    {{- with include "conclave.memberName" $ }}
-    {{- if eq $issuer $own }}
-    - {{ . }}
-    {{- end }}
-    {{- end }}
     {{- end }}
 {{- end }}
 {{- if and $step (ne $step "shared") (not (.Values.certManager.peerIssuerRef).name) }}
