@@ -289,6 +289,7 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
     let preview =
         block_on(async { nodes::survey(&client(arguments).await?, Some(settings.clone())).await })?;
     if arguments.is_on(PREVIEW.name) {
+        notice("dry run, without changes: this is how the nodes would be");
         return show(&preview, arguments, format);
     }
     let mut node = block_on(async { nodes::set(&client(arguments).await?, settings).await })?;

@@ -555,7 +555,7 @@ pub static FLAGS: &[Flag] = &[
         Text,
         "*",
         "Comma-separated origins, such as https://example.com, whose web pages may read HTTP \
-         responses. * allows all.",
+         responses. * allows all, but only for etcd's methods.",
     ),
     served(
         "host-whitelist",

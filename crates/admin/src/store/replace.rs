@@ -94,7 +94,10 @@ pub async fn give_up(client: &Client, names: &[&str]) -> Result<(), Failure> {
 
 /// What the operator can do with the data that a store had before.
 pub fn undo_note(old: u64) -> String {
-    format!("to read the replaced data, run `conclave store undelete {old} --new-name=NAME`")
+    format!(
+        "to read the replaced data, unless its replicas are lost, run `conclave store undelete \
+         {old} --new-name=NAME`"
+    )
 }
 
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {

@@ -39,7 +39,7 @@ async fn nodes_are_listed_changed_and_drained() {
         );
     assert_eq!(run("node list").await.errors, "");
     let preview = run("node drain n0 --dry-run --json").await;
-    assert!(preview.errors.contains(TOO_FEW), "{preview:?}");
+    assert!(preview.errors.contains(TOO_FEW) && preview.errors.contains("dry run"), "{preview:?}");
     let preview = shown(&preview);
     assert_eq!(preview["reduced_stores"], json!(1));
     let leaving = |name: &str| {
