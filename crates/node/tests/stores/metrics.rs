@@ -2,6 +2,7 @@
 
 use conclave_api::etcdserverpb::{RequestOp, TxnRequest, kv_client::KvClient, request_op::Request};
 use conclave_api::v3lockpb::{LockRequest, lock_client::LockClient};
+use conclave_config::url::Url;
 use conclave_platform::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -19,9 +20,9 @@ async fn metrics_at(address: &str) -> String {
 /// stay open for the tenants.
 #[testbed::test]
 async fn with_users_the_client_port_names_no_store_to_a_client_without_a_certificate() {
-    const FOR_METRICS: &str = "127.0.0.1:9090";
+    let for_metrics = Url::new("127.0.0.1", testbed::free_port());
     let cluster = Cluster::start_with(1, |config| {
-        config.listen_metrics_urls = vec![format!("http://{FOR_METRICS}").parse().unwrap()];
+        config.listen_metrics_urls = vec![for_metrics.clone()];
     })
     .await;
     cluster.create(0, "hidden").await;
@@ -36,7 +37,7 @@ async fn with_users_the_client_port_names_no_store_to_a_client_without_a_certifi
     assert!(
         text.contains("\netcd_server_has_leader 1\n") && text.contains("\nconclave_stores 1\n")
     );
-    assert!(metrics_at(FOR_METRICS).await.contains("hidden"));
+    assert!(metrics_at(&for_metrics.authority()).await.contains("hidden"));
 }
 
 #[testbed::test]
