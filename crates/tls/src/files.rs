@@ -160,10 +160,19 @@ impl Contents {
         Ok(Some(known))
     }
 
-    /// Like [`authorities`](Self::authorities), without errors and malformed certificates.
+    /// The [`authorities`](Self::authorities), and the intermediates of the own chain that are
+    /// below them. All of these can sign for the other side. Unusable files give none.
     fn trusted(&self) -> Vec<Certificate> {
-        let all = self.authorities().ok().flatten().unwrap_or_default();
-        all.iter().flat_map(|der| Certificate::parse(der)).collect()
+        let listed = self.authorities().ok().flatten().unwrap_or_default();
+        let mut all = Vec::from_iter(listed.iter().flat_map(|der| Certificate::parse(der)));
+        let chain = self.certificate.as_ref().map(parsed).unwrap_or_default();
+        for link in chain.into_iter().skip(1).rev() {
+            let is_new = all.iter().all(|known| known.key_id() != link.key_id());
+            if is_new && all.iter().any(|known| link.is_issued_by(known)) {
+                all.push(link);
+            }
+        }
+        all
     }
 
     /// Converts `error` into a `TlsError` that names the file of trusted authorities. Use it when
@@ -304,8 +313,8 @@ pub fn read_authorities(path: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
         .collect())
 }
 
-/// The authorities that a server or client would trust with its present files. The list is empty if
-/// the files cannot be used, and has no authority of the operating system.
+/// The known authorities whose certificates a server or client would accept with its present files.
+/// The list is empty if the files cannot be used, and has no authority of the operating system.
 #[doc(hidden)]
 #[must_use]
 pub fn trusted_authorities(own: Option<&KeyPair>, trust: &Trust) -> Vec<Certificate> {

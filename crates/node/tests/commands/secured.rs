@@ -166,3 +166,41 @@ async fn no_store_is_protected_while_a_client_can_pose_as_a_member() {
         cluster.shutdown().await;
     }
 }
+
+/// With cert-manager, both ports trust the company's root, and each has an intermediate issuer.
+#[testbed::test]
+async fn the_own_issuer_closes_the_peer_port_unless_it_also_signs_for_the_client_port() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, company) = (directory.path(), Authority::new("company").unwrap());
+    let [members, others] = ["members", "others"].map(|name| company.intermediate(name).unwrap());
+    let write = |name: &str, issuer: &Authority| {
+        let made = issuer.issue(&Subject::new(name, ["127.0.0.1"])).unwrap();
+        let chain = made.certificate + &issuer.certificate();
+        fs::write(path.join(format!("{name}.pem")), chain).unwrap();
+        fs::write(path.join(format!("{name}.key")), made.key).unwrap();
+    };
+    for name in ["the ca.pem", "ca.pem"] {
+        fs::write(path.join(name), company.certificate()).unwrap();
+    }
+    write("peer", &members);
+    for (of_clients, is_open) in [(&members, true), (&others, false)] {
+        write("own", of_clients);
+        write("root", of_clients);
+        let cluster = Cluster::start(2, |config| {
+            secure(config, path);
+            config.peer_tls.allowed_names = Names::Any;
+            config.peer_tls.only_own_issuer = true;
+            config.peer_tls.cert_file = Some(path.join("peer.pem"));
+            config.peer_tls.key_file = Some(path.join("peer.key"));
+        })
+        .await;
+        let (dir, endpoint) = (path.display(), cluster.endpoint(0));
+        let line = format!(
+            "store create shop --credentials={dir}/shop --endpoints={endpoint} \
+             --cacert={dir}/ca.pem --cert={dir}/root.pem --key={dir}/root.key"
+        );
+        fs::remove_dir_all(path.join("shop")).ok();
+        fails(&line, is_open.into(), if is_open { "pose as a member" } else { "" }).await;
+        cluster.shutdown().await;
+    }
+}
