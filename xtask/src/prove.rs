@@ -1,5 +1,5 @@
 //! `cargo xtask prove`: runs tests that take too long for `cargo xtask ci`. `docs/reliability.md`
-//! lists the newest results of these tests.
+//! says what each of them checks.
 
 use std::num::NonZeroUsize;
 use std::process::Command;
