@@ -29,7 +29,6 @@ use conclave_config::Config;
 use conclave_consensus::node_mutant;
 use conclave_platform::task::{spawn, spawn_in};
 use conclave_runtime::answers::{Relayed, trailers};
-use conclave_services::StoreHost;
 use conclave_services::methods::{self, METHODS};
 use http::header::{CONNECTION, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use http::uri::{Authority, Scheme, Uri};
@@ -337,10 +336,9 @@ fn rest_after(attempt: Duration) -> Duration {
 /// Prepares a client's request for forwarding to another member. Some headers and parts of the URI
 /// apply only to the client's connection. This function replaces or removes them.
 fn address_to_member(request: &mut Request<CallBody>) {
-    // A call of the JSON gateway has no host, but its answer can depend on the store's host name.
-    let of_store = request.extensions().get::<StoreHost>().and_then(|host| host.0.parse().ok());
-    let of_store = if node_mutant!(ForwardLosesHost) { None } else { of_store };
-    let authority = of_store.or_else(|| authority(request)).unwrap_or(UNNAMED);
+    // The answer can depend on the store's host name.
+    let authority = authority(request).filter(|_| !node_mutant!(ForwardLosesHost));
+    let authority = authority.unwrap_or(UNNAMED);
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     let role = request.extensions().get::<Administrator>();
     let scheme = role.map_or("http", |role| role.scheme());
