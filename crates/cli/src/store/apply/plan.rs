@@ -82,14 +82,21 @@ pub(super) fn steps(
     // A home must exist before the stores that serve its clients.
     let (own, others): (Vec<_>, Vec<_>) = file.stores.iter().partition(|it| it.home().is_empty());
     let homes: BTreeSet<_> = own.iter().map(|home| &*home.name).collect();
-    if let Some(wanted) = others.iter().find(|wanted| !homes.contains(wanted.home())) {
+    let listed: BTreeSet<_> =
+        file.stores.iter().map(|it| &*it.name).chain([DEFAULT_NAME]).collect();
+    let present = Present::of(all);
+    // A store that has a home cannot become a home, but it can stay one.
+    let stays = |wanted: &Wanted| {
+        let existing = present.tenants.get(&*wanted.name);
+        listed.contains(wanted.home()) && existing.is_some_and(|it| it.clients_of == wanted.home())
+    };
+    if let Some(wanted) = others.iter().find(|it| !homes.contains(it.home()) && !stays(it)) {
         return Err(format!(
             "the store {} has clients-of: {}: list that store in the file, without clients-of",
             wanted.name,
             wanted.home()
         ));
     }
-    let present = Present::of(all);
     for wanted in own.into_iter().chain(others) {
         let existing = present.tenants.get(&*wanted.name).copied();
         let step = check(wanted, &present).and_then(|()| step(wanted, existing, prune));
@@ -97,8 +104,6 @@ pub(super) fn steps(
             |why| Step { action: CONFLICT, ..Step::new(&wanted.name, Request::None, vec![why]) };
         steps.push(step.unwrap_or_else(conflict));
     }
-    let listed: BTreeSet<_> =
-        file.stores.iter().map(|it| &*it.name).chain([DEFAULT_NAME]).collect();
     let stores = all.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
     for store in stores.filter(|store| store.state == "active" && !listed.contains(&*store.name)) {
         let request = if prune { Request::Delete } else { Request::None };

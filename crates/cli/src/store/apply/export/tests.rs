@@ -170,3 +170,22 @@ proptest! {
         prop_assert_eq!(copies, all.tenants, "{}", exported);
     }
 }
+
+/// The catalog lets a store get a home although it is the home of others.
+#[test]
+fn an_export_can_have_a_home_that_has_a_home() {
+    let mut all = pb::ListTenantsResponse::default();
+    for (name, home) in [("blue", ""), ("green", "red"), ("red", "blue")] {
+        let mut request = pb::CreateTenantRequest::default();
+        let store = request.store.get_or_insert_default();
+        (store.name, store.engine) = (name.to_owned(), "raft".to_owned());
+        request.settings.get_or_insert_default().clients_of = Some(home.to_owned());
+        all.tenants.push(created(request));
+    }
+    let exported = text(&all, &pb::SurveyResponse::default(), Format::Table);
+    let read = file::read(exported.as_bytes(), Path::new("no-such-directory")).unwrap();
+    assert!(plan::steps(&read, &all, true).unwrap().iter().all(|step| step.action == "keep"));
+    // The catalog would refuse `red` as a new home.
+    all.tenants.remove(1);
+    assert!(plan::steps(&read, &all, true).unwrap_err().contains("green has clients-of: red"));
+}
