@@ -281,8 +281,8 @@ fn a_rollout_ends_a_plain_watch_only_with_its_pod() -> Result<()> {
     Ok(())
 }
 
-/// cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. Another issuer
-/// of the company can sign a certificate with all names of a member.
+/// cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. Another
+/// issuer of the company can sign a certificate with all names of a member.
 #[test]
 fn the_peer_port_refuses_other_certificates_of_the_company() -> Result<()> {
     let secure = json!({ "secureTransport": true });
