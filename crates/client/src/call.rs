@@ -332,6 +332,15 @@ impl Shared {
         })
     }
 
+    /// The time of an attempt after `timeouts` attempts without an answer. If no endpoint answers
+    /// in time, the work itself may be long, such as a login on a busy server. With a fixed time,
+    /// such a request could never succeed.
+    fn attempt_time(&self, timeouts: usize) -> Duration {
+        const DOUBLINGS_MAX: usize = 2;
+        let doublings = (timeouts / self.ways.len()).min(DOUBLINGS_MAX);
+        self.config.attempt_timeout.saturating_mul(1 << doublings)
+    }
+
     async fn attempts<Q, A, F, C>(
         &self,
         login: &Login,
@@ -347,17 +356,21 @@ impl Shared {
     {
         let began = Instant::now();
         let mut progress = Progress { repeat, unknown: false, last: None };
-        let mut renewals = 0;
+        let (mut renewals, mut timeouts) = (0, 0);
         loop {
             let Some(attempt) = self.attempt(Some(deadline)).await else {
                 return Err(progress.give_up(began.elapsed()));
             };
-            let attempt_end = Instant::now() + self.config.attempt_timeout;
+            let attempt_end = Instant::now() + self.attempt_time(timeouts);
+            let mut time_out = || {
+                timeouts += 1;
+                no_answer()
+            };
             let until = if may_repeat { deadline.min(attempt_end) } else { deadline };
             let mut request = request();
             let sign = login.sign(&attempt.way, &mut request);
             let signed = timeout_at(deadline.min(attempt_end), sign).await;
-            let token = match signed.unwrap_or_else(|_| Err(no_answer())) {
+            let token = match signed.unwrap_or_else(|_| Err(time_out())) {
                 Ok(token) => token,
                 Err(status) => {
                     if let Verdict::Final(error) = judge(&status) {
@@ -373,7 +386,7 @@ impl Shared {
                     return Ok(answer.into_inner());
                 }
                 Ok(Err(status)) => status,
-                Err(_) => no_answer(),
+                Err(_) => time_out(),
             };
             if renewals < RENEWALS_MAX && login.is_refusal(status.message()) {
                 // The server refused the token, so the request had no effect. Repeat it with a new
@@ -499,6 +512,8 @@ pub(crate) fn demanding_leader<Q>(mut request: Request<Q>) -> Request<Q> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     fn given_up(repeat: Repeat, unknown: bool) -> Error {
@@ -517,6 +532,23 @@ mod tests {
         assert_eq!(why().unwrap(), "127.0.0.1:0: etcdserver: no leader");
         shared.answered(&attempt);
         assert_eq!(why(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_gets_more_time_after_all_servers_were_too_slow() {
+        let client = crate::Client::connect(["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
+        let starts = async |needed: u64| {
+            let (began, starts) = (Instant::now(), Mutex::new(Vec::new()));
+            let call = |_, _| {
+                starts.lock().push(began.elapsed().as_secs());
+                sleep(Duration::from_secs(needed)).map(|()| Ok(Response::new(())))
+            };
+            let deadline = began + Duration::from_secs(60);
+            let answer = client.shared.unsigned(deadline, Repeat::Read, &(), call).await;
+            (answer.is_ok(), starts.into_inner())
+        };
+        assert_eq!(starts(5).await, (true, vec![0, 3, 6]));
+        assert_eq!(starts(99).await, (false, vec![0, 3, 6, 12, 18, 30, 42, 54]));
     }
 
     #[test]
