@@ -14,8 +14,9 @@ use tokio::time::timeout;
 
 use crate::connection::{Call, Connection, Framed};
 
-/// Maximum duration of a call. After this time, the writer tries another node.
-const CALL_LIMIT: Duration = Duration::from_millis(500);
+/// A writer gives a call twice the time of its last call, and at least this time. Then it tries
+/// another node. With a fixed limit, no call would succeed on a slow machine.
+const CALL_LIMIT_MIN: Duration = Duration::from_millis(500);
 /// How long a writer pauses after a failed call.
 const RETRY: Duration = Duration::from_millis(20);
 /// Maximum time to read all keys. This includes the time that a restarted node needs to catch up.
@@ -96,6 +97,7 @@ pub(super) async fn write(index: usize, endpoints: Vec<String>, ledger: Arc<Ledg
     let mut node = index % endpoints.len();
     let mut connection = None;
     let mut sequence = 0u64;
+    let mut limit = CALL_LIMIT_MIN;
     while !ledger.stop.load(Ordering::SeqCst) {
         let open = match connection {
             Some(open) => Some(open),
@@ -108,7 +110,12 @@ pub(super) async fn write(index: usize, endpoints: Vec<String>, ledger: Arc<Ledg
         let (key, value) =
             (format!("{PREFIX}{index:02}/{sequence:08}"), format!("{index}-{sequence}"));
         connection = match open {
-            Some(open) => put(open, &key, &value, &ledger).await,
+            Some(open) => {
+                let began = Instant::now();
+                let answered = timeout(limit, put(open, &key, &value, &ledger)).await;
+                limit = CALL_LIMIT_MIN.max(2 * began.elapsed());
+                answered.ok().flatten()
+            }
             None => None,
         };
         if connection.is_some() {
@@ -130,7 +137,7 @@ async fn put(mut open: Connection, key: &str, value: &str, ledger: &Ledger) -> O
         value: value.to_owned().into(),
         ..PutRequest::default()
     };
-    timeout(CALL_LIMIT, open.call(Call::Put, &Framed::new(&request))).await.ok()?.ok()?;
+    open.call(Call::Put, &Framed::new(&request)).await.ok()?;
     if sent_after_kill {
         locked(&ledger.first_after_kill).get_or_insert_with(Instant::now);
     }

@@ -365,9 +365,9 @@ async fn an_unreplicated_write_is_not_confirmed(databases: &Databases) -> Result
     let mut hurried = config(&databases.server, "postgres")?;
     let hurried =
         Postgres::new("test", LEFT, hurried.options("-c statement_timeout=100ms").clone())?;
-    let branch = hurried.begin().await?;
+    let branch = left.begin().await?;
     branch.batch_execute(&insert(13)).await?;
-    let receipt = hurried.prepare(txn(11), branch.part(), Patience::None).await?.receipt;
+    let receipt = left.prepare(txn(11), branch.part(), Patience::None).await?.receipt;
     is_away().await?;
     let commit = Outcome::Commit(Bytes::new());
     let early = tokio::time::timeout(

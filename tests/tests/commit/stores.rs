@@ -124,11 +124,16 @@ impl Bank {
 
     /// Waits until fifty more transfers have happened.
     async fn progress(&self) -> Result<()> {
-        let (began, before) = (Instant::now(), self.transfers().await?.len());
-        while self.transfers().await?.len() < before + 50 {
+        let before = self.transfers().await?.len();
+        let (mut count, mut grown_at) = (before, Instant::now());
+        while count < before + 50 {
             let log = || fs::read_to_string(self.log()).unwrap_or_default();
-            ensure!(began.elapsed() < PATIENCE, "no transfers take place:\n{}", log());
+            ensure!(grown_at.elapsed() < PATIENCE, "no transfers take place:\n{}", log());
             sleep(Duration::from_millis(50)).await;
+            let seen = self.transfers().await?.len();
+            if seen > count {
+                (count, grown_at) = (seen, Instant::now());
+            }
         }
         Ok(())
     }
