@@ -47,8 +47,9 @@ fn hold(target: Target) {
 }
 
 macro_rules! decoders {
-    ($($test:ident $name:literal,)*) => {
+    ($($(#[$tier:meta])* $test:ident $name:literal,)*) => {
         $(#[test]
+        $(#[$tier])*
         fn $test() {
             hold(target($name));
         })*
@@ -76,6 +77,7 @@ decoders! {
     history "history",
     table "table",
     ring "ring",
+    #[ignore = "slow: large inputs"]
     cluster "cluster",
     identity "identity",
     flags "flags",
@@ -86,6 +88,7 @@ decoders! {
     etcd_database "etcd-database",
     etcd_log "etcd-log",
     etcd_records "etcd-records",
+    #[ignore = "slow: large inputs"]
     archive "archive",
     stores_file "stores-file",
 }

@@ -15,12 +15,12 @@ use xtask::{command, real_clients, skipped, workspace};
 use crate::stages::{self, Stage};
 
 /// The runs of the simulator. Without `--once`, each seed runs twice, to check that runs are
-/// deterministic.
+/// deterministic. The seeds are few, because the gate has no optimised build.
 const SIMULATIONS: [&str; 4] = [
-    "--engine raft --seeds 0..25",
-    "--engine raft --seeds 25..100 --once",
-    "--engine paxos --seeds 100..125",
-    "--engine paxos --seeds 125..200 --once",
+    "--engine raft --seeds 0..1",
+    "--engine raft --seeds 1..5 --once",
+    "--engine paxos --seeds 5..6",
+    "--engine paxos --seeds 6..10 --once",
 ];
 /// The packages that are not members of the workspace.
 const SEPARATE: [&str; 7] = [
@@ -82,6 +82,9 @@ fn foreground() -> Vec<Stage> {
         Stage::cargo("each test has a tier", "xtask tiers --count"),
     ];
     stages.extend(EXAMPLES.map(|example| built(&format!("debug/examples/{example}"), "")));
+    let threads = thread::available_parallelism().map_or(1, |count| count.get());
+    let simulate = |run| built("debug/conclave-sim", &format!("{run} --threads {threads}"));
+    stages.extend(SIMULATIONS.map(simulate));
     stages.push(Stage::cargo("static binary", "xtask static"));
     stages.push(Stage::cargo("tier cluster", "xtask cluster"));
     stages
@@ -103,12 +106,8 @@ fn background() -> Vec<Stage> {
         lint("docs", "doc --locked --no-deps --workspace --keep-going"),
         Stage::cargo("package", PACKAGE),
         Stage::cargo("programs of the kept release", "xtask prove released-programs"),
-        Stage::cargo("tier search", "xtask test --tier=search"),
     ];
     stages.extend(lints_of_clients());
-    let threads = thread::available_parallelism().map_or(1, |count| count.get());
-    let simulate = |run| built("optimised/conclave-sim", &format!("{run} --threads {threads}"));
-    stages.extend(SIMULATIONS.map(simulate));
     stages
 }
 

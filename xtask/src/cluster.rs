@@ -64,11 +64,7 @@ pub(crate) fn run(args: &Args, node: &Path) -> Result<()> {
         !faults.is_empty() || !clients.is_empty(),
         "no scenario's name contains `{wanted}`; see --list"
     );
-    // The heavy tenants use all CPU cores and the disk, so no other scenario runs beside them.
-    let (heavy, others): (Vec<_>, Vec<_>) =
-        faults.into_iter().partition(|name| name.starts_with("neighbours::"));
-    let mut ended = run_faults(&others, node, args.engine)?;
-    ended.extend(run_faults(&heavy, node, args.engine)?);
+    let ended = run_faults(&faults, node, args.engine)?;
     let walked = walk(&clients, node, args.engine);
     let checked = stages::check(&ended);
     walked.and(checked)
@@ -122,10 +118,12 @@ fn test_target() -> Command {
     command::cargo(["test", "--workspace", "--test", "cluster"])
 }
 
-/// Lists the fault scenarios whose names contain `wanted`.
+/// Lists the fault scenarios whose names contain `wanted`. The ignored ones belong to proofs.
 fn fault_scenarios(wanted: &str) -> Result<Vec<String>> {
-    let listed = command::output(test_target().args(["--", "--list", wanted]))?;
-    Ok(programs::names(&listed).map(str::to_owned).collect())
+    let list = |flags: &[&str]| command::output(test_target().args(["--", "--list"]).args(flags));
+    let (all, ignored) = (list(&[wanted])?, list(&["--ignored"])?);
+    let is_scenario = |name: &&str| programs::names(&ignored).all(|other| other != *name);
+    Ok(programs::names(&all).filter(is_scenario).map(str::to_owned).collect())
 }
 
 #[cfg(test)]

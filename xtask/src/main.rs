@@ -61,7 +61,7 @@ enum Task {
     Certs(certs::Args),
     /// Kill nodes under load, and show that no acknowledged write is lost (under a minute).
     Demo(bench::DemoArgs),
-    /// Test all crates, and kill the leader of a real cluster. The gate runs the slow tests.
+    /// Test all crates, and kill the leader of a real cluster. Slow tests have other tiers.
     Test(test::Args),
     /// List all tests, each with the command that runs it. Fails if no command runs a test.
     Tiers(test::ListArgs),

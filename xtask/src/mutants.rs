@@ -170,6 +170,7 @@ fn of_the_node(args: &Args) -> Result<(u32, u32)> {
             workspace::peer("etcd")?;
         }
         let mut tests = command::cargo(["test", "--workspace", "--test", program, test]);
+        tests.args(["--", "--include-ignored"]);
         ensure!(tests.output()?.status.success(), "{test} fails without a mutant");
         let output = tests.env("CONCLAVE_MUTANT", name).output()?;
         let said = String::from_utf8_lossy(&output.stdout);

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use xtask::{command, engine::Engine, postgres};
+use xtask::{command, engine::Engine, postgres, workspace};
 
 use crate::test::proofs;
 use crate::{cluster, mutants, real, released, sim, transactions, upgrade};
@@ -116,6 +116,8 @@ pub(crate) enum Proof {
         #[arg(long, value_enum)]
         engine: Option<Engine>,
     },
+    /// Run each heavy use of a store beside a neighbour, which must get no error.
+    Neighbours,
     /// Cut the power at every disk operation of a small log, with every possible result for the
     /// pending writes.
     CrashPoints,
@@ -213,10 +215,11 @@ pub(crate) enum Proof {
     /// Compile the examples and the documented programs of the kept release with the current
     /// crates. The gate does this too.
     ReleasedPrograms,
-    /// Run all proofs: released programs, crash points, a full disk, power cuts,
-    /// exploration, placement, users, two-phase commit, transactions across stores, transfers (if
-    /// PostgreSQL is installed), an upgrade, the soak, real programs, clients, mutants, stores and
-    /// locks. Then run five hundred simulated hours and ten rounds of all scenarios on each engine.
+    /// Run all proofs: the tiers `slow` and `search`, released programs, neighbours, crash points,
+    /// a full disk, power cuts, exploration, placement, users, two-phase commit, transactions
+    /// across stores, transfers (if PostgreSQL is installed), an upgrade, the soak, real programs,
+    /// clients, mutants, stores and locks. Then run five hundred simulated hours and ten rounds of
+    /// all scenarios on each engine.
     All(Seeds),
 }
 
@@ -228,6 +231,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Cluster { rounds, scenario, engine } => {
             scenarios(*rounds, scenario.as_deref(), *engine)
         }
+        Proof::Neighbours => neighbours(),
         Proof::CrashPoints => tests("crash-points", &[]),
         Proof::FullDisk => full_disk(),
         Proof::PowerCuts { rounds } => power_cuts(*rounds),
@@ -247,7 +251,11 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Kubernetes => real::kubernetes(),
         Proof::ReleasedPrograms => released::programs(),
         Proof::All(seeds) => {
+            for tier in ["--tier=slow", "--tier=search"] {
+                command::run(&mut command::cargo(["xtask", "test", tier]))?;
+            }
             released::programs()?;
+            neighbours()?;
             tests("crash-points", &[])?;
             full_disk()?;
             power_cuts(POWER_CUT_ROUNDS)?;
@@ -338,6 +346,13 @@ fn tests(proof: &str, variables: &[(&str, &str)]) -> Result<()> {
     tests.try_for_each(|mut test| command::run(test.envs(variables.iter().copied())))
 }
 
+/// The sizes of this proof suit a node without optimisation.
+fn neighbours() -> Result<()> {
+    workspace::tested_node()?;
+    let mut tests = proofs::tests_in("dev", "neighbours", "")?.into_iter();
+    tests.try_for_each(|mut test| command::run(test.env("CONCLAVE_TEST_EMPTY_DISK", "1")))
+}
+
 fn whole(minutes: u32, seeds: Seeds) -> Result<()> {
     crate::whole::run(seeds.first_seed..u64::MAX, None, minutes * Duration::from_secs(60))
 }
@@ -391,8 +406,8 @@ fn explore(bounds: &[String]) -> Result<()> {
     if bounds.is_empty() {
         // Check that the explorer finds known bugs in the engines and in the code that drives them.
         // A run that finds no violation proves something only if the explorer can detect bugs.
-        let of_gate = ["xtask", "test", "--tier=search", "conclave-sim/explore"];
-        command::run(&mut command::cargo(of_gate))?;
+        let searches = ["xtask", "test", "--tier=search", "conclave-sim/explore"];
+        command::run(&mut command::cargo(searches))?;
         tests("explore", &[])?;
     }
     Ok(())

@@ -111,7 +111,7 @@ pub fn tested_node() -> Result<PathBuf> {
 pub fn example(name: &str) -> Result<PathBuf> {
     build(&format!("--example {name}"))?;
     let path = target().join("debug/examples").join(name);
-    ensure!(path.exists(), "the example {name} is not built; only the tier `gate` builds examples");
+    ensure!(path.exists(), "the example {name} is not built; the tier `test` builds no examples");
     Ok(path)
 }
 

@@ -56,7 +56,7 @@ pub(crate) async fn status(servers: &Servers, server: usize) -> Result<StatusRes
 /// history. After each compaction, the client stops writing until every member has freed the space.
 /// This shows that the members free space without a further command.
 #[testbed::test]
-#[ignore = "gate: heavy load"]
+#[ignore = "slow: heavy load"]
 async fn overwriting_with_compactions_never_fills_the_store() -> Result<()> {
     let servers = Servers::with_flags(3, &quota())?;
     let client = servers.client()?;

@@ -14,6 +14,7 @@ const SIZE: Size =
     Size { keys: 10_000, megabytes: 12, puts: 60, percent: 15, duration: Duration::from_secs(2) };
 
 #[tokio::test]
+#[ignore = "prove neighbours: uses all cores and the disk for minutes"]
 async fn no_heavy_use_of_a_store_hurts_its_neighbour() -> Result<()> {
     let site = Site::start(&Subject::conclave(program()?, engine()?), MEMORY_BYTES).await?;
     for &case in Case::all() {

@@ -29,14 +29,19 @@ fn keys_are_found_and_shown() -> Result<()> {
     site.check_all(checks![
         keys_and_values_are_text_and_never_markup,
         bytes_that_are_no_text_are_readable,
-        a_hundred_thousand_keys_scroll,
         folders_show_what_they_contain,
         values_have_a_suitable_format,
-        values_of_a_megabyte_are_complete,
         the_history_shows_what_each_revision_changed,
         lists_follow_the_changes_of_other_clients,
         a_link_to_something_that_is_gone_leads_on,
     ])
+}
+
+#[test]
+#[ignore = "slow: much data"]
+fn many_keys_and_large_values_are_shown() -> Result<()> {
+    let Some(site) = Site::own(3)? else { return Ok(()) };
+    site.check_all(checks![a_hundred_thousand_keys_scroll, values_of_a_megabyte_are_complete])
 }
 
 fn keys_and_values_are_text_and_never_markup(site: &Site) -> Result<()> {

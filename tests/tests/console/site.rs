@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use xtask::browser::{self, Browser, Page};
@@ -93,9 +94,11 @@ impl Site {
     pub(crate) fn check_all(&self, checks: &[Check]) -> Result<()> {
         let mut failures = Vec::new();
         for (name, check) in checks {
+            let began = Instant::now();
             if let Err(error) = check(self).and(self.check()) {
                 failures.push(format!("{name}: {error:#}"));
             }
+            println!("{:.1} s: {name}", began.elapsed().as_secs_f64());
             self.page.run("sessionStorage.clear()")?;
             self.page.open("about:blank")?;
             self.page.resize(DESKTOP.0, DESKTOP.1, false)?;

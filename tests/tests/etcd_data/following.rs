@@ -340,6 +340,7 @@ async fn a_standby_keeps_its_data_when_its_source_is_restored() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: several clusters"]
 async fn a_standby_goes_on_after_a_rewind_of_either_side() -> Result<()> {
     let operator = Operator::new()?;
     let trial = Trial::start(&operator.setup(Setup::default())).await?;

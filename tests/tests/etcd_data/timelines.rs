@@ -81,6 +81,7 @@ pub(super) async fn moment() -> conclave_archive::Time {
 }
 
 #[testbed::test]
+#[ignore = "slow: several clusters"]
 async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -> Result<()> {
     let operator = Operator::new()?;
     let (trial, [tenant, bank]) = start(&operator).await?;

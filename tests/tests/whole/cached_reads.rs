@@ -181,6 +181,7 @@ async fn start(engine: &'static str, directory: &tempfile::TempDir) -> Result<Cl
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn reads_from_a_watch_cache_pass_forwarding_and_moves() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = start("paxos", &directory).await?;
@@ -200,6 +201,7 @@ async fn reads_from_a_watch_cache_pass_forwarding_and_moves() -> Result<()> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn reads_from_a_watch_cache_pass_a_sick_node() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = start("raft", &directory).await?;

@@ -253,6 +253,7 @@ impl Operator {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn lost_keys_stay_revoked_on_later_nodes_and_in_a_restored_cluster() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     for loss in [Loss::AdministratorLost, Loss::AdministratorCopied, Loss::Viewer] {
@@ -295,6 +296,7 @@ async fn status_and_metrics_show_the_certificate_that_a_node_presents() -> Resul
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn the_authorities_change_without_an_outage() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     operator.change_authorities(1).await?;

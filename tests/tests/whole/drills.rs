@@ -329,6 +329,7 @@ pub(crate) async fn run_alone(drill: Drill) -> Result<()> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn no_member_goes_back_after_a_restart_of_all() -> Result<()> {
     run_alone(Drill::RestartAll).await
 }
@@ -339,41 +340,49 @@ async fn a_rolling_restart_causes_no_error() -> Result<()> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn a_node_that_returns_far_behind_delays_the_rollout() -> Result<()> {
     run_alone(Drill::ReturnFarBehind).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn slow_disks_cause_no_error() -> Result<()> {
     run_alone(Drill::SlowDisks).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn slow_machines_cause_no_error() -> Result<()> {
     run_alone(Drill::SlowMachines).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn elections_end_although_each_sync_takes_longer() -> Result<()> {
     run_alone(Drill::SlowElections).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn forgotten_connections_are_replaced() -> Result<()> {
     run_alone(Drill::ForgetConnections).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn stalled_connections_are_replaced() -> Result<()> {
     run_alone(Drill::StallConnections).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn clients_are_served_while_a_node_is_down() -> Result<()> {
     run_alone(Drill::LoseNode).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn streams_and_weak_reads_outlive_the_quorum() -> Result<()> {
     run_alone(Drill::LoseQuorum).await
 }

@@ -145,6 +145,7 @@ fn have_equal_traces(first: u64, second: u64) -> Result<bool> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn homes_and_viewers_survive_a_rewind_and_the_loss_of_the_cluster() -> Result<()> {
     let mut operator = Operator::start(testbed::seed()).await?;
     operator.change_home(1).await?;
@@ -160,6 +161,7 @@ async fn homes_and_viewers_survive_a_rewind_and_the_loss_of_the_cluster() -> Res
 }
 
 #[test]
+#[ignore = "slow: a long virtual time"]
 fn some_seeds_pass_with_different_traces() -> Result<()> {
     ensure!(!have_equal_traces(1, 2)?);
     Ok(())

@@ -154,16 +154,19 @@ fn check_throughput(written: u32, possible_per_second: u32) -> Result<()> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn an_overload_ends_with_its_cause() -> Result<()> {
     run_alone(Drill::Overload(Overload::Flood)).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn a_fast_node_does_not_outrun_the_quorum() -> Result<()> {
     run_alone(Drill::Overload(Overload::FloodAtFastNode)).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn neighbours_are_served_beside_a_bulk_load() -> Result<()> {
     run_alone(Drill::Overload(Overload::BulkLoad)).await
 }

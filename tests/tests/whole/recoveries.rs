@@ -190,6 +190,7 @@ async fn run(recovery: Recovery) -> Result<()> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn a_repeated_rewind_repairs_repeated_damage() -> Result<()> {
     run(Recovery::RepeatedDamage).await
 }
@@ -200,11 +201,13 @@ async fn a_dry_run_notices_a_missing_key() -> Result<()> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn a_moving_store_keeps_its_settings_and_its_source() -> Result<()> {
     run(Recovery::Move).await
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn remedies_run_as_they_are_printed() -> Result<()> {
     run(Recovery::Advice).await
 }

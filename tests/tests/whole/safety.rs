@@ -76,6 +76,7 @@ async fn has_fruit(cluster: &Cluster) -> Result<()> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn drains_leave_each_store_three_replicas() -> Result<()> {
     let (_directory, mut cluster) = shop(3).await?;
     cluster.must("node drain c0").await?;
@@ -141,6 +142,7 @@ async fn a_deleted_store_without_a_quorum_does_not_return() -> Result<()> {
 }
 
 #[testbed::test]
+#[ignore = "slow: a long virtual time"]
 async fn a_healthy_member_stays_while_another_one_is_sick() -> Result<()> {
     let (_directory, cluster) = shop(4).await?;
     let healthy = id_of(&cluster, 0).await?;

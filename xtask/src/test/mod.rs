@@ -28,7 +28,8 @@ const DOCTESTS: &str = "test --workspace --doc --no-fail-fast --quiet";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The tier to run. The default is `test`; with names of tests, it is `test` and `gate`.
+    /// The tier to run. The default is `test`; with names of tests, it is `test`, `gate` and
+    /// `slow`.
     #[arg(long, value_enum)]
     tier: Option<Wanted>,
     /// Run only the tests whose names contain one of these texts. If an argument begins with `-`,
@@ -41,8 +42,10 @@ pub(crate) struct Args {
 enum Wanted {
     /// The tests that `cargo test` runs too.
     Test,
-    /// The slow tests, and the tests that need other programs.
+    /// The tests that need other programs, or whole clusters.
     Gate,
+    /// The tests that need too much CPU time for the gate.
+    Slow,
     /// The searches and the sweeps of seeds, with optimisation.
     Search,
 }
@@ -57,14 +60,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         return outcome.map(|()| ExitCode::SUCCESS);
     }
     let tiers: &[Tier] = match args.tier {
-        None if !words.is_empty() => &[Tier::Test, Tier::Gate],
+        None if !words.is_empty() => &[Tier::Test, Tier::Gate, Tier::Slow],
         None | Some(Wanted::Test) => &[Tier::Test],
         Some(Wanted::Gate) => &[Tier::Gate],
+        Some(Wanted::Slow) => &[Tier::Slow],
         Some(Wanted::Search) => &[Tier::Search],
     };
     let metadata = Metadata::read()?;
-    // Most tests of the gate start a cluster and keep it busy.
-    let waiting_per_core = if tiers.contains(&Tier::Gate) { 2 } else { 4 };
+    // Most tests of the later tiers start a cluster and keep it busy.
+    let waiting_per_core = if tiers == [Tier::Test] { 4 } else { 2 };
     let report = runner::run(waiting_per_core, |queue| {
         let added = tiers.iter().map(|tier| fill(queue, tier, words, &metadata));
         let added = added.sum::<Result<usize>>()?;
@@ -88,7 +92,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 fn fill(queue: &Queue<'_>, tier: &Tier, words: &[String], metadata: &Metadata) -> Result<usize> {
     let builds = match tier {
         Tier::Search => vec![proofs::searches()],
-        Tier::Gate => {
+        Tier::Gate | Tier::Slow => {
             workspace::build("--bins --examples")?;
             all_programs(metadata)
         }

@@ -1,4 +1,4 @@
-//! Finds the tests that run with optimisation: the searches of the gate, and the tests of each
+//! Finds the tests that run with optimisation: the tier `search`, and the tests of each
 //! subcommand of `cargo xtask prove`.
 
 use std::process::Command;
@@ -12,12 +12,13 @@ use crate::metadata::Metadata;
 /// The program with the scenarios on real processes.
 pub(super) const SCENARIOS: &str = "conclave-tests/cluster";
 /// The programs in which each proof looks for its tests.
-const PROGRAMS: [(&str, &str); 12] = [
+const PROGRAMS: [(&str, &str); 13] = [
     ("clients", "conclave-tests/real"),
     ("crash-points", "conclave-sim/crash_points"),
     ("explore", "conclave-sim/explore"),
     ("full-disk", "conclave-storage/lib"),
     ("kubernetes", "conclave-tests/real"),
+    ("neighbours", SCENARIOS),
     ("placement", "conclave-hashring/suite"),
     ("power-cuts", "conclave-storage/killed"),
     ("real", "conclave-tests/real"),
@@ -27,7 +28,7 @@ const PROGRAMS: [(&str, &str); 12] = [
     ("upgrade", SCENARIOS),
 ];
 
-/// The programs with tests of the tier `search`. Each one makes the build of the gate longer.
+/// The programs with tests of the tier `search`. Each one makes the build of this tier longer.
 const SEARCHES: [&str; 8] = [
     "conclave-catalog/catalog",
     "conclave-hashring/suite",
@@ -43,7 +44,7 @@ pub(super) fn is_searched(program: &str) -> bool {
     SEARCHES.contains(&program)
 }
 
-/// The arguments with which cargo builds the programs with searches, and the simulator.
+/// The arguments with which cargo builds the programs with searches.
 pub(super) fn searches() -> String {
     let programs = SEARCHES.iter().filter_map(|program| program.split_once('/'));
     programs.fold("--profile=optimised --all-features".to_owned(), |all, (package, target)| {

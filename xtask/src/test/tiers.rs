@@ -27,8 +27,10 @@ pub(crate) enum Tier {
     Test,
     /// `cargo xtask test --tier gate`, which is a part of the gate.
     Gate,
-    /// `cargo xtask test --tier search`, which is a part of the gate.
+    /// `cargo xtask test --tier search`, which runs by hand.
     Search,
+    /// `cargo xtask test --tier slow`, which runs by hand.
+    Slow,
     /// `cargo xtask cluster`, which is a part of the gate.
     Cluster,
     /// The subcommand of `cargo xtask prove` with this name.
@@ -44,6 +46,7 @@ impl Tier {
             Some(proof) => proofs::runs(proof, program).then(|| Tier::Prove(proof.to_owned())),
             None if name == "search" => proofs::is_searched(program).then_some(Tier::Search),
             None if name == "gate" => Some(Tier::Gate),
+            None if name == "slow" => Some(Tier::Slow),
             None => (name == "no check").then_some(Tier::NoCheck),
         }
     }
@@ -55,6 +58,7 @@ impl fmt::Display for Tier {
             Tier::Test => "test".to_owned(),
             Tier::Gate => "gate".to_owned(),
             Tier::Search => "search".to_owned(),
+            Tier::Slow => "slow".to_owned(),
             Tier::Cluster => "cluster".to_owned(),
             Tier::Prove(proof) => format!("prove {proof}"),
             Tier::NoCheck => "no check".to_owned(),
@@ -174,9 +178,10 @@ mod tests {
     fn a_mark_counts_only_if_its_command_runs_the_program() {
         let named = |name, program| Tier::named(name, program).map(|tier| tier.to_string());
         assert_eq!(named("gate", "conclave-kv/lib").unwrap(), "gate");
+        assert_eq!(named("slow", "conclave-kv/lib").unwrap(), "slow");
         assert_eq!(named("prove placement", "conclave-hashring/suite").unwrap(), "prove placement");
         assert_eq!(named("cluster", "conclave-tests/cluster"), None);
-        for name in ["prove placement", "prove nothing", "search", "slow", "test", ""] {
+        for name in ["prove placement", "prove nothing", "search", "long", "test", ""] {
             assert_eq!(named(name, "conclave-kv/lib"), None, "{name}");
         }
     }

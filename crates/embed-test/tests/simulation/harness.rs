@@ -45,7 +45,7 @@ fn the_printed_seed_repeats_the_failure() {
 }
 
 #[test]
-#[ignore = "gate: many seeds"]
+#[ignore = "slow: many seeds"]
 fn the_seeds_have_every_kind_of_fault() {
     let variables = [("CONCLAVE_SEED", "1..9"), ("CONCLAVE_LOG", "info")];
     let log = output_of("right::a_right_program_passes_on_both_engines", &variables);

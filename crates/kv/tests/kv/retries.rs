@@ -355,7 +355,7 @@ fn entry(slot: u64, client: u128) -> Entry {
 }
 
 #[test]
-#[ignore = "gate: very many clients"]
+#[ignore = "slow: very many clients"]
 fn all_replicas_drop_the_same_clients() {
     // Clients send requests in four phases:
     //

@@ -118,7 +118,7 @@ async fn repeat(times: u32, pause: Duration, step: impl AsyncFn(u32)) {
 }
 
 #[testbed::test]
-#[ignore = "gate: hundreds of calls with TLS"]
+#[ignore = "slow: hundreds of calls with TLS"]
 async fn a_rewritten_key_and_repeated_lists_are_named_only_to_those_who_may_read_them() {
     let site = Site::start().await;
     let Site { admin, tenant, .. } = &site;
@@ -204,7 +204,7 @@ async fn a_rewritten_key_and_repeated_lists_are_named_only_to_those_who_may_read
 }
 
 #[testbed::test]
-#[ignore = "gate: hundreds of calls with TLS"]
+#[ignore = "slow: hundreds of calls with TLS"]
 async fn a_history_that_nobody_compacts_and_a_watcher_that_does_not_read_are_named() {
     let site = Site::start().await;
     let Site { admin, tenant, .. } = &site;

@@ -88,7 +88,7 @@ async fn a_lease_ends_in_time_and_a_restart_does_not_shorten_it() {
 }
 
 #[testbed::test]
-#[ignore = "gate: heavy load"]
+#[ignore = "slow: heavy load"]
 async fn many_leases_that_end_together_delay_no_request() {
     const LEASES: i64 = 5_000;
     let data = tempfile::tempdir().unwrap();

@@ -560,7 +560,7 @@ async fn a_client_learns_that_a_store_was_deleted_during_its_transaction() {
 }
 
 #[testbed::test]
-#[ignore = "gate: heavy load"]
+#[ignore = "slow: heavy load"]
 async fn concurrent_transfers_keep_the_sum() {
     const CLIENTS: usize = 8;
     const TRANSFERS: usize = 10;

@@ -57,7 +57,7 @@ async fn use_store(clients: Vec<PlainClient>, stop: Arc<AtomicBool>) {
 }
 
 #[testbed::test]
-#[ignore = "gate: heavy load"]
+#[ignore = "slow: heavy load"]
 async fn drains_fail_no_write_and_end_no_watch() {
     let cluster = Cluster::start_with(4, |config| config.election_timeout *= 2).await;
     let (stop, mut users) = (Arc::new(AtomicBool::new(false)), Vec::new());

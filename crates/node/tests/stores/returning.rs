@@ -220,7 +220,7 @@ async fn a_member_waits_for_a_replica_that_is_behind_only_if_a_ready_member_serv
 
 /// A message with entries and a piece of a snapshot each take eight seconds on this link.
 #[testbed::test]
-#[ignore = "gate: megabytes of data"]
+#[ignore = "slow: megabytes of data"]
 async fn a_member_catches_up_over_a_very_slow_link() {
     const VALUE_BYTES: u32 = 128 << 10;
     for engine in Engine::ALL {

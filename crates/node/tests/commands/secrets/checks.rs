@@ -127,7 +127,7 @@ async fn a_new_cluster_with_the_same_settings_keeps_the_last_back_ups_of_the_los
 }
 
 #[testbed::test]
-#[ignore = "gate: a long virtual time"]
+#[ignore = "slow: a long virtual time"]
 async fn damage_in_the_archive_is_reported_and_gets_a_new_base() {
     let keys = tempfile::tempdir().unwrap();
     let (public, identity) = keygen(&keys, "cluster").await;
