@@ -335,7 +335,7 @@ impl Shared {
     /// The time of an attempt after `timeouts` attempts without an answer. If no endpoint answers
     /// in time, the work itself may be long, such as a login on a busy server. With a fixed time,
     /// such a request could never succeed.
-    fn attempt_time(&self, timeouts: usize) -> Duration {
+    pub(crate) fn attempt_time(&self, timeouts: usize) -> Duration {
         const DOUBLINGS_MAX: usize = 2;
         let doublings = (timeouts / self.ways.len()).min(DOUBLINGS_MAX);
         self.config.attempt_timeout.saturating_mul(1 << doublings)

@@ -56,8 +56,9 @@ pub struct Config {
     /// [`Client::with_timeout`](crate::Client::with_timeout).
     pub request_timeout: Duration,
     /// Maximum time of one attempt, if the request can be repeated. After that, the client tries
-    /// another endpoint. Within one request, the time doubles after as many timeouts as there are
-    /// endpoints, up to four times this value. Default 3 s.
+    /// another endpoint. Within one request or watch, the time doubles after as many timeouts as
+    /// there are endpoints, up to four times this value, if the request has that much time left.
+    /// Default 3 s.
     pub attempt_timeout: Duration,
     /// Maximum time to open a connection. Default 1 s.
     pub connect_timeout: Duration,

@@ -203,6 +203,7 @@ impl Client {
             request: watch.request,
             resume,
             open: None,
+            timeouts: 0,
             established: None,
             ended: None,
         }
@@ -226,6 +227,8 @@ pub struct Watcher {
     request: WatchCreateRequest,
     resume: Resume,
     open: Option<Open>,
+    /// The number of attempts that ran out of time since the last confirmed stream.
+    timeouts: usize,
     established: Option<Revision>,
     ended: Option<WatchError>,
 }
@@ -311,12 +314,13 @@ impl Watcher {
             self.open_stream().await?;
             return Ok(None);
         };
-        let patience = self.client.shared.config.attempt_timeout;
+        let patience = self.client.shared.attempt_time(self.timeouts);
         let message = if self.resume.is_created() {
             open.responses.message().await
         } else {
             let created = timeout(patience, open.responses.message()).await;
             created.unwrap_or_else(|_| {
+                self.timeouts += 1;
                 Err(Status::deadline_exceeded("the watch was not created in time"))
             })
         };
@@ -340,6 +344,7 @@ impl Watcher {
             Step::Created(revision) => {
                 self.client.shared.answered(&open.attempt);
                 self.established.get_or_insert(revision);
+                self.timeouts = 0;
             }
             Step::Batch(batch) => return Ok(Some(batch)),
             Step::Nothing => {}
@@ -368,7 +373,7 @@ impl Watcher {
         let mut service = WatchClient::new(attempt.way.clone())
             .max_decoding_message_size(shared.config.answer_bytes_max);
         let mut requests = demanding_leader(Request::new(requests));
-        let opened = timeout(shared.config.attempt_timeout, async {
+        let opened = timeout(shared.attempt_time(self.timeouts), async {
             let token = shared.login.sign(&attempt.way, &mut requests).await?;
             match service.watch(requests).await {
                 Err(status) if shared.login.is_refusal(status.message()) => {
@@ -378,10 +383,11 @@ impl Watcher {
                 opened => Ok(Some((opened?, token))),
             }
         });
-        match opened
-            .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("the stream was not opened in time")))
-        {
+        let opened = opened.await.unwrap_or_else(|_| {
+            self.timeouts += 1;
+            Err(Status::deadline_exceeded("the stream was not opened in time"))
+        });
+        match opened {
             Ok(Some((response, token))) => {
                 self.open =
                     Some(Open { responses: response.into_inner(), attempt, token, _requests });

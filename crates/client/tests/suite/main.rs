@@ -6,6 +6,7 @@
 mod multi_txn;
 mod request_ids;
 mod sessions;
+mod slow;
 mod spawned;
 mod unreachable;
 mod unread;
