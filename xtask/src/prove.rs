@@ -116,7 +116,7 @@ pub(crate) enum Proof {
         #[arg(long, value_enum)]
         engine: Option<Engine>,
     },
-    /// Run each heavy use of a store beside a neighbour, which must get no error.
+    /// Run each heavy use of a store beside a neighbour, which must get no error, on each engine.
     Neighbours,
     /// Cut the power at every disk operation of a small log, with every possible result for the
     /// pending writes.
@@ -349,8 +349,13 @@ fn tests(proof: &str, variables: &[(&str, &str)]) -> Result<()> {
 /// The sizes of this proof suit a node without optimisation.
 fn neighbours() -> Result<()> {
     workspace::tested_node()?;
-    let mut tests = proofs::tests_in("dev", "neighbours", "")?.into_iter();
-    tests.try_for_each(|mut test| command::run(test.env("CONCLAVE_TEST_EMPTY_DISK", "1")))
+    for mut test in proofs::tests_in("dev", "neighbours", "")? {
+        for engine in Engine::ALL {
+            test.env("CONCLAVE_TEST_ENGINE", engine.name()).env("CONCLAVE_TEST_EMPTY_DISK", "1");
+            command::run_within(&mut test, cluster::LIMIT)?;
+        }
+    }
+    Ok(())
 }
 
 fn whole(minutes: u32, seeds: Seeds) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Uses some stores heavily, beside a *neighbour*: a store with a light, steady load.
 //!
-//! The benchmark runs each [`Case`] at its full size, and shows the neighbour's waits. The scenario
-//! `cargo xtask cluster neighbours` runs smaller sizes, and measures no time. Both make the checks
+//! The benchmark runs each [`Case`] at its full size, and shows the neighbour's waits. The proof
+//! `cargo xtask prove neighbours` runs smaller sizes, and measures no time. Both make the checks
 //! of [`Site::try_case`].
 
 mod effects;
