@@ -383,7 +383,7 @@ fn scan_at(world: &World, node: u64, model: &Model, revision: i64) -> Result<(),
 mod tests {
     use super::*;
 
-    /// The program `tests/sim` runs many longer seeds.
+    /// The program `tests/suite` runs many longer seeds.
     #[test]
     fn a_short_seed_passes_and_is_repeatable_on_each_engine() {
         for engine in Engine::ALL {

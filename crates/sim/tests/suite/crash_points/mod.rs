@@ -7,7 +7,7 @@
 //! * [`damage`] flips each bit of a closed log, and shortens each file of the log to every possible
 //!   length.
 //!
-//! The tier `search` runs a part of the sweep. `cargo xtask prove crash-points` runs the complete
+//! The long tests run a part of the sweep. `cargo xtask prove crash-points` runs the complete
 //! sweep.
 
 #![allow(clippy::unwrap_used, reason = "tests")]

@@ -24,7 +24,7 @@ use conclave_sim::{
 };
 use conclave_storage::{LogStore, Wal};
 
-use crate::workload::{Element, Reached, Workload};
+use super::workload::{Element, Reached, Workload};
 
 /// The size of the sweep.
 struct Extent {

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use conclave_sim::{disk::SimDisk, rng::Rng};
 use conclave_storage::{LogError, Wal};
 
-use crate::workload::{Reached, Workload};
+use super::workload::{Reached, Workload};
 
 /// The files of a log by name.
 type Files = BTreeMap<String, Vec<u8>>;
