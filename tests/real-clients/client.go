@@ -1,4 +1,4 @@
-// Does one task with etcd's client for Go. `tests/tests/real/clients/tasks.rs` describes the tasks,
+// Does one task with etcd's client for Go. `tests/tests/long/real/clients/tasks.rs` describes the tasks,
 // the variables and the output. Build this file in `benches/peers`, whose module has the versions.
 package main
 

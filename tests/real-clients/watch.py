@@ -1,6 +1,6 @@
 """Watches a key with python-etcd3 or etcd3gw: `watch.py LIBRARY watch KEY`.
 
-`tests/tests/real/clients/tasks.rs` describes the variables and the output.
+`tests/tests/long/real/clients/tasks.rs` describes the variables and the output.
 """
 
 import os

@@ -229,7 +229,7 @@ mod tests {
     const WITHIN: f64 = 4.0;
 
     #[test]
-    #[ignore = "gate: many seeds"]
+    #[ignore = "long: many seeds"]
     fn paxos_accepts_writes_in_every_partition_and_then_keeps_its_leader() {
         for case in Case::PARTITIONS {
             for seed in 0..10 {

@@ -63,7 +63,7 @@ fn ingest_until_killed() {
 }
 
 #[test]
-#[ignore = "slow: many rounds"]
+#[ignore = "long: many rounds"]
 fn a_killed_process_leaves_one_complete_checkpoint() {
     let directory = TempDir::new().unwrap();
     for round in 0..8_u64 {

@@ -84,7 +84,7 @@ fn book(balances: &mut [i64; ACCOUNTS], number: usize) {
 }
 
 #[test]
-#[ignore = "gate: real processes"]
+#[ignore = "long: real processes"]
 fn killed_nodes_lose_no_money_and_block_no_account() {
     let root = tempfile::tempdir().unwrap();
     let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", conclave_ports::free_port()));

@@ -10,7 +10,7 @@ import io.etcd.jetcd.watch.WatchResponse;
 import java.io.File;
 
 /**
- * Watches a key or keeps a lease with jetcd. `tests/tests/real/clients/tasks.rs` describes the
+ * Watches a key or keeps a lease with jetcd. `tests/tests/long/real/clients/tasks.rs` describes the
  * tasks, the variables and the output.
  */
 final class Jetcd {

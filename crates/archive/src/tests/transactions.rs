@@ -174,7 +174,7 @@ fn run_randomly(
 const SETS: [&[u64]; 4] = [&[16, 17], &[16, 18], &[17, 18], &[16, 17, 18]];
 
 #[test]
-#[ignore = "gate: many seeds"]
+#[ignore = "long: many seeds"]
 fn random_schedules_never_show_half_a_transaction() {
     let (mut whole, mut settled, mut held_back) = (0, 0, 0);
     for seed in 0..20 {

@@ -73,7 +73,7 @@ fn a_branch_that_refers_to_itself_ends_with_an_error() {
 }
 
 #[test]
-#[ignore = "slow: tries every byte"]
+#[ignore = "long: tries every byte"]
 fn no_changed_byte_causes_a_panic() {
     let file = write(&Contents::from([
         (b"a".to_vec(), numbered(60, 10, b"some value")),

@@ -190,7 +190,7 @@ fn large_fleet(seed: u64) -> Vec<String> {
 
 /// With `--nocapture`, this test prints the figures in docs/operations/replicas.md.
 #[test]
-#[ignore = "search: plans 3,000 stores many times"]
+#[ignore = "long: plans 3,000 stores many times"]
 fn thirty_nodes_with_very_unequal_stores_stay_even_and_move_little() {
     for seed in 1..=3 {
         println!("seed {seed}\n{}", large_fleet(seed).join("\n"));

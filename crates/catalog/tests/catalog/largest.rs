@@ -37,7 +37,7 @@ fn check(catalog: &Catalog) {
 }
 
 #[test]
-#[ignore = "gate: a large cluster"]
+#[ignore = "long: a large cluster"]
 fn sixty_four_nodes_keep_their_shares_while_nodes_leave_and_return() {
     for seed in 0..4 {
         let mut rng = Random::new(seed);

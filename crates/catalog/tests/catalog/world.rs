@@ -536,7 +536,7 @@ fn run(seed: u64, without: Option<Rule>) -> Result<usize, Violation> {
 }
 
 #[test]
-#[ignore = "gate: many seeds"]
+#[ignore = "long: many seeds"]
 fn no_order_of_events_loses_data() {
     let mut changes = 0;
     for seed in 0..300 {
@@ -546,7 +546,7 @@ fn no_order_of_events_loses_data() {
 }
 
 #[test]
-#[ignore = "gate: a hunt for mutants"]
+#[ignore = "long: a hunt for mutants"]
 fn each_rule_is_necessary() {
     for rule in RULES {
         let found = (0..2_000).find_map(|seed| run(seed, Some(rule)).err().map(|why| (seed, why)));

@@ -46,7 +46,7 @@ fn commit(epoch: Epoch, sequence: u64) -> Proposal {
 const GROUP: GroupId = GroupId(9);
 
 #[tokio::test]
-#[ignore = "slow: thousands of syncs"]
+#[ignore = "long: thousands of syncs"]
 async fn the_log_on_disk_stays_short() {
     let store: Arc<dyn LogStore> = Arc::new(MemoryStore::default());
     for _ in 0..3 {

@@ -28,7 +28,7 @@ fn output_of(test: &str, variables: &[(&str, &str)]) -> String {
 const REPEATS: &str = "mistakes::a_repeat_after_an_unknown_outcome_is_found";
 
 #[test]
-#[ignore = "gate: searches several seeds"]
+#[ignore = "long: searches several seeds"]
 fn the_printed_seed_repeats_the_failure() {
     let report = |variables: &[_]| {
         let output = output_of(REPEATS, variables);
@@ -45,7 +45,7 @@ fn the_printed_seed_repeats_the_failure() {
 }
 
 #[test]
-#[ignore = "slow: many seeds"]
+#[ignore = "long: many seeds"]
 fn the_seeds_have_every_kind_of_fault() {
     let variables = [("CONCLAVE_SEED", "1..9"), ("CONCLAVE_LOG", "info")];
     let log = output_of("right::a_right_program_passes_on_both_engines", &variables);

@@ -109,7 +109,7 @@ fn right_programs_pass() {
 }
 
 #[test]
-#[ignore = "slow: many seeds"]
+#[ignore = "long: many seeds"]
 fn right_programs_pass_many_seeds() {
     both_kinds_pass(Engine::Raft, 10..18);
     both_kinds_pass(Engine::Paxos, 20..28);

@@ -22,13 +22,13 @@ fn passes_many_seeds(engine: Engine) {
 }
 
 #[test]
-#[ignore = "slow: many seeds"]
+#[ignore = "long: many seeds"]
 fn a_right_program_passes_many_seeds_with_raft() {
     passes_many_seeds(Engine::Raft);
 }
 
 #[test]
-#[ignore = "slow: many seeds"]
+#[ignore = "long: many seeds"]
 fn a_right_program_passes_many_seeds_with_paxos() {
     passes_many_seeds(Engine::Paxos);
 }
@@ -76,7 +76,7 @@ async fn sell(node: Node<Seats>) -> Result<(), RequestError> {
 }
 
 #[test]
-#[ignore = "slow: many seeds"]
+#[ignore = "long: many seeds"]
 fn the_work_of_a_leader_is_never_done_twice() {
     for engine in [Engine::Raft, Engine::Paxos] {
         Simulation::new(Seats::default)

@@ -192,7 +192,7 @@ fn the_encoding_never_changes() {
 /// Corrupts bytes and then recomputes the checksum, so that the input reaches the decoder's later
 /// checks.
 #[test]
-#[ignore = "search: many random cases"]
+#[ignore = "long: many random cases"]
 fn the_decoder_never_panics() {
     let mut ring: HashRing<String> = ["a", "b", "c"].map(str::to_owned).into_iter().collect();
     ring.insert(Member::new("d").in_zone("z"), "e".to_owned()).unwrap();

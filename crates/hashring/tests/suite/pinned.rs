@@ -116,7 +116,7 @@ fn run(seed: u64) -> u32 {
 }
 
 #[test]
-#[ignore = "search: many random cases"]
+#[ignore = "long: many random cases"]
 fn plans_with_pins_match_their_reports() {
     let plans: u32 = (0..20_000).map(run).sum();
     assert!(plans > 20_000, "{plans}");

@@ -278,7 +278,7 @@ fn balance_holds(count: usize, replicas: u8, skewed: bool) {
 }
 
 #[test]
-#[ignore = "search: many large plans"]
+#[ignore = "long: many large plans"]
 fn balance_holds_from_three_to_a_thousand_nodes() {
     for count in [3, 4, 7, 10, 33, 100, 517, 1000] {
         for replicas in 1..=3 {

@@ -101,7 +101,7 @@ fn replicas_that_must_not_share_a_zone_stay_vacant() {
 /// as there are nodes, and a second plan must change nothing. With enough nodes, the plan must
 /// equal the plan from [`Plan::new`].
 #[test]
-#[ignore = "search: many random cases"]
+#[ignore = "long: many random cases"]
 fn each_slot_has_as_many_replicas_as_possible() {
     let mut short = 0;
     for seed in 0..2_000 {

@@ -196,7 +196,7 @@ proptest! {
     })]
 
     #[test]
-    #[ignore = "gate: many random cases"]
+    #[ignore = "long: many random cases"]
     fn answers_do_not_depend_on_checkpoints(
         steps in vec(step(), 1..40),
     ) {

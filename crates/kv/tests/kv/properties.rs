@@ -406,7 +406,7 @@ proptest! {
     })]
 
     #[test]
-    #[ignore = "gate: many random cases"]
+    #[ignore = "long: many random cases"]
     fn the_store_gives_the_same_answers_as_a_simple_model(
         steps in vec(step(), 1..120),
         cache in prop::sample::select(vec![0, 150, 1 << 20]),

@@ -99,7 +99,7 @@ fn a_removal_changes_neither_an_open_snapshot_nor_readable_revisions() {
 /// If each key was written only once, the store has no old versions of keys. So a compaction only
 /// shortens the history. The history lists the keys that each revision has changed.
 #[test]
-#[ignore = "gate: much data"]
+#[ignore = "long: much data"]
 fn a_store_of_new_keys_removes_its_old_history() {
     let mut store = Replica::new();
     for at in 0..40_000 {

@@ -327,7 +327,7 @@ proptest! {
     })]
 
     #[test]
-    #[ignore = "gate: many random cases"]
+    #[ignore = "long: many random cases"]
     fn every_request_has_one_effect_and_one_answer(steps in vec(step(), 1..400)) {
         run(steps);
     }
@@ -355,7 +355,7 @@ fn entry(slot: u64, client: u128) -> Entry {
 }
 
 #[test]
-#[ignore = "slow: very many clients"]
+#[ignore = "long: very many clients"]
 fn all_replicas_drop_the_same_clients() {
     // Clients send requests in four phases:
     //

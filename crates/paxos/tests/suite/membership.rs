@@ -401,7 +401,7 @@ proptest! {
 
     /// Five replicas with elect quorums and commit quorums of different sizes.
     #[test]
-    #[ignore = "search: many random cases"]
+    #[ignore = "long: many random cases"]
     fn groups_with_any_quorum_sizes_agree_under_random_schedules(
         seed: u64,
         tight: bool,

@@ -8,7 +8,7 @@ use conclave_consensus::{
 use crate::{PAXOS, lease, partitions, recovery, wounds};
 
 #[test]
-#[ignore = "search: a hunt for mutants"]
+#[ignore = "long: a hunt for mutants"]
 fn every_mutant_is_caught_by_random_schedules() {
     are_caught_by_chance(
         PAXOS,

@@ -11,7 +11,7 @@ use conclave_consensus::{
 use crate::PAXOS;
 
 #[test]
-#[ignore = "search: many seeds"]
+#[ignore = "long: many seeds"]
 fn constrained_election_a_replica_that_lacks_chosen_entries_can_lead() {
     let mut longest = 0.0_f64;
     for seed in 0..50 {
@@ -36,7 +36,7 @@ fn constrained_election_a_replica_that_lacks_chosen_entries_can_lead() {
 }
 
 #[test]
-#[ignore = "search: many seeds"]
+#[ignore = "long: many seeds"]
 fn chained_replicas_do_not_take_leadership_from_each_other() {
     let mut longest = 0.0_f64;
     for seed in 0..50 {

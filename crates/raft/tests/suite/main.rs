@@ -3,9 +3,9 @@
 #![allow(clippy::unwrap_used)] // A failed unwrap shows where the test failed.
 
 mod conformance {
-    conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] crate::RAFT }
-    conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] optional crate::RAFT }
-    conclave_consensus::conformance! { [#[ignore = "search: many seeds"]] @own crate::RAFT }
+    conclave_consensus::conformance! { [#[ignore = "long: many seeds"]] crate::RAFT }
+    conclave_consensus::conformance! { [#[ignore = "long: many seeds"]] optional crate::RAFT }
+    conclave_consensus::conformance! { [#[ignore = "long: many seeds"]] @own crate::RAFT }
 }
 mod golden;
 mod lease;

@@ -295,7 +295,7 @@ async fn write_much(running: &Running) {
 }
 
 #[testbed::test]
-#[ignore = "gate: heavy load"]
+#[ignore = "long: heavy load"]
 async fn a_client_that_reads_too_late_learns_the_oldest_available_revision() {
     let running = start(|_| {});
     let mut slow = Stream::of(&running).await;
@@ -327,7 +327,7 @@ async fn a_client_that_reads_too_late_learns_the_oldest_available_revision() {
 }
 
 #[testbed::test]
-#[ignore = "gate: heavy load"]
+#[ignore = "long: heavy load"]
 async fn a_slow_client_delays_no_other_and_misses_no_event() {
     let running = start(|_| {});
     let mut slow = Stream::of(&running).await;

@@ -94,7 +94,7 @@ fn left_after_damage(mut world: World, count: usize, is_fatal: bool) -> Result<u
 }
 
 #[test]
-#[ignore = "gate: long simulations"]
+#[ignore = "long: long simulations"]
 fn a_damaged_replica_is_rebuilt_only_while_most_are_healthy() {
     for is_fatal in [false, true] {
         assert_eq!(left_after_damage(World::on_three_nodes(), 1, is_fatal), Ok(0));

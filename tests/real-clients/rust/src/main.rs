@@ -1,5 +1,5 @@
 //! Does one task with the crate `etcd-client`, and never tries again.
-//! `tests/tests/real/clients/tasks.rs` describes the tasks, the variables and the output.
+//! `tests/tests/long/real/clients/tasks.rs` describes the tasks, the variables and the output.
 
 #![forbid(unsafe_code)]
 

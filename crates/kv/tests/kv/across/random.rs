@@ -456,7 +456,7 @@ fn run(seed: u64) -> usize {
 }
 
 #[test]
-#[ignore = "gate: many random cases"]
+#[ignore = "long: many random cases"]
 fn random_transactions_are_strictly_serializable() {
     let committed: usize = (0..200).map(run).sum();
     assert!(committed > 1_000, "only {committed} transactions were committed");

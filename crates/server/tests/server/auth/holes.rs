@@ -177,7 +177,7 @@ async fn a_long_name_does_not_fill_the_log() {
 
 /// CVE-2023-44487: a client could stop a server by endlessly opening and cancelling requests.
 #[testbed::test]
-#[ignore = "gate: heavy load"]
+#[ignore = "long: heavy load"]
 async fn a_flood_of_cancelled_requests_does_not_block_other_clients() {
     const CANCELLED: u32 = 200_000;
     let running = start(|_| {});

@@ -176,7 +176,7 @@ async fn refusal(running: &Running, path: &'static str, user: &str) -> Option<St
 }
 
 #[testbed::test]
-#[ignore = "gate: tries every method with every kind of user"]
+#[ignore = "long: tries every method with every kind of user"]
 async fn every_method_accepts_exactly_the_users_with_its_permission() {
     let users = ["nobody"].into_iter().chain(USERS.map(|(user, _)| user));
     let users: Vec<_> = users.chain(["all-reader", "root"]).collect();

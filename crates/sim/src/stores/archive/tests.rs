@@ -10,7 +10,7 @@ fn short(seed: u64, teams: u32) -> Run {
 }
 
 #[test]
-#[ignore = "slow: long simulations"]
+#[ignore = "long: long simulations"]
 fn restores_are_prefixes_and_keep_the_sum_despite_faults() {
     let (mut total, mut moves, mut purges) = (ArchiveCounters::default(), 0, 0);
     for run in [short(25, 1), short(26, 1), short(20, 0)] {
@@ -23,7 +23,7 @@ fn restores_are_prefixes_and_keep_the_sum_despite_faults() {
 }
 
 #[test]
-#[ignore = "slow: long simulations"]
+#[ignore = "long: long simulations"]
 fn the_checks_notice_separate_restores_and_a_missing_end() {
     let run = Run { calm: true, duration: 10 * SECOND, ..short(4, 1) };
     let mut world = World::new(&run, Some(Archiving::new(&run))).unwrap();

@@ -114,7 +114,7 @@ fn open_without_reserve(elements: &[Element]) -> (Wal, usize) {
 }
 
 #[test]
-#[ignore = "slow: much data"]
+#[ignore = "long: much data"]
 fn a_cut_makes_room_on_a_full_disk() {
     let (log, held) = open_without_reserve(&workload(3_000).elements());
     let cut = (GROUP, vec![LogOp::CutBelow(Slot(held as u64))]);
@@ -126,7 +126,7 @@ fn a_cut_makes_room_on_a_full_disk() {
 }
 
 #[test]
-#[ignore = "slow: much data"]
+#[ignore = "long: much data"]
 fn a_cut_makes_room_for_an_element_that_waits() {
     let elements = workload(3_000).elements();
     let (log, mut held) = open_without_reserve(&elements);
