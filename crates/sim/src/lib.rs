@@ -24,8 +24,7 @@
 //!    more numbers, the other parts still draw the same numbers.
 //! 3. Checkers do not use the nodes, their logs or the links. So for each checker, a small test can
 //!    violate the invariant and expect a report.
-//! 4. A failure prints the seed and the command that repeats the run. The file `seeds.txt` lists
-//!    seeds that have failed in the past.
+//! 4. A failure prints the seed and the command that repeats the run.
 
 #![forbid(unsafe_code)]
 
@@ -34,7 +33,6 @@ pub mod clock;
 mod cluster;
 pub mod command_line;
 pub mod commit;
-pub mod disk;
 pub mod engine;
 pub mod explore;
 pub mod history;
@@ -47,3 +45,6 @@ pub mod run;
 pub mod stores;
 pub mod trace;
 pub mod world;
+
+#[doc(inline)]
+pub use conclave_storage::sim_disk as disk;

@@ -188,6 +188,24 @@ fn thesis_4_2_2_a_learner_with_a_leader_ignores_a_candidate_of_an_earlier_term()
     assert_eq!(cluster.nodes[&replica(4)].core.as_ref().unwrap().next_deadline(), None);
 }
 
+/// Replica 3 has missed the removal of replica 4, and asks it for a vote. Replica 4 has the longer
+/// log. Unlike a learner, it can never become a voter, so no election needs it.
+#[test]
+fn thesis_4_2_2_a_removed_replica_runs_for_no_election_although_a_candidate_asks_it() {
+    let mut cluster = led_by_one(RAFT, 4);
+    cluster.isolate(replica(3));
+    cluster.reconfigure(replica(1), &[Change::Remove(replica(4))]).unwrap();
+    cluster.run(HEARTBEAT * 3);
+    assert!(cluster.status(replica(4)).config.has_removed(replica(4)));
+    cluster.isolate(replica(4));
+    cluster.cut.remove(&(replica(3), replica(4)));
+    let from = cluster.transcript.len();
+    cluster.run(ELECTION * 6);
+    let has_sent = |what| cluster.transcript[from..].iter().any(|line| line.starts_with(what));
+    assert!(has_sent("4→3 pre-vote-reply"), "replica 3 has asked");
+    assert!(!has_sent("4→1 pre-vote "));
+}
+
 #[test]
 fn thesis_4_2_2_a_removed_leader_takes_no_proposals() {
     let mut cluster = led_by_one(RAFT, 3);

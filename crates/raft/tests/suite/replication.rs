@@ -1,9 +1,10 @@
-//! Tests batches, pipelined messages, and which entries a log keeps after a snapshot.
+//! Tests batches, pipelined messages, followers that need old entries, and which entries a log
+//! keeps after a snapshot.
 
 use bytes::Bytes;
 use conclave_consensus::{
     Ballot, Input, NodeId, Proposal, ProposalId, Settings, Slot, SnapshotMeta,
-    cluster::{Cluster, replica},
+    cluster::{Cluster, HEARTBEAT, replica},
 };
 
 use crate::{RAFT, logs};
@@ -61,6 +62,53 @@ fn a_commit_is_reported_at_once_and_together_with_new_entries() {
     let lines = cluster.transcript[from..].join("\n");
     assert_eq!(lines.matches("commit 3 [4/1]").count(), 2, "{lines}");
     assert_eq!(lines.matches("append t1").count(), 2, "{lines}");
+}
+
+/// Settings with which a leader drops each committed entry from its memory.
+fn without_cache() -> Settings {
+    Settings { cache_kept_bytes: 0, cache_bytes_max: 1, ..Settings::default() }
+}
+
+/// All messages in flight to replica 3 are lost, and the leader may send it no further entries. An
+/// empty `Append` would reveal the loss, but it needs the term of an entry that has left the cache.
+#[test]
+fn lost_entries_are_resent_after_they_have_left_the_cache() {
+    let settings = Settings { inflight_messages_max: 2, ..without_cache() };
+    let mut cluster = Cluster::with(RAFT, 3, 0, 1, settings);
+    cluster.elect_this(replica(1));
+    cluster.isolate(replica(3));
+    for _ in 0..5 {
+        cluster.propose(replica(1), 1).unwrap();
+        cluster.run_until_idle();
+    }
+    cluster.cut.clear();
+    cluster.run(HEARTBEAT * 3);
+    assert_eq!(cluster.nodes[&replica(3)].delivered, Slot(6));
+}
+
+/// The log of replica 3 ends right before the leader's log begins. The leader no longer knows the
+/// term of that slot, so it cannot send an `Append`. If it offered a snapshot of that slot, replica
+/// 3 would answer that it needs none, and both would repeat these messages forever.
+#[test]
+fn a_follower_gets_a_snapshot_if_the_leader_forgot_the_term_of_its_last_entry() {
+    let settings =
+        Settings { compaction_margin_entries: 2, compaction_lag_entries_max: 2, ..without_cache() };
+    let mut cluster = Cluster::with(RAFT, 3, 0, 1, settings);
+    cluster.elect_this(replica(1));
+    cluster.propose(replica(1), 5).unwrap();
+    cluster.run_until_idle();
+    cluster.isolate(replica(3));
+    cluster.propose(replica(1), 2).unwrap();
+    cluster.run_until_idle();
+    cluster.checkpoint(replica(1));
+    cluster.run_until_idle();
+    assert_eq!(cluster.status(replica(3)).committed, Slot(6));
+    assert_eq!(cluster.nodes[&replica(1)].disk.first, Slot(7));
+    cluster.cut.clear();
+    cluster.run(HEARTBEAT * 3);
+    assert!(cluster.fetch(replica(3)));
+    cluster.run(HEARTBEAT);
+    assert_eq!(cluster.nodes[&replica(3)].delivered, Slot(8));
 }
 
 #[test]

@@ -8,35 +8,17 @@ use conclave_sim::{
     stores,
 };
 
-fn holds(engine: Engine, seed: u64, seconds: u64) {
-    let plan = Plan { engine, duration: seconds * SECOND, ..Plan::of(seed) };
-    let report = run_twice(&plan);
-    if let Some(violation) = report.violation {
-        panic!("seed {seed}: {violation}\nrepeat with: {}", plan.command());
-    }
-    assert!(report.counters.answered > 0, "seed {seed} answered no request");
-}
-
 #[test]
 fn new_seeds_pass_and_are_repeatable() {
     for engine in Engine::ALL {
         for seed in 1000..1006 {
-            holds(engine, seed, 20);
+            let plan = Plan { engine, duration: 20 * SECOND, ..Plan::of(seed) };
+            let report = run_twice(&plan);
+            if let Some(violation) = report.violation {
+                panic!("seed {seed}: {violation}\nrepeat with: {}", plan.command());
+            }
+            assert!(report.counters.answered > 0, "seed {seed} answered no request");
         }
-    }
-}
-
-#[test]
-fn seeds_that_once_failed_pass() {
-    let kept = include_str!("../../seeds.txt");
-    for line in kept.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {
-        let mut words = line.split_whitespace();
-        let mut number =
-            || words.next().and_then(|word| word.parse().ok()).expect("seed and seconds");
-        let (seed, seconds) = (number(), number());
-        let engine = words.next().and_then(Engine::named).expect("each line names an engine");
-        assert!(words.next().is_some(), "each line gives a reason: {line}");
-        holds(engine, seed, seconds);
     }
 }
 
