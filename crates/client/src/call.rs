@@ -43,6 +43,9 @@ use crate::{
 /// The metadata key of a request's id.
 const REQUEST_ID: &str = "conclave-request-id";
 
+/// A login gets the time of this many attempts. By default, that is 30 s.
+const ATTEMPTS_PER_LOGIN: u32 = 10;
+
 /// The rule for repeating a request whose outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
@@ -316,7 +319,7 @@ impl Shared {
     /// # Errors
     /// The reason why there is no token.
     pub(crate) async fn token(&self, deadline: Instant) -> Result<Token, Error> {
-        if let Some(token) = self.login.known_token().await {
+        if let Some(token) = self.login.known_token() {
             return Ok(token);
         }
         // Get the token with a dummy request that is never sent. `attempts` adds the token to the
@@ -332,13 +335,29 @@ impl Shared {
         })
     }
 
-    /// The time of an attempt after `timeouts` attempts without an answer. If no endpoint answers
-    /// in time, the work itself may be long, such as a login on a busy server. With a fixed time,
-    /// such a request could never succeed.
-    pub(crate) fn attempt_time(&self, timeouts: usize) -> Duration {
-        const DOUBLINGS_MAX: usize = 2;
-        let doublings = (timeouts / self.ways.len()).min(DOUBLINGS_MAX);
-        self.config.attempt_timeout.saturating_mul(1 << doublings)
+    /// Adds the store's name and the user's token to a request. Without a token, waits for a login
+    /// for the time of one attempt.
+    ///
+    /// The token can come from an earlier attempt's login at another endpoint. That endpoint is
+    /// known to answer, so `attempt` then moves there.
+    ///
+    /// # Errors
+    /// Why there is no token. The request must then not be sent.
+    pub(crate) async fn sign<T>(
+        &self,
+        login: &Login,
+        attempt: &mut Attempt,
+        request: &mut Request<T>,
+    ) -> Result<Token, Status> {
+        let patience = self.config.attempt_timeout;
+        let waiting = login.wait_for_token(attempt, patience.saturating_mul(ATTEMPTS_PER_LOGIN));
+        let (endpoint, token) = timeout(patience, waiting).await.map_err(|_| no_answer())??;
+        if endpoint != attempt.endpoint {
+            self.endpoints.lock().prefer(endpoint);
+            *attempt = Attempt { way: self.ways[endpoint].clone(), endpoint, asked: Moment::now() };
+        }
+        login.sign(request, &token);
+        Ok(token)
     }
 
     async fn attempts<Q, A, F, C>(
@@ -356,21 +375,14 @@ impl Shared {
     {
         let began = Instant::now();
         let mut progress = Progress { repeat, unknown: false, last: None };
-        let (mut renewals, mut timeouts) = (0, 0);
+        let mut renewals = 0;
         loop {
-            let Some(attempt) = self.attempt(Some(deadline)).await else {
+            let Some(mut attempt) = self.attempt(Some(deadline)).await else {
                 return Err(progress.give_up(began.elapsed()));
             };
-            let attempt_end = Instant::now() + self.attempt_time(timeouts);
-            let mut time_out = || {
-                timeouts += 1;
-                no_answer()
-            };
-            let until = if may_repeat { deadline.min(attempt_end) } else { deadline };
             let mut request = request();
-            let sign = login.sign(&attempt.way, &mut request);
-            let signed = timeout_at(deadline.min(attempt_end), sign).await;
-            let token = match signed.unwrap_or_else(|_| Err(time_out())) {
+            let signed = timeout_at(deadline, self.sign(login, &mut attempt, &mut request)).await;
+            let token = match signed.unwrap_or_else(|_| Err(no_answer())) {
                 Ok(token) => token,
                 Err(status) => {
                     if let Verdict::Final(error) = judge(&status) {
@@ -380,20 +392,22 @@ impl Shared {
                     continue;
                 }
             };
+            let attempt_end = Instant::now() + self.config.attempt_timeout;
+            let until = if may_repeat { deadline.min(attempt_end) } else { deadline };
             let status = match timeout_at(until, call(attempt.way.clone(), request)).await {
                 Ok(Ok(answer)) => {
                     self.answered(&attempt);
                     return Ok(answer.into_inner());
                 }
                 Ok(Err(status)) => status,
-                Err(_) => time_out(),
+                Err(_) => no_answer(),
             };
             if renewals < RENEWALS_MAX && login.is_refusal(status.message()) {
                 // The server refused the token, so the request had no effect. Repeat it with a new
                 // token.
                 renewals += 1;
                 self.answered(&attempt);
-                login.renew(&token).await;
+                login.renew(&token);
                 continue;
             }
             match judge(&status) {
@@ -512,8 +526,6 @@ pub(crate) fn demanding_leader<Q>(mut request: Request<Q>) -> Request<Q> {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
-
     use super::*;
 
     fn given_up(repeat: Repeat, unknown: bool) -> Error {
@@ -532,23 +544,6 @@ mod tests {
         assert_eq!(why().unwrap(), "127.0.0.1:0: etcdserver: no leader");
         shared.answered(&attempt);
         assert_eq!(why(), None);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_request_gets_more_time_after_all_servers_were_too_slow() {
-        let client = crate::Client::connect(["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
-        let starts = async |needed: u64| {
-            let (began, starts) = (Instant::now(), Mutex::new(Vec::new()));
-            let call = |_, _| {
-                starts.lock().push(began.elapsed().as_secs());
-                sleep(Duration::from_secs(needed)).map(|()| Ok(Response::new(())))
-            };
-            let deadline = began + Duration::from_secs(60);
-            let answer = client.shared.unsigned(deadline, Repeat::Read, &(), call).await;
-            (answer.is_ok(), starts.into_inner())
-        };
-        assert_eq!(starts(5).await, (true, vec![0, 3, 6]));
-        assert_eq!(starts(99).await, (false, vec![0, 3, 6, 12, 18, 30, 42, 54]));
     }
 
     #[test]

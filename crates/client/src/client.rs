@@ -165,6 +165,15 @@ impl Client {
         Self { shared: self.shared.of_user(user), ..self.clone() }
     }
 
+    /// Returns a new handle with the store, the user and the current token of `other`. It uses the
+    /// connections of this handle, and logs in only if `other` has no token or a server refuses it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_login_of(&self, other: &Self) -> Self {
+        let shared = self.shared.with_login(other.shared.login.duplicate());
+        Self { shared, timeout: self.timeout, reads: self.reads.elsewhere() }
+    }
+
     /// Returns a new handle that sends all its requests to this store of the cluster. The new
     /// handle uses the connections of this handle. Each store has its own keys, revisions, leases
     /// and users. If a handle names no store, the host name of the endpoint can select one. If

@@ -56,9 +56,10 @@ pub struct Config {
     /// [`Client::with_timeout`](crate::Client::with_timeout).
     pub request_timeout: Duration,
     /// Maximum time of one attempt, if the request can be repeated. After that, the client tries
-    /// another endpoint. Within one request or watch, the time doubles after as many timeouts as
-    /// there are endpoints, up to four times this value, if the request has that much time left.
-    /// Default 3 s.
+    /// another endpoint. Default 3 s.
+    ///
+    /// An attempt without a token first waits this long for a login. The login itself continues for
+    /// up to ten times this value, and serves the later attempts.
     pub attempt_timeout: Duration,
     /// Maximum time to open a connection. Default 1 s.
     pub connect_timeout: Duration,

@@ -187,7 +187,7 @@ async fn run_over_all(
         match by {
             Some(by) if renewals < RENEWALS_MAX && stores[by].shared.login.is_refusal(&message) => {
                 renewals += 1;
-                stores[by].shared.login.renew(&tokens[by]).await;
+                stores[by].shared.login.renew(&tokens[by]);
             }
             _ => return Err(MultiTxnError::Refused { store, why }),
         }

@@ -6,6 +6,7 @@
 mod client;
 mod commands;
 mod harness;
+mod logins;
 mod node;
 mod released;
 mod stores;

@@ -130,7 +130,5 @@ async fn ask(client: &Client, lease: LeaseId) -> Result<(Moment, Duration), crat
         let answer = answer.ok_or_else(|| Status::unavailable("a renewal was not answered"))?;
         Ok(Response::new((sent, seconds_of(answer.ttl))))
     };
-    // A longer request would get longer attempts, and the lease would have fewer chances.
-    let timeout = client.timeout.min(client.config().attempt_timeout.saturating_mul(2));
-    client.shared.unary(timeout, Repeat::Same, &request, call).await
+    client.shared.unary(client.timeout, Repeat::Same, &request, call).await
 }

@@ -203,7 +203,6 @@ impl Client {
             request: watch.request,
             resume,
             open: None,
-            timeouts: 0,
             established: None,
             ended: None,
         }
@@ -227,8 +226,6 @@ pub struct Watcher {
     request: WatchCreateRequest,
     resume: Resume,
     open: Option<Open>,
-    /// The number of attempts that ran out of time since the last confirmed stream.
-    timeouts: usize,
     established: Option<Revision>,
     ended: Option<WatchError>,
 }
@@ -314,13 +311,12 @@ impl Watcher {
             self.open_stream().await?;
             return Ok(None);
         };
-        let patience = self.client.shared.attempt_time(self.timeouts);
+        let patience = self.client.shared.config.attempt_timeout;
         let message = if self.resume.is_created() {
             open.responses.message().await
         } else {
             let created = timeout(patience, open.responses.message()).await;
             created.unwrap_or_else(|_| {
-                self.timeouts += 1;
                 Err(Status::deadline_exceeded("the watch was not created in time"))
             })
         };
@@ -332,7 +328,7 @@ impl Watcher {
             }
             Err(status) => {
                 if self.client.shared.login.is_refusal(status.message()) {
-                    self.log_in_again(status.message()).await;
+                    self.log_in_again(status.message());
                 } else {
                     self.end_if_final(&status)?;
                     self.reopen(status.message());
@@ -344,7 +340,6 @@ impl Watcher {
             Step::Created(revision) => {
                 self.client.shared.answered(&open.attempt);
                 self.established.get_or_insert(revision);
-                self.timeouts = 0;
             }
             Step::Batch(batch) => return Ok(Some(batch)),
             Step::Nothing => {}
@@ -352,7 +347,7 @@ impl Watcher {
             Step::End(WatchError::Canceled { reason })
                 if self.client.shared.login.is_refusal(&reason) =>
             {
-                self.log_in_again(&reason).await;
+                self.log_in_again(&reason);
             }
             Step::End(error) => return Err(self.end(error)),
         }
@@ -361,7 +356,7 @@ impl Watcher {
 
     async fn open_stream(&mut self) -> Result<(), WatchError> {
         let shared = &self.client.shared;
-        let Some(attempt) = shared.attempt(None).await else { return Ok(()) };
+        let Some(mut attempt) = shared.attempt(None).await else { return Ok(()) };
         let request =
             WatchCreateRequest { start_revision: self.resume.open(), ..self.request.clone() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
@@ -370,24 +365,21 @@ impl Watcher {
         let (_requests, dropped) = oneshot::channel();
         let requests =
             stream::iter([request]).chain(stream::once(dropped).filter_map(|end| ready(end.ok())));
-        let mut service = WatchClient::new(attempt.way.clone())
-            .max_decoding_message_size(shared.config.answer_bytes_max);
         let mut requests = demanding_leader(Request::new(requests));
-        let opened = timeout(shared.attempt_time(self.timeouts), async {
-            let token = shared.login.sign(&attempt.way, &mut requests).await?;
-            match service.watch(requests).await {
-                Err(status) if shared.login.is_refusal(status.message()) => {
-                    shared.login.renew(&token).await;
+        let opened = async {
+            let token = shared.sign(&shared.login, &mut attempt, &mut requests).await?;
+            let mut service = WatchClient::new(attempt.way.clone())
+                .max_decoding_message_size(shared.config.answer_bytes_max);
+            match timeout(shared.config.attempt_timeout, service.watch(requests)).await {
+                Ok(Err(status)) if shared.login.is_refusal(status.message()) => {
+                    shared.login.renew(&token);
                     Ok(None)
                 }
-                opened => Ok(Some((opened?, token))),
+                Ok(opened) => Ok(Some((opened?, token))),
+                Err(_) => Err(Status::deadline_exceeded("the stream was not opened in time")),
             }
-        });
-        let opened = opened.await.unwrap_or_else(|_| {
-            self.timeouts += 1;
-            Err(Status::deadline_exceeded("the stream was not opened in time"))
-        });
-        match opened {
+        };
+        match opened.await {
             Ok(Some((response, token))) => {
                 self.open =
                     Some(Open { responses: response.into_inner(), attempt, token, _requests });
@@ -413,15 +405,12 @@ impl Watcher {
         }
     }
 
-    /// Closes the stream and then renews the user's token, which the server has refused. The stream
-    /// is closed first, so that it is not used again if the caller drops the future during the
-    /// renewal.
-    async fn log_in_again(&mut self, why: &str) {
-        let token = self.open.as_ref().map(|open| open.token.clone());
-        self.reopen(why);
-        if let Some(token) = token {
-            self.client.shared.login.renew(&token).await;
+    /// Closes the stream, and forgets the user's token, which the server has refused.
+    fn log_in_again(&mut self, why: &str) {
+        if let Some(open) = &self.open {
+            self.client.shared.login.renew(&open.token);
         }
+        self.reopen(why);
     }
 
     fn reopen(&mut self, why: &str) {

@@ -6,7 +6,6 @@
 mod multi_txn;
 mod request_ids;
 mod sessions;
-mod slow;
 mod spawned;
 mod unreachable;
 mod unread;
