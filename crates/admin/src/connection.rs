@@ -13,6 +13,7 @@ use conclave_platform::task::Runtime;
 use crate::{
     Failure,
     arguments::{Arguments, Flag, UsageError},
+    members::MEMBER_TIMEOUT,
 };
 
 /// The flags of all commands that connect to a cluster. Such a command must not use these names for
@@ -141,16 +142,20 @@ impl Connection {
         &self.endpoints
     }
 
-    /// The endpoints for a message, without a part `user:password@`.
+    /// The endpoints for a message.
     pub(crate) fn shown(&self) -> String {
-        let addresses = self.endpoints.iter().filter_map(|url| url.rsplit('@').next());
-        Vec::from_iter(addresses).join(",")
+        Vec::from_iter(self.endpoints.iter().map(|url| without_secrets(url))).join(",")
     }
 
     /// The same connection to this store, whatever `--store` says.
     #[must_use]
     pub fn in_store(self, name: &str) -> Self {
         Self { store: Some(name.to_owned()), ..self }
+    }
+
+    /// The same connection without a login. A certificate can still name a user.
+    pub(crate) fn without_user(&self) -> Self {
+        Self { user: None, ..self.clone() }
     }
 
     /// A client that uses any of the endpoints.
@@ -171,13 +176,7 @@ impl Connection {
         endpoints: Vec<String>,
         request_timeout: Duration,
     ) -> Result<Client, Failure> {
-        crate::progress::expect_answers(self);
-        let defaults = Config::of(endpoints);
-        // Give each member at least a third of `request_timeout` to answer.
-        let attempt_timeout = defaults.attempt_timeout.max(request_timeout / 3);
-        let answer_bytes_max = self.answer_bytes_max.unwrap_or(defaults.answer_bytes_max);
-        let config = Config { request_timeout, attempt_timeout, answer_bytes_max, ..defaults };
-        let mut client = Client::secured(config, &self.tls)?;
+        let mut client = self.bare_client(endpoints, request_timeout)?;
         if let Some(store) = &self.store {
             client = client.in_store(store)?;
         }
@@ -190,6 +189,41 @@ impl Connection {
         }
         Ok(client)
     }
+
+    /// A client for the URLs of one member. It uses the token of `client`, because a login on a
+    /// busy cluster can need more than [`MEMBER_TIMEOUT`].
+    ///
+    /// # Errors
+    /// Fails if a URL or a file is invalid.
+    pub async fn member_client(
+        &self,
+        client: &Client,
+        urls: Vec<String>,
+    ) -> Result<Client, Failure> {
+        let member = self.bare_client(urls, MEMBER_TIMEOUT)?.with_login_of(client);
+        member.find_endpoint().await;
+        Ok(member)
+    }
+
+    /// A client without a store and a user.
+    fn bare_client(
+        &self,
+        endpoints: Vec<String>,
+        request_timeout: Duration,
+    ) -> Result<Client, Failure> {
+        crate::progress::expect_answers(self);
+        let defaults = Config::of(endpoints);
+        // Give each member at least a third of `request_timeout` to answer.
+        let attempt_timeout = defaults.attempt_timeout.max(request_timeout / 3);
+        let answer_bytes_max = self.answer_bytes_max.unwrap_or(defaults.answer_bytes_max);
+        let config = Config { request_timeout, attempt_timeout, answer_bytes_max, ..defaults };
+        Ok(Client::secured(config, &self.tls)?)
+    }
+}
+
+/// An endpoint without a part `user:password@`.
+pub(crate) fn without_secrets(url: &str) -> &str {
+    url.rsplit_once('@').map_or(url, |(_, address)| address)
 }
 
 /// Runs the asynchronous part of a command on this thread.

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::alarm_request::AlarmAction;
+use conclave_api::etcdserverpb::auth_client::AuthClient;
 use conclave_api::etcdserverpb::cluster_client::ClusterClient;
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use conclave_api::etcdserverpb::{
-    self as pb, AlarmRequest, AlarmType, MemberListRequest, StatusRequest, StatusResponse,
+    self as pb, AlarmRequest, AlarmType, AuthStatusRequest, MemberListRequest, StatusRequest,
+    StatusResponse,
 };
 use conclave_client::{Client, Error};
 use futures::future::{join, join_all};
@@ -18,11 +20,14 @@ use tonic::metadata::MetadataMap;
 use tonic::metadata::MetadataValue;
 use tonic::{Response, Status};
 
-use crate::{Failure, connection::Connection, output::first_cause};
+use crate::connection::{Connection, without_secrets};
+use crate::{Failure, output::first_cause};
 use conclave_api::metadata::{FEATURE_LEVEL_HEADER, VERSION_HEADER};
 
 /// Maximum time to wait for one member. The command asks all members at the same time.
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+
+const NO_LEADER: &str = "there is no leader";
 
 /// A cluster, as its members describe it.
 pub struct Cluster {
@@ -110,10 +115,10 @@ pub async fn find(connection: &Connection) -> Result<Cluster, Failure> {
     let cluster_id = list.header.as_ref().map_or(0, |header| header.cluster_id);
     // The servers sort members by id. Sort by name instead, which is easier for people to read.
     list.members.sort_by(|left, right| left.name.cmp(&right.name));
-    let answers = join_all(list.members.iter().map(|member| ask_member(connection, member)));
-    let (mut answers, alarms) = join(answers, alarms(&client)).await;
+    let answers = list.members.iter().map(|member| ask_member(connection, &client, member));
+    let (mut answers, alarms) = join(join_all(answers), alarms(&client)).await;
     if answers.iter().any(Result::is_err) {
-        ask_endpoints(connection, &list.members, &mut answers).await;
+        ask_endpoints(connection, &client, &list.members, &mut answers).await;
     }
     for answer in &mut answers {
         let header = answer.as_ref().ok().and_then(|(_, status)| status.header.as_ref());
@@ -149,22 +154,58 @@ pub async fn find(connection: &Connection) -> Result<Cluster, Failure> {
 }
 
 /// Says what can keep a cluster from answering. Empty if its members report nothing.
+///
+/// This function never logs in. A login needs a quorum, and would delay the command's own login.
 pub(crate) async fn faults(connection: &Connection) -> Vec<String> {
+    let connection = &connection.without_user();
     let members = match find(connection).await {
         Ok(cluster) => cluster.members,
         Err(error) if error.downcast_ref().is_some_and(Error::is_transient) => {
             return vec![format!("no member answers at {}", connection.shown())];
         }
-        Err(_) => return Vec::new(),
+        Err(_) => return faults_of_endpoints(connection).await,
     };
     let silent = members.iter().filter(|member| member.state.is_none());
     let mut faults = Vec::from_iter(
         silent.map(|member| format!("{} does not answer", member.shown_name().escape_debug())),
     );
     if members.iter().flat_map(|member| &member.state).all(|state| state.leader.is_none()) {
-        faults.push("there is no leader".to_owned());
+        faults.push(NO_LEADER.to_owned());
     }
     faults
+}
+
+/// The faults of a cluster that shows its members only to its users.
+async fn faults_of_endpoints(connection: &Connection) -> Vec<String> {
+    let endpoints = connection.endpoints();
+    let answers = join_all(endpoints.iter().map(|url| knows_leader(connection, url))).await;
+    let silent = endpoints.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
+    let mut faults =
+        Vec::from_iter(silent.map(|(url, _)| format!("{} does not answer", without_secrets(url))));
+    if answers.contains(&Some(false)) && !answers.contains(&Some(true)) {
+        faults.push(NO_LEADER.to_owned());
+    }
+    faults
+}
+
+/// Whether the member at `url` knows a leader. `None` if it does not answer. A member checks the
+/// metadata `hasleader` of this call before it asks for a user.
+async fn knows_leader(connection: &Connection, url: &str) -> Option<bool> {
+    let client = connection.client_of(vec![url.to_owned()], MEMBER_TIMEOUT).await.ok()?;
+    let answer = client.ask(AuthStatusRequest {}, |channel, mut request| async move {
+        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+        match AuthClient::new(channel).auth_status(request).await {
+            Err(status) if status.message() == EtcdError::NoLeader.text() => {
+                Ok(Response::new(false))
+            }
+            answer => answer.map(|_| Response::new(true)),
+        }
+    });
+    match answer.await {
+        Ok(knows) => Some(knows),
+        Err(error) if error.is_transient() => None,
+        Err(_) => Some(true),
+    }
 }
 
 /// Groups the endpoints that answer by their cluster. Returns the id and the endpoints of each
@@ -202,11 +243,15 @@ fn stale<T>(mut request: tonic::Request<T>) -> tonic::Request<T> {
 }
 
 /// Asks a member for its status, at the URLs that the member advertises.
-async fn ask_member(connection: &Connection, member: &pb::Member) -> Result<Answer, String> {
+async fn ask_member(
+    connection: &Connection,
+    client: &Client,
+    member: &pb::Member,
+) -> Result<Answer, String> {
     if member.client_ur_ls.is_empty() {
         return Err("has not started yet".to_owned());
     }
-    let answer = status(connection, member.client_ur_ls.clone()).await?;
+    let answer = status(connection, client, member.client_ur_ls.clone()).await?;
     match answer.1.header.as_ref().map(|header| header.member_id) {
         Some(id) if id != member.id => Err(format!(
             "another member, {id:x}, answers at its client URLs: correct its \
@@ -221,11 +266,12 @@ async fn ask_member(connection: &Connection, member: &pb::Member) -> Result<Answ
 /// cluster's network.
 async fn ask_endpoints(
     connection: &Connection,
+    client: &Client,
     members: &[pb::Member],
     answers: &mut [Result<Answer, String>],
 ) {
     let endpoints = connection.endpoints().iter();
-    let found = join_all(endpoints.map(|url| status(connection, vec![url.clone()]))).await;
+    let found = join_all(endpoints.map(|url| status(connection, client, vec![url.clone()]))).await;
     for answer in found.into_iter().flatten() {
         let id = answer.1.header.as_ref().map(|header| header.member_id);
         let at = members.iter().position(|member| Some(member.id) == id);
@@ -235,10 +281,14 @@ async fn ask_endpoints(
     }
 }
 
-async fn status(connection: &Connection, urls: Vec<String>) -> Result<Answer, String> {
+async fn status(
+    connection: &Connection,
+    client: &Client,
+    urls: Vec<String>,
+) -> Result<Answer, String> {
     let ask = async {
-        let client = connection.client_of(urls, MEMBER_TIMEOUT).await?;
-        Ok::<_, Failure>(ask_status_with(&client, stale).await?)
+        let member = connection.member_client(client, urls).await?;
+        Ok::<_, Failure>(ask_status_with(&member, stale).await?)
     };
     ask.await.map_err(|error| first_cause(&*error))
 }

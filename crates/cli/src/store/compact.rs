@@ -13,7 +13,7 @@ use conclave_admin::{
     advice::advise,
     arguments::{Arguments, Flag, UsageError},
     connection::{Connection, block_on},
-    members::{self, MEMBER_TIMEOUT, Member, Role},
+    members::{self, Member, Role},
     output::{Format, bytes, table},
     progress::Progress,
 };
@@ -241,7 +241,7 @@ impl Store {
         let call =
             |way, request| async move { MaintenanceClient::new(way).defragment(request).await };
         let ask = async |urls: Vec<String>| {
-            let Ok(client) = self.connection.client_of(urls, MEMBER_TIMEOUT).await else {
+            let Ok(client) = self.connection.member_client(&self.client, urls).await else {
                 return false;
             };
             client.ask(DefragmentRequest {}, call).await.is_ok()

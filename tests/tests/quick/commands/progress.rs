@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use conclave_api::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient};
 use conclave_client::{Client, Config, Tls};
+use conclave_tests::secured::require_users;
+use testbed::{Speed, Work, set_speed};
 use tokio::time::sleep;
 
 use crate::commands::cluster::{Cluster, conclave, start};
+use crate::commands::metrics::metrics;
 use crate::commands::store::shown;
 
 const REWIND: &str = "archive rewind --store=shop --revision=15";
@@ -15,7 +18,7 @@ const REWIND: &str = "archive rewind --store=shop --revision=15";
 #[testbed::test]
 async fn a_save_that_waits_for_the_member_says_so() {
     let directory = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster = Cluster::advertised(1, |_| {}).await;
     let (file, endpoint) = (directory.path().join("saved.db"), cluster.endpoint(0));
     let line = format!("snapshot save {} --json --endpoints={endpoint}", file.display());
     let short = conclave(&line).await;
@@ -44,7 +47,7 @@ async fn a_save_that_waits_for_the_member_says_so() {
 
 #[testbed::test]
 async fn each_command_says_why_it_waits_for_a_cluster_without_a_quorum() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
+    let mut cluster = Cluster::advertised(3, |_| {}).await;
     let at = cluster.endpoint(0);
     let watch = start(&format!("watch key --endpoints={at}"));
     sleep(Duration::from_secs(9)).await;
@@ -68,11 +71,63 @@ async fn each_command_says_why_it_waits_for_a_cluster_without_a_quorum() {
     cluster.shutdown().await;
 }
 
+/// Starts a cluster with the user `root`, whose password is `secret`.
+async fn with_users(count: usize) -> Cluster {
+    let cluster = Cluster::advertised(count, |config| config.bcrypt_cost = 4).await;
+    require_users(&Client::connect([cluster.endpoint(0)]).unwrap(), "secret", &[]).await.unwrap();
+    cluster
+}
+
+/// The number of logins that have begun at a member.
+async fn logins(cluster: &Cluster, member: usize) -> u32 {
+    let series = r#"grpc_server_started_total{grpc_method="Authenticate""#;
+    let text = metrics(cluster, member).await;
+    let line = text.lines().find(|line| line.starts_with(series));
+    line.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse().unwrap())
+}
+
+#[testbed::test]
+async fn a_command_with_a_slow_login_logs_in_once() {
+    let cluster = with_users(1).await;
+    let at = cluster.endpoint(0);
+    set_speed("n0", Work::Log, Speed::delay(Duration::from_secs(4)));
+    let listed = conclave(&format!("store list --endpoints={at} --user=root:secret")).await;
+    set_speed("n0", Work::Log, Speed::default());
+    assert_eq!(listed.code, 0, "{listed:?}");
+    assert_eq!(listed.errors, format!("conclave: waiting for the cluster at {at} (2 s)\n"));
+    assert_eq!(logins(&cluster, 0).await, 1);
+    cluster.shutdown().await;
+}
+
+#[testbed::test]
+async fn a_command_asks_the_other_members_with_the_token_that_it_has() {
+    let cluster = with_users(3).await;
+    let line = format!("status --endpoints={} --user=root:secret", cluster.endpoint(0));
+    let status = conclave(&line).await;
+    assert_eq!(status.code, 0, "{status:?}");
+    assert_eq!([logins(&cluster, 1).await, logins(&cluster, 2).await], [0, 0]);
+    cluster.shutdown().await;
+}
+
+#[testbed::test]
+async fn a_command_that_cannot_log_in_without_a_quorum_says_why() {
+    let mut cluster = with_users(3).await;
+    let (running, stopped) = (cluster.endpoint(0), cluster.endpoint(1));
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    sleep(Duration::from_secs(5)).await;
+    let line = format!("store list --endpoints={running},{stopped} --user=root:secret");
+    let listed = conclave(&line).await;
+    let why = format!(": {stopped} does not answer; there is no leader");
+    assert!(listed.code == 1 && listed.errors.contains(&why), "{listed:?}");
+    cluster.shutdown().await;
+}
+
 #[testbed::test]
 async fn a_rewind_and_a_drain_report_while_replicas_are_copied() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().display());
-    let cluster = Cluster::start(4, |config| {
+    let cluster = Cluster::advertised(4, |config| {
         config.archive = Some(conclave_config::Archive::new(url.clone()));
         // A copy of the store takes about 7 s.
         config.snapshot_serve_bytes_per_second = Some(1 << 20);
