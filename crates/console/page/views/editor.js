@@ -63,10 +63,12 @@ export const canEdit = (bytes) => codec(bytes) !== null;
 export function editor({ name, value, review, cancel }) {
   const { name: kind, write, read } = codec(value);
   const original = write(value);
+  const isLarge = original.length > 100_000;
   const area = el('textarea', {
+    class: isLarge && 'large',
     spellcheck: 'false',
     autocapitalize: 'none',
-    wrap: original.length > 100_000 ? 'off' : 'soft',
+    wrap: isLarge ? 'off' : 'soft',
     'aria-label': `Value as ${kind}`,
   });
   const saved = drafts.get(name);
@@ -111,6 +113,9 @@ export function editor({ name, value, review, cancel }) {
     async () => {
       check();
       const bytes = read(area.value);
+      // Behind the dialog, the browser skips a large text only if the page's selection is
+      // elsewhere. The text area remembers its own cursor.
+      if (isLarge) getSelection().removeAllRanges();
       if (bytes !== null && (await review(bytes))) close();
     },
     { class: 'primary' },

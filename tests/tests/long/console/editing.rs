@@ -117,9 +117,10 @@ fn a_value_of_a_megabyte_can_be_edited(site: &Site) -> Result<()> {
     site.node.put("large/edited", &value)?;
     site.open("keys?key=large/edited&edit=1")?;
     site.page.until("pick('textarea')")?;
+    // This edits as typing does. After `setRangeText`, the browser would lay out all lines again.
     site.page.run(
-        "const area = pick('textarea'); area.setRangeText('START', 0, 1); area.dispatchEvent(new \
-         Event('input'))",
+        "const area = pick('textarea'); area.focus(); area.setSelectionRange(0, 1); \
+         document.execCommand('insertText', false, 'START')",
     )?;
     site.page.click("button", REVIEW)?;
     site.page.until("text('dialog .change.added mark') === 'START'")?;
