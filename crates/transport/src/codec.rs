@@ -10,8 +10,8 @@
 //! either the packet's body, or the concatenated payloads of its entries or proposals.
 //!
 //! A [notice](Packet::Notice) has the frame of a response, with an id that stands for its topic.
-//! `1b99059a` sends and expects notices in this form. If a real response has one of these five ids,
-//! a flag in its head says that it is no notice.
+//! 0.2.0 sends and expects notices in this form. If a real response has one of these five ids, a
+//! flag in its head says that it is no notice.
 //!
 //! A frame of an unknown kind is skipped and counted, because a newer peer can know more kinds. Any
 //! other invalid frame ends the connection, because the bytes after it cannot be trusted.

@@ -11,6 +11,9 @@
 //! Ids that are hashes use `fixed64`, which takes eight bytes. A hash is usually a large number, so
 //! it would take up to ten bytes as a varint.
 
+/// The byte with which the reader of a lane confirms that bytes have arrived.
+pub(crate) const RECEIPT: u8 = 6;
+
 /// The head of a frame of kind 2, which is a node's heartbeat.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct AliveHead {
@@ -58,7 +61,7 @@ pub(crate) struct RefusedHead {
 pub(crate) struct CallHead {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Marks a response whose id would otherwise make it a notice. `1b99059a` ignores this field.
+    /// Marks a response whose id would otherwise make it a notice.
     #[prost(bool, tag = "2")]
     pub is_no_notice: bool,
 }
@@ -140,7 +143,8 @@ pub(crate) struct Hello {
     pub receipt_ms: u32,
 }
 
-/// The reply of the node that was dialed.
+/// The reply of the node that was dialed. The number 8 is reserved: with it, a node of `1b99059a`
+/// would accept receipts, and so [stay connected](crate::handshake).
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Answer {
     /// Zero if the connection is accepted. Otherwise this field holds the code of the
@@ -161,8 +165,4 @@ pub(crate) struct Answer {
     /// The id of the node's data directory, or zero if the node sends no id.
     #[prost(fixed64, tag = "7")]
     pub incarnation: u64,
-    /// Whether this node sends the receipts that the dialing node wants. Only `1b99059a` reads
-    /// this field, and expects no receipts without it.
-    #[prost(bool, tag = "8")]
-    pub sends_receipts: bool,
 }

@@ -29,6 +29,14 @@
 //! The layout of a word never changes. The messages are encoded with protobuf, so later versions
 //! can add fields. Both nodes check the cluster and the node id, because another machine may have
 //! taken over an address. The nodes use the highest protocol version that both support.
+//!
+//! # The release before 0.2.0
+//!
+//! `1b99059a` sends the same `Hello` as 0.2.0, with the same protocol version. The two differ in
+//! what they do next. Unless the answer announces receipts, `1b99059a` closes a lane on which it
+//! gets one, and it looks for one before each write. So the answer announces none, and the first
+//! receipt follows in the same write. A node of `1b99059a` then delivers no packet. It still
+//! receives packets and can use tunnels, as behind a link that works in one direction.
 
 mod doorkeeper;
 mod enquiry;
@@ -44,10 +52,10 @@ use tokio::io::AsyncWriteExt;
 
 use crate::{
     ClusterId, Lane, Stream,
-    wire::{Answer, Hello},
+    wire::{Answer, Hello, RECEIPT},
 };
 use doorkeeper::recognises;
-use word::{WORD_BYTES_MAX, read_word, write_word};
+use word::{WORD_BYTES_MAX, read_word, word, write_word};
 
 pub use doorkeeper::{AnswerFuture, Doorkeeper, OpenDoor, TunnelFuture};
 pub use enquiry::{About, Enquiry};
@@ -199,9 +207,14 @@ pub(crate) async fn receive(
         node: own.node.0,
         frame_bytes_max: own.frame_bytes_max as u64,
         incarnation: own.incarnation,
-        sends_receipts: hello.receipt_ms > 0,
     };
-    write_word(stream, &answer).await?;
+    let mut reply = word(&answer);
+    let opens_lane = refusal.is_none() && !hello.enquires && lane.is_some();
+    if opens_lane && hello.receipt_ms > 0 {
+        reply.extend_from_slice(&[RECEIPT]);
+    }
+    stream.write_all(&reply).await?;
+    stream.flush().await?;
     if let Some(refusal) = refusal {
         // Shut down the stream properly, so that the dialing node receives the reason for the
         // refusal.

@@ -60,7 +60,8 @@ fn version_advice(ours: (u32, u32), theirs: (u32, u32)) -> String {
         return format!(
             "it runs a release that is too old for this node (peer protocol {}, at least \
              {VERSION_ADMITTED_MIN} is needed): first upgrade all members to 0.1.2 at commit \
-             1b99059a, or stop all members and then start them all with this version",
+             1b99059a and then to 0.2.0, or stop all members and then start them all with this \
+             version",
             theirs.1
         );
     }

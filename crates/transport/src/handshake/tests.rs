@@ -1,5 +1,7 @@
 use std::io;
 
+use tokio::io::AsyncReadExt as _;
+
 use super::{enquiry::QUESTION_BYTES_MAX, *};
 
 const OWN: Identity<'_> = Identity {
@@ -194,7 +196,7 @@ async fn both_nodes_learn_the_reason_for_a_refusal() {
 async fn a_peer_below_protocol_10_is_refused_with_the_step_to_take() {
     let old = Identity { node: NodeId(1), versions: (VERSION_MIN, 9), ..OWN };
     let too_old = Refusal::Version { ours: CURRENT.versions, theirs: old.versions };
-    assert!(too_old.to_string().contains("first upgrade all members to 0.1.2 at commit 1b99059a"));
+    assert!(too_old.to_string().contains("to 0.1.2 at commit 1b99059a and then to 0.2.0"));
 
     let (told, logged) = refusals(meet(old, CURRENT.node, CURRENT).await);
     assert_eq!(logged, too_old);
@@ -235,7 +237,7 @@ impl Doorkeeper for Promises {
 }
 
 #[tokio::test]
-async fn the_limit_of_protocol_10_admits_1b99059a_and_is_no_promise() {
+async fn the_limit_of_protocol_10_admits_0_2_0_and_is_no_promise() {
     let kept = Identity { node: NodeId(1), versions: (3, 10), ..OWN };
     for (dialer, acceptor) in [(kept, CURRENT), (CURRENT, kept)] {
         let promises = Arc::new(Promises::default());
@@ -248,6 +250,59 @@ async fn the_limit_of_protocol_10_admits_1b99059a_and_is_no_promise() {
         assert!(dialed.is_ok() && accepted.is_ok(), "{dialed:?} {accepted:?}");
         assert_eq!(*promises.0.lock(), [3, 3]);
     }
+}
+
+/// The hello with which node 1 of 0.2.0, and of `1b99059a` too, opens its bulk lane to [`CURRENT`].
+const RELEASED_HELLO: &str = "434f4e434c415645e924688d24000000\
+    0803100a190700000000000000210100000000000000290200000000000000300158f403";
+/// The answer of 0.2.0 to this hello. Its last field announces receipts.
+const RELEASED_ANSWER: &str = "434f4e434c4156453f9a47f31b000000\
+    1003180a2107000000000000002902000000000000003080084001";
+/// The answer of this version, which lacks that field.
+const ANSWER: &str = "434f4e434c415645b7078f5a19000000\
+    1003180a210700000000000000290200000000000000308008";
+
+fn bytes_of(hex: &str) -> Vec<u8> {
+    let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    (0..hex.len()).step_by(2).map(byte).collect()
+}
+
+/// All that [`CURRENT`] sends in reply to these bytes.
+async fn reply_to(hello: &[u8]) -> Vec<u8> {
+    let (mut left, mut right) = tokio::io::duplex(8192);
+    left.write_all(hello).await.unwrap();
+    receive(&mut right, &CURRENT, |_| false, &strict()).await.unwrap();
+    drop(right);
+    let mut reply = Vec::new();
+    left.read_to_end(&mut reply).await.unwrap();
+    reply
+}
+
+#[tokio::test]
+async fn the_answer_to_a_lane_has_an_unannounced_receipt_at_which_1b99059a_hangs_up() {
+    let answer = bytes_of(ANSWER);
+    assert_eq!(reply_to(&bytes_of(RELEASED_HELLO)).await, [&answer[..], &[RECEIPT]].concat());
+
+    let released: Hello = prost::Message::decode(&bytes_of(RELEASED_HELLO)[16..]).unwrap();
+    let tunnel = Hello { lane: Purpose::TUNNEL.0, ..released.clone() };
+    let question = Hello { enquires: true, question: "?".into(), ..released.clone() };
+    let without_receipts = Hello { receipt_ms: 0, ..released };
+    for hello in [tunnel, question, without_receipts] {
+        assert_eq!(reply_to(&word(&hello)).await, answer, "{hello:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_dialing_node_sends_the_hello_of_0_2_0_and_accepts_its_answer() {
+    let (mut left, mut right) = tokio::io::duplex(4096);
+    right.write_all(&bytes_of(RELEASED_ANSWER)).await.unwrap();
+    let one = Identity { node: NodeId(1), receipt_ms: 500, ..CURRENT };
+    let agreed = introduce(&mut left, &one, CURRENT.node, Lane::Bulk, &strict()).await;
+    assert_eq!(agreed.unwrap(), Agreed { version: 10, frame_bytes_max: 1024 });
+    drop(left);
+    let mut hello = Vec::new();
+    right.read_to_end(&mut hello).await.unwrap();
+    assert_eq!(hello, bytes_of(RELEASED_HELLO));
 }
 
 #[tokio::test]

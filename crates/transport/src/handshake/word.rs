@@ -21,7 +21,7 @@ pub(super) async fn write_word(stream: &mut dyn Stream, message: &impl Message) 
     stream.flush().await
 }
 
-fn word(message: &impl Message) -> BytesMut {
+pub(super) fn word(message: &impl Message) -> BytesMut {
     let body = message.encode_to_vec();
     let mut word = BytesMut::with_capacity(PREFIX_BYTES + body.len());
     word.put_slice(&MAGIC);

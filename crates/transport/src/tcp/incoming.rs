@@ -113,6 +113,14 @@ struct Visit {
 enum Ended {
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
+    /// This is how the [handshake] refuses `1b99059a`. A node that refuses this node after the
+    /// answer looks the same.
+    #[error(
+        "node {:x} hangs up after each handshake: if it runs a release before 0.2.0, first upgrade \
+         all members to 0.2.0; otherwise its log has the reason",
+        _0.0
+    )]
+    HangsUp(NodeId),
     #[error("no handshake came in time")]
     Silent,
     #[error(transparent)]
@@ -150,6 +158,10 @@ async fn serve(
         Ended::Handshake(HandshakeError::Unwelcome(_)) => {
             shared.inbound_refused.add(1);
             "unwelcome"
+        }
+        Ended::HangsUp(_) => {
+            shared.inbound_refused.add(1);
+            "hangs up"
         }
         Ended::Handshake(HandshakeError::Foreign(_)) | Ended::Silent | Ended::Frame(_) => {
             shared.inbound_foreign.add(1);
@@ -244,6 +256,8 @@ impl Visit {
         let mut buffer = BytesMut::with_capacity(READ_BYTES);
         let mut packets = Vec::new();
         let (mut missing, mut turn_bytes) = (0, 0);
+        // The other lane can be idle for its whole life.
+        let mut awaits_first_bytes = lane == Lane::Consensus;
         loop {
             let wanted = missing.min(buffer.len().max(GROW_BYTES));
             if buffer.capacity() - buffer.len() < wanted.max(ROOM_BYTES_MIN) {
@@ -256,9 +270,16 @@ impl Visit {
                     _ = receipts.send(stream) => continue,
                     _ = claims.changed() => return Ok(()),
                 },
-                read = stream.read_buf(&mut buffer) => read?,
+                read = stream.read_buf(&mut buffer) => read,
                 _ = claims.changed() => return Ok(()),
             };
+            if std::mem::take(&mut awaits_first_bytes)
+                && let Some(peer) = self.shared.peer(node)
+                && peer.keeps_hanging_up(matches!(read, Ok(1..)))
+            {
+                return Err(Ended::HangsUp(node));
+            }
+            let read = read?;
             if read == 0 || claims.has_changed().unwrap_or(true) {
                 return Ok(());
             }

@@ -5,7 +5,7 @@ use std::{
     io,
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::{Duration, SystemTime},
 };
@@ -35,6 +35,8 @@ const BATCH_BYTES: usize = 256 << 10;
 /// For this time after the loss of a connection, a refusal is a [hint](crate::Inbound::suspect).
 /// Without the limit, a firewall would cause false hints for as long as it refuses.
 const HINTS_FOR: Duration = Duration::from_secs(2);
+/// A peer that stops or moves can leave connections unused, but hardly more than this in a row.
+const UNUSED_CONNECTIONS_MAX: u32 = 3;
 
 /// A node to which this node sends packets.
 #[derive(Debug)]
@@ -48,6 +50,8 @@ pub(super) struct Peer {
     named: Mutex<Addresses>,
     /// Whether the node has only advertised addresses, and no configured addresses.
     introduced: AtomicBool,
+    /// How many connections in a row the peer has opened, and closed without a packet.
+    unused_connections: AtomicU32,
     links: [Link; 2],
 }
 
@@ -102,6 +106,7 @@ impl Peer {
             named: Mutex::new(Arc::clone(&addresses)),
             addresses: watch::Sender::new(Some(addresses)),
             introduced: AtomicBool::new(introduced),
+            unused_connections: AtomicU32::new(0),
             links: [Link::new(options.consensus_queue), Link::new(options.bulk_queue)],
         }
     }
@@ -143,6 +148,16 @@ impl Peer {
 
     pub(super) fn refuses_connections(&self) -> bool {
         self.link(Lane::Consensus).condition.lock().is_refused
+    }
+
+    /// Records whether the peer has sent anything on a connection that it has opened. Returns
+    /// whether it keeps closing its connections unused.
+    pub(super) fn keeps_hanging_up(&self, has_sent: bool) -> bool {
+        if has_sent {
+            self.unused_connections.store(0, Ordering::Relaxed);
+            return false;
+        }
+        self.unused_connections.fetch_add(1, Ordering::Relaxed) >= UNUSED_CONNECTIONS_MAX
     }
 
     pub(super) fn leave(&self) {

@@ -20,9 +20,8 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use crate::Stream;
+use crate::{Stream, wire::RECEIPT};
 
-const RECEIPT: u8 = 6;
 /// Maximum number of buffers in one write.
 const SLICES_MAX: usize = 64;
 

@@ -600,6 +600,29 @@ fn word(body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+fn a_peer_that_hangs_up_after_each_handshake_counts_as_refused() {
+    let two = Node::start(&runtime(), options(TWO));
+    let unanswered = TcpListener::bind("127.0.0.1:0").unwrap();
+    two.transport.set_peer(ONE, &[unanswered.local_addr().unwrap().to_string()]);
+    let hang_up = || {
+        let mut old = TcpStream::connect(two.address()).unwrap();
+        old.write_all(&hello(ONE)).unwrap();
+        assert!(old.read(&mut [0; 256]).unwrap() > 0);
+        drop(old);
+        wait_for("the connection ends", || two.transport.stats().inbound_connections == 0);
+        two.transport.stats().inbound_refused
+    };
+    assert_eq!([(); 5].map(|()| hang_up()), [0, 0, 0, 1, 2]);
+
+    let upgraded = Node::start(&two.runtime, options(ONE));
+    upgraded.knows(TWO, &two);
+    upgraded.send(TWO, request(1));
+    assert_eq!(two.inbox.take(1), [(ONE, request(1))]);
+    upgraded.stop();
+    assert_eq!(hang_up(), 2, "the count starts again");
+}
+
+#[test]
 fn a_malformed_frame_ends_only_its_own_connection() {
     let [one, two] = pair();
     one.send(TWO, request(1));
