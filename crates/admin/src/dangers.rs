@@ -44,29 +44,8 @@ pub fn override_for<'a>(dangers: impl IntoIterator<Item = &'a pb::Danger>) -> St
     format!("--{}={}", GIVE_UP.name, words.join(","))
 }
 
-/// Makes a call. Members of `1b99059a` lack it, so they are skipped during an upgrade.
-async fn ask_upgraded<T>(
-    connection: &Connection,
-    call: impl AsyncFn(Client) -> Result<T, Error>,
-) -> Result<Result<T, Error>, Failure> {
-    let all = connection.endpoints();
-    let mut answer = call(connection.client_of(all.to_vec(), REQUEST_TIMEOUT).await?).await;
-    if !answer.as_ref().is_err_and(is_older) {
-        return Ok(answer);
-    }
-    // The only upgraded member may still be starting, so the silent ones get their turn too.
-    let mut endpoints = Vec::new();
-    for endpoint in all {
-        let position = if connection.answers(endpoint).await { 0 } else { endpoints.len() };
-        endpoints.insert(position, endpoint.clone());
-    }
-    for endpoint in endpoints {
-        answer = call(connection.client_of(vec![endpoint], REQUEST_TIMEOUT).await?).await;
-        if !answer.as_ref().is_err_and(is_older) {
-            break;
-        }
-    }
-    Ok(answer)
+async fn client(connection: &Connection) -> Result<Client, Failure> {
+    connection.client_of(connection.endpoints().to_vec(), REQUEST_TIMEOUT).await
 }
 
 /// The stores that `stop`, `drain` or `remove` would endanger.
@@ -79,8 +58,7 @@ pub async fn check(
     request.plan = plan.to_owned();
     request.nodes = nodes.to_vec();
     let check = |way, request| async move { RoomClient::new(way).check(request).await };
-    let call = async |client: Client| client.ask(request.clone(), check).await;
-    Ok(ask_upgraded(connection, call).await?.map_err(explained)?.stores)
+    Ok(client(connection).await?.ask(request, check).await.map_err(explained)?.stores)
 }
 
 /// Refuses a removal unless the operator has given up all endangered stores.
@@ -104,11 +82,10 @@ pub async fn remove(connection: &Connection, id: u64, given_up: &[String]) -> Re
     request.node = format!("{id:x}");
     request.give_up = given_up.to_vec();
     let remove = |way, request| async move { RoomClient::new(way).remove(request).await };
-    let call = async |client: Client| client.ask_once(request.clone(), remove).await;
     let mut fewest = u32::MAX;
     let mut moved_at = Instant::now();
     loop {
-        let error = match ask_upgraded(connection, call).await? {
+        let error = match client(connection).await?.ask_once(request.clone(), remove).await {
             Ok(refused) => return permit_removal(&refused.stores, given_up),
             // An earlier attempt has removed the member.
             Err(

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use conclave_api::{errors::EtcdError, etcdserverpb::Member};
 use conclave_datadir::identity::Identity;
 use conclave_fair::Budget;
-use conclave_kv::{Reader, feature::Feature};
+use conclave_kv::{Reader, feature::LEVEL_BASE};
 use conclave_metrics::BackendMetrics;
 
 use crate::{
@@ -169,9 +169,9 @@ impl Capacity for ForeignBackend {
 }
 
 impl Coordination for ForeignBackend {
-    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
-        let is_in_use = self.reader().feature_level() >= feature.level();
-        let outcome = if is_in_use { Ok(()) } else { Err(EtcdError::NotCapable.into()) };
+    fn require_base_level(&self) -> BoxFuture<'_, Result<(), FeatureError>> {
+        let has_level = self.reader().feature_level() >= LEVEL_BASE;
+        let outcome = if has_level { Ok(()) } else { Err(EtcdError::NotCapable.into()) };
         Box::pin(std::future::ready(outcome))
     }
 

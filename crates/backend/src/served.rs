@@ -8,7 +8,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_fair::Budget;
-use conclave_kv::feature::Feature;
 
 use crate::{Backend, BoxFuture, FeatureError, Room, SimpleTokens, Standing};
 
@@ -112,13 +111,13 @@ pub trait Capacity {
 
 /// What a replica learns from the other members: features, tokens and the deadlines of leases.
 pub trait Coordination {
-    /// Call this before you propose a command that older versions do not know. Returns `Ok` after
-    /// every member has confirmed that it supports the feature. The first use of a feature needs an
-    /// answer from every member; later calls return immediately.
+    /// Raises the store to [`LEVEL_BASE`](conclave_kv::feature::LEVEL_BASE). Call this before you
+    /// propose a command that the store's level does not allow. If the cluster is below this level,
+    /// every member must answer.
     ///
     /// # Errors
     /// See [`FeatureError`]. The text of the error is for the client.
-    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>>;
+    fn require_base_level(&self) -> BoxFuture<'_, Result<(), FeatureError>>;
 
     /// The tokens that the store has issued since the start of the replica. With `None`, the server
     /// collects the tokens itself.

@@ -231,11 +231,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
                 inherited::complete(&mut request, &cluster, arguments).await?;
             }
             let tenant = upload.send(&client, request).await?;
-            let warnings = upload::warnings(&tenant);
-            warnings
-                .iter()
-                .filter(|warning| !is_standby || *warning != upload::SAME_ID)
-                .for_each(|text| advise(text, arguments));
+            upload::warnings(&tenant).iter().for_each(|text| advise(text, arguments));
             Ok(tenant)
         })?;
         explain_home(arguments);

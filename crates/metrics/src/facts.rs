@@ -125,7 +125,7 @@ pub struct ReplicaFacts {
     pub has_diverged: bool,
 }
 
-/// What a replica knows about the archive of its store.
+/// What a replica knows about the archive of its store. The number 8 is reserved.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 #[non_exhaustive]
 pub struct ArchiveFacts {
@@ -150,9 +150,6 @@ pub struct ArchiveFacts {
     /// Whether `lag_seconds` is only the time since the replica has started.
     #[prost(bool, tag = "7")]
     pub is_lag_guessed: bool,
-    /// The same as [`StoreFacts::has_other_recipients`], which `1b99059a` does not know.
-    #[prost(bool, tag = "8")]
-    pub has_other_recipients: bool,
     /// When this member has last read the objects that a restore needs, in seconds since 1970.
     #[prost(uint64, optional, tag = "50")]
     pub checked_at: Option<u64>,

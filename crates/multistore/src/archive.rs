@@ -170,7 +170,7 @@ impl Uploader {
                 if self.archive.start_error.lock().replace(error.to_string()).is_none() {
                     tracing::warn!(
                         %error,
-                        "the archive cannot begin yet: start and upgrade all members"
+                        "the archive cannot begin yet: start all members"
                     );
                 }
                 sleep(backoff.pause()).await;
@@ -237,6 +237,7 @@ impl Uploader {
     async fn begin_history(&self, recipients: &Recipients) -> Result<(), StoreError> {
         recipients.record_protection().await?;
         if self.catalog.group().await.reader.history() == 0 {
+            self.node.features.require_base_level().await?;
             self.change_history(0).await?;
         }
         Ok(())

@@ -93,6 +93,15 @@ impl Catalog {
         self.changes.wait_for(|| self.get()).await
     }
 
+    /// Lets the cluster found its catalog if it has none. An existing catalog is enough at any
+    /// feature level, so that the operator can drain a member that is down.
+    pub(crate) async fn require(&self) -> Result<(), StoreError> {
+        if self.default.store.group.reader.catalog_founders().is_empty() {
+            self.node.features.require_base_level().await?;
+        }
+        Ok(())
+    }
+
     /// Changes the catalog. Returns after this node has applied the change.
     ///
     /// # Errors

@@ -14,7 +14,6 @@ use tokio::time::sleep;
 
 use crate::{
     catalog::Catalog,
-    fitness::Fitness,
     reports::{Report, ReportRequest, Reporter, reachable},
     usage::CATALOG_NAME,
 };
@@ -107,7 +106,6 @@ pub(crate) struct CensusTaker {
     pub(crate) node: Arc<NodeParts>,
     pub(crate) default: Arc<ReplicatedBackend>,
     pub(crate) catalog: Arc<Catalog>,
-    pub(crate) fitness: Arc<Fitness>,
     pub(crate) reporter: Arc<Reporter>,
 }
 
@@ -176,12 +174,11 @@ impl CensusTaker {
 
         for Redundancy { group, chosen, holders, .. } in &mut census.stores {
             for holder in holders.iter_mut().filter(|holder| holder.health != Health::Gone) {
-                let Some(report) = reports.get(&holder.node) else { continue };
+                if !reports.contains_key(&holder.node) {
+                    continue;
+                }
                 let Some(now) = condition(reports, holder.node, *group) else {
-                    // `1b99059a` sends no inventory, but its grade covers its progress.
-                    let grade = self.fitness.verdicts.borrow().of(holder.node, *group);
-                    let is_fit = report.inventory.is_none() && grade <= Grade::Recovering;
-                    holder.health = if is_fit { Health::Well } else { Health::Behind };
+                    holder.health = Health::Behind;
                     continue;
                 };
                 let earlier = condition(first, holder.node, *group).unwrap_or(now);

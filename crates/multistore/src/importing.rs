@@ -184,7 +184,7 @@ impl Imports {
         let source = Some(request.source.clone()).filter(|source| !source.is_empty());
         let source = source.map(Source::decode).transpose().map_err(unusable)?;
         // The entry of the store records its first revision, which needs this level.
-        self.node.features.require(Feature::Revocations).await?;
+        self.node.features.require_base_level().await?;
         // The store gets all replicas but the first one by a move.
         let replicas = self.editor.possible_replicas(replica_count).await?;
         if replicas > 1 && self.catalog.group().await.reader.moves_are_stopped() {

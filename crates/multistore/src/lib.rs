@@ -205,7 +205,7 @@ impl NodeStores {
             repairs; progress);
         let reporter = part!(Reporter: node, handle, place, default, catalog, hosted, repairs,
             fitness, gauges, readiness);
-        let census = part!(CensusTaker: node, default, catalog, fitness, reporter);
+        let census = part!(CensusTaker: node, default, catalog, reporter);
         let monitor = part!(Monitor: node, handle, place, default, catalog, hosted, repairs,
             fitness, gauges, readiness, census, hash_checks, backups, archive; usage);
 

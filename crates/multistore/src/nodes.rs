@@ -10,7 +10,6 @@ use conclave_catalog::{
     safety::{Census, Health, Plan},
     shares,
 };
-use conclave_kv::feature::Feature;
 use conclave_store::replicated::NodeParts;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -184,7 +183,7 @@ impl Nodes {
             return Ok(());
         }
         catalog.map_or(Ok(()), |catalog| catalog.check_pool_of_node(id, &pool))?;
-        self.node.features.require(Feature::Pools).await?;
+        self.node.features.require_base_level().await?;
         let change = RoomChange { pools: [(id, pool)].into(), ..RoomChange::default() };
         self.catalog.propose_change(Amendment::Room(change).encode()).await.map(drop)
     }
@@ -200,7 +199,7 @@ impl Nodes {
                 return Ok(known.unwrap_or(Node { id, ..Node::default() }));
             }
         }
-        self.node.features.require(Feature::Stores).await?;
+        self.catalog.require().await?;
         let catalog = self.catalog.barrier().await?;
         self.enter_unstarted(id).await?;
         let find = || catalog.reader.nodes().into_iter().find(|node| node.id == id);
@@ -233,7 +232,7 @@ impl NodeAdmin for Nodes {
 
     fn stop_moves(&self, is_stopped: bool) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
-            self.node.features.require(Feature::Stores).await?;
+            self.catalog.require().await?;
             self.catalog.change(Command::StopMoves { is_stopped }).await.map(drop)
         })
     }

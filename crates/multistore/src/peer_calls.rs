@@ -61,7 +61,6 @@ struct UsersRequest {
     group: u64,
 }
 
-/// A member of `1b99059a` does not know the request, and answers with lower tags.
 #[derive(Clone, PartialEq, prost::Message)]
 struct UsersAnswer {
     #[prost(message, optional, tag = "32")]
@@ -81,8 +80,8 @@ pub(crate) struct Position {
     /// Whether the store is a standby.
     pub(crate) is_following: bool,
     /// The auth revision, and whether the store requires users. Each change of the users increases
-    /// this pair. `None` from a member of `1b99059a`.
-    pub(crate) users: Option<(u64, bool)>,
+    /// this pair.
+    pub(crate) users: (u64, bool),
 }
 
 impl Call for SealRequest {
@@ -128,7 +127,7 @@ impl PeerCalls {
             true => self.write_seal(request).await,
             false => calls::ask(&self.handle, member, &request).await?,
         };
-        let users = answer.auth_revision.map(|revision| (revision, answer.auth_enabled));
+        let users = (answer.auth_revision?, answer.auth_enabled);
         Some(Position { revision: answer.revision?, is_following: answer.is_following?, users })
     }
 

@@ -64,7 +64,6 @@ pub(super) struct Report {
     pub(super) serves_none: bool,
     #[prost(message, optional, tag = "17")]
     pub(super) uses: Option<Use>,
-    /// A member of `1b99059a` leaves this out.
     #[prost(message, optional, tag = "18")]
     pub(super) inventory: Option<Inventory>,
 }

@@ -8,7 +8,6 @@ use conclave_catalog::{
     ClusterChange, Command, DEFAULT_NAME, Refusal, Store, check_name, check_replicas,
     safety::Redundancy,
 };
-use conclave_kv::feature::Feature;
 use conclave_store::replicated::NodeParts;
 use conclave_tasks::{self as tasks, Error, purge_time, seal};
 use tokio::time::{Instant, sleep};
@@ -177,7 +176,7 @@ impl StoreAdmin for Administration {
     fn set_domain(&self, domain: &str) -> BoxFuture<'_, Result<(), StoreError>> {
         let domain = domain.to_owned();
         Box::pin(async move {
-            self.node.features.require(Feature::Stores).await?;
+            self.catalog.require().await?;
             self.catalog.change(Command::SetDomain { domain }).await.map(drop)
         })
     }

@@ -7,19 +7,15 @@ use conclave_backend::{StoreChange, StoreError};
 use conclave_catalog::{
     AmendError, Amendment, CATALOG, Changed, ClusterChange, Command, Node, PlaceError,
     REPLICAS_DEFAULT, Refusal, SettingsChange, Store, check_pool, check_replicas, check_settings,
-    concerns_homes, read_pool, revoked_key,
+    concerns_homes, read_pool,
 };
 use conclave_consensus::GroupId;
 use conclave_encryption::Secret;
-use conclave_kv::feature::Feature;
+use conclave_kv::feature::{LEVEL, LEVEL_BASE};
 use conclave_store::replicated::NodeParts;
 use tokio::time::{sleep, timeout};
 
 use crate::{PAUSE, catalog::Catalog, duties::Backups};
-
-/// The feature with the highest level.
-const NEWEST: Feature = Feature::Revocations;
-const _: () = assert!(NEWEST.level() == conclave_kv::feature::LEVEL);
 
 /// Changes the entries and the settings in the catalog, with the features that they need.
 pub(crate) struct Editor {
@@ -30,7 +26,7 @@ pub(crate) struct Editor {
 
 impl Editor {
     async fn amend(&self, amendment: Amendment) -> Result<Changed, StoreError> {
-        self.node.features.require(Feature::Tenants).await?;
+        self.node.features.require_base_level().await?;
         let recipients = match &amendment {
             Amendment::Create { settings, .. } | Amendment::Store { settings, .. } => {
                 settings.archive_recipients()
@@ -58,7 +54,7 @@ impl Editor {
         if self.catalog.get().is_some_and(|catalog| catalog.reader.has_timelines()) {
             return Ok(());
         }
-        self.node.features.require(Feature::Timelines).await?;
+        self.node.features.require_base_level().await?;
         if !self.catalog.barrier().await?.reader.has_timelines() {
             let salt = conclave_datadir::identity::new_incarnation();
             self.catalog.propose_change(Amendment::Timelines { salt }.encode()).await?;
@@ -80,8 +76,8 @@ impl Editor {
         self.begin_timelines().await
     }
 
-    /// Checks that the pool of a store has enough nodes for `replica_count`, and raises the feature
-    /// level if the store gets another pool. `store` is `None` for a new store. Returns the pool.
+    /// Checks that the pool of a store has enough nodes for `replica_count`. `store` is `None` for
+    /// a new store. Returns the pool.
     pub(super) async fn prepare_pool(
         &self,
         store: Option<&Store>,
@@ -99,8 +95,6 @@ impl Editor {
         if pool == old {
             // Below the level of pools, the log must not contain this field.
             change.pool = None;
-        } else {
-            self.node.features.require(Feature::Pools).await?;
         }
         Ok(pool)
     }
@@ -182,13 +176,11 @@ impl Editor {
 
     pub(super) async fn set_cluster(&self, mut change: ClusterChange) -> Result<(), StoreError> {
         if std::mem::take(&mut change.finish_upgrade) {
-            self.node.features.require(NEWEST).await?;
+            const { assert!(LEVEL == LEVEL_BASE, "`upgrade finish` must reach the newest level") };
+            self.node.features.require_base_level().await?;
             if change == ClusterChange::default() {
                 return Ok(());
             }
-        }
-        if change.restore.iter().any(|tombstone| revoked_key(tombstone).is_some()) {
-            self.node.features.require(Feature::Revocations).await?;
         }
         // The keys of a lost cluster must not override the flag of the cluster that replaces it.
         let own = &self.node.config.archive_recipients;

@@ -6,7 +6,8 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_api::etcdserverpb::PutRequest;
 use conclave_backend::{
-    Add, Backend as _, Change, Coordination as _, FeatureError, NewStore, StoreError, Stores as _,
+    Add, Backend as _, Change, Coordination as _, FeatureError, NewStore, NodeChange, StoreError,
+    Stores as _,
 };
 use conclave_config::{ClusterState, Config, url::parse_members};
 use conclave_datadir::{DataDir, identity};
@@ -221,7 +222,7 @@ async fn a_feature_is_used_only_after_every_member_has_answered() {
     let members = cluster(1).await;
     let (first, port) = (&members[0], free_port());
     let id = first.add_learner(port).await;
-    let require = || first.backend().require(Feature::Users);
+    let require = || first.backend().require_base_level();
     let address = format!("http://127.0.0.1:{port}");
     assert_eq!(require().await, Err(FeatureError::NoAnswer(address)));
     assert_eq!(first.levels(), (1, 1));
@@ -243,7 +244,7 @@ async fn a_level_that_the_members_do_not_support_is_refused_without_a_promise() 
 #[testbed::test]
 async fn a_store_gets_a_feature_of_its_cluster_while_a_member_is_down() {
     let mut members = cluster(3).await;
-    let level = Feature::Transactions.level();
+    let level = LEVEL_BASE;
     members[0].backend().node().features.raise_level(level).await.unwrap();
     let stores = Arc::clone(&members[0].running.stores);
     let catalog = &stores.catalog.group().await.reader;
@@ -261,14 +262,31 @@ async fn a_store_gets_a_feature_of_its_cluster_while_a_member_is_down() {
     stores.catalog.change(create).await.unwrap();
     let store = retry("the store runs", async || stores.open("a").await).await;
     members.remove(2).crash();
-    store.require(Feature::Transactions).await.unwrap();
+    store.require_base_level().await.unwrap();
     assert_eq!((store.reader().feature_level(), members[0].levels()), (level, (level, level)));
+}
+
+#[testbed::test]
+async fn a_member_that_is_down_can_be_drained_below_the_base_level() {
+    let mut members = cluster(3).await;
+    let level = Feature::Stores.level();
+    members[0].backend().node().features.raise_level(level).await.unwrap();
+    let stores = Arc::clone(&members[0].running.stores);
+    let catalog = &stores.catalog.group().await.reader;
+    until("the catalog knows the nodes", async || catalog.nodes().len() == 3).await;
+    let down = members[2].id();
+    members.remove(2).stop().await;
+    let mut drain = NodeChange::default();
+    drain.draining = Some(true);
+    let drained = async || stores.nodes().set_node(down, drain.clone()).await;
+    assert!(retry("the catalog has a leader", drained).await.draining);
+    assert_eq!(members[0].levels(), (level, level));
 }
 
 #[testbed::test]
 async fn a_first_use_at_any_member_raises_the_level_of_all() {
     let members = cluster(3).await;
-    let used = members.iter().map(|member| member.backend().require(Feature::Users));
+    let used = members.iter().map(|member| member.backend().require_base_level());
     for outcome in join_all(used).await {
         outcome.unwrap();
     }
@@ -283,7 +301,7 @@ async fn a_request_for_a_feature_goes_to_the_next_leader_if_the_leader_fails() {
     take_leader(&mut members).crash();
     // We expect `NoAnswer`: a new leader has received the request, but cannot reach the failed
     // member. If there were no new leader, the error would be a timeout.
-    let refused = members[0].backend().require(Feature::Users).await;
+    let refused = members[0].backend().require_base_level().await;
     assert!(matches!(refused, Err(FeatureError::NoAnswer(_))), "{refused:?}");
 }
 
@@ -293,7 +311,7 @@ async fn many_requests_for_a_feature_leave_room_for_lease_renewals() {
     let leader = take_leader(&mut members);
     members.remove(0).crash();
     let follower = members[0].backend();
-    let mut requests = pin!(join_all((0..2_000).map(|_| follower.require(Feature::Users))));
+    let mut requests = pin!(join_all((0..2_000).map(|_| follower.require_base_level())));
     tokio::select! {
         biased;
         _ = &mut requests => panic!("the renewal waited for the other requests"),

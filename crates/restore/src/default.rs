@@ -3,7 +3,7 @@
 //! This store has the members, so no other store can replace it. But while it has never had a key,
 //! it accepts one batch with all keys, leases and users. The batch has all its effects or none.
 
-use conclave_admin::{Failure, connection::Connection, store::upload::SAME_ID};
+use conclave_admin::{Failure, connection::Connection};
 use conclave_api::conclave::v1::following_client::FollowingClient;
 use conclave_api::conclave::v1::{FollowPosition, FollowPositionRequest};
 use conclave_api::etcdserverpb::RangeRequest;
@@ -96,14 +96,13 @@ pub(super) fn send(
     transfer: &Transfer<'_>,
     job: &mut Job,
     batch: &Batch,
-    mut position: FollowPosition,
+    position: FollowPosition,
 ) -> Result<(), Failure> {
     let (client, source) = (transfer.target.client(), transfer.history.source);
     let apply = |way, request| async move { FollowingClient::new(way).apply(request).await };
     for piece in batch.pieces(position.piece_bytes_max as usize) {
-        position = source.wait(client.ask_once(piece, apply))?;
+        source.wait(client.ask_once(piece, apply))?;
     }
-    job.outcome.notes.extend((position.restored_history == 0).then(|| SAME_ID.to_owned()));
     (job.cut, job.outcome.result) = (None, "restored");
     Ok(())
 }

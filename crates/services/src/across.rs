@@ -21,7 +21,7 @@ impl ServiceContext {
         }
         if command.is_empty() {
             if self.backend.reader().feature_level() < Feature::Transactions.level() {
-                self.backend.require(Feature::Transactions).await?;
+                self.backend.require_base_level().await?;
             }
             return Ok(command);
         }

@@ -44,7 +44,9 @@ impl ServiceContext {
         if !matches!(AlarmType::try_from(alarm.kind), Ok(AlarmType::Nospace | AlarmType::Corrupt)) {
             return Ok(Vec::new());
         }
-        self.backend.require(Feature::Alarms).await?;
+        if self.backend.reader().feature_level() < Feature::Alarms.level() {
+            self.backend.require_base_level().await?;
+        }
         self.change_alarm(origin, command::raise_alarm(alarm)).await?;
         let raised = member(alarm);
         tracing::warn!(

@@ -60,7 +60,9 @@ impl AuthService {
 
     /// Replicates a change, and logs it.
     async fn apply(&self, origin: &Origin, change: Change) -> Result<ResponseHeader, Status> {
-        self.0.backend.require(Feature::Users).await?;
+        if self.0.backend.reader().feature_level() < Feature::Users.level() {
+            self.0.backend.require_base_level().await?;
+        }
         let (text, name) = log_line(&change);
         let is_login = matches!(change, Change::IssueToken(_));
         match self.0.apply(origin, command::change_auth(change)).await? {

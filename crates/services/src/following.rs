@@ -8,7 +8,6 @@ use conclave_api::etcdserverpb::PutRequest;
 use conclave_api::prost::Message as _;
 use conclave_auth::Credentials;
 use conclave_kv::command::{self, Revision};
-use conclave_kv::feature::Feature;
 use conclave_kv::following::{self, Batch, FollowPiece};
 use conclave_kv::{KvError, Reply};
 use conclave_runtime::limits::refuse;
@@ -107,7 +106,7 @@ impl Following for FollowingService {
         let is_unused = self.0.backend.reader().revision() <= following::UNUSED_REVISION;
         let fills = self.is_default() && is_unused && !request.get_ref().data.is_empty();
         if fills {
-            self.0.backend.require(Feature::Timelines).await?;
+            self.0.backend.require_base_level().await?;
         } else if !self.0.backend.reader().is_following() {
             return Err(following::REFUSED.into());
         }

@@ -173,11 +173,7 @@ impl ServiceContext {
             rest: Some(rest),
             sampled: read.sampled,
         };
-        let mut response = Response::new(stream::try_unfold(list, List::next).boxed());
-        // A member of `1b99059a` ends a continued list without this confirmation.
-        if earlier > 0 {
-            response.metadata_mut().insert_bin(LIST_CURSOR, MetadataValue::from_bytes(&[]));
-        }
+        let response = Response::new(stream::try_unfold(list, List::next).boxed());
         Ok(with_freshness(response, fresh_within))
     }
 

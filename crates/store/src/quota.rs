@@ -226,7 +226,10 @@ impl QuotaEnforcer {
     /// and the store can then grow beyond its quota. In that case, if `quota_applies` is true, the
     /// other members record that the default quota applies.
     async fn allow_alarms(&self, quota_applies: bool) -> Result<(), FeatureError> {
-        let allowed = self.features.require(Feature::Alarms).await;
+        if self.allows_alarms() {
+            return Ok(());
+        }
+        let allowed = self.features.require_base_level().await;
         if quota_applies && matches!(allowed, Err(FeatureError::NoAnswer(_))) {
             self.record_default_quota().await;
         }

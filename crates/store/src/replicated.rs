@@ -22,7 +22,7 @@ use conclave_config::Config;
 use conclave_consensus::{GroupId, NodeId};
 use conclave_datadir::identity::Identity;
 use conclave_fair::Budget;
-use conclave_kv::{Reader, command::is_ordinary_write, feature::Feature};
+use conclave_kv::{Reader, command::is_ordinary_write};
 use conclave_membership::{Members, features::Features, leadership};
 use conclave_metrics::{BackendMetrics, Counter, Histogram, PeerMetrics, SnapshotMetrics};
 use conclave_platform::clock;
@@ -501,8 +501,8 @@ impl Capacity for ReplicatedBackend {
 }
 
 impl Coordination for ReplicatedBackend {
-    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
-        Box::pin(self.node.features.require_in(&self.store.group, feature))
+    fn require_base_level(&self) -> BoxFuture<'_, Result<(), FeatureError>> {
+        Box::pin(self.node.features.require_base_level_in(&self.store.group))
     }
 
     fn tokens(&self) -> Option<Arc<SimpleTokens>> {

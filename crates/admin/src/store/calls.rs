@@ -1,7 +1,8 @@
 //! Calls the service `Tenants`.
 //!
-//! A member before `1b99059a` ignores some fields of a request, and reports a success. [`list`]
-//! refuses such a member, and each change begins with this call.
+//! No handshake keeps a command from a cluster of an old release. The first releases ignore fields
+//! such as the authorities of a store, and report a success. [`list`] refuses their members, and
+//! each change begins with this call.
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::tenants_client::TenantsClient;

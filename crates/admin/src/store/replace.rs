@@ -52,10 +52,11 @@ pub fn id(tenant: &pb::Tenant) -> u64 {
     tenant.store.as_ref().map_or(0, |store| store.id)
 }
 
-/// Whether the member gives a new store the users of the old one. `1b99059a` does not.
-async fn keeps_users(client: &Client) -> Result<bool, Failure> {
+/// Refuses a member of a release before 0.2.0, which would silently bring back deleted users.
+async fn require_present_users(client: &Client) -> Result<(), Failure> {
     let call = |way, request| async move { TenantsClient::new(way).replace(request).await };
-    Ok(client.ask(pb::ReplaceRequest::default(), call).await?.keeps_users)
+    let answer = client.ask(pb::ReplaceRequest::default(), call).await?;
+    if answer.keeps_users { Ok(()) } else { Err(calls::TOO_OLD.into()) }
 }
 
 /// Lets held stores take over their names.
@@ -165,8 +166,10 @@ async fn observe<'a>(
         Some(tenant) => Some((id(tenant), observe::condition(client, tenant).await?)),
         None => None,
     };
-    let gives_users = upload.past.old_users || keeps_users(client).await?;
-    Ok(Facts { name, holder, gives_users, snapshot, room })
+    if !upload.past.old_users {
+        require_present_users(client).await?;
+    }
+    Ok(Facts { name, holder, snapshot, room })
 }
 
 async fn execute(

@@ -28,7 +28,7 @@ use self::{
     saved::Saved,
     steps::{Steps, Wave},
 };
-use super::upload::{SAME_ID, Upload, still_standby, warnings};
+use super::upload::{Upload, still_standby, warnings};
 use super::{BUMP, BUMP_FLAG, DRY_RUN, FAR, calls, clients, observe};
 use crate::advice::{advise, with_connection};
 use crate::arguments::{Arguments, Flag};
@@ -224,7 +224,6 @@ impl Creation<'_> {
         drop(step);
         let mut notes = warnings(&upload.send(client, request).await?);
         if is_standby {
-            notes.retain(|note| note != SAME_ID);
             notes.push(still_standby(&name));
         }
         notes.iter().for_each(|note| advise(&format!("{name}: {note}"), self.arguments));

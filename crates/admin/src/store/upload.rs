@@ -28,12 +28,6 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// Maximum number of the snapshot's bytes in one message.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// The warning for a restored store that has the `cluster_id` of an earlier one. Only a member of
-/// `1b99059a` restores a store in this way.
-pub const SAME_ID: &str = "the cluster_id is unchanged, because a member is down or old: \
-    restart the earlier clients of this store that compare terms or revisions, such as Patroni \
-    and Cilium";
-
 /// What an operator must know about a store that was just created from a snapshot.
 pub fn warnings(tenant: &pb::Tenant) -> Vec<String> {
     let missing = tenant.missing_replicas;
@@ -41,7 +35,6 @@ pub fn warnings(tenant: &pb::Tenant) -> Vec<String> {
         "the store serves without {missing} of its replicas: start all members, check their \
          disks, and wait until `conclave status` is well"
     );
-    let same_id = (!tenant.has_own_cluster_id).then(|| SAME_ID.to_owned());
     let pool = tenant.settings.as_ref().filter(|_| tenant.pool_lacks_nodes).map(|settings| {
         format!(
             "its pool has too few nodes, so other nodes have its replicas: run `conclave node set \
@@ -49,7 +42,7 @@ pub fn warnings(tenant: &pb::Tenant) -> Vec<String> {
             conclave_catalog::pool_text(&settings.pool)
         )
     });
-    same_id.into_iter().chain((missing > 0).then_some(short)).chain(pool).collect()
+    (missing > 0).then_some(short).into_iter().chain(pool).collect()
 }
 
 /// The note for a restored standby.

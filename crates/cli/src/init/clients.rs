@@ -10,7 +10,6 @@ use conclave_admin::{
 };
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::DEFAULT_NAME;
-use conclave_kv::feature::Feature;
 use conclave_runtime::utc;
 
 use super::folder::Folder;
@@ -55,11 +54,6 @@ impl Folder {
             return Ok(());
         }
         let remedy = match needed {
-            // Below this level, `1b99059a` does not record a refresh, and does not raise the level.
-            Needed::Trust(_) if all.feature_level() < Feature::Revocations.level() => {
-                "upgrade all members, and run `conclave store refresh DIR` for each set of \
-                 credentials"
-            }
             Needed::Trust(_) => "run `conclave store refresh DIR` for each set of credentials",
             Needed::Certificates => "sign the certificates of their clients with the new authority",
         };

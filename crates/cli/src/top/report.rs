@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::stores::{fleet, health};
+use super::stores::health;
 use super::view::{Colour, Style, View, millis, rate, shown};
 use super::{REQUEST_TIMEOUT, json_of};
 
@@ -126,29 +126,11 @@ async fn report(client: &Client, store: &str) -> Result<pb::StoreReport, Error> 
     loop {
         match client.ask(request.clone(), ask).await {
             Ok(report) if report.is_counting && began.elapsed() < COUNT_MAX => {}
-            Err(Error::Answered { code: Code::Unimplemented, .. }) => {
-                return of_older_member(client, store).await;
-            }
             outcome => return outcome,
         }
         progress.get_or_insert_with(|| Progress::begin("counting the sizes of the keys"));
         sleep(COUNT_PAUSE).await;
     }
-}
-
-/// A member of the previous release knows only the health of stores.
-async fn of_older_member(client: &Client, store: &str) -> Result<pb::StoreReport, Error> {
-    let pb::FleetResponse { stores, mut problems, .. } =
-        fleet(client, false).await?.unwrap_or_default();
-    let mut report = pb::StoreReport::default();
-    report.health = stores.into_iter().find(|row| store.is_empty() || row.name == store);
-    let name = report.health.as_ref().map(|row| &row.name);
-    problems.retain(|problem| name.is_some_and(|name| problem.stores.contains(name)));
-    report.problems = problems;
-    let why =
-        "Calls, sizes and watches are missing: the member that answers runs an older version.";
-    report.missing.push(why.to_owned());
-    Ok(report)
 }
 
 /// Adds the connection flags to all commands, so that they work when they are pasted.

@@ -2,7 +2,8 @@
 //!
 //! The store has a replicated *feature level* ([`conclave_kv::feature`]). It rises for two reasons:
 //!
-//! - A request needs a feature that the cluster lacks ([`require`](Features::require)).
+//! - A request needs a feature that the cluster lacks
+//!   ([`require_base_level`](Features::require_base_level)).
 //! - A member starts with a promise that is above the level
 //!   ([`reach_promised_level`](Features::reach_promised_level)). The founders of a new cluster
 //!   promise the newest level, so a new cluster has all features.

@@ -5,10 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use conclave_api::errors::EtcdError;
 use conclave_backend::FeatureError;
 use conclave_consensus::{NodeId, Status};
-use conclave_kv::{
-    command,
-    feature::{Feature, LEVEL_BASE},
-};
+use conclave_kv::{command, feature::LEVEL_BASE};
 use conclave_replica::ProposeError;
 use futures::{
     FutureExt as _,
@@ -42,35 +39,26 @@ type Raised = Result<(), FeatureError>;
 pub(super) type Attempt = WeakShared<BoxFuture<'static, Raised>>;
 
 impl Features {
-    /// Waits until every member has promised to support `feature`, and until this member's replica
-    /// of the store `default` may use the feature. Later calls for the same feature return
-    /// immediately.
+    /// Waits until this member's replica of the store `default` has the level [`LEVEL_BASE`]. A
+    /// cluster below this level needs an answer from every member. So work that must go on while a
+    /// member is down, such as a login, calls this only if the present level lacks its feature.
     ///
     /// # Errors
     /// See [`FeatureError`].
-    pub async fn require(self: &Arc<Self>, feature: Feature) -> Result<(), FeatureError> {
-        self.require_in(&self.group, feature).await
+    pub async fn require_base_level(self: &Arc<Self>) -> Raised {
+        self.require_base_level_in(&self.group).await
     }
 
-    /// Like [`require`](Self::require), but for a store other than `default`. After all members of
-    /// the cluster have promised to support the feature, any member can raise the level of the
-    /// store.
+    /// Like [`require_base_level`](Self::require_base_level), but for any store. If the cluster has
+    /// the level, the store gets it without an answer from every member.
     ///
     /// # Errors
     /// See [`FeatureError`].
-    pub async fn require_in(
-        self: &Arc<Self>,
-        group: &Group,
-        feature: Feature,
-    ) -> Result<(), FeatureError> {
-        if group.reader.feature_level() >= feature.level() {
+    pub async fn require_base_level_in(self: &Arc<Self>, group: &Group) -> Raised {
+        let level = LEVEL_BASE;
+        if group.reader.feature_level() >= level {
             return Ok(());
         }
-        // If the cluster has the feature, a store gets it without an answer from every member.
-        let level = match self.group.reader.feature_level() {
-            of_cluster if of_cluster >= feature.level() => of_cluster,
-            _ => feature.level().max(LEVEL_BASE),
-        };
         within_limit(group, async {
             self.raise_level(level).await?;
             while group.reader.feature_level() < level {

@@ -10,7 +10,6 @@ use conclave_backend::StoreError;
 use conclave_catalog::{ClusterChange, DEFAULT, revocation};
 use conclave_consensus::{GroupId, NodeId};
 use conclave_datadir::snapshot_file::Protection;
-use conclave_kv::feature::Feature;
 use conclave_membership::{
     calls::{self, Call, Field},
     group::Group,
@@ -44,7 +43,6 @@ struct Question {}
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Answer {
-    /// A member of `1b99059a` does not know the question, and answers with the fields 1 to 4.
     #[prost(string, tag = "10")]
     recipients: String,
 }
@@ -151,7 +149,7 @@ impl Recipients {
     /// Adds the first recipients and the restored revocations to the catalog, if it lacks them.
     pub(crate) async fn record_protection(&self) -> Result<(), StoreError> {
         let restored = restored(&self.node).await;
-        self.node.features.require(Feature::Tenants).await?;
+        self.catalog.require().await?;
         let catalog = &self.catalog.barrier().await?.reader;
         if catalog.encryption(DEFAULT).recipients.is_empty() {
             let mut change = ClusterChange::default();

@@ -22,8 +22,7 @@ const FORGET_BEATS: u32 = 2 * WINDOW_BEATS;
 const FULL_SIZE_BYTES: usize = 1500;
 
 /// A request that fills a packet. It takes the bulk lane: a link that loses such packets would
-/// otherwise lose the small ones behind it too. Any answer counts, and `1b99059a` answers each
-/// request that it does not know.
+/// otherwise lose the small ones behind it too. Any answer counts.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct FullSize {
     #[prost(bytes = "vec", tag = "1")]
@@ -73,9 +72,9 @@ pub(super) struct Report {
     pub(super) threads_ms: u32,
     #[prost(uint32, tag = "11")]
     pub(super) link_ms: u32,
-    /// `1b99059a` leaves this out. Its disk can be as slow as any other.
-    #[prost(uint32, optional, tag = "12")]
-    pub(super) read_ms: Option<u32>,
+    /// Zero is sent too, because 0.2.0 takes a missing value for an unknown delay.
+    #[prost(uint32, required, tag = "12")]
+    pub(super) read_ms: u32,
     #[prost(uint32, tag = "13")]
     pub(super) watches_ms: u32,
 }
@@ -90,23 +89,23 @@ impl Report {
     pub(super) fn set_delays(&mut self, delays: &Steps<Delay>) {
         let ms = |step| delays[step].worst.as_millis().try_into().unwrap_or(u32::MAX);
         self.log_ms = ms(Step::Log);
-        self.read_ms = Some(ms(Step::Read));
+        self.read_ms = ms(Step::Read);
         self.checkpoint_ms = ms(Step::Checkpoint);
         self.threads_ms = ms(Step::Threads);
         self.watches_ms = ms(Step::Watches);
         self.link_ms = ms(Step::Link);
     }
 
-    fn delay(&self, step: Step) -> Option<Duration> {
+    fn delay(&self, step: Step) -> Duration {
         let ms = match step {
             Step::Log => self.log_ms,
-            Step::Read => self.read_ms?,
+            Step::Read => self.read_ms,
             Step::Checkpoint => self.checkpoint_ms,
             Step::Threads => self.threads_ms,
             Step::Watches => self.watches_ms,
             Step::Link => self.link_ms,
         };
-        Some(Duration::from_millis(ms.into()))
+        Duration::from_millis(ms.into())
     }
 
     pub(super) fn grades(&self) -> Grades {
@@ -243,7 +242,7 @@ impl Peers {
         for (member, contact) in members {
             self.0.entry(*member).or_default().look(now, *contact, beat);
         }
-        let of_peers = self.reports().filter_map(|report| report.delay(Step::Link));
+        let of_peers = self.reports().map(|report| report.delay(Step::Link));
         let fastest = of_peers.fold(self.link().worst, Duration::min);
         for peer in self.0.values_mut() {
             peer.is_slow =
@@ -257,7 +256,7 @@ impl Peers {
 
     pub(super) fn usual_delays(&self) -> Usual {
         Steps::of(|step| {
-            let mut delays = Vec::from_iter(self.reports().filter_map(|report| report.delay(step)));
+            let mut delays = Vec::from_iter(self.reports().map(|report| report.delay(step)));
             delays.sort_unstable();
             delays.get(delays.len() / 2).copied()
         })
@@ -321,20 +320,18 @@ mod tests {
     use super::*;
 
     const BEAT: Duration = Duration::from_millis(250);
-    /// A report of `1b99059a`: member 7 is ready and slow, with delays of 1, 2, 3 and 4 ms.
-    const RELEASED: [u8; 14] = [0x08, 7, 0x10, 1, 0x18, 3, 0x40, 1, 0x48, 2, 0x50, 3, 0x58, 4];
+    /// A report of 0.2.0: member 7 is ready and slow, with delays of 1, 2, 3, 4, 0 and 5 ms.
+    const RELEASED: [u8; 18] =
+        [0x08, 7, 0x10, 1, 0x18, 3, 0x40, 1, 0x48, 2, 0x50, 3, 0x58, 4, 0x60, 0, 0x68, 5];
 
     #[test]
     fn reports_keep_the_released_fields() {
         let mut report = Report::decode(&RELEASED[..]).unwrap();
         assert_eq!(report.grades().node, Grade::Slow);
-        let ms = Step::ALL.map(|step| Some(report.delay(step)?.as_millis()));
-        assert_eq!(ms, [Some(1), None, Some(2), Some(3), Some(0), Some(4)]);
-        let worst = |step| report.delay(step).unwrap_or(BEAT);
-        let delays = Steps::of(|step| Delay { worst: worst(step), ..Delay::default() });
+        assert_eq!(Step::ALL.map(|step| report.delay(step).as_millis()), [1, 0, 2, 3, 5, 4]);
+        let delays = Steps::of(|step| Delay { worst: report.delay(step), ..Delay::default() });
         report.set_delays(&delays);
-        let bytes = report.encode_to_vec();
-        assert!(bytes.starts_with(&RELEASED) && bytes.len() > RELEASED.len(), "{bytes:?}");
+        assert_eq!(report.encode_to_vec(), RELEASED);
     }
 
     /// Looks for one window at peers that answer each report at once, and no full-size packet.

@@ -195,7 +195,7 @@ impl<'a> Replacement<'a> {
             "is no standby"
         } else if !is_standby && pair.start.revision - MARGIN < last.revision {
             "has reached the revision of the new store"
-        } else if !is_standby && pair.start.users.is_some() && last.users > pair.start.users {
+        } else if !is_standby && last.users > pair.start.users {
             return Err(unusable(format!(
                 "the users of the store {:?} have just changed, so it stays: repeat the command",
                 old.name

@@ -56,7 +56,7 @@ pub(super) async fn choose(
         // The snapshot can come from another store. Without a quorum, it can also be the newer one.
         Some(present) if has_quorum => Ok(present),
         _ => Err(unusable(format!(
-            "the present users of the store {:?} are unknown: start or upgrade the members with \
+            "the present users of the store {:?} are unknown: start the members with \
              its replicas, or accept the users of the old data with --old-users",
             old.name
         ))),

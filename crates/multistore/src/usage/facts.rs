@@ -74,9 +74,7 @@ impl<'a> Survey<'a> {
             (keys.unwrap_or_default().recipients, &self.monitor.node.config.archive_recipients);
         facts.has_other_recipients = !used.is_empty() && !own.is_empty() && used != *own;
         if let Some(archive) = &self.monitor.archive {
-            let of = facts.archive.get_or_insert_default();
-            archive.add_problems(of);
-            of.has_other_recipients = facts.has_other_recipients;
+            archive.add_problems(facts.archive.get_or_insert_default());
         }
         facts
     }

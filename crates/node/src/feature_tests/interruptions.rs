@@ -19,7 +19,7 @@ async fn a_first_use_waits_for_a_member_that_restarts() {
             let began = Instant::now();
             let restart = async { (Member::run(config, root).await, began.elapsed()) };
             let (used, (restarted, time)) =
-                tokio::join!(members[0].backend().require(Feature::Users), restart);
+                tokio::join!(members[0].backend().require_base_level(), restart);
             members.push(restarted);
             // On a busy machine, the restart can take so long that the leader stops retrying. In
             // this case, the test tries again.
@@ -33,7 +33,7 @@ async fn a_first_use_waits_for_a_member_that_restarts() {
 #[testbed::test]
 async fn members_that_join_later_have_promised_before_they_hold_data() {
     let mut members = cluster(3).await;
-    members[0].backend().require(Feature::Users).await.unwrap();
+    members[0].backend().require_base_level().await.unwrap();
     members[0].put("key").await;
 
     let port = free_port();

@@ -112,10 +112,6 @@ impl Host {
 
     /// Handles another node's report that forwarded proposals have failed, or that their outcome is
     /// unknown.
-    ///
-    /// Ignores the report if its first id is `ProposalId::NONE`. `1b99059a` sends such reports,
-    /// which may be about an earlier copy of the command. This host then learns the outcome from
-    /// the chosen entries.
     pub(super) fn refused(
         &mut self,
         group: GroupId,
@@ -123,9 +119,6 @@ impl Host {
         outcome: Outcome,
         busy: bool,
     ) {
-        if ids.first().is_some_and(|first| first.is_none()) {
-            return;
-        }
         let why = match outcome {
             Outcome::Unknown => ProposeError::Unknown,
             Outcome::Dropped if busy => ProposeError::Busy,

@@ -93,8 +93,7 @@ pub(crate) struct Calls {
 impl Calls {
     pub(crate) fn new(answerer: Option<Arc<dyn Answerer>>) -> Self {
         Self {
-            // `1b99059a` answers the id 0 with a frame that reads as a notice.
-            counter: AtomicU64::new(1),
+            counter: AtomicU64::default(),
             waiting: Mutex::default(),
             answerer,
             open: Mutex::default(),

@@ -34,7 +34,7 @@ impl<'a> Waiter<'a> {
     /// Records an attempt that has failed after it has `lasted`. Returns whether its key may be in
     /// the queue.
     pub(super) fn fail(&mut self, status: &Status, lasted: Duration) -> bool {
-        // A member of `1b99059a` that stops takes the key out.
+        // A member that stops may have refused the call before it has put the key.
         self.has_key |= status.message() != EtcdError::Stopped.text() && !had_no_effect(status);
         has_lost_member(status) || lasted > WAIT_MAX
     }

@@ -34,7 +34,7 @@ use conclave_fair::Budget;
 use conclave_kv::{
     LeaseChange, LeaseObserver, Lessor, Machine, Options, Reader, Renewal,
     command::{self, Revision},
-    feature::Feature,
+    feature::LEVEL_BASE,
 };
 use conclave_metrics::{BackendMetrics, SnapshotMetrics};
 use conclave_server::{Listeners, Server};
@@ -402,9 +402,9 @@ impl Capacity for Fake {
 impl Coordination for Fake {
     /// Raises the cluster's feature level immediately, because this backend has no other members
     /// that must agree.
-    fn require(&self, feature: Feature) -> BoxFuture<'_, Result<(), FeatureError>> {
-        if self.reader.feature_level() < feature.level() {
-            self.apply(command::raise_feature_level(feature.level()));
+    fn require_base_level(&self) -> BoxFuture<'_, Result<(), FeatureError>> {
+        if self.reader.feature_level() < LEVEL_BASE {
+            self.apply(command::raise_feature_level(LEVEL_BASE));
         }
         Box::pin(async { Ok(()) })
     }

@@ -7,7 +7,6 @@ use conclave_api::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op
 use conclave_backend::{Backend as _, Coordination as _};
 use conclave_kv::across;
 use conclave_kv::command::{self, Revision};
-use conclave_kv::feature::Feature;
 use conclave_twopc::{Epoch, Outcome, Patience, TxnId};
 use expect_test::expect;
 use testbed::eventually;
@@ -132,7 +131,7 @@ async fn only_linearizable_reads_wait_for_a_prepared_transaction() {
         let running = start(|_| {});
         let fake = &running.fake;
         running.kv().put(put("k", "1")).await.unwrap();
-        fake.require(Feature::Transactions).await.unwrap();
+        fake.require_base_level().await.unwrap();
         let id = TxnId { epoch: Epoch::of_log(9, 1), sequence: 1 };
         let part = txn(request_op::Request::RequestPut(put("k", "2")));
         fake.propose(across::prepare(id, &part, Patience::None)).await.unwrap();

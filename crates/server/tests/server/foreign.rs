@@ -2,8 +2,8 @@
 
 use conclave_api::etcdserverpb::auth_client::AuthClient;
 use conclave_api::etcdserverpb::{AuthRoleAddRequest, PutRequest, RangeRequest};
-use conclave_backend::Coordination as _;
-use conclave_kv::feature::Feature;
+use conclave_backend::Backend as _;
+use conclave_kv::{command, feature::Feature};
 use conclave_server::Server;
 
 use crate::backend::{serve, told};
@@ -20,7 +20,9 @@ async fn a_foreign_backend_serves_keys_and_refuses_features_that_are_not_in_use(
     let role = AuthRoleAddRequest { name: "reader".into() };
     let refused = told(auth.role_add(role.clone()).await);
     assert!(refused.ends_with("etcdserver: not capable"), "{refused}");
-    running.fake.require(Feature::Users).await.unwrap();
+    // The level of users is enough, although this backend cannot reach the base level.
+    let raise = command::raise_feature_level(Feature::Users.level());
+    running.fake.propose(raise).await.unwrap();
     auth.role_add(role).await.unwrap();
     running.server.shutdown().await;
 }

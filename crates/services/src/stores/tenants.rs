@@ -14,7 +14,6 @@ use conclave_catalog::{
 };
 use conclave_consensus::GroupId;
 use conclave_encryption::Recipients;
-use conclave_kv::feature::Feature;
 use conclave_platform::task::spawn_blocking;
 use futures::TryStreamExt as _;
 use tokio::time::timeout;
@@ -90,11 +89,7 @@ impl StoresService {
             }
             Ok::<_, Status>(change)
         });
-        let change = checking.await.map_err(|_| EtcdError::Stopped)??;
-        if change.add_authorities.iter().any(|authority| !authority.endpoints.is_empty()) {
-            self.context.backend.require(Feature::Revocations).await?;
-        }
-        Ok(change)
+        checking.await.map_err(|_| EtcdError::Stopped)?
     }
 }
 

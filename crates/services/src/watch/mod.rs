@@ -118,7 +118,7 @@ impl StreamingService<WatchRequest> for &mut Opening {
                 .open(connected, name, takes_marks)
                 .ok_or(EtcdError::Stopped)?;
             let context = Arc::clone(&self.context);
-            self.responses = Some(Responses::new(context, stream, request, takes_marks));
+            self.responses = Some(Responses::new(context, stream, request));
             Ok(Response::new(empty()))
         });
         std::future::ready(opened)

@@ -15,7 +15,6 @@ use conclave_runtime::answers::trailers;
 use conclave_runtime::gate::Gate;
 use futures::Stream;
 use hyper::body::{Body, Frame};
-use tokio::time::{Duration, sleep};
 use tonic::{Request, Status, Streaming};
 
 use super::pump::Order;
@@ -26,8 +25,6 @@ use crate::{Resumed, ServiceContext};
 const REQUESTS_MAX: usize = 64;
 /// Maximum number of consecutive chunks that the stream sends before it reads requests again.
 const CHUNKS_MAX: u32 = 64;
-/// Time for which an ending stream continues, so that it can report its progress.
-const LAST_PROGRESS: Duration = Duration::from_millis(250);
 
 /// The second permission check for a new watch. It runs if the first check has failed.
 type SecondCheck =
@@ -56,9 +53,6 @@ pub(super) struct Responses {
     gate: Gate,
     /// Number of chunks that the stream has sent since it last looked for requests.
     chunks_since_read: u32,
-    /// The oldest revision in the history when the stream opened. `None` if the stream gets marks,
-    /// and once it is ending.
-    oldest_at_start: Option<i64>,
     /// Whether the client has only a part of the last response. The stream should not end then.
     is_within_response: bool,
     ended: bool,
@@ -69,9 +63,7 @@ impl Responses {
         context: Arc<ServiceContext>,
         stream: OpenStream,
         request: Request<Streaming<WatchRequest>>,
-        takes_marks: bool,
     ) -> Self {
-        let oldest_at_start = (!takes_marks).then(|| context.backend.reader().now().oldest);
         let of = Arc::clone(&context);
         let stops = async move { of.stopped().await };
         Self {
@@ -84,7 +76,6 @@ impl Responses {
             stops: Box::pin(stops),
             gate: Gate::default(),
             chunks_since_read: 0,
-            oldest_at_start,
             is_within_response: false,
             ended: false,
         }
@@ -170,30 +161,13 @@ impl Responses {
 
     /// Looks for a stop and for requests.
     fn poll_rare(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
-        while self.stops.as_mut().poll(cx).is_ready() {
-            if !self.sends_last_progress() {
-                return Err(EtcdError::Stopped.into());
-            }
-            self.stream.order(Order::AskProgress);
-            self.stops = Box::pin(sleep(LAST_PROGRESS));
+        if self.stops.as_mut().poll(cx).is_ready() {
+            return Err(EtcdError::Stopped.into());
         }
         self.poll_requests(cx).map_err(|status| match status.code() {
             tonic::Code::Cancelled => EtcdError::WatchCanceled.into(),
             _ => status,
         })
-    }
-
-    /// Whether the client needs the current revision before the stream ends. A client continues a
-    /// watch after its last response. For an idle watch, a compaction may have removed this
-    /// revision. A move, or the restart of a member that the client does not even use, would then
-    /// end the watch. Neither affects the store `default`. Returns true at most once.
-    ///
-    /// Only a stream that `1b99059a` has forwarded needs this, because it gets no marks.
-    fn sends_last_progress(&mut self) -> bool {
-        let backend = &self.context.backend;
-        let oldest = self.oldest_at_start.take();
-        backend.store_id() != conclave_catalog::DEFAULT.0
-            && oldest.is_some_and(|oldest| oldest < backend.reader().now().oldest)
     }
 
     fn poll_chunk(&mut self, cx: &Context<'_>) -> Poll<Result<Bytes, Status>> {

@@ -299,7 +299,9 @@ impl HashChecker {
         for duty in duties(findings, &self.group.reader.alarms()) {
             let command = match &duty {
                 Duty::Raise(alarm) => {
-                    if let Err(error) = self.features.require(Feature::Alarms).await {
+                    if self.group.reader.feature_level() < Feature::Alarms.level()
+                        && let Err(error) = self.features.require_base_level().await
+                    {
                         tracing::error!(%error, "cannot raise the alarm CORRUPT yet");
                         return false;
                     }

@@ -83,7 +83,7 @@ async fn a_transaction_is_refused_only_if_its_effect_or_its_operations_cannot_fi
 async fn copies_that_wait_for_a_lock_count_even_after_their_client_has_left() {
     let cluster = small_node().await;
     let store = cluster.filled("a", 17).await;
-    store.require(conclave_kv::feature::Feature::Transactions).await.unwrap();
+    store.require_base_level().await.unwrap();
     let txn = TxnId { epoch: Epoch(1), sequence: 1 };
     store.propose(across::prepare(txn, &copies(1), Patience::None)).await.unwrap();
     let waiting = store.propose(command::txn(Revision::Next, &copies(17)));

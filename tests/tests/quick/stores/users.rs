@@ -1,7 +1,5 @@
 //! Tests stores in a cluster that requires users.
 
-use conclave_kv::feature::Feature;
-
 use super::*;
 
 #[testbed::test]
@@ -50,7 +48,7 @@ async fn a_token_is_valid_at_every_member_and_only_in_its_store() {
 #[testbed::test]
 async fn a_member_that_has_missed_auth_enable_opens_no_watch() {
     let mut cluster = Cluster::start(3).await;
-    cluster.stores(0).node.features.require(Feature::Users).await.unwrap();
+    cluster.stores(0).node.features.require_base_level().await.unwrap();
     cluster.stop(2).await;
     cluster.plain_client(0, "default").require_users().await;
     cluster.stop(0).await;

@@ -2,17 +2,12 @@
 
 use conclave_consensus::node_mutant;
 
-use crate::store::{
-    calls::TOO_OLD,
-    observe::{Condition, NoRoom},
-};
+use crate::store::observe::{Condition, NoRoom};
 
 pub(super) struct Facts<'a> {
     pub(super) name: &'a str,
     /// The id and the condition of the store that has the name.
     pub(super) holder: Option<(u64, Condition)>,
-    /// Whether the member can give the new store the wanted users.
-    pub(super) gives_users: bool,
     pub(super) snapshot: Snapshot,
     pub(super) room: Result<(), NoRoom>,
 }
@@ -49,8 +44,6 @@ pub(super) enum Refusal {
     NoStore(String),
     #[error("the store default cannot be replaced: see docs/operations/restore.md")]
     Default,
-    #[error("{TOO_OLD}")]
-    OldMember,
     #[error(
         "the store {0:?} does not answer: start the members with its replicas, or add --force if \
          they are lost"
@@ -74,9 +67,6 @@ pub(super) fn plan(facts: &Facts<'_>, is_forced: bool) -> Result<Plan, Refusal> 
         return Err(Refusal::Default);
     }
     let Some((old, condition)) = &facts.holder else { return Err(Refusal::NoStore(name)) };
-    if !facts.gives_users {
-        return Err(Refusal::OldMember);
-    }
     facts.room.clone()?;
     let role = match (condition, facts.snapshot) {
         (Condition::Silent, _) if !is_forced => return Err(Refusal::Silent(name)),
@@ -125,13 +115,8 @@ mod tests {
             (Denied, BackUpOfStandby, false, Ok(Open)),
         ] {
             let case = format!("{condition:?}, {snapshot:?}, {is_forced}");
-            let mut facts = Facts {
-                name: "shop",
-                holder: Some((16, condition)),
-                gives_users: true,
-                snapshot,
-                room: Ok(()),
-            };
+            let mut facts =
+                Facts { name: "shop", holder: Some((16, condition)), snapshot, room: Ok(()) };
             assert_eq!(
                 plan(&facts, is_forced),
                 expected.map(|role| Plan { old: 16, role }),
@@ -139,8 +124,6 @@ mod tests {
             );
             facts.room = Err(NoRoom::MovesStopped);
             assert_eq!(plan(&facts, is_forced), Err(NoRoom::MovesStopped.into()));
-            facts.gives_users = false;
-            assert_eq!(plan(&facts, is_forced), Err(Refusal::OldMember));
             facts.holder = None;
             assert_eq!(plan(&facts, is_forced), Err(Refusal::NoStore(name())));
             facts.name = "default";

@@ -42,7 +42,8 @@ impl Placement {
         nodes::set(client, settings).await.map(drop)
     }
 
-    /// Sets all but the pool. `1b99059a` accepts this only after the node has started.
+    /// Sets all but the pool. An upgraded cluster without a catalog accepts this only after the
+    /// node has started, because its feature level must rise first.
     pub(super) async fn set_rest(&self, client: &Client, id: u64) -> Result<(), Failure> {
         let wanted = SetNodeRequest {
             zone: (!self.zone.is_empty()).then(|| self.zone.clone()),

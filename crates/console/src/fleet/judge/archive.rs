@@ -75,9 +75,7 @@ impl Case<'_> {
 
     /// The recipients also apply to the back-ups of a cluster without an archive.
     fn same_recipients(&mut self) {
-        let differs = |View { facts, .. }: &&View| {
-            facts.has_other_recipients || facts.archive.iter().any(|of| of.has_other_recipients)
-        };
+        let differs = |view: &&View| view.facts.has_other_recipients;
         let others = self.names.of(self.views.iter().filter(differs).map(|view| view.member));
         if !others.is_empty() {
             self.add(

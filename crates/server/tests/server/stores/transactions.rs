@@ -266,7 +266,7 @@ async fn bad_input_gets_a_clear_error_and_changes_nothing() {
     let mut client = TransactionsClient::new(running.channel());
     let full = command::raise_alarm(&Alarm { member: 0xa, kind: 1, ..Alarm::default() });
     let full_store = cluster.running.lock().unwrap()["t2"].clone();
-    full_store.require(conclave_kv::feature::Feature::Alarms).await.unwrap();
+    full_store.require_base_level().await.unwrap();
     Backend::propose(&*full_store, full).await.unwrap();
     let mut past = part("t1", "");
     let range = etcdserverpb::RangeRequest { revision: 1, ..get() };
