@@ -85,6 +85,16 @@ impl Rng {
     }
 }
 
+impl crate::disk::Randomness for Rng {
+    fn bits(&mut self) -> u64 {
+        Self::bits(self)
+    }
+
+    fn below(&mut self, bound: u64) -> u64 {
+        Self::below(self, bound)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

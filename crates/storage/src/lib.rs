@@ -18,7 +18,8 @@ use conclave_wal::{descriptors, simulation};
 pub use conclave_wal::VolatileDisk;
 pub use conclave_wal::{
     Appended, DirectoryLock, Disk, DiskFile, DiskSpace, HOST_GROUP, LogError, LogStore, MemoryLog,
-    Preparation, RealDisk, Wal, WalObserver, WalOptions, WalStats, destruction, is_destroyed, wal,
+    Preparation, RealDisk, Wal, WalObserver, WalOptions, WalStats, destruction, is_destroyed,
+    sim_disk, wal,
 };
 pub use machine::{
     Job, LateReplies, PartLimits, Replies, SnapshotSink, SnapshotSource, StateMachine,

@@ -14,6 +14,7 @@ mod disk_space;
 mod disk_volatile;
 mod log_store;
 mod memory_log;
+pub mod sim_disk;
 #[doc(hidden)]
 pub mod simulation;
 pub mod wal;

@@ -1,23 +1,21 @@
 //! Tests the log on a full disk that follows the rule of btrfs and ZFS: an overwrite needs new
 //! space, even in a file whose blocks were allocated.
 
-use std::sync::Arc;
-
 use conclave_consensus::{GroupId, LogOp, Slot};
 
-use super::{
-    fault_disk::{FaultDisk, Outcome},
-    workload::{options, put},
+use super::workload::{options, put};
+use crate::{
+    HOST_GROUP, LogError, LogStore, Wal, WalOptions,
+    conformance::log_contents,
+    sim_disk::{Fate, SimDisk},
 };
-use crate::{HOST_GROUP, LogError, LogStore, Wal, WalOptions, conformance::log_contents};
 
 const GROUP: GroupId = GroupId(1);
 const AMPLE_BYTES: u64 = 1 << 30;
 
 /// Opens a log, and records the start as a node does.
-fn start(disk: &FaultDisk) -> Result<Wal, LogError> {
-    let log =
-        Wal::open(Arc::new(disk.clone()), WalOptions { segment_bytes: 64 << 10, ..options() })?;
+fn start(disk: &SimDisk) -> Result<Wal, LogError> {
+    let log = Wal::open(disk.mount(), WalOptions { segment_bytes: 64 << 10, ..options() })?;
     log.append(&[(HOST_GROUP, vec![LogOp::Meta("a start".into())])])?;
     log.sync()?;
     Ok(log)
@@ -33,8 +31,8 @@ fn write(log: &Wal) -> Result<bool, LogError> {
 }
 
 /// A log with one entry, on a disk that another program has filled afterwards.
-fn on_full_disk() -> (FaultDisk, Wal) {
-    let disk = FaultDisk::default();
+fn on_full_disk() -> (SimDisk, Wal) {
+    let disk = SimDisk::default();
     disk.copy_on_write(AMPLE_BYTES);
     let log = start(&disk).unwrap();
     assert!(write(&log).unwrap());
@@ -54,7 +52,7 @@ fn the_log_takes_deletions_and_has_its_reserve_again_when_there_is_room() {
         }
         disk.copy_on_write(AMPLE_BYTES);
         assert!(write(&log).unwrap());
-        assert_eq!(disk.after_power_cut(Outcome::Lost).files().len(), files);
+        assert_eq!(disk.after_power_cut(Fate::Lost).files().len(), files);
         disk.copy_on_write(0);
     }
 }
@@ -76,7 +74,7 @@ fn a_node_starts_again_after_its_log_has_used_all_space() {
     assert!(synced > Slot(100), "{synced:?}");
     drop(log);
     for _ in 0..4 {
-        disk = disk.after_power_cut(Outcome::Kept);
+        disk = disk.after_power_cut(Fate::Kept);
         disk.copy_on_write(0);
         let log = start(&disk).unwrap();
         assert_eq!(log.state(GROUP).last, synced);
@@ -88,7 +86,7 @@ fn a_node_starts_again_after_its_log_has_used_all_space() {
 #[test]
 fn the_ballast_goes_when_the_log_moves_to_another_file_system() {
     let (disk, log) = on_full_disk();
-    let other = FaultDisk::holding(&disk.files());
+    let other = SimDisk::holding(&disk.files());
     let contents = log_contents(&start(&other).unwrap());
     assert_eq!(contents, log_contents(&log));
     assert_eq!(Vec::from_iter(other.files().into_keys()), ["00000001.wal"]);

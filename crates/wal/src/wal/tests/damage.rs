@@ -4,19 +4,17 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    fault_disk::FaultDisk,
-    workload::{Workload, open, options, put},
-};
+use super::workload::{Workload, open, options, put};
 use crate::{
     LogError, LogStore, Wal,
+    sim_disk::SimDisk,
     wal::{frame, segment},
 };
 
 /// Writes a log with several segments. Returns the workload, the log's files, and the number of
 /// batch elements that are provably synced. The proof is the `durable_upto` of a later frame.
 fn written(workload: Workload) -> (Workload, BTreeMap<String, Vec<u8>>, usize) {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     workload.run(&log);
     assert!(log.stats().rotations >= 3);
@@ -69,7 +67,7 @@ fn every_changed_byte_is_reported_or_cut_with_the_tail() {
                 told += usize::from(judge(
                     &workload,
                     proven,
-                    open(&FaultDisk::holding(&files)),
+                    open(&SimDisk::holding(&files)),
                     &(name, at, mask),
                 ));
             }
@@ -88,7 +86,7 @@ fn every_shortened_file_is_reported() {
         for len in 0..bytes.len() {
             let mut files = files.clone();
             files.get_mut(name).unwrap().truncate(len);
-            match open(&FaultDisk::holding(&files)) {
+            match open(&SimDisk::holding(&files)) {
                 Err(LogError::Damaged { segment, offset, .. }) => {
                     assert_eq!((&segment, offset), (name, len as u64))
                 }
@@ -108,12 +106,7 @@ fn zeroed_sectors_are_reported_or_cut_with_the_tail() {
                 let bytes = files.get_mut(name).unwrap();
                 let end = ((sector + sectors) * 512).min(bytes.len());
                 bytes[sector * 512..end].fill(0);
-                judge(
-                    &workload,
-                    proven,
-                    open(&FaultDisk::holding(&files)),
-                    &(name, sector, sectors),
-                );
+                judge(&workload, proven, open(&SimDisk::holding(&files)), &(name, sector, sectors));
             }
         }
     }
@@ -127,7 +120,7 @@ fn a_missing_segment_is_named() {
     for name in &names[..names.len() - 1] {
         let mut files = files.clone();
         files.remove(*name);
-        match open(&FaultDisk::holding(&files)) {
+        match open(&SimDisk::holding(&files)) {
             Err(LogError::Damaged { segment, why, .. }) => {
                 assert_eq!((&segment, &*why), (*name, "the file is missing"));
             }
@@ -142,7 +135,7 @@ fn a_damaged_log_is_left_unchanged() {
     files.insert("000000ff.new".to_owned(), vec![1; 9]);
     let first = files.values_mut().next().unwrap();
     first[segment::HEADER_BYTES + 40] ^= 1;
-    let disk = FaultDisk::holding(&files);
+    let disk = SimDisk::holding(&files);
     assert!(matches!(open(&disk), Err(LogError::Damaged { .. })));
     assert_eq!(disk.files(), files);
 }
@@ -153,7 +146,7 @@ fn damage_is_reported_with_segment_and_offset() {
     let (name, bytes) = files.iter_mut().next().unwrap();
     let name = name.clone();
     bytes[segment::HEADER_BYTES + frame::HEADER_BYTES] ^= 1;
-    let error = open(&FaultDisk::holding(&files)).unwrap_err();
+    let error = open(&SimDisk::holding(&files)).unwrap_err();
     assert!(
         error.to_string().starts_with(&format!(
             "log segment {name} is damaged at offset {}",
@@ -178,7 +171,7 @@ fn damage_in_a_first_frame_is_reported_in_its_own_segment() {
         } else {
             bytes[segment::HEADER_BYTES] ^= 1;
         }
-        match open(&FaultDisk::holding(&files)) {
+        match open(&SimDisk::holding(&files)) {
             Err(LogError::Damaged { segment, offset, .. }) => {
                 assert_eq!((&segment, offset), (name, segment::HEADER_BYTES as u64));
             }
@@ -193,7 +186,7 @@ fn damage_in_a_first_frame_is_reported_in_its_own_segment() {
 #[test]
 fn a_floor_above_live_entries_is_reported_as_damage() {
     let group = conclave_consensus::GroupId(1);
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[(group, vec![put(1, 1, 50)])]).unwrap();
     log.sync().unwrap();
@@ -208,7 +201,7 @@ fn a_floor_above_live_entries_is_reported_as_damage() {
     crate::wal::record::encode_floor(&mut lie, 7);
     frame::finish(&mut lie, start, stamp, header.lsn + 1, header.lsn);
     bytes[end..end + lie.len()].copy_from_slice(&lie);
-    match open(&FaultDisk::holding(&files)) {
+    match open(&SimDisk::holding(&files)) {
         Err(LogError::Damaged { offset, .. }) => assert_eq!(offset, end as u64),
         other => panic!("{other:?}"),
     }

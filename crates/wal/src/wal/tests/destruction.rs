@@ -5,12 +5,12 @@
 use bytes::Bytes;
 use conclave_consensus::{Entry, GroupId, LogOp, LogState, Slot};
 
-use super::{
-    fault_disk::{FaultDisk, OUTCOMES, Outcome},
-    workload::{open, put},
-};
+use super::workload::{FATES, open, put};
 use crate::{
-    LogError, LogStore, MemoryLog, Wal, conformance::log_contents, destruction, is_destroyed,
+    LogError, LogStore, MemoryLog, Wal,
+    conformance::log_contents,
+    destruction, is_destroyed,
+    sim_disk::{Fate, SimDisk},
 };
 
 const STAYS: GroupId = GroupId(1);
@@ -95,16 +95,16 @@ fn check(log: &Wal, done: Progress, what: &dyn std::fmt::Debug) {
 
 #[test]
 fn a_destroyed_log_never_comes_back_after_a_power_cut() {
-    let whole = FaultDisk::default();
+    let whole = SimDisk::default();
     run(&open(&whole).unwrap(), &mut Progress::default()).unwrap();
     let mut outcomes_without_trace = 0;
     for cut_at in 0..whole.operations() {
-        let (cut, mut done) = (FaultDisk::default(), Progress::default());
-        cut.cut_at(cut_at);
+        let (cut, mut done) = (SimDisk::default(), Progress::default());
+        cut.cut_in(cut_at + 1);
         // Ignore the error that the power cut causes.
         let _ = open(&cut).and_then(|log| run(&log, &mut done));
-        for (outcome, returns) in OUTCOMES.into_iter().flat_map(|of| [(of, false), (of, true)]) {
-            let (disk, what) = (cut.after_power_cut(outcome), (cut_at, outcome, returns));
+        for (fate, returns) in FATES.into_iter().flat_map(|of| [(of, false), (of, true)]) {
+            let (disk, what) = (cut.after_power_cut(fate), (cut_at, fate, returns));
             let log = open(&disk).unwrap_or_else(|error| panic!("{what:?}: refused: {error}"));
             check(&log, done, &what);
             let (is_known, state) = (log.groups().contains(&GOES), log.state(GOES));
@@ -127,7 +127,7 @@ fn a_destroyed_log_never_comes_back_after_a_power_cut() {
                     log.append(&[(STAYS, vec![put(slot, 1, 200), cut])]).unwrap();
                     log.sync().unwrap();
                 }
-                let next = open(&disk.after_power_cut(Outcome::Lost)).unwrap();
+                let next = open(&disk.after_power_cut(Fate::Lost)).unwrap();
                 let mut found = log_contents(&next);
                 if is_gone && (returns || rounds > 0) {
                     let expected = if returns { content_of(life(3)) } else { None };
@@ -148,7 +148,7 @@ fn a_destroyed_log_never_comes_back_after_a_power_cut() {
 /// success.
 #[test]
 fn only_a_destroyed_log_can_be_forgotten() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[(GOES, vec![put(1, 1, 40)])]).unwrap();
     assert!(!log.forget(GOES) && log.forget(GroupId(77)), "an unknown group leaves no trace");

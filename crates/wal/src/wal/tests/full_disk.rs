@@ -1,18 +1,16 @@
 //! Tests that a full disk only interrupts the log: the log continues as soon as there is room.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, time::Duration};
 
 use conclave_consensus::{
     Ballot, Entry, GroupId, Kind, LogOp, LogSlice, ProposalId, Slot, SlotRange,
 };
 
-use super::{
-    fault_disk::{FaultDisk, OUTCOMES, Outcome},
-    workload::{Element, Workload, open, options, put},
-};
+use super::workload::{Element, FATES, Workload, open, options, put};
 use crate::{
     Appended, HOST_GROUP, LogError, LogStore, Preparation, Wal, WalOptions,
     conformance::log_contents,
+    sim_disk::{Fate, SimDisk},
 };
 
 const GROUP: GroupId = GroupId(1);
@@ -52,17 +50,17 @@ fn a_full_disk_interrupts_the_log_and_loses_nothing() {
         let options = WalOptions { preparation, ..options() };
         let workload = workload(200);
         let elements = workload.elements();
-        let disk = FaultDisk::default();
+        let disk = SimDisk::default();
         disk.hold_at_most(4);
-        let log = Wal::open(Arc::new(disk.clone()), options).unwrap();
+        let log = Wal::open(disk.mount(), options).unwrap();
         let held = fill(&log, &elements);
         assert!((20..199).contains(&held), "{held}");
         assert_eq!(log.try_append(&elements[held..]).unwrap().elements, 0);
         log.sync().unwrap();
         assert_eq!(workload.position(&log, held, held), Some(held), "reads go on");
-        for outcome in OUTCOMES {
-            let log = open(&disk.after_power_cut(outcome)).unwrap();
-            assert_eq!(workload.position(&log, held, held), Some(held), "{outcome:?}");
+        for fate in FATES {
+            let log = open(&disk.after_power_cut(fate)).unwrap();
+            assert_eq!(workload.position(&log, held, held), Some(held), "{fate:?}");
         }
         disk.hold_at_most(UNLIMITED);
         until(|| log.try_append(&[]).unwrap().has_reserve);
@@ -71,17 +69,17 @@ fn a_full_disk_interrupts_the_log_and_loses_nothing() {
         assert_eq!(log.try_append(rest).unwrap().elements, all.elements);
         log.sync().unwrap();
         assert_eq!(workload.position(&log, 200, 200), Some(200));
-        let log = open(&disk.after_power_cut(Outcome::Lost)).unwrap();
+        let log = open(&disk.after_power_cut(Fate::Lost)).unwrap();
         assert_eq!(workload.position(&log, 200, 200), Some(200));
     }
 }
 
 #[test]
 fn the_log_says_in_time_that_its_reserve_is_gone() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     disk.hold_at_most(2);
     let options = WalOptions { preparation: Preparation::Background, ..options() };
-    let log = Wal::open(Arc::new(disk.clone()), options).unwrap();
+    let log = Wal::open(disk.mount(), options).unwrap();
     let elements = workload(100).elements();
     let mut held = 0;
     while log.stats().rotations == 0 {
@@ -92,16 +90,16 @@ fn the_log_says_in_time_that_its_reserve_is_gone() {
 }
 
 /// Opens a log with segments of 64 KiB, which a background thread prepares.
-fn open_larger(disk: &FaultDisk) -> Wal {
+fn open_larger(disk: &SimDisk) -> Wal {
     let larger =
         WalOptions { segment_bytes: 64 << 10, preparation: Preparation::Background, ..options() };
-    Wal::open(Arc::new(disk.clone()), larger).unwrap()
+    Wal::open(disk.mount(), larger).unwrap()
 }
 
 /// Fills a small disk with segments. The last segment still has room, and the log knows that there
 /// is no space for the next segment. Returns the log, and the number of synced elements.
 fn open_without_reserve(elements: &[Element]) -> (Wal, usize) {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     disk.hold_at_most(4);
     let (log, mut held) = (open_larger(&disk), 0);
     // The fourth segment is the last one that fits on the disk.
@@ -144,7 +142,7 @@ fn a_full_copy_on_write_disk_interrupts_the_log_and_loses_nothing() {
     let elements = workload.elements();
     let mut kept = 0;
     for refused_at in 1..elements.len() {
-        let disk = FaultDisk::default();
+        let disk = SimDisk::default();
         let log = open(&disk).unwrap();
         assert_eq!(log.try_append(&elements[..refused_at]).unwrap().elements, refused_at);
         log.sync().unwrap();
@@ -158,9 +156,9 @@ fn a_full_copy_on_write_disk_interrupts_the_log_and_loses_nothing() {
             let none = Appended { elements: 0, has_reserve: false };
             assert_eq!(log.try_append(&elements[begun..]).unwrap(), none);
         }
-        for outcome in [Outcome::Lost, Outcome::Kept, Outcome::Torn(refused_at as u64)] {
-            let log = open(&disk.after_power_cut(outcome)).unwrap();
-            assert!(workload.position(&log, refused_at, begun).is_some(), "{outcome:?}");
+        for fate in [Fate::Lost, Fate::Kept, Fate::Torn(refused_at as u64)] {
+            let log = open(&disk.after_power_cut(fate)).unwrap();
+            assert!(workload.position(&log, refused_at, begun).is_some(), "{fate:?}");
         }
         disk.refuse_writes(false);
         log.sync().unwrap();
@@ -170,9 +168,9 @@ fn a_full_copy_on_write_disk_interrupts_the_log_and_loses_nothing() {
         log.sync().unwrap();
         let contents = log_contents(&log);
         drop(log);
-        for outcome in [Outcome::Lost, Outcome::Torn(refused_at as u64)] {
-            let log = open(&disk.after_power_cut(outcome)).unwrap();
-            assert_eq!(log_contents(&log), contents, "{refused_at}, {outcome:?}");
+        for fate in [Fate::Lost, Fate::Torn(refused_at as u64)] {
+            let log = open(&disk.after_power_cut(fate)).unwrap();
+            assert_eq!(log_contents(&log), contents, "{refused_at}, {fate:?}");
         }
     }
     assert!(kept > elements.len() / 2, "{kept}");
@@ -180,7 +178,7 @@ fn a_full_copy_on_write_disk_interrupts_the_log_and_loses_nothing() {
 
 #[test]
 fn entries_can_be_read_before_the_full_disk_accepts_them() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     let elements = workload(4).elements();
     log.try_append(&elements[..2]).unwrap();
@@ -207,10 +205,10 @@ fn entries_can_be_read_before_the_full_disk_accepts_them() {
 /// because the disk was full.
 #[test]
 fn a_sync_that_fails_for_lack_of_space_closes_the_log() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.try_append(&[(GROUP, vec![put(1, 1, 10)])]).unwrap();
-    disk.fail_next_sync_for_space();
+    disk.fail_next_sync_of("", io::ErrorKind::StorageFull);
     assert!(matches!(log.sync(), Err(LogError::Io { operation: "sync", .. })));
     assert!(matches!(log.sync(), Err(LogError::Failed)));
     assert!(matches!(log.try_append(&[]), Err(LogError::Failed)));
@@ -218,7 +216,7 @@ fn a_sync_that_fails_for_lack_of_space_closes_the_log() {
 
 #[test]
 fn a_node_can_record_its_start_on_a_full_disk() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     disk.hold_at_most(1);
     let elements = workload(1_000).elements();
     let log = open_larger(&disk);
@@ -238,7 +236,7 @@ fn a_node_can_record_its_start_on_a_full_disk() {
 
 #[test]
 fn a_restarted_node_can_elect_itself_on_a_full_disk() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     disk.hold_at_most(1);
     let log = open_larger(&disk);
     until(|| !log.try_append(&[]).unwrap().has_reserve);

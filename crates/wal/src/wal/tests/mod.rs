@@ -3,7 +3,6 @@
 mod copy_on_write;
 mod damage;
 mod destruction;
-mod fault_disk;
 mod full_disk;
 mod power_cut;
 mod refusal;

@@ -1,21 +1,21 @@
 //! Tests which requests and files the log refuses, and which errors it returns.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, io};
 
 use conclave_consensus::{GroupId, LogOp, Slot, SlotRange};
 
-use super::{
-    fault_disk::{FaultDisk, Outcome},
-    workload::{Workload, open, options, put},
-};
+use super::workload::{Workload, open, options, put};
 use crate::{
-    LogError, LogStore, Preparation, Wal, WalOptions, conformance::log_contents, wal::segment,
+    LogError, LogStore, Preparation, Wal, WalOptions,
+    conformance::log_contents,
+    sim_disk::{Fate, SimDisk},
+    wal::segment,
 };
 
 const GROUP: GroupId = GroupId(1);
 
 fn small_log() -> BTreeMap<String, Vec<u8>> {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[(GROUP, vec![put(1, 1, 10)])]).unwrap();
     log.sync().unwrap();
@@ -23,7 +23,7 @@ fn small_log() -> BTreeMap<String, Vec<u8>> {
 }
 
 fn refused(files: &BTreeMap<String, Vec<u8>>, name: &str) -> String {
-    let disk = FaultDisk::holding(files);
+    let disk = SimDisk::holding(files);
     match open(&disk) {
         Err(LogError::Foreign { file, why }) => {
             assert_eq!(file, name);
@@ -52,8 +52,8 @@ fn a_segment_without_a_valid_header_is_refused() {
 #[test]
 fn a_segment_of_another_log_is_refused() {
     let mut files = small_log();
-    let disk = FaultDisk::default();
-    let other = Wal::open(Arc::new(disk.clone()), WalOptions { log_id: 99, ..options() }).unwrap();
+    let disk = SimDisk::default();
+    let other = Wal::open(disk.mount(), WalOptions { log_id: 99, ..options() }).unwrap();
     for slot in 1..30 {
         other.append(&[(GROUP, vec![put(slot, 1, 100)])]).unwrap();
     }
@@ -78,17 +78,17 @@ fn files_of_unfinished_segments_are_removed() {
     let mut files = small_log();
     files.insert(segment::temporary_name(2), vec![1; 7]);
     files.insert(segment::spare_name(9), vec![0; 2048]);
-    let disk = FaultDisk::holding(&files);
+    let disk = SimDisk::holding(&files);
     open(&disk).unwrap();
     assert_eq!(disk.files().into_keys().collect::<Vec<_>>(), [segment::segment_name(1)]);
 }
 
 #[test]
 fn a_failed_sync_closes_the_log_permanently() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[(GROUP, vec![put(1, 1, 10)])]).unwrap();
-    disk.fail_next_sync();
+    disk.fail_sync_in(1);
     assert!(matches!(log.sync(), Err(LogError::Io { operation: "sync", .. })));
     assert!(
         matches!(log.sync(), Err(LogError::Failed)),
@@ -101,11 +101,11 @@ fn a_failed_sync_closes_the_log_permanently() {
 
 #[test]
 fn a_failed_sync_between_segments_closes_the_log_too() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[(GROUP, vec![put(1, 1, 700)])]).unwrap();
     log.append(&[(GROUP, vec![put(2, 1, 700)])]).unwrap();
-    disk.fail_next_sync();
+    disk.fail_sync_in(1);
     assert!(matches!(log.append(&[(GROUP, vec![put(3, 1, 700)])]), Err(LogError::Io { .. })));
     assert!(matches!(log.sync(), Err(LogError::Failed)));
 }
@@ -114,11 +114,11 @@ fn a_failed_sync_between_segments_closes_the_log_too() {
 #[test]
 fn a_failed_sync_of_a_prepared_segment_closes_the_log_too() {
     for ending in [".free", ".new"] {
-        let disk = FaultDisk::default();
+        let disk = SimDisk::default();
         drop(open(&disk).unwrap());
-        disk.fail_next_sync_of(ending);
+        disk.fail_next_sync_of(ending, io::ErrorKind::Other);
         let options = WalOptions { preparation: Preparation::Background, ..options() };
-        let log = Wal::open(Arc::new(disk.clone()), options).unwrap();
+        let log = Wal::open(disk.mount(), options).unwrap();
         let failure = (1..10_000).find_map(|slot| {
             let ops = vec![put(slot, 1, 100), LogOp::CutBelow(Slot(slot))];
             log.append(&[(GROUP, ops)]).and_then(|()| log.sync()).err()
@@ -138,17 +138,17 @@ fn a_full_disk_loses_no_acknowledged_entry() {
         let workload = Workload::of(
             (1..200).map(|slot| (vec![(GROUP, vec![put(slot, 1, 100)])], true)).collect(),
         );
-        let disk = FaultDisk::default();
+        let disk = SimDisk::default();
         disk.hold_at_most(4);
-        let log = Wal::open(Arc::new(disk.clone()), options.clone()).unwrap();
+        let log = Wal::open(disk.mount(), options.clone()).unwrap();
         let (synced, begun) = workload.run(&log);
         assert!((20..199).contains(&synced), "{synced}");
         assert!(matches!(log.sync(), Err(LogError::Failed)));
         drop(log);
-        for outcome in [Outcome::Lost, Outcome::Kept, Outcome::Torn(3)] {
-            let disk = disk.after_power_cut(outcome);
+        for fate in [Fate::Lost, Fate::Kept, Fate::Torn(3)] {
+            let disk = disk.after_power_cut(fate);
             disk.hold_at_most(4);
-            let log = Wal::open(Arc::new(disk.clone()), options.clone()).unwrap();
+            let log = Wal::open(disk.mount(), options.clone()).unwrap();
             let held = workload
                 .position(&log, synced, begun)
                 .expect("every acknowledged entry must exist");
@@ -161,13 +161,13 @@ fn a_full_disk_loses_no_acknowledged_entry() {
 
 #[test]
 fn a_full_disk_has_its_own_error() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     disk.hold_at_most(1);
     let log = open(&disk).unwrap();
     let failure = (1..).find_map(|slot| log.append(&[(GROUP, vec![put(slot, 1, 100)])]).err());
     assert!(matches!(failure, Some(LogError::Full)), "{failure:?}");
     disk.hold_at_most(0);
-    let none = FaultDisk::default();
+    let none = SimDisk::default();
     none.hold_at_most(0);
     assert!(
         matches!(open(&none), Err(LogError::Full)),
@@ -177,7 +177,7 @@ fn a_full_disk_has_its_own_error() {
 
 #[test]
 fn an_element_too_large_for_the_largest_segment_is_refused() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[(GROUP, vec![put(1, 1, 10)])]).unwrap();
     log.sync().unwrap();
@@ -196,9 +196,6 @@ fn options_out_of_range_are_refused() {
         WalOptions { segment_bytes: 4100, ..options() },
         WalOptions { pinned_segments_max: 0, ..options() },
     ] {
-        assert!(matches!(
-            Wal::open(Arc::new(FaultDisk::default()), options),
-            Err(LogError::Misuse(_))
-        ));
+        assert!(matches!(Wal::open(SimDisk::default().mount(), options), Err(LogError::Misuse(_))));
     }
 }

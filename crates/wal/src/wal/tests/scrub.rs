@@ -3,16 +3,13 @@
 use bytes::Bytes;
 use conclave_consensus::{Entry, GroupId, LogOp, Slot};
 
-use super::{
-    fault_disk::{FaultDisk, OUTCOMES},
-    workload::{open, put},
-};
-use crate::{Disk, LogError, LogStore, Wal, conformance::log_contents, destruction};
+use super::workload::{FATES, open, put};
+use crate::{LogError, LogStore, Wal, conformance::log_contents, destruction, sim_disk::SimDisk};
 
 const SECRET: &[u8] = b"a tenant's value";
 
 /// One group keeps all its entries. The other one cuts its log in bursts, and is then destroyed.
-fn filled(disk: &FaultDisk, rounds: u64) -> Wal {
+fn filled(disk: &SimDisk, rounds: u64) -> Wal {
     let log = open(disk).unwrap();
     for round in 1..=rounds {
         let LogOp::Put(entries) = put(round, 1, 0) else { unreachable!() };
@@ -28,13 +25,8 @@ fn filled(disk: &FaultDisk, rounds: u64) -> Wal {
     log
 }
 
-fn has_secret(disk: &dyn Disk) -> bool {
-    disk.list().unwrap().iter().any(|name| {
-        let file = disk.open(name).unwrap();
-        let mut bytes = vec![0; file.size_bytes().unwrap() as usize];
-        file.read_at(0, &mut bytes).unwrap();
-        bytes.windows(SECRET.len()).any(|window| window == SECRET)
-    })
+fn has_secret(disk: &SimDisk) -> bool {
+    disk.files().values().any(|bytes| bytes.windows(SECRET.len()).any(|window| window == SECRET))
 }
 
 fn scrub(log: &Wal) -> Result<(), LogError> {
@@ -52,19 +44,19 @@ fn scrub(log: &Wal) -> Result<(), LogError> {
 fn a_scrub_removes_dead_entries_and_keeps_live_ones_despite_power_cuts() {
     for rounds in [31, 48] {
         for step in 0.. {
-            let disk = FaultDisk::default();
+            let disk = SimDisk::default();
             let log = filled(&disk, rounds);
             let contents = log_contents(&log);
-            disk.cut_at(disk.operations() + step);
+            disk.cut_in(step + 1);
             if scrub(&log).is_ok() {
-                assert!(!has_secret(&disk.after_process_death()));
+                assert!(!has_secret(&disk));
                 break;
             }
-            for outcome in OUTCOMES {
-                let disk = disk.after_power_cut(outcome);
+            for fate in FATES {
+                let disk = disk.after_power_cut(fate);
                 scrub(&open(&disk).unwrap()).unwrap();
-                assert!(!has_secret(&disk), "{step} {outcome:?}");
-                assert_eq!(log_contents(&open(&disk).unwrap()), contents, "{step} {outcome:?}");
+                assert!(!has_secret(&disk), "{step} {fate:?}");
+                assert_eq!(log_contents(&open(&disk).unwrap()), contents, "{step} {fate:?}");
             }
         }
     }

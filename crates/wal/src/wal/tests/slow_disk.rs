@@ -2,12 +2,12 @@
 
 use std::{io, sync::Arc, thread::sleep, time::Duration};
 
-use super::{fault_disk::FaultDisk, workload::options};
-use crate::{Disk, DiskFile, Wal};
+use super::workload::options;
+use crate::{Disk, DiskFile, Wal, sim_disk::SimDisk};
 
 /// Creates the first file only when it is urgent.
 #[derive(Debug)]
-struct SlowDisk(FaultDisk);
+struct SlowDisk(Arc<dyn Disk>);
 
 impl Disk for SlowDisk {
     fn create_in_time(
@@ -52,5 +52,5 @@ impl Disk for SlowDisk {
 
 #[test]
 fn the_first_segment_of_a_new_log_becomes_urgent() {
-    Wal::open(Arc::new(SlowDisk(FaultDisk::default())), options()).unwrap();
+    Wal::open(Arc::new(SlowDisk(SimDisk::default().mount())), options()).unwrap();
 }

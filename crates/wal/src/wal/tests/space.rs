@@ -6,13 +6,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use conclave_consensus::{GroupId, LogOp, LogSlice, Slot, SlotRange};
 
-use super::{
-    fault_disk::{FaultDisk, Outcome},
-    workload::{open, options, put},
-};
+use super::workload::{open, options, put};
 use crate::{
     HOST_GROUP, LogStore, Preparation, RealDisk, Wal, WalOptions,
     conformance::log_contents,
+    sim_disk::{Fate, SimDisk},
     wal::{frame, segment},
 };
 
@@ -29,13 +27,13 @@ fn write(log: &Wal, slots: std::ops::Range<u64>, kept: u64) {
     }
 }
 
-fn segments(disk: &FaultDisk) -> usize {
+fn segments(disk: &SimDisk) -> usize {
     disk.files().keys().filter(|name| name.ends_with(".wal")).count()
 }
 
 #[test]
 fn old_segments_are_reused() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     write(&log, 1..500, 3);
     let stats = log.stats();
@@ -48,7 +46,7 @@ fn old_segments_are_reused() {
 
 #[test]
 fn segments_that_are_released_together_are_reused_while_the_disk_has_space() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let spares = || disk.files().keys().filter(|name| name.ends_with(".free")).count();
     disk.report_free(1 << 30);
     let log = open(&disk).unwrap();
@@ -69,7 +67,7 @@ fn segments_that_are_released_together_are_reused_while_the_disk_has_space() {
 
 #[test]
 fn a_group_that_only_cuts_frees_segments_without_a_rotation() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     write(&log, 1..100, 1000);
     assert!(segments(&disk) > 5);
@@ -80,7 +78,7 @@ fn a_group_that_only_cuts_frees_segments_without_a_rotation() {
 
 #[test]
 fn an_idle_group_does_not_keep_old_segments() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[
         (HOST_GROUP, vec![LogOp::Meta(Bytes::from_static(b"identity"))]),
@@ -92,7 +90,7 @@ fn an_idle_group_does_not_keep_old_segments() {
     assert!(segments(&disk) <= options().pinned_segments_max + 1, "{:?}", disk.files().keys());
     assert!(log.stats().entries_copied >= 4);
     drop(log);
-    let log = open(&disk.after_power_cut(Outcome::Lost)).unwrap();
+    let log = open(&disk.after_power_cut(Fate::Lost)).unwrap();
     assert_eq!(log_contents(&log)[&IDLE], before);
     assert_eq!(log.state(HOST_GROUP).meta, Bytes::from_static(b"identity"));
     let LogSlice::Entries(entries) =
@@ -105,7 +103,7 @@ fn an_idle_group_does_not_keep_old_segments() {
 
 #[test]
 fn the_entries_of_an_idle_group_are_copied_gradually() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     for slot in 1..=40 {
         log.append(&[(IDLE, vec![put(slot, 1, 100)])]).unwrap();
@@ -122,7 +120,7 @@ fn the_entries_of_an_idle_group_are_copied_gradually() {
 
 #[test]
 fn a_log_of_live_entries_is_not_copied() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     write(&log, 1..300, 1000);
     assert_eq!(log.stats().entries_copied, 0);
@@ -130,7 +128,7 @@ fn a_log_of_live_entries_is_not_copied() {
 
 #[test]
 fn an_idle_group_does_not_keep_a_full_disk_full() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     log.append(&[(IDLE, vec![put(1, 1, 40)])]).unwrap();
     let before = log_contents(&log)[&IDLE].clone();
@@ -144,13 +142,13 @@ fn an_idle_group_does_not_keep_a_full_disk_full() {
     log.try_append(&[(BUSY, vec![LogOp::CutBelow(Slot(next - 1))])]).unwrap();
     assert_eq!(log.stats().segments_freed, 2, "{:?}", disk.files().keys());
     drop(log);
-    let log = open(&disk.after_power_cut(Outcome::Lost)).unwrap();
+    let log = open(&disk.after_power_cut(Fate::Lost)).unwrap();
     assert_eq!(log_contents(&log)[&IDLE], before);
 }
 
 #[test]
 fn old_entries_may_take_a_quarter_of_the_space() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     write(&log, 1..300, 1000);
     assert_eq!(log.wanted_cut(BUSY), None, "the space is unknown");
@@ -170,7 +168,7 @@ fn old_entries_may_take_a_quarter_of_the_space() {
 
 #[test]
 fn old_entries_stay_if_only_the_disk_of_the_state_is_full() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     write(&log, 1..300, 1000);
     disk.report_free(3 * log.size_bytes());
@@ -182,7 +180,7 @@ fn old_entries_stay_if_only_the_disk_of_the_state_is_full() {
 /// last new frame. The log can recognise the old frame only by its segment number.
 #[test]
 fn old_frames_in_a_reused_segment_are_ignored() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     let mut met = 0;
     for slot in 1..300 {
@@ -199,7 +197,7 @@ fn old_frames_in_a_reused_segment_are_ignored() {
                 .any(|at| frame::at(bytes, at, stamp).is_some())
         });
         met += u32::from(stale);
-        let again = open(&FaultDisk::holding(&files)).unwrap();
+        let again = open(&SimDisk::holding(&files)).unwrap();
         assert_eq!(log_contents(&again), contents);
         assert_eq!(again.stats().tail_bytes_cut, 0);
     }
@@ -208,12 +206,12 @@ fn old_frames_in_a_reused_segment_are_ignored() {
 
 #[test]
 fn the_size_of_segments_can_change_at_a_restart() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     write(&log, 1..60, 3);
     drop(log);
     let larger = WalOptions { segment_bytes: 8192, ..options() };
-    let log = Wal::open(Arc::new(disk.clone()), larger).unwrap();
+    let log = Wal::open(disk.mount(), larger).unwrap();
     log.append(&[(BUSY, vec![put(60, 1, 3000)])]).unwrap();
     write(&log, 61..200, 3);
     drop(log);
@@ -224,7 +222,7 @@ fn the_size_of_segments_can_change_at_a_restart() {
 
 #[test]
 fn after_the_segments_have_grown_the_small_files_go_and_the_large_ones_are_reused() {
-    let disk = FaultDisk::default();
+    let disk = SimDisk::default();
     let log = open(&disk).unwrap();
     write(&log, 1..60, 3);
     log.append(&[(BUSY, vec![put(60, 1, 3000)])]).unwrap();

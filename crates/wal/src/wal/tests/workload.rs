@@ -2,19 +2,29 @@
 //! of a batch has the operations of one group. The workload contains the expected content of the
 //! log after each element.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use conclave_consensus::{
     Ballot, Entry, GroupId, Kind, LogOp, Membership, NodeId, ProposalId, ReplicaId, Slot,
     SnapshotMeta,
 };
 
-use super::fault_disk::FaultDisk;
 use crate::{
     HOST_GROUP, LogError, LogStore, MemoryLog, Preparation, Wal, WalOptions,
     conformance::{LogContents, log_contents},
+    sim_disk::{Fate, SimDisk},
 };
+
+/// The effects of a power cut that the tests try at each operation.
+pub(super) const FATES: [Fate; 8] = [
+    Fate::Lost,
+    Fate::Kept,
+    Fate::Torn(1),
+    Fate::Torn(2),
+    Fate::Torn(3),
+    Fate::Reordered(4),
+    Fate::Reordered(5),
+    Fate::Reordered(6),
+];
 
 pub(super) fn options() -> WalOptions {
     WalOptions {
@@ -26,8 +36,8 @@ pub(super) fn options() -> WalOptions {
     }
 }
 
-pub(super) fn open(disk: &FaultDisk) -> Result<Wal, LogError> {
-    Wal::open(Arc::new(disk.clone()), options())
+pub(super) fn open(disk: &SimDisk) -> Result<Wal, LogError> {
+    Wal::open(disk.mount(), options())
 }
 
 pub(super) fn put(slot: u64, round: u64, payload_bytes: usize) -> LogOp {

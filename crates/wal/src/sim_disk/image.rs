@@ -3,7 +3,8 @@
 //!
 //! A disk writes whole sectors, in any order and at any moment between two syncs. So after a power
 //! cut, a sector can hold any version from the durable one to the newest one. The file can have any
-//! length that it had since the last sync.
+//! length that it had since the last sync. [`Fate::Torn`] and [`Fate::Reordered`] go further:
+//! they can keep a write, and lose an earlier one in the same sector.
 //!
 //! A disk can also *lie*: it confirms a write and its sync, but loses the data or writes it to the
 //! wrong place. Reads return the written data until the next power cut. After the power cut, the
@@ -13,9 +14,9 @@
 //! simulation never damages the data of the last sync. A log would mistake such damage for a *torn
 //! tail*, which is a write that a power cut left incomplete.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
-use crate::rng::Rng;
+use super::Randomness;
 
 /// Bytes per sector. A disk writes a sector completely or not at all.
 pub const SECTOR: usize = 512;
@@ -41,13 +42,20 @@ pub enum Fate {
     /// Each sector keeps a random version, independently of the other sectors. So writes appear
     /// reordered and torn.
     Scattered,
+    /// Each sector of each write survives or is lost, independently of all other writes. So does
+    /// each change of a length or a name. The number is the seed that selects the survivors.
+    Torn(u64),
+    /// Like [`Torn`](Self::Torn), but each write survives or is lost as a whole.
+    Reordered(u64),
 }
 
 /// The content of a sector after an operation.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Version {
     op: OpNumber,
     bytes: Box<[u8; SECTOR]>,
+    /// The bytes of the sector that the operation wrote. Empty unless it was a write.
+    written: Range<usize>,
 }
 
 /// The actual result of a write that a disk falsely confirms.
@@ -60,7 +68,7 @@ pub enum Lie {
     Misdirected(u64),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Lied {
     lie: Lie,
     /// The number of the sync that confirmed the write.
@@ -70,7 +78,7 @@ struct Lied {
 }
 
 /// A file's content and its pending changes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Image {
     live: Vec<u8>,
     /// The versions of each sector that was written since the last sync. The first version is the
@@ -96,6 +104,11 @@ impl Image {
         Self { live: vec![0; size], lengths: vec![(0, 0), (op, size)], ..Self::default() }
     }
 
+    /// A file whose content is durable.
+    pub(super) fn durable(live: Vec<u8>) -> Self {
+        Self { live, ..Self::default() }
+    }
+
     /// The current content, with all unsynced changes. Programs read this content.
     pub(super) fn live(&self) -> &[u8] {
         &self.live
@@ -116,7 +129,9 @@ impl Image {
         }
         self.live[offset..end].copy_from_slice(bytes);
         for sector in sectors {
-            let version = Version { op, bytes: self.sector(sector) };
+            let start = sector as usize * SECTOR;
+            let written = offset.saturating_sub(start)..(end - start).min(SECTOR);
+            let version = Version { op, bytes: self.sector(sector), written };
             self.dirty.entry(sector).or_default().push(version);
             if self.written.len() <= sector as usize {
                 self.written.resize(self.live.len().div_ceil(SECTOR).max(sector as usize + 1), 0);
@@ -201,7 +216,7 @@ impl Image {
             }
             self.live[size..].copy_from_slice(&zeros);
             for sector in first..=((end - 1) / SECTOR) as u64 {
-                let version = Version { op, bytes: self.sector(sector) };
+                let version = Version { op, bytes: self.sector(sector), written: 0..0 };
                 self.dirty.entry(sector).or_default().push(version);
             }
         }
@@ -228,59 +243,95 @@ impl Image {
     /// the last sync. Call this before each change of a sector.
     fn save_durable_version(&mut self, sector: u64) {
         if !self.dirty.contains_key(&sector) {
-            let live = |image: &Self| Version { op: 0, bytes: image.sector(sector) };
+            let live = |image: &Self| Version { op: 0, bytes: image.sector(sector), written: 0..0 };
             let durable = self.forsaken.remove(&sector).unwrap_or_else(|| live(self));
             self.dirty.insert(sector, vec![durable]);
         }
     }
 
     /// Applies a power cut to all pending changes.
-    pub(super) fn power_cut(&mut self, fate: Fate, rng: &mut Rng) -> Outcome {
+    pub(super) fn power_cut(&mut self, fate: Fate, rng: &mut dyn Randomness) -> Outcome {
         let mut outcome = Outcome::default();
-        let sizes = std::mem::take(&mut self.lengths);
-        if let Some(last) = sizes.len().checked_sub(1) {
+        let repeats = matches!(fate, Fate::Torn(_) | Fate::Reordered(_));
+        let dirty = std::mem::take(&mut self.dirty);
+        let mut sizes = std::mem::take(&mut self.lengths);
+        if sizes.is_empty() {
+            sizes.push((0, self.live.len()));
+        }
+        let at = match fate {
+            Fate::Lost | Fate::Torn(_) | Fate::Reordered(_) => 0,
+            Fate::Kept => sizes.len() - 1,
+            Fate::Prefix { upto, .. } => sizes.iter().rposition(|(op, _)| *op <= upto).unwrap_or(0),
+            Fate::Scattered if sizes.len() == 1 => 0,
+            Fate::Scattered => rng.below(sizes.len() as u64) as usize,
+        };
+        self.live.resize(sizes[at].1, 0);
+        for (sector, version) in std::mem::take(&mut self.forsaken) {
+            self.put_back(sector, &version.bytes);
+            outcome.lost += 1;
+        }
+        for (&sector, versions) in &dirty {
             let at = match fate {
-                Fate::Lost => 0,
-                Fate::Kept => last,
-                Fate::Prefix { upto, .. } => {
-                    sizes.iter().rposition(|(op, _)| *op <= upto).unwrap_or(0)
+                Fate::Lost | Fate::Torn(_) | Fate::Reordered(_) => 0,
+                Fate::Kept => versions.len() - 1,
+                Fate::Prefix { upto, sector: torn } => {
+                    let kept = |v: &Version| v.op < upto || (v.op == upto && sector < torn);
+                    versions.iter().rposition(kept).unwrap_or(0)
                 }
-                Fate::Scattered => rng.index(sizes.len()),
+                Fate::Scattered => rng.below(versions.len() as u64) as usize,
             };
-            let whole = sizes.iter().map(|(_, size)| *size).max().unwrap_or(0);
-            self.live.resize(whole.max(self.live.len()), 0);
-            self.restore(fate, rng, &mut outcome);
-            self.live.truncate(sizes[at].1);
-            self.live.resize(sizes[at].1, 0);
-        } else {
-            self.restore(fate, rng, &mut outcome);
+            self.put_back(sector, &versions[at].bytes);
+            if !repeats {
+                outcome.count(Some(at), versions);
+            }
+        }
+        if repeats {
+            self.repeat_some(&dirty, &sizes[1..], matches!(fate, Fate::Torn(_)), rng);
+            for (&sector, versions) in &dirty {
+                let found = self.sector(sector);
+                outcome
+                    .count(versions.iter().rposition(|version| version.bytes == found), versions);
+            }
         }
         outcome.lied = self.reveal();
         outcome
     }
 
-    fn restore(&mut self, fate: Fate, rng: &mut Rng, outcome: &mut Outcome) {
-        for (sector, version) in std::mem::take(&mut self.forsaken) {
-            self.put_back(sector, &version.bytes);
-            outcome.lost += 1;
+    /// Repeats a random half of the unsynced operations on the durable content. With `tears`, each
+    /// sector of a write has its own chance.
+    fn repeat_some(
+        &mut self,
+        dirty: &BTreeMap<u64, Vec<Version>>,
+        sizes: &[(OpNumber, usize)],
+        tears: bool,
+        rng: &mut dyn Randomness,
+    ) {
+        // For each operation: the length that it set, and the bytes that it wrote, by offset.
+        let mut operations = BTreeMap::new();
+        for &(op, size) in sizes {
+            operations.insert(op, (size, Vec::new()));
         }
-        for (sector, versions) in std::mem::take(&mut self.dirty) {
-            let last = versions.len() - 1;
-            let at = match fate {
-                Fate::Lost => 0,
-                Fate::Kept => last,
-                Fate::Prefix { upto, sector: torn } => {
-                    let kept = |v: &Version| v.op < upto || (v.op == upto && sector < torn);
-                    versions.iter().rposition(kept).unwrap_or(0)
+        for (&sector, versions) in dirty {
+            for Version { op, bytes, written } in versions {
+                if !written.is_empty() {
+                    let offset = sector as usize * SECTOR + written.start;
+                    operations.entry(*op).or_default().1.push((offset, &bytes[written.clone()]));
                 }
-                Fate::Scattered => rng.index(versions.len()),
-            };
-            match at {
-                0 => outcome.lost += 1,
-                at if at == last => outcome.kept += 1,
-                _ => outcome.between += 1,
             }
-            self.put_back(sector, &versions[at].bytes);
+        }
+        for (size, pieces) in operations.into_values() {
+            let survives = rng.bits() & 1 == 0;
+            if pieces.is_empty() && survives {
+                self.live.resize(size, 0);
+            }
+            for (offset, bytes) in pieces {
+                let survives = if tears { rng.bits() & 1 == 0 } else { survives };
+                if survives {
+                    let end = offset + bytes.len();
+                    self.live.resize(end.max(self.live.len()), 0);
+                    self.live[offset..end].copy_from_slice(bytes);
+                }
+            }
         }
     }
 
@@ -323,8 +374,23 @@ pub struct Outcome {
     pub lied: bool,
 }
 
+impl Outcome {
+    /// Counts a sector that has the version `at`, or a mixture of its versions.
+    fn count(&mut self, at: Option<usize>, versions: &[Version]) {
+        match at {
+            Some(0) => self.lost += 1,
+            Some(at) if at == versions.len() - 1 => self.kept += 1,
+            _ => self.between += 1,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use conclave_consensus::Random;
+
     use super::*;
 
     fn written() -> Image {
@@ -337,7 +403,7 @@ mod tests {
 
     #[test]
     fn a_power_cut_can_lose_or_keep_all_pending_writes() {
-        let mut rng = Rng::new(0);
+        let mut rng = Random::new(0);
         let mut lost = written();
         lost.power_cut(Fate::Lost, &mut rng);
         assert!(lost.live().iter().all(|byte| *byte == 0));
@@ -349,7 +415,7 @@ mod tests {
     #[test]
     fn a_torn_write_ends_at_a_sector() {
         let mut image = written();
-        image.power_cut(Fate::Prefix { upto: 3, sector: 2 }, &mut Rng::new(0));
+        image.power_cut(Fate::Prefix { upto: 3, sector: 2 }, &mut Random::new(0));
         assert!(image.live()[100..600].iter().all(|byte| *byte == 1));
         assert!(image.live()[600..1024].iter().all(|byte| *byte == 2));
         assert!(
@@ -360,10 +426,10 @@ mod tests {
 
     #[test]
     fn scattered_sectors_hold_any_version() {
-        let mut seen = std::collections::BTreeSet::new();
-        for seed in 0..64 {
+        let mut seen = BTreeSet::new();
+        for seed in 0..256 {
             let mut image = written();
-            image.power_cut(Fate::Scattered, &mut Rng::new(seed));
+            image.power_cut(Fate::Scattered, &mut Random::new(seed));
             seen.insert((image.live()[100], image.live()[650], image.live()[1100]));
         }
         // Every combination of versions must occur. Sector 1 has three versions, and sectors 0 and
@@ -372,12 +438,38 @@ mod tests {
     }
 
     #[test]
+    fn a_write_can_survive_without_an_earlier_one_in_its_sector() {
+        let seen = |fate: Fate| {
+            let bytes = (0..512).map(|seed| {
+                let mut image = written();
+                image.power_cut(fate, &mut Random::new(seed));
+                [100, 550, 1000, 1100].map(|at| image.live()[at])
+            });
+            bytes.collect::<BTreeSet<_>>()
+        };
+        let whole = [[0, 0, 0, 0], [0, 0, 2, 2], [1, 1, 0, 0], [1, 1, 2, 2]];
+        assert_eq!(seen(Fate::Reordered(0)), BTreeSet::from(whole));
+        assert_eq!(seen(Fate::Torn(0)).len(), 16);
+    }
+
+    #[test]
+    fn a_write_can_survive_without_the_length_of_its_file() {
+        let lengths = (0..64).map(|seed| {
+            let mut image = Image::zeros(1, SECTOR);
+            image.write(2, 0, &[1; 10]);
+            image.power_cut(Fate::Reordered(0), &mut Random::new(seed));
+            image.live().len()
+        });
+        assert_eq!(lengths.collect::<BTreeSet<_>>(), BTreeSet::from([0, 10, SECTOR]));
+    }
+
+    #[test]
     fn a_successful_sync_after_a_failed_one_does_not_save_the_data() {
         let mut image = written();
         image.fail_sync();
         assert!(image.live()[100] == 1, "the program still reads what it wrote");
         image.sync();
-        image.power_cut(Fate::Kept, &mut Rng::new(0));
+        image.power_cut(Fate::Kept, &mut Random::new(0));
         assert!(image.live().iter().all(|byte| *byte == 0));
     }
 
@@ -396,7 +488,7 @@ mod tests {
                 image.sync();
             }
             assert_eq!(image.live()[SECTOR], 2, "reads return the written data");
-            let outcome = image.power_cut(Fate::Kept, &mut Rng::new(0));
+            let outcome = image.power_cut(Fate::Kept, &mut Random::new(0));
             let sectors: Vec<u8> = (0..4).map(|sector| image.live()[sector * SECTOR]).collect();
             (outcome.lied, sectors)
         };
@@ -419,14 +511,14 @@ mod tests {
         image.write(4, SECTOR, &[3; 100]);
         image.sync();
         assert_eq!(image.damageable(), [0]);
-        assert!(!image.power_cut(Fate::Lost, &mut Rng::new(0)).lied);
+        assert!(!image.power_cut(Fate::Lost, &mut Random::new(0)).lied);
         assert_eq!((image.live()[0], image.live()[100]), (1, 2));
     }
 
     #[test]
     fn a_length_that_was_not_synced_may_be_lost() {
         let mut image = Image::zeros(1, SECTOR);
-        image.power_cut(Fate::Lost, &mut Rng::new(0));
+        image.power_cut(Fate::Lost, &mut Random::new(0));
         assert_eq!(image.live().len(), 0);
         let mut image = Image::zeros(1, SECTOR);
         image.sync();
@@ -435,7 +527,7 @@ mod tests {
         image.resize(3, 10);
         image.resize(4, SECTOR);
         assert!(image.live()[10..].iter().all(|byte| *byte == 0), "a cut tail reads as zeros");
-        image.power_cut(Fate::Lost, &mut Rng::new(0));
+        image.power_cut(Fate::Lost, &mut Random::new(0));
         assert!(image.live().iter().all(|byte| *byte == 7), "the cut was not durable");
     }
 }

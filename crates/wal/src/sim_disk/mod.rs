@@ -1,6 +1,6 @@
 //! Simulates a disk in memory, with realistic faults.
 //!
-//! The simulated disk implements [`conclave_storage::Disk`], so the code of the write-ahead log
+//! The simulated disk implements [`Disk`], so the code of the write-ahead log
 //! runs on it unchanged. The disk tracks the unsynced changes of each 512-byte sector, and the
 //! unsynced changes of file names. In a power cut, the seed decides which of these changes survive.
 //! A power cut can also be scheduled *inside* a later operation. So the power can fail whenever the
@@ -13,27 +13,58 @@
 //! end of the process, all handles of that boot return errors.
 
 mod image;
+mod space;
 
 use std::{
     collections::BTreeMap,
-    io,
+    fmt, io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use conclave_storage::{Disk, DiskFile, DiskSpace};
+use conclave_consensus::Random;
 
 use image::Image;
 pub use image::{Fate, Lie, OpNumber, Outcome, SECTOR};
+use space::Space;
 
-use crate::rng::Rng;
+use crate::{Disk, DiskFile, DiskSpace};
+
+/// The generator from which a disk takes its random numbers.
+pub trait Randomness: fmt::Debug + Send {
+    /// Returns the next 64 random bits.
+    fn bits(&mut self) -> u64;
+
+    /// A number in `0..bound`.
+    fn below(&mut self, bound: u64) -> u64;
+}
+
+impl Randomness for Random {
+    fn bits(&mut self) -> u64 {
+        self.number()
+    }
+
+    fn below(&mut self, bound: u64) -> u64 {
+        Self::below(self, bound)
+    }
+}
 
 type FileId = u64;
 
 #[derive(Clone, Debug)]
 enum NameOp {
     Create(String, FileId),
-    Rename(String, String),
+    Rename(String, String, FileId),
     Remove(String),
+}
+
+/// A sync that will fail.
+#[derive(Debug)]
+struct SyncFailure {
+    /// Selects the sync, counted from now on: 1 is the next one.
+    syncs: u64,
+    /// Only the syncs of files whose name ends with this text count.
+    ending: &'static str,
+    kind: io::ErrorKind,
 }
 
 /// Statistics of a disk.
@@ -55,7 +86,7 @@ pub struct DiskCounters {
 
 #[derive(Debug)]
 struct State {
-    rng: Rng,
+    rng: Box<dyn Randomness>,
     /// The number of the current boot. Handles of other boots return errors.
     boot: u64,
     ops: OpNumber,
@@ -64,11 +95,11 @@ struct State {
     names: BTreeMap<String, FileId>,
     names_durable: BTreeMap<String, FileId>,
     names_pending: Vec<(OpNumber, NameOp)>,
-    capacity_bytes: u64,
+    space: Space,
     /// The number of the operation during which the power will fail.
     cut_at: Option<OpNumber>,
     dead: bool,
-    syncs_to_failure: Option<u64>,
+    sync_failure: Option<SyncFailure>,
     /// Whether a sync failed in this boot.
     sync_failed: bool,
     /// A scheduled lie: the disk will confirm a write that it does not store correctly. The `u64`
@@ -103,16 +134,27 @@ fn power_is_off() -> io::Error {
     io::Error::other("the simulated power is off")
 }
 
+fn pick<'a, T>(rng: &mut dyn Randomness, all: &'a [T]) -> &'a T {
+    &all[rng.below(all.len() as u64) as usize]
+}
+
 fn not_found() -> io::Error {
     io::Error::from(io::ErrorKind::NotFound)
+}
+
+impl Default for SimDisk {
+    /// An empty disk with a fixed seed.
+    fn default() -> Self {
+        Self::new(Random::new(0))
+    }
 }
 
 impl SimDisk {
     /// An empty disk. `rng` decides which changes survive a power cut, and which bits flip.
     #[must_use]
-    pub fn new(rng: Rng) -> Self {
+    pub fn new(rng: impl Randomness + 'static) -> Self {
         let state = State {
-            rng,
+            rng: Box::new(rng),
             boot: 1,
             ops: 0,
             next_file: 1,
@@ -120,16 +162,38 @@ impl SimDisk {
             names: BTreeMap::new(),
             names_durable: BTreeMap::new(),
             names_pending: Vec::new(),
-            capacity_bytes: u64::MAX,
+            space: Space::default(),
             cut_at: None,
             dead: false,
-            syncs_to_failure: None,
+            sync_failure: None,
             sync_failed: false,
             lie_after: None,
             damaged: false,
             counters: DiskCounters::default(),
         };
         Self { state: Arc::new(Mutex::new(state)) }
+    }
+
+    /// A disk with these files. All of them are durable.
+    #[must_use]
+    pub fn holding(files: &BTreeMap<String, Vec<u8>>) -> Self {
+        let disk = Self::default();
+        let mut state = disk.lock();
+        for (name, bytes) in files {
+            let file = state.add(Image::durable(bytes.clone()));
+            state.names.insert(name.clone(), file);
+        }
+        state.names_durable = state.names.clone();
+        drop(state);
+        disk
+    }
+
+    /// The files that a process sees, with all unsynced changes.
+    #[must_use]
+    pub fn files(&self) -> BTreeMap<String, Vec<u8>> {
+        let state = self.lock();
+        let content = |file: &FileId| state.files[file].live().to_vec();
+        state.names.iter().map(|(name, file)| (name.clone(), content(file))).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -156,6 +220,31 @@ impl SimDisk {
         self.lock().power_cut(fate)
     }
 
+    /// A new disk with the files that a power cut would leave. It has no limits and no scheduled
+    /// faults. This disk does not change, so a test can try several fates of the same moment.
+    #[must_use]
+    pub fn after_power_cut(&self, fate: Fate) -> Self {
+        let state = self.lock();
+        let disk = Self::new(Random::new(state.ops));
+        let mut copy = disk.lock();
+        copy.ops = state.ops;
+        copy.next_file = state.next_file;
+        copy.files = state.files.clone();
+        copy.names_durable = state.names_durable.clone();
+        copy.names_pending = state.names_pending.clone();
+        copy.damaged = state.damaged;
+        copy.power_cut(fate);
+        copy.ops = 0;
+        drop(copy);
+        disk
+    }
+
+    /// The number of writes, syncs and other operations that have changed this disk.
+    #[must_use]
+    pub fn operations(&self) -> u64 {
+        self.lock().ops
+    }
+
     /// Schedules a power cut during a later operation. `ops` selects the operation, counted from
     /// now on: 1 is the next operation.
     pub fn cut_in(&self, ops: u64) {
@@ -170,34 +259,29 @@ impl SimDisk {
         self.lock().dead
     }
 
-    /// Limits the total length of all files. If the files already exceed the limit, the disk also
-    /// refuses to overwrite existing data, like a copy-on-write file system.
-    pub fn limit(&self, capacity_bytes: u64) {
-        self.lock().capacity_bytes = capacity_bytes;
-    }
-
     /// Makes a later sync fail. `syncs` selects the sync, counted from now on: 1 is the next sync.
     /// The unsynced data can still be read, but the next power cut destroys it.
     pub fn fail_sync_in(&self, syncs: u64) {
-        self.lock().syncs_to_failure = Some(syncs.max(1));
+        let failure = SyncFailure { syncs: syncs.max(1), ending: "", kind: io::ErrorKind::Other };
+        self.lock().sync_failure = Some(failure);
+    }
+
+    /// Like [`fail_sync_in`](Self::fail_sync_in), for the next sync of a file whose name ends with
+    /// `ending`. The error has this `kind`.
+    pub fn fail_next_sync_of(&self, ending: &'static str, kind: io::ErrorKind) {
+        self.lock().sync_failure = Some(SyncFailure { syncs: 1, ending, kind });
     }
 
     /// Cancels all scheduled faults. Existing damage stays.
     pub fn cancel_faults(&self) {
         let mut state = self.lock();
-        (state.cut_at, state.syncs_to_failure, state.lie_after) = (None, None, None);
+        (state.cut_at, state.sync_failure, state.lie_after) = (None, None, None);
     }
 
     /// Whether a sync failed in the current boot.
     #[must_use]
     pub fn has_failed_sync(&self) -> bool {
         self.lock().sync_failed
-    }
-
-    /// Whether the total length of the files is limited.
-    #[must_use]
-    pub fn is_limited(&self) -> bool {
-        self.lock().capacity_bytes != u64::MAX
     }
 
     /// The total length of all files.
@@ -214,12 +298,13 @@ impl SimDisk {
     }
 
     /// Whether the disk has falsely confirmed a write since the last power cut.
-    pub(crate) fn has_lied(&self) -> bool {
+    #[must_use]
+    pub fn has_lied(&self) -> bool {
         self.lock().files.values().any(Image::has_lied)
     }
 
     /// Repairs all falsely confirmed writes, so that they cause no damage.
-    pub(crate) fn forget_lies(&self) {
+    pub fn forget_lies(&self) {
         self.lock().files.values_mut().for_each(Image::forget_lies);
     }
 
@@ -239,12 +324,12 @@ impl SimDisk {
         if names.is_empty() {
             return None;
         }
-        let (name, file) = state.rng.pick(&names).clone();
+        let (name, file) = pick(&mut *state.rng, &names).clone();
         let damageable = state.files.get(&file)?.damageable();
         if damageable.is_empty() {
             return None;
         }
-        let sector = *state.rng.pick(&damageable);
+        let sector = *pick(&mut *state.rng, &damageable);
         let byte = sector * SECTOR as u64 + state.rng.below(SECTOR as u64);
         let bit = state.rng.below(8) as u8;
         state.files.get_mut(&file)?.flip(byte as usize, bit);
@@ -266,7 +351,8 @@ impl SimDisk {
         state.names.clear();
         state.names_durable.clear();
         state.names_pending.clear();
-        (state.capacity_bytes, state.damaged) = (u64::MAX, false);
+        state.space = Space::default();
+        state.damaged = false;
     }
 
     /// The statistics so far.
@@ -310,9 +396,17 @@ impl State {
     }
 
     fn power_cut(&mut self, fate: Fate) -> Outcome {
+        let mut seeded;
+        let rng: &mut dyn Randomness = match fate {
+            Fate::Torn(seed) | Fate::Reordered(seed) => {
+                seeded = Random::new(seed ^ (self.ops << 20));
+                &mut seeded
+            }
+            _ => &mut *self.rng,
+        };
         let mut total = Outcome::default();
         for image in self.files.values_mut() {
-            let outcome = image.power_cut(fate, &mut self.rng);
+            let outcome = image.power_cut(fate, rng);
             total.lost += outcome.lost;
             total.kept += outcome.kept;
             total.between += outcome.between;
@@ -324,11 +418,18 @@ impl State {
                 Fate::Lost => false,
                 Fate::Kept => true,
                 Fate::Prefix { upto, .. } => op < upto,
-                Fate::Scattered => self.rng.bits() & 1 == 0,
+                Fate::Scattered | Fate::Torn(_) | Fate::Reordered(_) => rng.bits() & 1 == 0,
             };
-            if kept {
-                change.apply(&mut names);
+            if !kept {
+                continue;
             }
+            if let (NameOp::Rename(from, _, file), Fate::Torn(_) | Fate::Reordered(_)) =
+                (&change, fate)
+            {
+                // The rename survives even if the change that gave the file its old name is lost.
+                names.insert(from.clone(), *file);
+            }
+            change.apply(&mut names);
         }
         self.files.retain(|file, _| names.values().any(|named| named == file));
         self.names = names.clone();
@@ -345,7 +446,18 @@ impl State {
     fn unmount(&mut self) {
         self.boot += 1;
         (self.dead, self.sync_failed) = (false, false);
-        (self.cut_at, self.syncs_to_failure, self.lie_after) = (None, None, None);
+        (self.cut_at, self.sync_failure, self.lie_after) = (None, None, None);
+    }
+
+    fn add(&mut self, image: Image) -> FileId {
+        let file = self.next_file;
+        self.next_file += 1;
+        self.files.insert(file, image);
+        file
+    }
+
+    fn find(&self, name: &str) -> io::Result<FileId> {
+        self.names.get(name).copied().ok_or_else(not_found)
     }
 
     fn name_changed(&mut self, op: OpNumber, change: NameOp) {
@@ -361,11 +473,10 @@ impl State {
             .sum()
     }
 
-    fn has_room(&self, more: u64) -> io::Result<()> {
-        if self.capacity_bytes != u64::MAX && self.used_bytes() + more > self.capacity_bytes {
-            return Err(io::Error::from(io::ErrorKind::StorageFull));
-        }
-        Ok(())
+    /// Takes the space to write `written_bytes`, which make the files `more_bytes` longer.
+    fn take_space(&mut self, written_bytes: u64, more_bytes: u64) -> io::Result<()> {
+        self.space.check_capacity(|| self.used_bytes() + more_bytes)?;
+        self.space.take(written_bytes)
     }
 
     fn image(&mut self, file: FileId) -> io::Result<&mut Image> {
@@ -376,14 +487,19 @@ impl State {
         self.begin();
         self.ended()?;
         self.counters.syncs += 1;
-        if let Some(left) = self.syncs_to_failure.as_mut() {
-            *left -= 1;
-            if *left == 0 {
-                self.syncs_to_failure = None;
-                self.sync_failed = true;
-                self.image(file)?.fail_sync();
-                return Err(io::Error::other("simulated sync failure"));
-            }
+        let failure = self.sync_failure.take_if(|failure| {
+            let counts = failure.ending.is_empty()
+                || self
+                    .names
+                    .iter()
+                    .any(|(name, id)| *id == file && name.ends_with(failure.ending));
+            failure.syncs -= u64::from(counts);
+            failure.syncs == 0
+        });
+        if let Some(failure) = failure {
+            self.sync_failed = true;
+            self.image(file)?.fail_sync();
+            return Err(io::Error::new(failure.kind, "simulated sync failure"));
         }
         self.image(file)?.sync();
         Ok(())
@@ -398,7 +514,7 @@ impl NameOp {
             Self::Create(name, file) => {
                 names.insert(name.clone(), *file);
             }
-            Self::Rename(from, to) => {
+            Self::Rename(from, to, _) => {
                 if let Some(file) = names.remove(from) {
                     names.insert(to.clone(), file);
                 }
@@ -416,8 +532,7 @@ impl Disk for Mounted {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let state = self.disk.of_boot(self.boot)?;
-        let file = *state.names.get(name).ok_or_else(not_found)?;
+        let file = self.disk.of_boot(self.boot)?.find(name)?;
         Ok(Arc::new(Handle { disk: self.disk.clone(), boot: self.boot, file }))
     }
 
@@ -426,11 +541,10 @@ impl Disk for Mounted {
         if state.names.contains_key(name) {
             return Err(io::Error::from(io::ErrorKind::AlreadyExists));
         }
-        state.has_room(size_bytes)?;
+        state.space.check_files(state.names.len())?;
+        state.take_space(size_bytes, size_bytes)?;
         let op = state.begin();
-        let file = state.next_file;
-        state.next_file += 1;
-        state.files.insert(file, Image::zeros(op, size_bytes as usize));
+        let file = state.add(Image::zeros(op, size_bytes as usize));
         state.name_changed(op, NameOp::Create(name.to_owned(), file));
         state.ended()?;
         Ok(Arc::new(Handle { disk: self.disk.clone(), boot: self.boot, file }))
@@ -438,19 +552,19 @@ impl Disk for Mounted {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.disk.of_boot(self.boot)?;
-        if !state.names.contains_key(from) {
-            return Err(not_found());
-        }
+        let file = state.find(from)?;
+        state.space.check_changes()?;
         let op = state.begin();
-        state.name_changed(op, NameOp::Rename(from.to_owned(), to.to_owned()));
+        state.name_changed(op, NameOp::Rename(from.to_owned(), to.to_owned(), file));
         state.ended()
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.disk.of_boot(self.boot)?;
-        if !state.names.contains_key(name) {
-            return Err(not_found());
-        }
+        let file = state.find(name)?;
+        state.space.check_changes()?;
+        let size_bytes = state.image(file)?.live().len() as u64;
+        state.space.release(size_bytes);
         let op = state.begin();
         state.name_changed(op, NameOp::Remove(name.to_owned()));
         state.ended()
@@ -468,9 +582,16 @@ impl Disk for Mounted {
 
     fn space(&self) -> Option<DiskSpace> {
         let state = self.disk.of_boot(self.boot).ok()?;
-        let size_bytes = state.capacity_bytes;
-        let free_bytes = size_bytes.saturating_sub(state.used_bytes());
-        (size_bytes != u64::MAX).then_some(DiskSpace { free_bytes, size_bytes })
+        state.space.least(state.used_bytes())
+    }
+
+    fn own_space(&self) -> Option<DiskSpace> {
+        let state = self.disk.of_boot(self.boot).ok()?;
+        state.space.of_log(state.used_bytes())
+    }
+
+    fn copies_on_write(&self) -> bool {
+        self.disk.lock().space.copies_on_write()
     }
 }
 
@@ -491,7 +612,10 @@ impl DiskFile for Handle {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.disk.of_boot(self.boot)?;
         let size = state.image(self.file)?.live().len() as u64;
-        state.has_room((offset + bytes.len() as u64).saturating_sub(size))?;
+        let written_bytes = bytes.len() as u64;
+        state.take_space(written_bytes, (offset + written_bytes).saturating_sub(size))?;
+        let accepted = state.space.check_changes();
+        let bytes = if accepted.is_ok() { bytes } else { &bytes[..bytes.len() / 2] };
         let op = state.begin();
         let lie = state.lie_after.take_if(|(writes, _)| *writes <= 1);
         if let Some((writes, _)) = state.lie_after.as_mut() {
@@ -503,7 +627,7 @@ impl DiskFile for Handle {
         }
         state.ended()?;
         state.counters.writes += 1;
-        Ok(())
+        accepted
     }
 
     fn truncate(&self, size_bytes: u64) -> io::Result<()> {
@@ -520,6 +644,8 @@ impl DiskFile for Handle {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     fn file_of(disk: &SimDisk, name: &str) -> io::Result<Vec<u8>> {
@@ -531,7 +657,7 @@ mod tests {
 
     #[test]
     fn content_and_name_become_durable_separately() {
-        let disk = SimDisk::new(Rng::new(1));
+        let disk = SimDisk::default();
         let mounted = disk.mount();
         let file = mounted.create("a", 1024).unwrap();
         file.write_at(0, b"hello").unwrap();
@@ -555,7 +681,7 @@ mod tests {
 
     #[test]
     fn handles_of_an_earlier_boot_return_errors() {
-        let disk = SimDisk::new(Rng::new(1));
+        let disk = SimDisk::default();
         let mounted = disk.mount();
         let file = mounted.create("a", 16).unwrap();
         disk.power_cut_with(Fate::Kept);
@@ -566,7 +692,7 @@ mod tests {
     #[test]
     fn a_scheduled_power_cut_happens_inside_the_operation() {
         for ops in 1..=3 {
-            let disk = SimDisk::new(Rng::new(1));
+            let disk = SimDisk::default();
             let mounted = disk.mount();
             disk.cut_in(ops);
             let done = mounted
@@ -581,7 +707,7 @@ mod tests {
 
     #[test]
     fn renames_and_removals_wait_for_their_sync() {
-        let disk = SimDisk::new(Rng::new(1));
+        let disk = SimDisk::default();
         let mounted = disk.mount();
         for name in ["a", "b"] {
             mounted.create(name, 0).unwrap();
@@ -594,8 +720,20 @@ mod tests {
     }
 
     #[test]
+    fn a_rename_can_survive_without_the_one_before_it() {
+        let disk = SimDisk::holding(&[("a".to_owned(), vec![1])].into());
+        let mounted = disk.mount();
+        mounted.rename("a", "b").unwrap();
+        mounted.rename("b", "c").unwrap();
+        let names = |seed| disk.after_power_cut(Fate::Reordered(seed)).mount().list().unwrap();
+        let seen: BTreeSet<String> = (0..64).map(|seed| names(seed).concat()).collect();
+        assert_eq!(Vec::from_iter(seen), ["a", "ac", "b", "c"]);
+        assert_eq!(mounted.list().unwrap(), ["c"], "the disk itself has had no power cut");
+    }
+
+    #[test]
     fn a_full_disk_refuses_writes_and_a_failed_sync_loses_its_data() {
-        let disk = SimDisk::new(Rng::new(1));
+        let disk = SimDisk::default();
         disk.limit(1000);
         let mounted = disk.mount();
         let file = mounted.create("a", 900).unwrap();
@@ -612,7 +750,7 @@ mod tests {
 
     #[test]
     fn written_data_survives_the_end_of_the_process() {
-        let disk = SimDisk::new(Rng::new(1));
+        let disk = SimDisk::default();
         let file = disk.mount().create("a", 900).unwrap();
         file.write_at(0, b"x").unwrap();
         disk.exit();
@@ -624,7 +762,7 @@ mod tests {
 
     #[test]
     fn a_falsely_confirmed_write_can_be_read_until_the_power_cut() {
-        let disk = SimDisk::new(Rng::new(1));
+        let disk = SimDisk::default();
         let mounted = disk.mount();
         let file = mounted.create("a", 4096).unwrap();
         mounted.sync_names().unwrap();
@@ -643,7 +781,7 @@ mod tests {
 
     #[test]
     fn rot_changes_one_bit() {
-        let disk = SimDisk::new(Rng::new(1));
+        let disk = SimDisk::default();
         let file = disk.mount().create("a", 1024).unwrap();
         for offset in [0, 512] {
             assert_eq!(disk.rot(), None, "nothing is damageable");
