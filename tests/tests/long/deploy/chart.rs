@@ -339,7 +339,7 @@ fn the_schema_describes_all_settings_and_no_others() -> Result<()> {
     assert!(described.remove(".global"));
     // Only a parent chart sets `enabled`. A default would override the parent's tags.
     assert!(described.remove(".enabled"));
-    // A values file of `1b99059a` can have this setting, which has no effect.
+    // The chart of 0.2.0 accepts this setting, which has no effect.
     assert!(described.remove(".raiseFeatureLevel"));
     // The schema does not list the fields of some objects, because Kubernetes defines these fields.
     existing.retain(|path| !described.iter().any(|open| path.starts_with(&format!("{open}."))));

@@ -20,7 +20,7 @@ use xtask::server::Process;
 
 use crate::released::{
     answers::compare,
-    samples::{is_writing, pack, released, splits, unpack},
+    samples::{is_wanted, pack, released, splits, unpack},
 };
 
 /// The addresses in the example. Only the writer listens on them.
@@ -107,6 +107,11 @@ async fn the_directories_of_1b99059a_open() -> Result<()> {
     open::<1>("1b99059a").await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_directories_of_37b70fd9_open() -> Result<()> {
+    open::<1>("37b70fd9").await
+}
+
 fn write(commit: &str) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut nodes = Vec::new();
@@ -155,8 +160,6 @@ fn write(commit: &str) -> Result<()> {
 #[test]
 #[ignore = "no check: writes samples, with the programs of the releases"]
 fn write_the_directories() -> Result<()> {
-    if !is_writing() {
-        return Ok(());
-    }
-    ["522afc4c", "1b99059a"].into_iter().try_for_each(write)
+    let commits = ["522afc4c", "1b99059a", "37b70fd9"].into_iter();
+    commits.filter(|commit| is_wanted(&format!("embed-{commit}"))).try_for_each(write)
 }

@@ -1,4 +1,4 @@
-//! Checks that this version accepts every flag of `1b99059a`.
+//! Checks that this version accepts every flag of 0.2.0.
 
 use std::path::Path;
 

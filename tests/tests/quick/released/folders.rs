@@ -17,7 +17,7 @@ use xtask::{
 use crate::released::{
     answers::Answers,
     run,
-    samples::{is_writing, pack, released, unpack},
+    samples::{is_wanted, pack, released, unpack},
     writing::write_keys,
 };
 
@@ -95,12 +95,18 @@ async fn the_commands_work_in_a_folder_of_1b99059a_with_a_revoked_key() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_commands_work_in_a_folder_of_37b70fd9_with_a_revoked_key() -> Result<()> {
+    use_folder("37b70fd9").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "no check: writes samples, with the programs of the releases"]
 async fn write_the_folders() -> Result<()> {
-    if !is_writing() {
-        return Ok(());
-    }
-    for (commit, can_revoke) in [("1d915abc", false), ("1b99059a", true)] {
+    for (commit, can_revoke) in [("1d915abc", false), ("1b99059a", true), ("37b70fd9", true)] {
+        let name = format!("folder-{commit}");
+        if !is_wanted(&name) {
+            continue;
+        }
         let directory = tempfile::tempdir()?;
         let program = released("conclave", commit)?;
         let conclave = |words: &str| run(&program, directory.path(), words);
@@ -114,7 +120,7 @@ async fn write_the_folders() -> Result<()> {
         write_keys(&client(&node, "stores/shop")?, 1).await?;
         answers(&node).await?.save(directory.path())?;
         node.kill()?;
-        pack(directory.path(), &format!("folder-{commit}"))?;
+        pack(directory.path(), &name)?;
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ pub(crate) const PEER: &str = "http://127.0.0.1:23999";
 /// The flag that fills the store of the level 3, and so keeps its alarm raised.
 pub(crate) const NO_ROOM: &str = "--quota-backend-bytes=1";
 
-/// The sample of a feature level. The oldest release with this level has written it.
+/// A sample of a feature level.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) level: u32,
@@ -27,7 +27,10 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// The sample of a level. The engines take turns.
+    /// The sample that 0.2.0 has written.
+    pub(crate) const OF_0_2_0: Self = Self { level: 8, engine: Raft };
+
+    /// The sample that the oldest release with this level has written. The engines take turns.
     pub(crate) fn of(level: u32) -> Self {
         Self { level, engine: if level % 2 == 1 { Raft } else { Paxos } }
     }
@@ -143,4 +146,9 @@ async fn level_7_opens_with_its_timelines() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn level_8_opens_with_its_pools() -> Result<()> {
     Sample::of(8).open().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_directory_of_37b70fd9_opens() -> Result<()> {
+    Sample::OF_0_2_0.open().await
 }

@@ -90,3 +90,13 @@ async fn the_backups_of_1b99059a_restore_all_stores() -> Result<()> {
 async fn the_archive_of_1b99059a_restores_all_stores() -> Result<()> {
     restore_archive(Sample::of(8)).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backups_of_37b70fd9_restore_all_stores() -> Result<()> {
+    restore_backups(Sample::OF_0_2_0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_archive_of_37b70fd9_restores_all_stores() -> Result<()> {
+    restore_archive(Sample::OF_0_2_0).await
+}

@@ -33,9 +33,10 @@ pub(crate) fn released(name: &str, commit: &str) -> Result<PathBuf> {
     Ok(Path::new(&programs).join(format!("{name}-{commit}")))
 }
 
-/// Whether the writers may run. They must not run by accident, with `--include-ignored`.
-pub(crate) fn is_writing() -> bool {
-    std::env::var_os("CONCLAVE_TEST_RELEASES").is_some()
+/// Whether a writer must write this sample. It never replaces one, and it must not run by accident,
+/// with `--include-ignored`.
+pub(crate) fn is_wanted(name: &str) -> bool {
+    std::env::var_os("CONCLAVE_TEST_RELEASES").is_some() && !stored(name).exists()
 }
 
 /// All files and directories below a directory. A directory comes before its contents.
@@ -52,12 +53,9 @@ pub(crate) fn paths(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Replaces a sample with the contents of a directory, without the output of the nodes.
+/// Stores the contents of a directory as a sample, without the output of the nodes.
 pub(crate) fn pack(directory: &Path, name: &str) -> Result<()> {
     let sample = stored(name);
-    if sample.exists() {
-        fs::remove_dir_all(&sample)?;
-    }
     let mut list = String::new();
     for path in paths(directory)?.iter().filter(|path| !path.ends_with("n1.log")) {
         let relative = path.strip_prefix(directory)?;

@@ -26,7 +26,7 @@ use crate::released::{
     PASSWORD,
     answers::ask,
     levels::{NO_ROOM, Sample},
-    samples::{is_writing, pack, released, splits},
+    samples::{is_wanted, pack, released, splits},
 };
 
 /// The oldest release of each feature level, from level 1 on.
@@ -177,9 +177,9 @@ impl Writer {
     }
 }
 
-async fn write(sample: Sample) -> Result<()> {
+async fn write(sample: Sample, commit: &str) -> Result<()> {
     let level = sample.level;
-    let program = released("conclave", COMMITS[level as usize - 1])?;
+    let program = released("conclave", commit)?;
     let directory = tempfile::tempdir()?;
     let mut flags = vec!["--snapshot-count=10".to_owned()];
     if level >= 2 {
@@ -227,13 +227,12 @@ async fn write(sample: Sample) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "no check: writes samples, with the programs of the releases"]
 async fn write_the_levels() -> Result<()> {
-    if !is_writing() {
-        return Ok(());
-    }
-    let samples = (1..=8).map(Sample::of).chain([Sample { level: 1, engine: Engine::Paxos }]);
+    let first_on_paxos = (Sample { level: 1, engine: Engine::Paxos }, COMMITS[0]);
+    let others = [first_on_paxos, (Sample::OF_0_2_0, "37b70fd9")];
+    let samples = (1..).map(Sample::of).zip(COMMITS).chain(others);
     let mut failures = Vec::new();
-    for sample in samples {
-        if let Err(error) = write(sample).await {
+    for (sample, commit) in samples.filter(|(sample, _)| is_wanted(&sample.name())) {
+        if let Err(error) = write(sample, commit).await {
             failures.push(format!("{}: {error:#}", sample.name()));
         }
     }
