@@ -1,13 +1,6 @@
 //! Connects clients to the stores of a trial, with certificates, host names and passwords.
 
-use std::{
-    error::Error,
-    fs,
-    iter::successors,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{error::Error, iter::successors, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use conclave_api::{
@@ -15,14 +8,10 @@ use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
 };
-use conclave_client::{Tls, plain_channel};
+use conclave_client::plain_channel;
 use conclave_platform::net::TcpStream;
-use conclave_tls::{
-    Authority, Client as Dialer, ClientSettings, ClientStream, KeyPair, Protocol, Server,
-    ServerSettings, Subject, Trust,
-};
+use conclave_tls::{Client as Dialer, ClientStream};
 use hyper_util::rt::TokioIo;
-use tempfile::TempDir;
 use tonic::{
     Code, ConnectError, Request, Status,
     client::Grpc,
@@ -30,6 +19,8 @@ use tonic::{
     metadata::AsciiMetadataValue,
     transport::{Channel, Endpoint},
 };
+
+use crate::secured::Certificates;
 
 /// The store that every cluster has.
 pub const DEFAULT: &str = "default";
@@ -48,135 +39,17 @@ pub const NAMELESS: &str = "nameless";
 /// The certificate of the nodes.
 pub const SERVER: &str = "server";
 
-const LOOPBACK: &str = "127.0.0.1";
-const AUTHORITY: &str = "trial";
+pub(crate) const LOOPBACK: &str = "127.0.0.1";
 /// After this error, etcd's client for Go repeats even a write or a login.
 const NO_CONNECTION: &str = "there is no connection available";
 /// The pause of etcd's client for Go before it repeats a request.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// A temporary directory with a certificate authority and its certificates.
-#[derive(Clone, Debug)]
-pub struct Certificates(Arc<TempDir>);
-
-impl Certificates {
-    /// Creates the authority, and the certificates of the nodes and the users.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be written.
-    pub fn create() -> Result<Self> {
-        let (this, authority) = (Self(Arc::new(tempfile::tempdir()?)), Authority::new(AUTHORITY)?);
-        fs::write(this.path("ca.pem"), authority.certificate())?;
-        fs::write(this.path("ca.key"), authority.key())?;
-        let stores = format!("*.{DOMAIN}");
-        this.write(SERVER, &Subject::new(SERVER, [LOOPBACK, "localhost", &stores]))?;
-        for (name, common_name) in [(ROOT, ROOT), (USER, USER), (NAMELESS, "")] {
-            this.issue(name, common_name)?;
-        }
-        Ok(this)
-    }
-
-    /// Takes the clients' authority and [`ROOT`] from a folder that `conclave init` has written,
-    /// and adds [`USER`] and [`NAMELESS`]. The result cannot [issue](Self::issue) certificates.
-    pub(crate) fn of_folder(folder: &Path) -> Result<Self> {
-        let this = Self(Arc::new(tempfile::tempdir()?));
-        for (from, to) in [("ca.crt", "ca.pem"), ("tls.crt", "root.pem"), ("tls.key", "root.key")] {
-            fs::copy(folder.join("admin").join(from), this.path(to))?;
-        }
-        let key = fs::read_to_string(folder.join("authorities/ca.key"))?;
-        let authority = Authority::with_key("Conclave clients", &key)?;
-        for (name, common_name) in [(USER, USER), (NAMELESS, "")] {
-            this.write_signed(name, &Subject::new(common_name, [LOOPBACK]), &authority)?;
-        }
-        Ok(this)
-    }
-
-    /// Writes a client's certificate to `NAME.pem`, and its key to `NAME.key`.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be written.
-    pub fn issue(&self, name: &str, common_name: &str) -> Result<()> {
-        self.write(name, &Subject::new(common_name, [LOOPBACK]))
-    }
-
-    /// Takes the credentials that `conclave store create` has written to `dir`, under the name of
-    /// their store. They replace [`ROOT`] in this store.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be copied.
-    pub fn adopt(&self, store: &str, dir: &Path) -> Result<()> {
-        let (certificate, key) = self.files(store);
-        fs::copy(dir.join("tls.crt"), certificate)?;
-        fs::copy(dir.join("tls.key"), key)?;
-        Ok(fs::write(self.path(&format!("{store}.adopted")), "")?)
-    }
-
-    fn write(&self, name: &str, subject: &Subject) -> Result<()> {
-        let authority = Authority::with_key(AUTHORITY, &fs::read_to_string(self.path("ca.key"))?)?;
-        self.write_signed(name, subject, &authority)
-    }
-
-    fn write_signed(&self, name: &str, subject: &Subject, authority: &Authority) -> Result<()> {
-        let (made, (certificate, key)) = (authority.issue(subject)?, self.files(name));
-        fs::write(certificate, made.certificate)?;
-        Ok(fs::write(key, made.key)?)
-    }
-
-    /// The directory.
-    #[must_use]
-    pub fn dir(&self) -> &Path {
-        self.0.path()
-    }
-
-    /// The path of a file, such as `ca.pem` or `root.key`.
-    #[must_use]
-    pub fn path(&self, file: &str) -> PathBuf {
-        self.dir().join(file)
-    }
-
-    fn files(&self, name: &str) -> (PathBuf, PathBuf) {
-        (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")))
-    }
-
-    /// The settings of `conclave-client` for the certificate `name`.
-    #[must_use]
-    pub fn tls(&self, name: &str) -> Tls {
-        let (authorities, certificate) = (Some(self.path("ca.pem")), Some(self.files(name)));
-        Tls { authorities, certificate, ..Tls::default() }
-    }
-
-    fn side(&self, name: &str) -> (KeyPair, Option<Trust>) {
-        let (certificate, key) = self.files(name);
-        let trust = Trust { authorities: Some(self.path("ca.pem")), ..Trust::default() };
-        (KeyPair::Files { certificate, key }, Some(trust))
-    }
-
-    /// A TLS client with the certificate `name`, which offers these application protocols.
-    ///
-    /// # Errors
-    /// Fails if the certificate cannot be read.
-    pub fn dialer(&self, name: &str, protocols: &[&str]) -> Result<Dialer> {
-        let ((own, servers), protocol) = (self.side(name), Protocol::default());
-        let settings = ClientSettings { key_pair: Some(own), servers, server_name: None, protocol };
-        Ok(Dialer::new(settings, protocols)?)
-    }
-
-    /// Accepts connections as a node does.
-    pub(crate) fn acceptor(&self) -> Result<Server> {
-        let (key_pair, clients) = self.side(SERVER);
-        Ok(Server::new(ServerSettings { key_pair, clients, protocol: Protocol::default() }, &[])?)
-    }
-
-    /// Opens a connection with the certificate `name` to a port of a node.
-    ///
-    /// # Errors
-    /// Fails if the node does not accept the connection.
-    pub async fn connect(&self, name: &str, port: u16) -> Result<ClientStream<TcpStream>> {
-        dial(&self.dialer(name, &[])?, LOOPBACK, port).await
-    }
-}
-
-async fn dial(dialer: &Dialer, host: &str, port: u16) -> Result<ClientStream<TcpStream>> {
+pub(crate) async fn dial(
+    dialer: &Dialer,
+    host: &str,
+    port: u16,
+) -> Result<ClientStream<TcpStream>> {
     let stream = TcpStream::connect(format!("{LOOPBACK}:{port}")).await?;
     stream.set_nodelay(true)?;
     Ok(dialer.connect(stream, host).await?)

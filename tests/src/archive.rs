@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use xtask::server::system::{self, Child};
 
 use crate::{
+    access::ROOT,
     processes,
     trial::{Setup, Trial, program},
 };
@@ -77,9 +78,7 @@ impl Operator {
         if !words.contains("--endpoints") {
             command.env("ETCDCTL_ENDPOINTS", trial.endpoints().join(","));
         }
-        for (variable, file) in [("CACERT", "ca.pem"), ("CERT", "root.pem"), ("KEY", "root.key")] {
-            command.env(format!("ETCDCTL_{variable}"), trial.certificates()?.path(file));
-        }
+        command.envs(trial.certificates()?.variables(ROOT));
         Ok(command)
     }
 

@@ -1,5 +1,6 @@
 //! Shared code for tests with real processes:
 //!
+//! - the set-up of a secured cluster;
 //! - clusters whose network links a test can cut;
 //! - clients that record their requests and answers, and checks of these records;
 //! - the fuzz targets of all decoders.
@@ -13,6 +14,7 @@ pub mod load;
 pub mod processes;
 pub mod proxy;
 pub mod requests;
+pub mod secured;
 pub mod small_disk;
 pub mod solo;
 pub mod trial;

@@ -14,8 +14,9 @@ use conclave_platform::{
     thread::{block_on, sleep},
 };
 use testbed::Process;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use xtask::server::system::{self, Child, Signal, System};
+
+use crate::requests::exchange;
 
 /// The machine on which commands run.
 pub const OPERATOR: &str = "operator";
@@ -46,6 +47,24 @@ pub fn output(command: &mut Command) -> Result<Output> {
     Ok(Output { status, stdout: process.output().into(), stderr: process.errors().into() })
 }
 
+/// Starts a command of the [`OPERATOR`] in the testbed. Spaces separate the arguments.
+pub fn start(words: &str) -> Process {
+    let mut command = Command::new("conclave");
+    Process::of_command(OPERATOR, conclave_node::program, command.args(words.split_whitespace()))
+}
+
+/// The lines of standard error, without those of a waiting command. An error in JSON is its text.
+#[must_use]
+pub fn messages(errors: &str) -> String {
+    let text = |line: &str| match serde_json::from_str::<serde_json::Value>(line) {
+        Ok(failure) if failure["exit_code"].is_number() => {
+            format!("conclave: {}\n", failure["error"].as_str().expect("a failure has a text"))
+        }
+        _ => format!("{line}\n"),
+    };
+    errors.lines().filter(|line| !line.ends_with(" s)")).map(text).collect()
+}
+
 fn wait(process: &Process) -> ExitStatus {
     let code = block_on(process.wait());
     ExitStatus::from_raw(code.map_or(Signal::KILL.as_raw(), |code| i32::from(code) << 8))
@@ -70,11 +89,7 @@ impl System for Simulated {
 
     fn exchange(&self, port: u16, request: &str, limit: Duration) -> Result<String> {
         block_on(tokio::time::timeout(limit, async {
-            let mut stream = TcpStream::connect(format!("127.0.0.1:{port}")).await?;
-            stream.write_all(request.as_bytes()).await?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await?;
-            Ok(answer)
+            exchange(TcpStream::connect(format!("127.0.0.1:{port}")).await?, request).await
         }))?
     }
 }

@@ -18,7 +18,7 @@ use tokio::{
     sync::watch,
 };
 
-use crate::access::{Certificates, SERVER};
+use crate::{access::SERVER, secured::Certificates};
 
 /// One direction of a link: the id of the connecting node, and the index of the target node.
 type Link = (u64, usize);

@@ -1,60 +1,31 @@
 //! Does the work of an operator in a trial: enables users, creates stores and moves replicas.
 
-use std::{path::Path, process::Command, time::Duration};
+use std::{process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use conclave_api::{
-    authpb::{Permission, permission::Type},
-    conclave::v1::{
-        ListNodesRequest, ShowRequest, nodes_client::NodesClient, stores_client::StoresClient,
-    },
-    etcdserverpb::{
-        AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserGrantRoleRequest, auth_client::AuthClient,
-    },
+use conclave_api::conclave::v1::{
+    ListNodesRequest, ShowRequest, nodes_client::NodesClient, stores_client::StoresClient,
 };
 use conclave_client::{Client, Config};
 use tokio::time::Instant;
-use xtask::server::Ports;
 
-use super::{READY, REPLICAS, Setup, Trial, engine, program};
-use crate::access::{Certificates, DEFAULT, DOMAIN, PASSWORD, ROOT, STORE, USER};
+use super::{READY, REPLICAS, Trial, program};
+use crate::{
+    access::{DEFAULT, DOMAIN, PASSWORD, ROOT, STORE, USER},
+    secured::{Folder, require_users},
+};
 
 /// Maximum time until all replicas have moved.
 const MOVES_MAX: Duration = Duration::from_secs(40);
 
-/// Writes the folder of a cluster with `conclave init`, and returns the certificates for clients.
-pub(super) fn write_folder(setup: &Setup, folder: &Path, ports: &[Ports]) -> Result<Certificates> {
-    let mut arguments = vec![format!("--hosts=*.{DOMAIN}")];
-    arguments.push(format!("--engine={}", setup.engine.map_or_else(engine, Ok)?.name()));
-    for (node, Ports { client, peer }) in ports.iter().enumerate() {
-        arguments.push(format!("n{}=127.0.0.1:{client}:{peer}", node + 1));
-    }
-    init(setup, folder, &arguments)?;
-    Certificates::of_folder(folder)
-}
-
-/// Runs `conclave init` with the program of the nodes.
-fn init(setup: &Setup, folder: &Path, arguments: &[String]) -> Result<()> {
-    let mut command = Command::new(setup.program.clone().map_or_else(program, Ok)?);
-    command.arg("init").args(arguments).arg("--dir").arg(folder);
-    let output = crate::processes::output(&mut command)?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "conclave init {}: {errors}", arguments.join(" "));
-    Ok(())
-}
-
 impl Trial {
     /// Enables users and then creates the named store, in the order of the manual.
-    pub(super) async fn prepare_production(&self, setup: &Setup) -> Result<()> {
-        let set_domain = || self.conclave(&["store", "domain", DOMAIN]);
-        if let Some(folder) = &setup.folder {
-            init(setup, folder, &["finish".to_owned()])?;
-            set_domain()?;
-        } else {
-            self.require_users(DEFAULT).await?;
-            set_domain()?;
+    pub(super) async fn prepare_production(&self, folder: Option<&Folder>) -> Result<()> {
+        match folder {
+            Some(folder) => folder.init("finish")?,
+            None => self.require_users(DEFAULT).await?,
         }
+        self.conclave(&["store", "domain", DOMAIN])?;
         for server in self.cluster.servers().iter().skip(REPLICAS) {
             self.conclave(&["node", "drain", server.name()])?;
         }
@@ -69,12 +40,7 @@ impl Trial {
     pub fn conclave(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(program()?);
         command.args(arguments).args(["--endpoints", &self.endpoints().join(",")]);
-        if let Some(certificates) = &self.certificates {
-            let files = [("--cacert", "ca.pem"), ("--cert", "root.pem"), ("--key", "root.key")];
-            for (flag, file) in files {
-                command.arg(flag).arg(certificates.path(file));
-            }
-        }
+        command.args(self.certificates.iter().flat_map(|all| all.flags("--", ROOT)));
         let output = crate::processes::output(&mut command)?;
         let (said, errors) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
         ensure!(output.status.success(), "conclave {}: {errors}{said}", arguments.join(" "));
@@ -113,20 +79,8 @@ impl Trial {
     /// # Errors
     /// Fails if the store refuses a step.
     pub async fn require_users(&self, store: &str) -> Result<()> {
-        let mut auth = AuthClient::new(self.target(self.ports().len() - 1, store).channel(READY)?);
-        for user in [ROOT, USER] {
-            let (name, password) = (|| user.to_owned(), PASSWORD.to_owned());
-            let add = AuthUserAddRequest { name: name(), password, ..Default::default() };
-            auth.user_add(add).await?;
-            auth.role_add(AuthRoleAddRequest { name: name() }).await?;
-            auth.user_grant_role(AuthUserGrantRoleRequest { user: name(), role: name() }).await?;
-        }
-        let perm_type = Type::Readwrite.into();
-        let perm = Some(Permission { perm_type, key: "\0".into(), range_end: "\0".into() });
-        let grant = AuthRoleGrantPermissionRequest { name: USER.to_owned(), perm };
-        auth.role_grant_permission(grant).await?;
-        auth.auth_enable(AuthEnableRequest {}).await?;
-        Ok(())
+        let channel = self.target(self.ports().len() - 1, store).channel(READY)?;
+        require_users(&channel, PASSWORD, &[[USER, "\0", "\0"]]).await
     }
 
     /// Waits until no replica must arrive at a node or leave it.

@@ -22,20 +22,18 @@ use conclave_api::etcdserverpb::{
 use conclave_platform::thread::block_on;
 use conclave_sim::check::{agree, check_dense_revisions, check_linearizability};
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    time::Instant,
-};
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use xtask::engine::Engine;
 use xtask::server::{Cluster, Launch, Ports};
 pub use xtask::workspace::tested_node as program;
 
 use crate::{
-    access::{Certificates, DEFAULT, ROOT, STORE, Target},
+    access::{DEFAULT, DOMAIN, STORE, Target},
     load::Load,
     processes,
     proxy::Proxies,
+    secured::{Certificates, Folder},
     solo::Solo,
 };
 
@@ -61,7 +59,7 @@ pub struct Setup {
     /// writes, as a power failure would.
     pub volatile: bool,
     /// A new path. If it is set, the nodes' program writes their certificates and settings there
-    /// with `conclave init`. The store `default` then is closed, and has no user but [`ROOT`].
+    /// with `conclave init`. The store `default` then is closed, and has no user but `root`.
     pub folder: Option<PathBuf>,
     /// Whether there is a proxy in front of each peer port.
     pub proxied: bool,
@@ -126,8 +124,17 @@ impl Trial {
     pub async fn start(setup: &Setup) -> Result<Self> {
         processes::prepare();
         let ports = Ports::free(setup.nodes.unwrap_or(REPLICAS + usize::from(!setup.plain)));
-        let certificates = match &setup.folder {
-            Some(folder) => Some(administration::write_folder(setup, folder, &ports)?),
+        let program = setup.program.clone().map_or_else(program, Ok)?;
+        let engine = setup.engine.map_or_else(engine, Ok)?;
+        println!("on {}", engine.name());
+        let folder = setup.folder.clone().map(|dir| Folder { dir, program: program.clone() });
+        let certificates = match &folder {
+            Some(folder) => {
+                folder.create(&ports, &format!("--hosts=*.{DOMAIN} --engine={}", engine.name()))?;
+                let certificates = Certificates::empty()?;
+                certificates.take(folder)?;
+                Some(certificates)
+            }
             None => (!setup.plain).then(Certificates::create).transpose()?,
         };
         let peers: Vec<u16> = ports.iter().map(|ports| ports.peer).collect();
@@ -136,11 +143,10 @@ impl Trial {
         } else {
             None
         };
-        let mut launch = Launch::at(&ports)
-            .program(&setup.program.clone().map_or_else(program, Ok)?)
+        let mut launch = launch_at(&ports, certificates.as_ref())
+            .program(&program)
             .proxies(proxies.as_ref().map_or(&[], Proxies::ports))
-            .folder(setup.folder.as_deref())
-            .certificates(certificates.as_ref().map(Certificates::dir));
+            .folder(setup.folder.as_deref());
         for (name, value) in &setup.variables {
             launch = launch.env(name, value);
         }
@@ -150,13 +156,7 @@ impl Trial {
         if let Some(mutant) = setup.mutant {
             launch = launch.env("CONCLAVE_MUTANT", mutant);
         }
-        let engine = setup.engine.map_or_else(engine, Ok)?;
-        println!("on {}", engine.name());
         let mut flags = vec![engine.flag()];
-        if !setup.plain {
-            let secure = ["--client-cert-auth", "--peer-client-cert-auth", "--bcrypt-cost=4"];
-            flags.extend(secure.map(str::to_owned));
-        }
         flags.extend_from_slice(&setup.flags);
         // Make the members compare their data every second. With a mutant, the comparison could
         // stop a member before this test's own checks find the wrong data.
@@ -184,7 +184,7 @@ impl Trial {
             );
         }
         if !setup.plain {
-            trial.prepare_production(setup).await.context("the production set-up")?;
+            trial.prepare_production(folder.as_ref()).await.context("the production set-up")?;
         }
         Ok(trial)
     }
@@ -243,8 +243,8 @@ impl Trial {
     /// # Errors
     /// Fails if the node does not become ready.
     pub async fn join(&self, name: &str, ports: Ports, members: &str) -> Result<Solo> {
-        let launch = Launch::at(&[ports]).dir(&self.cluster.dir().join(format!("joined-{name}")));
-        let launch = launch.certificates(self.certificates.as_ref().map(Certificates::dir));
+        let dir = self.cluster.dir().join(format!("joined-{name}"));
+        let launch = launch_at(&[ports], self.certificates.as_ref()).dir(&dir);
         let mut node = launch.flags(&self.flags).joining(name, members).spawn()?;
         wait_ready(&mut node, self.certificates.as_ref(), READY).await?;
         Ok(Solo(node))
@@ -368,7 +368,7 @@ impl Trial {
         }))
     }
 
-    /// Connects to the main store at one node, as [`ROOT`]. `limit` is the maximum duration of each
+    /// Connects to the main store at one node, as `root`. `limit` is the maximum duration of each
     /// request.
     ///
     /// # Errors
@@ -479,6 +479,10 @@ impl Trial {
     }
 }
 
+fn launch_at(ports: &[Ports], certificates: Option<&Certificates>) -> Launch {
+    certificates.map_or_else(|| Launch::at(ports), |all| all.launch(Launch::at(ports)))
+}
+
 /// Waits until `/readyz` succeeds at every node.
 async fn wait_ready(
     cluster: &mut Cluster,
@@ -508,11 +512,7 @@ async fn wait_ready(
 }
 
 async fn check_ready(certificates: &Certificates, port: u16) -> Result<()> {
-    let mut stream = certificates.connect(ROOT, port).await?;
-    stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
-    stream.flush().await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
+    let answer = certificates.page(port, "/readyz").await?;
     ensure!(answer.split(' ').nth(1) == Some("200"), "{answer}");
     Ok(())
 }

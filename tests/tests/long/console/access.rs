@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use conclave_tests::access::Certificates;
+use conclave_tests::secured::Certificates;
 use serde_json::json;
 use xtask::gateway::encoded as base64;
 use xtask::server::Ports;

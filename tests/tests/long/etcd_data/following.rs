@@ -3,7 +3,7 @@
 
 use std::{
     fs::{self, File},
-    process::{Child, Command},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -14,14 +14,14 @@ use conclave_api::etcdserverpb::{
 };
 use conclave_client::{Client, Delete, Get, Keys, LeaseId, Put, Revision, Watch, WatchError};
 use conclave_tests::{
-    access::{PASSWORD, STORE, USER},
+    access::{PASSWORD, ROOT, STORE, USER},
     archive::Operator,
     solo::Solo,
     trial::{Setup, Trial, program},
 };
 use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
-use xtask::server::{Ports, Server};
+use xtask::server::{Ports, Process, Server};
 
 use super::archive::{SHOP, fails};
 use super::importing::{change, everything};
@@ -30,20 +30,23 @@ use super::{peer, start_etcd};
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A running command. Dropping it kills the command.
-struct Running(Child, NamedTempFile);
+struct Running {
+    process: Process,
+    log: NamedTempFile,
+}
 
 impl Running {
     fn start(words: &str, flags: &[String]) -> Result<Self> {
         let log = NamedTempFile::new()?;
         let (mut command, out) = (Command::new(program()?), File::create(&log)?);
         command.args(words.split(' ')).args(flags).stdout(out.try_clone()?).stderr(out);
-        Ok(Self(command.spawn()?, log))
+        Ok(Self { process: Process::spawn(&mut command)?, log })
     }
 
     async fn prints(&mut self, text: &str) -> Result<()> {
         let began = Instant::now();
         loop {
-            let (ended, log) = (self.0.try_wait()?, fs::read_to_string(&self.1)?);
+            let (ended, log) = (self.process.0.try_wait()?, fs::read_to_string(&self.log)?);
             if log.contains(text) {
                 return Ok(());
             }
@@ -54,7 +57,7 @@ impl Running {
 
     async fn ends(mut self, code: i32, text: &str) -> Result<()> {
         self.prints(text).await?;
-        ensure!(self.0.wait()?.code() == Some(code), "{}", fs::read_to_string(&self.1)?);
+        ensure!(self.process.0.wait()?.code() == Some(code), "{}", fs::read_to_string(&self.log)?);
         Ok(())
     }
 
@@ -63,19 +66,10 @@ impl Running {
     }
 }
 
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// The flags with which the administrator reaches the last node.
 fn flags(trial: &Trial, endpoints: &str, prefix: &str) -> Result<Vec<String>> {
     let mut flags = vec![format!("--{endpoints}={}", trial.endpoints().pop().context("no node")?)];
-    for (flag, file) in [("cacert", "ca.pem"), ("cert", "root.pem"), ("key", "root.key")] {
-        flags.push(format!("--{prefix}{flag}={}", trial.certificates()?.path(file).display()));
-    }
+    flags.extend(trial.certificates()?.flags(&format!("--{prefix}"), ROOT));
     Ok(flags)
 }
 
@@ -127,7 +121,7 @@ async fn a_running_etcd_becomes_a_store_despite_kills_and_compactions() -> Resul
     change(&source, "second", LeaseId(8)).await?;
     source.revoke(LeaseId(7)).await?;
     following.catches_up(&source).await?;
-    ensure!(!fs::read_to_string(&following.1)?.contains("what the store lacks"), "a second copy");
+    ensure!(!fs::read_to_string(&following.log)?.contains("what the store lacks"), "a second copy");
     check_equal(&source, &store, oldest).await?;
     ensure!(store.read(Get::new("early").at(Revision(2))).await.is_err(), "nothing is compacted");
     let refusal = store.put("k", "v").await.err().context("a client has written")?;
@@ -340,7 +334,6 @@ async fn a_standby_keeps_its_data_when_its_source_is_restored() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: several clusters"]
 async fn a_standby_goes_on_after_a_rewind_of_either_side() -> Result<()> {
     let operator = Operator::new()?;
     let trial = Trial::start(&operator.setup(Setup::default())).await?;

@@ -4,7 +4,7 @@
 //! interface. Apart from hosts, ports and the root of paths, the blocks run as they are printed.
 //! `commands.sh` replaces the programs that would change the real machine.
 
-mod blocks;
+pub(crate) mod blocks;
 mod machine;
 mod names;
 mod procedures;

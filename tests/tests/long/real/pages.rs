@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use conclave_tests::access::ROOT;
 use conclave_tests::trial::{Trial, program};
 use xtask::workspace;
 
@@ -15,6 +16,14 @@ pub(crate) fn block(page: &str, language: &str) -> Result<String> {
     let text = fs::read_to_string(workspace::root().join(format!("docs/operations/{page}.md")))?;
     let found = text.split("```").skip(1).step_by(2).find_map(|it| it.strip_prefix(language));
     Ok(found.context("the page has no such block")?.replace("\n   ", "\n"))
+}
+
+/// Runs a script in `dir` as the administrator, and returns its output.
+pub(crate) fn run(trial: &Trial, script: &str, dir: &Path) -> Result<String> {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &format!("conclave() {{ \"$0\" \"$@\"; }}\n{script}")]);
+    shell.arg(program()?).current_dir(dir).envs(trial.certificates()?.variables(ROOT));
+    output(shell.env("ETCDCTL_ENDPOINTS", &trial.endpoints()[0]))
 }
 
 /// Runs the commands of a page in `dir`, and returns their output. The page, its store and the
@@ -30,14 +39,8 @@ pub(crate) async fn create_store_without_users(
     name: &str,
     dir: &Path,
 ) -> Result<String> {
-    let (mut shell, certificates) = (Command::new("sh"), trial.certificates()?);
-    let script = format!("conclave() {{ \"$0\" \"$@\"; }}{}", block(name, "sh")?);
-    shell.args(["-ec", &script]).arg(program()?).current_dir(dir);
-    for (variable, file) in [("CACERT", "ca.pem"), ("CERT", "root.pem"), ("KEY", "root.key")] {
-        shell.env(format!("ETCDCTL_{variable}"), certificates.path(file));
-    }
-    let printed = output(shell.env("ETCDCTL_ENDPOINTS", &trial.endpoints()[0]))?;
-    certificates.adopt(name, &dir.join(name))?;
+    let printed = run(trial, &block(name, "sh")?, dir)?;
+    trial.certificates()?.adopt(name, &dir.join(name))?;
     // The other members learn the store's authority a moment after the first one.
     for node in trial.nodes() {
         testbed::retry("the credentials work", async || trial.status_of(node, name).await).await;

@@ -1,33 +1,23 @@
 //! Follows the page on platforms. The platforms themselves do not run: the tests read the objects,
 //! make the certificates and send the calls as their sources do. kube-apiserver is real.
 
-use std::fs;
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use conclave_api::authpb::{Permission, UserAddOptions, permission::Type};
 use conclave_api::etcdserverpb::{self as pb, auth_client::AuthClient};
-use conclave_client::{Client, Config, Delete, Error, EtcdError, Get, Keys, Tls};
-use conclave_tests::access::DOMAIN;
-use conclave_tests::trial::{Trial, program};
+use conclave_client::{Client, Delete, Error, EtcdError, Get, Keys};
+use conclave_tests::{access::DOMAIN, secured::client_of, trial::Trial};
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
-use xtask::{server::Ports, workspace};
+use xtask::server::Ports;
 
+use crate::manual::blocks;
 use crate::real::disturbances::cluster;
 use crate::real::kube_apiserver::{MAPS, request};
 use crate::real::sandbox::{Process, for_store};
-use crate::real::{directory, output, programs};
+use crate::real::{directory, output, pages, programs};
 use crate::yaml::{self, word};
 
 const EVENTS: &str = "large-events";
-
-/// The code block of the page that contains `words`.
-fn block(words: &str) -> Result<String> {
-    let page = fs::read_to_string(workspace::root().join("docs/operations/platforms.md"))?;
-    let found = page.split("```").skip(1).step_by(2).find(|block| block.contains(words));
-    Ok(found.and_then(|it| it.split_once('\n')).context("no such block")?.1.to_owned())
-}
 
 struct Site {
     trial: Trial,
@@ -45,13 +35,7 @@ impl Site {
 
     /// Runs a script as the administrator.
     fn run(&self, script: &str) -> Result<String> {
-        let mut shell = Command::new("sh");
-        shell.args(["-ec", &format!("conclave() {{ \"$0\" \"$@\"; }}\n{script}")]);
-        for (variable, file) in [("CACERT", "ca.pem"), ("CERT", "root.pem"), ("KEY", "root.key")] {
-            shell.env(format!("ETCDCTL_{variable}"), self.trial.certificates()?.path(file));
-        }
-        shell.env("ETCDCTL_ENDPOINTS", &self.trial.endpoints()[0]);
-        output(shell.arg(program()?).current_dir(&self.dir))
+        pages::run(&self.trial, script, self.dir.path())
     }
 
     /// Returns the objects of some credentials, and writes each entry of a Secret to `NAME/KEY`.
@@ -67,10 +51,7 @@ impl Site {
     }
 
     fn client(&self, files: [&str; 3]) -> Result<Client> {
-        let [servers, own, key] = files.map(|file| self.dir.path().join(file));
-        let tls =
-            Tls { authorities: Some(servers), certificate: Some((own, key)), ..Tls::default() };
-        Ok(Client::secured(Config::of(self.trial.endpoints()), &tls)?)
+        client_of(files.map(|file| self.dir.path().join(file)), self.trial.endpoints())
     }
 
     fn has(&self, store: &str, key: &str) -> Result<bool> {
@@ -104,17 +85,19 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn one_certificate_keeps_events_and_leases_in_a_second_store() -> Result<()> {
     let site = Site::start().await?;
-    let printed = site.run(&block("--clients-of")?)?;
+    let printed = site.run(&blocks::with("--clients-of=large")?)?;
     for store in ["large", EVENTS] {
         site.trial.certificates()?.adopt(store, &site.dir.path().join("large"))?;
         site.trial.require_users(store).await?;
     }
     let flags = Vec::from_iter(printed.split_whitespace().filter(|it| it.starts_with("--etcd-")));
     let address = format!("{DOMAIN}:{}", site.trial.ports()[0].client);
-    let overrides = block("--etcd-servers-overrides")?.replace("stores.example:2379", &address);
-    let _server = site.start_server(EVENTS, &(overrides + &flags.join(" ")))?;
+    let overrides =
+        blocks::with("--etcd-servers-overrides")?.replace("stores.example:2379", &address);
+    let _server = site.start_server(EVENTS, &format!("{overrides} {}", flags.join(" ")))?;
     for name in ["served", "forwarded"] {
         for (path, kind, store) in [
             (MAPS, "configmaps", "large"),
@@ -137,11 +120,12 @@ async fn one_certificate_keeps_events_and_leases_in_a_second_store() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn the_objects_of_each_platform_lead_its_calls_to_its_store() -> Result<()> {
     let (site, mut objects) = (Site::start().await?, Vec::new());
     for (platform, store) in [("cluster-api", "alpha"), ("hypershift", "beta"), ("kamaji", "gamma")]
     {
-        site.run(&block(&format!("--platform={platform}"))?)?;
+        site.run(&blocks::with(&format!("--platform={platform}"))?)?;
         objects.extend(site.unpack(store)?);
     }
     for (store, servers, own) in [
@@ -162,7 +146,7 @@ async fn the_objects_of_each_platform_lead_its_calls_to_its_store() -> Result<()
     }
 
     let data_store = objects.pop().context("no DataStore")?;
-    let printed = site.run(&block("--clients-of=gamma")?)?;
+    let printed = site.run(&blocks::with("--clients-of=gamma")?)?;
     let for_events =
         yaml::parse(printed.split("END").nth(1).context("no object")?.trim_matches('\''))?;
     // Kamaji signs for both objects, and keeps the last certificate.

@@ -64,7 +64,7 @@ async fn rescues_all(engine: &str) {
     site.admin("node resume-moves").await;
     for (old, new) in [("n2", "n6"), ("n3", "n7")] {
         let operand = site.operand(new);
-        site.init(&format!("replace {old} {operand}")).await.unwrap();
+        site.folder.init(&format!("replace {old} {operand}")).unwrap();
         site.start_node(new, "");
         site.ready(new).await;
     }

@@ -1,8 +1,9 @@
 //! Tests nodes that were removed while they hung or were down.
 
+use conclave_tests::processes::start;
 use tokio::time::sleep;
 
-use crate::survivors::site::{SECOND, Site, begin, run};
+use crate::survivors::site::{SECOND, Site, run};
 
 const WEAK_READ: &str = "get k --consistency=s";
 
@@ -15,15 +16,15 @@ async fn a_replaced_node_that_wakes_up_serves_nothing_and_stops() {
     let hung = site.nodes.remove("n3").unwrap();
     hung.pause();
     let operand = site.operand("n4");
-    site.init(&format!("replace n3 {operand}")).await.unwrap();
+    site.folder.init(&format!("replace n3 {operand}")).unwrap();
     site.admin("store delete shop").await;
 
     let file = site.path("old.db");
     let admin = site.access("cluster/admin", &["n3"]);
     let calls = [
-        begin(&format!("{WEAK_READ} {tenant}")),
-        begin(&format!("watch k --rev=1 {tenant}")),
-        begin(&format!("snapshot save {file} --store=shop {admin}")),
+        start(&format!("{WEAK_READ} {tenant}")),
+        start(&format!("watch k --rev=1 {tenant}")),
+        start(&format!("snapshot save {file} --store=shop {admin}")),
     ];
     hung.resume();
     sleep(3 * SECOND).await;
@@ -48,7 +49,7 @@ async fn a_node_learns_of_its_removal_after_all_others_were_replaced() {
             site.kill(old).await;
             sleep(10 * SECOND).await;
         }
-        site.init(&format!("replace {old} {operand}")).await.unwrap();
+        site.folder.init(&format!("replace {old} {operand}")).unwrap();
         site.start_node(new, "");
         site.ready(new).await;
         sleep(20 * SECOND).await;

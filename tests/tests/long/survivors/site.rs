@@ -1,8 +1,11 @@
 //! Runs the nodes of a cluster's folder, and the commands of its operator.
 
-use std::{collections::BTreeMap, fs, path::PathBuf, process::Command, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use conclave_tests::processes::OPERATOR;
+use conclave_tests::{
+    processes::start,
+    secured::{self, Folder},
+};
 use serde_json::Value;
 use tempfile::TempDir;
 use testbed::{Process, retry, until};
@@ -12,6 +15,7 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 pub(crate) struct Site {
     root: TempDir,
+    pub(crate) folder: Folder,
     ports: BTreeMap<String, Ports>,
     pub(crate) nodes: BTreeMap<String, Process>,
 }
@@ -19,13 +23,8 @@ pub(crate) struct Site {
 /// The output of a command, or its errors.
 pub(crate) type Said = Result<String, String>;
 
-pub(crate) fn begin(words: &str) -> Process {
-    let mut command = Command::new("conclave");
-    Process::of_command(OPERATOR, conclave_node::program, command.args(words.split_whitespace()))
-}
-
 pub(crate) async fn run(words: &str) -> Said {
-    let process = begin(words);
+    let process = start(words);
     if process.wait().await == Some(0) {
         Ok(process.output())
     } else {
@@ -37,15 +36,17 @@ impl Site {
     /// Starts the nodes `n1`, `n2` and so on.
     pub(crate) async fn start(size: usize, engine: &str) -> Self {
         let root = tempfile::tempdir().unwrap();
-        let mut site = Self { root, ports: BTreeMap::new(), nodes: BTreeMap::new() };
+        let folder = Folder::at(root.path().join("cluster"));
+        let ports = Ports::free(size);
+        folder.create(&ports, &format!("--engine={engine}")).unwrap();
         let names = Vec::from_iter((1..=size).map(|number| format!("n{number}")));
-        let operands = Vec::from_iter(names.iter().map(|name| site.operand(name)));
-        site.init(&format!("{} --engine={engine}", operands.join(" "))).await.unwrap();
+        let ports = names.iter().cloned().zip(ports).collect();
+        let mut site = Self { root, folder, ports, nodes: BTreeMap::new() };
         names.iter().for_each(|name| site.start_node(name, ""));
         for name in &names {
             site.ready(name).await;
         }
-        site.init("finish").await.unwrap();
+        site.folder.init("finish").unwrap();
         site
     }
 
@@ -60,7 +61,7 @@ impl Site {
     /// A new node, as `conclave init` takes it.
     pub(crate) fn operand(&mut self, name: &str) -> String {
         let ports = self.ports.entry(name.to_owned()).or_insert_with(|| Ports::free(1)[0]);
-        format!("{name}=127.0.0.1:{}:{}", ports.client, ports.peer)
+        secured::operand(name, *ports)
     }
 
     /// A new node at the address of another one.
@@ -69,35 +70,16 @@ impl Site {
         self.operand(name)
     }
 
-    pub(crate) async fn init(&self, words: &str) -> Said {
-        run(&format!("init {words} --dir={}", self.path("cluster"))).await
-    }
-
     pub(crate) fn start_node(&mut self, name: &str, flags: &str) {
-        // The machine keeps its files when the folder retires them.
-        let machine = self.path(&format!("machine-{name}"));
-        fs::create_dir_all(&machine).unwrap();
-        for file in fs::read_dir(self.path(&format!("cluster/nodes/{name}"))).into_iter().flatten()
-        {
-            let file = file.unwrap();
-            fs::copy(file.path(), format!("{machine}/{}", file.file_name().display())).unwrap();
-        }
-        let text = fs::read_to_string(format!("{machine}/conclave.env")).unwrap();
-        let text = text.replace("=./", &format!("={machine}/"));
-        let lines = text.lines().filter(|line| !line.starts_with('#'));
-        let mut command = Command::new("conclave");
-        command.envs(lines.filter_map(|line| line.split_once('=')));
-        command.arg("--data-dir").arg(self.data(name));
-        command.args(["--bcrypt-cost=4", "--snapshot-count=8"]).args(flags.split_whitespace());
-        let process = Process::of_command(name, conclave_node::program, &command);
+        let machine = self.root.path().join(format!("machine-{name}"));
+        self.folder.deliver(name, &machine).unwrap();
+        let flags = format!("--snapshot-count=8 {flags}");
+        let process = secured::start_node(name, &machine, &self.data(name), &flags);
         self.nodes.insert(name.to_owned(), process);
     }
 
     pub(crate) async fn ready(&self, name: &str) {
-        let node = &self.nodes[name];
-        let is_ready = async || node.has_ended() || node.errors().contains("ready to serve");
-        until("a node becomes ready", is_ready).await;
-        assert!(!node.has_ended(), "{name} ends: {:?}", node.errors().lines().last());
+        secured::wait_ready(&self.nodes[name]).await.unwrap();
     }
 
     /// Waits until a node ends by itself, and returns its exit code and its last line.

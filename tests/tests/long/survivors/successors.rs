@@ -2,11 +2,12 @@
 
 use std::fs;
 
+use conclave_tests::processes::start;
 use serde_json::{Value, json};
 use testbed::until;
 use tokio::time::sleep;
 
-use crate::survivors::site::{SECOND, Site, begin};
+use crate::survivors::site::{SECOND, Site};
 
 /// Four nodes with some stores. `n4` is the machine of a tenant that has no store yet.
 async fn with_own_machine() -> Site {
@@ -52,7 +53,7 @@ async fn a_successor_gets_the_settings_even_after_interruptions() {
     // The operator starts the new node as soon as its folder exists.
     let mut time = SECOND / 50;
     while !fs::exists(site.path("cluster/nodes/n5/conclave.env")).unwrap() {
-        let command = begin(&format!("init {words} --dir={}", site.path("cluster")));
+        let command = start(&format!("init {words} --dir={}", site.path("cluster")));
         let _ = tokio::time::timeout(time, command.wait()).await;
         command.kill();
         command.wait().await;
@@ -61,18 +62,18 @@ async fn a_successor_gets_the_settings_even_after_interruptions() {
     }
     site.start_node("n5", "");
     assert_eq!(settings(&site, "n5").await, json!(["big", "east", 2000, true]));
-    site.init(&words).await.unwrap();
+    site.folder.init(&words).unwrap();
     assert_eq!(settings(&site, "n5").await, json!(["big", "east", 2000, true]));
 }
 
 #[testbed::test]
 async fn a_new_member_at_the_address_of_a_removed_one_gets_its_pool() {
     let mut site = with_own_machine().await;
-    site.init("remove n4").await.unwrap();
+    site.folder.init("remove n4").unwrap();
     site.end_of("n4").await;
     sleep(60 * SECOND).await;
     let operand = site.operand_at("n5", "n4");
-    site.init(&format!("add {operand}")).await.unwrap();
+    site.folder.init(&format!("add {operand}")).unwrap();
     site.start_node("n5", "");
     assert_eq!(settings(&site, "n5").await[0], "big");
 }
@@ -81,12 +82,12 @@ async fn a_new_member_at_the_address_of_a_removed_one_gets_its_pool() {
 async fn a_new_node_and_the_successor_of_a_running_one_have_their_pool_from_the_start() {
     let mut site = with_own_machine().await;
     let operand = site.operand("n5");
-    site.init(&format!("add {operand} --pool=other --zone=north")).await.unwrap();
+    site.folder.init(&format!("add {operand} --pool=other --zone=north")).unwrap();
     site.start_node("n5", "");
     assert_eq!(settings(&site, "n5").await, json!(["other", "north", 1000, false]));
 
     let operand = site.operand("n6");
-    let command = begin(&format!("init replace n4 {operand} --dir={}", site.path("cluster")));
+    let command = start(&format!("init replace n4 {operand} --dir={}", site.path("cluster")));
     until("the command waits", async || command.errors().contains("waiting for n6")).await;
     site.start_node("n6", "");
     assert_eq!(command.wait().await, Some(0), "{}", command.errors());

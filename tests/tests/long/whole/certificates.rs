@@ -11,7 +11,7 @@ use conclave_catalog::VIEWER;
 use conclave_platform::{clock, net::TcpStream};
 use conclave_tests::{
     access::{DEFAULT, ROOT},
-    processes::OPERATOR,
+    processes::start,
 };
 use conclave_tls::{Certificate, Client, ClientSettings, KeyPair, Protocol};
 use testbed::until;
@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::whole::{
     checks::is_well,
-    cluster::{Cluster, SECOND, Said, start},
+    cluster::{Cluster, SECOND, Said},
     faults::files,
     go_client::GoClient,
     model::State,
@@ -101,7 +101,7 @@ impl Cluster {
             self.certificates.path("ca.pem").display(),
             credentials.display(),
         );
-        Said::by(&start(OPERATOR, &words)).await
+        Said::by(&start(&words)).await
     }
 }
 
@@ -253,7 +253,6 @@ impl Operator {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn lost_keys_stay_revoked_on_later_nodes_and_in_a_restored_cluster() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     for loss in [Loss::AdministratorLost, Loss::AdministratorCopied, Loss::Viewer] {
@@ -296,7 +295,6 @@ async fn status_and_metrics_show_the_certificate_that_a_node_presents() -> Resul
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn the_authorities_change_without_an_outage() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     operator.change_authorities(1).await?;

@@ -4,7 +4,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
@@ -12,12 +11,13 @@ use anyhow::{Context as _, Result, ensure};
 use conclave_catalog::VIEWER;
 use conclave_client::{Client, Config, Tls};
 use conclave_tests::{
-    access::{Certificates, NAMELESS, PASSWORD, ROOT},
-    processes::OPERATOR,
+    access::{NAMELESS, PASSWORD, ROOT},
+    processes::{messages, start},
+    requests::exchange,
+    secured::{self, Certificates},
 };
 use serde_json::Value;
 use testbed::{Process, Speed, Work, set_speed, until};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use xtask::server::Ports;
 
 use crate::whole::secrets::{add_user, delete_user};
@@ -79,16 +79,8 @@ impl Said {
     pub(crate) async fn by(process: &Process) -> Self {
         let (code, output) = (process.wait().await, process.output());
         let json = serde_json::from_str(&output).unwrap_or_default();
-        let message = |line: &str| match serde_json::from_str::<Value>(line) {
-            Ok(failure) if failure["exit_code"].is_number() => {
-                format!("conclave: {}\n", failure["error"].as_str().unwrap_or(line))
-            }
-            _ => format!("{line}\n"),
-        };
-        let errors = process.errors();
         // The lines of a waiting command name members, which a check could take for a refusal.
-        let messages = errors.lines().filter(|line| !line.ends_with(" s)")).map(message);
-        Self { code, json, text: output + &String::from_iter(messages) }
+        Self { code, json, text: output + &messages(&process.errors()) }
     }
 
     pub(crate) fn is_ok(&self) -> bool {
@@ -99,11 +91,6 @@ impl Said {
 /// The elements of a JSON array.
 pub(crate) fn items(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
-}
-
-pub(crate) fn start(machine: &str, words: &str) -> Process {
-    let mut command = Command::new("conclave");
-    Process::of_command(machine, conclave_node::program, command.args(words.split_whitespace()))
 }
 
 impl Cluster {
@@ -129,7 +116,7 @@ impl Cluster {
             revoked: Vec::new(),
             backups_since: None,
             uses_password: false,
-            certificates: Certificates::create()?,
+            certificates: Certificates::empty()?,
             archive_interval,
             users: BTreeSet::new(),
             calm_since: Duration::ZERO,
@@ -159,31 +146,26 @@ impl Cluster {
     }
 
     pub(crate) fn start_node(&self, node: usize, flags: &str) -> Process {
-        let words = format!(
-            "--data-dir={} --archive-url={} --archive-interval={}s --snapshot-count=20 \
+        let flags = format!(
+            "--archive-url={} --archive-interval={}s --snapshot-count=20 \
              --snapshot-catchup-entries=10 --corrupt-check-time=30s --memory-limit={MEMORY_BYTES} \
-             --bcrypt-cost=4 --balance-after=30s {flags}",
-            self.data_dir(node).display(),
+             --balance-after=30s {flags}",
             self.archive(),
             self.archive_interval.as_secs(),
         );
-        let mut command = Command::new("conclave");
-        command.args(words.split_whitespace()).envs(self.settings(node));
-        Process::of_command(&self.names[node], conclave_node::program, &command)
+        secured::start_node(
+            &self.names[node],
+            &self.machine_dir(node),
+            &self.data_dir(node),
+            &flags,
+        )
     }
 
     pub(crate) async fn wait_ready(&self) -> Result<()> {
         for (index, node) in self.nodes.iter().enumerate() {
-            if self.leaving == Some(index) {
-                continue;
+            if self.leaving != Some(index) {
+                secured::wait_ready(node).await?;
             }
-            let is_ready = async || node.has_ended() || node.errors().contains("ready to serve");
-            until("check health: a node becomes ready", is_ready).await;
-            ensure!(
-                !node.has_ended(),
-                "check health: {node:?} ends: {:?}",
-                node.errors().lines().last()
-            );
         }
         Ok(())
     }
@@ -214,10 +196,7 @@ impl Cluster {
 
     /// The flags for the administrator's certificate. `prefix` begins each flag.
     pub(crate) fn access(&self, prefix: &str) -> String {
-        let files = self.certificates.dir().display();
-        format!(
-            "{prefix}cacert={files}/ca.pem {prefix}cert={files}/root.pem {prefix}key={files}/root.key"
-        )
+        self.certificates.flags(prefix, ROOT).join(" ")
     }
 
     /// A client with the credentials in a directory, or with the administrator's certificate.
@@ -257,7 +236,7 @@ impl Cluster {
                 words += &format!(" --endpoints={}", self.endpoints().join(","));
             }
         }
-        start(OPERATOR, &words)
+        start(&words)
     }
 
     pub(crate) async fn run(&self, words: &str) -> Said {
@@ -277,9 +256,9 @@ impl Cluster {
     }
 
     pub(crate) async fn run_as_viewer(&self, words: &str) -> Said {
-        let access = self.access("--").replace("/root.", &format!("/{VIEWER}."));
+        let access = self.certificates.flags("--", VIEWER).join(" ");
         let words = format!("{words} --json {access} --endpoints={}", self.endpoints().join(","));
-        Said::by(&start(OPERATOR, &words)).await
+        Said::by(&start(&words)).await
     }
 
     /// The result of `store list`, without `default`.
@@ -299,15 +278,6 @@ impl Cluster {
         }
     }
 
-    /// A node's answer to an HTTP request, with its head.
-    async fn page(&self, ports: &Ports, path: &str) -> Result<String> {
-        let mut stream = self.certificates.connect(ROOT, ports.client).await?;
-        stream.write_all(format!("GET /{path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await?;
-        Ok(text)
-    }
-
     /// Calls the JSON gateway of a node, with one further header.
     pub(crate) async fn post(
         &self,
@@ -316,20 +286,18 @@ impl Cluster {
         header: &str,
         body: &Value,
     ) -> Result<Value> {
-        let mut stream = self.certificates.connect(NAMELESS, self.ports[node].client).await?;
+        let stream = self.certificates.connect(NAMELESS, self.ports[node].client).await?;
         let length = body.to_string().len();
         let request = format!(
             "POST /v3/{path} HTTP/1.0\r\n{header}\r\nContent-Length: {length}\r\n\r\n{body}"
         );
-        stream.write_all(request.as_bytes()).await?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await?;
+        let text = exchange(stream, &request).await?;
         ensure!(text.starts_with("HTTP/1.0 200"), "check service: {path} fails: {text}");
         Ok(serde_json::from_str(text.split_once("\r\n\r\n").context("no body")?.1)?)
     }
 
     pub(crate) async fn passes_readyz(&self, node: usize) -> bool {
-        let page = self.page(&self.ports[node], "readyz").await;
+        let page = self.certificates.page(self.ports[node].client, "/readyz").await;
         page.is_ok_and(|text| text.starts_with("HTTP/1.0 200"))
     }
 
@@ -356,7 +324,7 @@ impl Cluster {
         ports: &Ports,
         starts: [&str; N],
     ) -> Result<[usize; N]> {
-        let text = self.page(ports, "metrics").await?;
+        let text = self.certificates.page(ports.client, "/metrics").await?;
         ensure!(text.contains(starts[0]), "no metric: {text}");
         Ok(starts.map(|start| {
             let lines = text.lines().filter(|line| line.starts_with(start));

@@ -3,11 +3,11 @@
 use std::{collections::BTreeSet, fs};
 
 use anyhow::{Result, ensure};
-use conclave_tests::processes::OPERATOR;
+use conclave_tests::processes::start;
 
 use crate::whole::{
     actions::{Action, Action::*, WEIGHTS},
-    cluster::{Said, start},
+    cluster::Said,
 };
 
 /// The commands that an action runs, and the file that has these calls.
@@ -59,7 +59,7 @@ const EXEMPT: &[(&str, &[&str])] = &[
 ];
 
 async fn commands_of_the_help() -> BTreeSet<String> {
-    let help = async |topic: &str| Said::by(&start(OPERATOR, &format!("help {topic}"))).await.text;
+    let help = async |topic: &str| Said::by(&start(&format!("help {topic}"))).await.text;
     let overview = help("").await;
     let rows = overview.rsplit("\n\n").take(1).flat_map(str::lines);
     let mut commands = BTreeSet::new();

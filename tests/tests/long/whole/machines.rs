@@ -2,13 +2,11 @@
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
-use anyhow::{Context as _, Result};
-use conclave_catalog::VIEWER;
-use conclave_tests::access::{NAMELESS, ROOT};
-use conclave_tls::{Authority, Certificate, Subject};
+use anyhow::Result;
+use conclave_tests::secured::{self, Folder};
 use testbed::{elapsed, until};
 
-use crate::whole::{cluster::Cluster, faults::files};
+use crate::whole::cluster::Cluster;
 
 impl Cluster {
     pub(crate) fn folder(&self) -> PathBuf {
@@ -21,28 +19,15 @@ impl Cluster {
 
     /// A node, as `conclave init` takes it.
     pub(crate) fn operand(&self, node: usize) -> String {
-        let ports = self.ports[node];
-        format!("{}=127.0.0.1:{}:{}", self.names[node], ports.client, ports.peer)
+        secured::operand(&self.names[node], self.ports[node])
     }
 
-    /// The variables of a node. The file `own.env` stands for changes by hand on its machine.
     pub(crate) fn settings(&self, node: usize) -> BTreeMap<String, String> {
-        let dir = self.machine_dir(node);
-        let read = |file| fs::read_to_string(dir.join(file)).unwrap_or_default();
-        let text = read("conclave.env") + &read("own.env");
-        let text = text.replace("=./", &format!("={}/", dir.display()));
-        let lines = text.lines().filter(|line| !line.starts_with('#'));
-        let pairs = lines.filter_map(|line| line.split_once('='));
-        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+        secured::settings(&self.machine_dir(node))
     }
 
     pub(crate) fn deliver(&self, node: usize) -> Result<()> {
-        let dir = self.machine_dir(node);
-        fs::create_dir_all(&dir)?;
-        for file in files(&self.folder().join("nodes").join(&self.names[node])) {
-            fs::copy(&file, dir.join(file.file_name().context("no name")?))?;
-        }
-        Ok(())
+        Folder::at(self.folder()).deliver(&self.names[node], &self.machine_dir(node))
     }
 
     pub(crate) fn deliver_all(&self) -> Result<()> {
@@ -52,23 +37,7 @@ impl Cluster {
 
     /// Gives the test's clients the present credentials of the folder.
     pub(crate) fn take_credentials(&self) -> Result<()> {
-        let admin = self.folder().join("admin");
-        fs::copy(admin.join("ca.crt"), self.certificates.path("ca.pem"))?;
-        self.certificates.adopt(ROOT, &admin)?;
-        let viewer = self.folder().join("viewers").join(VIEWER);
-        if viewer.exists() {
-            self.certificates.adopt(VIEWER, &viewer)?;
-        }
-        let own = Certificate::read(&admin.join("tls.crt"))?;
-        for file in files(&self.folder().join("authorities")) {
-            let authority = Authority::with_key("Conclave clients", &fs::read_to_string(file)?)?;
-            if own.is_issued_by(&Certificate::parse(&authority.der())?) {
-                let made = authority.issue(&Subject::new("", ["127.0.0.1"]))?;
-                fs::write(self.certificates.path(&format!("{NAMELESS}.pem")), made.certificate)?;
-                fs::write(self.certificates.path(&format!("{NAMELESS}.key")), made.key)?;
-            }
-        }
-        Ok(())
+        self.certificates.take(&Folder::at(self.folder()))
     }
 
     pub(crate) async fn restart(&mut self, node: usize) {

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Result, ensure};
 use conclave_client::{Client, Config, ConfigError, Tls};
 use conclave_platform::net::TcpStream;
-use conclave_tests::access::{Certificates, USER};
+use conclave_tests::{access::USER, secured::Certificates};
 use tokio::time::{Instant, sleep};
 use xtask::{server::Server, skipped, workspace};
 

@@ -1,43 +1,24 @@
 //! Tests the Rust client with servers on which clients must log in.
 
 use anyhow::{Result, ensure};
-use conclave_api::{
-    authpb::{Permission, permission::Type},
-    etcdserverpb::{
-        AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, PutRequest,
-        auth_client::AuthClient, kv_client::KvClient,
-    },
+use conclave_api::etcdserverpb::{
+    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, PutRequest,
+    auth_client::AuthClient, kv_client::KvClient,
 };
 use conclave_client::{Error, EtcdError, Mutex, Watch};
+use conclave_tests::{access::PASSWORD, secured};
 use tokio::time::timeout;
 use tonic::{Code, Request};
 
 use crate::client::servers::{PATIENCE, Servers};
 
-/// Adds the users `root` and `ann`. Ann can read and write the keys from `a` to `b`. Each password
-/// is the user's name.
+/// Adds the users `root` and `ann`. Ann can read and write the keys from `a` to `b`.
 async fn require_users(servers: &Servers) -> Result<()> {
-    let mut auth = AuthClient::new(servers.way(0)?);
-    let [root, ann, role] = ["root", "ann", "role"].map(str::to_owned);
-    for name in [&root, &ann] {
-        let (name, password) = (name.clone(), name.clone());
-        auth.user_add(AuthUserAddRequest { name, password, ..Default::default() }).await?;
-    }
-    auth.role_add(AuthRoleAddRequest { name: role.clone() }).await?;
-    let perm_type = Type::Readwrite.into();
-    let perm = Some(Permission { perm_type, key: "a".into(), range_end: "b".into() });
-    let grant = AuthRoleGrantPermissionRequest { name: role.clone(), perm };
-    auth.role_grant_permission(grant).await?;
-    for (user, role) in [(root.clone(), root), (ann, role)] {
-        auth.user_grant_role(AuthUserGrantRoleRequest { user, role }).await?;
-    }
-    auth.auth_enable(AuthEnableRequest {}).await?;
-    Ok(())
+    secured::require_users(&servers.way(0)?, PASSWORD, &[["ann", "a", "b"]]).await
 }
 
 async fn token(servers: &Servers, server: usize, name: &str) -> Result<String> {
-    let request = AuthenticateRequest { name: name.to_owned(), password: name.to_owned() };
+    let request = AuthenticateRequest { name: name.to_owned(), password: PASSWORD.to_owned() };
     Ok(AuthClient::new(servers.way(server)?).authenticate(request).await?.into_inner().token)
 }
 
@@ -53,7 +34,7 @@ async fn a_client_logs_in_again_when_its_token_has_ended() -> Result<()> {
     let mut servers = Servers::one()?;
     require_users(&servers).await?;
     let client = servers.client()?;
-    let ann = client.as_user("ann", "ann");
+    let ann = client.as_user("ann", PASSWORD);
     ann.put("a/1", "x").await?;
     let guard = Mutex::new(&ann, "a/lock").lock().await?;
     let mut watcher = ann.watch(Watch::new("a/1"));
@@ -70,11 +51,11 @@ async fn a_client_logs_in_again_when_its_token_has_ended() -> Result<()> {
 async fn each_refused_user_gets_one_clear_error() -> Result<()> {
     let servers = Servers::one()?;
     let client = servers.client()?;
-    client.as_user("ann", "ann").put("a", "servers without users accept every name").await?;
+    client.as_user("ann", PASSWORD).put("a", "servers without users accept every name").await?;
     require_users(&servers).await?;
     let refusal = |outcome: Result<_, Error>| outcome.map(|_| ()).unwrap_err();
     assert!(refusal(client.put("a", "x").await).is(EtcdError::UserEmpty));
-    let ann = client.as_user("ann", "ann");
+    let ann = client.as_user("ann", PASSWORD);
     assert!(refusal(ann.put("b", "x").await).is(EtcdError::PermissionDenied));
     for (name, password) in [("ann", "wrong"), ("nobody", "")] {
         let error = refusal(client.as_user(name, password).put("a", "x").await);
@@ -96,7 +77,7 @@ async fn users_are_the_same_at_every_member_at_once() -> Result<()> {
         let (root, ann) = (token(&servers, one, "root").await?, token(&servers, one, "ann").await?);
         let mut kv = KvClient::new(servers.way(other)?);
         kv.put(by(&ann, put())?).await?;
-        let (user, role) = ("ann".to_owned(), "role".to_owned());
+        let (user, role) = ("ann".to_owned(), "ann".to_owned());
         let mut auth = AuthClient::new(servers.way(one)?);
         let revoke = AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
         auth.user_revoke_role(by(&root, revoke)?).await?;

@@ -5,62 +5,51 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conclave_client::{Client, Config, Tls};
-use conclave_tls::{Authority, Subject};
+use conclave_client::Client;
+use conclave_tests::access::{PASSWORD, SERVER};
+use conclave_tests::secured::{Certificates, client_of, require_users};
+use conclave_tls::Authority;
 use serde_json::{Value as Json, json};
-use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 use crate::commands::cluster::{Cluster, Outcome};
-use crate::commands::secured::{require_users, secure, shell};
+use crate::commands::secured::{FILES, shell};
 
 /// The cluster's authority, and a certificate of it with its key.
-const OWN: [&str; 3] = ["the ca.pem", "own.pem", "own.key"];
+const OWN: [&str; 3] = ["the ca.pem", "server.pem", "server.key"];
 
 struct Site {
     cluster: Cluster,
-    directory: TempDir,
+    files: Certificates,
 }
 
 impl Site {
     async fn start() -> Self {
-        let (directory, authority) =
-            (tempfile::tempdir().unwrap(), Authority::new("test").unwrap());
-        let own = authority.issue(&Subject::new("own", ["127.0.0.1"])).unwrap();
-        let with_key = authority.certificate() + &authority.key();
-        for (name, text) in
-            [("the ca.pem", with_key), ("own.pem", own.certificate), ("own.key", own.key)]
-        {
-            fs::write(directory.path().join(name), text).unwrap();
+        let authority = Authority::new("test").unwrap();
+        let files = Certificates::of(&authority).unwrap();
+        // No tenant may get the key that these files have.
+        for name in ["ca.pem", "the ca.pem"] {
+            fs::write(files.path(name), authority.certificate() + &authority.key()).unwrap();
         }
-        let cluster = Cluster::start(1, |config| secure(config, directory.path())).await;
-        let site = Self { cluster, directory };
-        require_users(&site.client(OWN.map(|name| site.path(name))), "secret").await;
-        site
+        let cluster = Cluster::advertised(1, |config| files.secure(config)).await;
+        let client = files.client(SERVER, [cluster.url(0)]).unwrap();
+        require_users(&client, PASSWORD, &[]).await.unwrap();
+        Self { cluster, files }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.directory.path().join(name)
-    }
-
-    fn client(&self, [servers, certificate, key]: [PathBuf; 3]) -> Client {
-        let tls = Tls {
-            authorities: Some(servers),
-            certificate: Some((certificate, key)),
-            ..Tls::default()
-        };
-        Client::secured(Config::of([format!("https://{}", self.cluster.endpoint(0))]), &tls)
-            .unwrap()
+        self.files.path(name)
     }
 
     fn tenant(&self, dir: &str) -> Client {
-        self.client(["ca.crt", "tls.crt", "tls.key"].map(|name| self.path(dir).join(name)))
+        let files = ["ca.crt", "tls.crt", "tls.key"].map(|name| self.path(dir).join(name));
+        client_of(files, [self.cluster.url(0)]).unwrap()
     }
 
     async fn conclave(&self, line: &str) -> Outcome {
-        let files = "--cacert='the ca.pem' --cert=own.pem --key=own.key --user=root";
-        let line = format!("conclave {line} --endpoints={} {files}", self.cluster.endpoint(0));
-        shell(self.directory.path(), &line).await
+        let endpoint = self.cluster.endpoint(0);
+        let line = format!("conclave {line} --endpoints={endpoint} {FILES} --user=root");
+        shell(self.files.dir(), &line).await
     }
 
     async fn run(&self, line: &str) -> Outcome {
@@ -94,7 +83,7 @@ impl Site {
 
     /// Whether a certificate of the cluster's authority that no store lists can use the store.
     async fn admits_stranger(&self, store: &str) -> bool {
-        let stranger = self.client(OWN.map(|name| self.path(name)));
+        let stranger = self.files.client(SERVER, [self.cluster.url(0)]).unwrap();
         stranger.in_store(store).unwrap().get("key").await.is_ok()
     }
 
@@ -133,7 +122,7 @@ async fn credentials_are_created_rotated_and_revoked() {
     old.put("key", "value").await.unwrap();
     let line =
         ". \"./it's old/etcdctl.env\" && conclave snapshot save t7.db && ! conclave store list";
-    let as_tenant = shell(site.directory.path(), line).await;
+    let as_tenant = shell(site.files.dir(), line).await;
     assert_eq!(as_tenant.code, 0, "{as_tenant:?}");
 
     site.refuses("create t7 --credentials=new", "store rotate t7").await;
@@ -233,7 +222,7 @@ async fn a_store_that_moves_in_stays_protected_and_encrypted() {
     let (source, target) = (Site::start().await, Site::start().await);
     source.json("create a --credentials=a").await;
     source.json("create open").await;
-    let key = shell(source.directory.path(), "conclave archive keygen key").await.output;
+    let key = shell(source.files.dir(), "conclave archive keygen key").await.output;
     let encrypted = source.conclave(&format!("archive encrypt {}", key.trim())).await;
     assert_eq!(encrypted.code, 0, "{encrypted:?}");
     let as_root = |store| source.as_source(store, OWN) + " --from-user=root:secret";
@@ -247,10 +236,10 @@ async fn a_store_that_moves_in_stays_protected_and_encrypted() {
     }
     assert_eq!(target.json("show open").await["archive_recipient"], key.trim());
 
-    let plain = Cluster::start(1, |_| {}).await;
+    let plain = Cluster::advertised(1, |_| {}).await;
     let line =
         format!("conclave store create a {} --endpoints={}", as_root("a"), plain.endpoint(0));
-    let refused = timeout(testbed::LIMIT, shell(source.directory.path(), &line)).await.unwrap();
+    let refused = timeout(testbed::LIMIT, shell(source.files.dir(), &line)).await.unwrap();
     assert!(refused.code == 1 && refused.errors.contains("its own clients"), "{refused:?}");
     for cluster in [source.cluster, target.cluster, plain] {
         cluster.shutdown().await;

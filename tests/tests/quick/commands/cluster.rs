@@ -4,7 +4,8 @@ use std::process::Command;
 
 use conclave_node::Config;
 use conclave_node::config::url::Url;
-use testbed::{Process, free_port};
+pub(crate) use conclave_tests::processes::{messages, start};
+use testbed::free_port;
 
 pub(crate) use crate::harness::Cluster;
 
@@ -14,23 +15,6 @@ pub(crate) struct Outcome {
     pub(crate) code: i32,
     pub(crate) output: String,
     pub(crate) errors: String,
-}
-
-/// The lines of standard error, without those of a waiting command. An error in JSON is its text.
-pub(crate) fn messages(errors: &str) -> String {
-    let text = |line: &str| match serde_json::from_str::<serde_json::Value>(line) {
-        Ok(error) if error["exit_code"].is_number() => {
-            format!("conclave: {}\n", error["error"].as_str().unwrap())
-        }
-        _ => format!("{line}\n"),
-    };
-    errors.lines().filter(|line| !line.ends_with(" s)")).map(text).collect()
-}
-
-/// Starts `conclave` in the testbed with these arguments, separated by spaces.
-pub(crate) fn start(line: &str) -> Process {
-    let mut command = Command::new("conclave");
-    Process::of_command("operator", conclave_node::program, command.args(line.split_whitespace()))
 }
 
 /// Runs `conclave` with these arguments, separated by spaces.
@@ -60,7 +44,7 @@ pub(crate) async fn outcome_of(mut command: Command) -> Outcome {
 impl Cluster {
     /// Applies `change` to the configuration of each member, starts the members, and waits until
     /// they are ready.
-    pub(crate) async fn start(count: usize, change: impl Fn(&mut Config)) -> Self {
+    pub(crate) async fn advertised(count: usize, change: impl Fn(&mut Config)) -> Self {
         Self::running(count, |config| {
             // The commands find the other members by their advertised addresses.
             config.listen_client_urls = vec![Url::new("127.0.0.1", free_port())];
@@ -68,6 +52,11 @@ impl Cluster {
             change(config);
         })
         .await
+    }
+
+    /// The URL of a member with TLS.
+    pub(crate) fn url(&self, member: usize) -> String {
+        format!("https://{}", self.endpoint(member))
     }
 
     /// The address of a member for `--endpoints`.

@@ -9,13 +9,13 @@ use conclave_api::etcdserverpb::{
 use conclave_backend::Stores as _;
 use conclave_catalog::FIRST;
 use conclave_client::Client;
+use conclave_tests::secured::require_users;
 use testbed::{Speed, Work, set_speed};
 use tokio::time::sleep;
 use tonic::Request;
 
 use crate::commands::cluster::{Cluster, conclave, start};
 use crate::commands::init::{Made, fails, works};
-use crate::commands::secured::require_users;
 use crate::commands::store::shown;
 
 /// Writes until the store is full. `key` gives the key of each write.
@@ -77,7 +77,7 @@ async fn a_tenant_frees_its_full_store_also_twice_and_beside_a_sick_member() {
 
 #[testbed::test]
 async fn root_compacts_the_store_default_and_ends_the_alarm_of_a_client() {
-    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster = Cluster::advertised(1, |_| {}).await;
     let client = Client::connect([cluster.endpoint(0)]).unwrap();
     for value in 0..5 {
         client.put("key", value.to_string()).await.unwrap();
@@ -88,7 +88,7 @@ async fn root_compacts_the_store_default_and_ends_the_alarm_of_a_client() {
         alarm: AlarmType::Nospace.into(),
     };
     MaintenanceClient::new(cluster.channel(0)).alarm(alarm).await.unwrap();
-    require_users(&client, "secret").await;
+    require_users(&client, "secret", &[]).await.unwrap();
     let stranger = format!("--endpoints={}", cluster.endpoint(0));
     fails(&format!("{stranger} store compact default"), 1, "").await;
     let root = format!("{stranger} --user=root:secret");
@@ -106,8 +106,8 @@ async fn root_compacts_the_store_default_and_ends_the_alarm_of_a_client() {
 
 #[testbed::test]
 async fn a_standby_is_compacted_and_stays_closed() {
-    let source = Cluster::start(1, |_| {}).await;
-    let target = Cluster::start(1, |_| {}).await;
+    let source = Cluster::advertised(1, |_| {}).await;
+    let target = Cluster::advertised(1, |_| {}).await;
     let at = format!("--endpoints={}", target.endpoint(0));
     let follower = start(&format!("store create copy --from={} {at}", source.endpoint(0)));
     sleep(Duration::from_secs(20)).await;
@@ -126,7 +126,7 @@ async fn a_standby_is_compacted_and_stays_closed() {
 
 #[testbed::test]
 async fn only_a_physical_compaction_waits_for_the_removal() {
-    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster = Cluster::advertised(1, |_| {}).await;
     let at = format!("--endpoints={}", cluster.endpoint(0));
     works(&format!("store create shop {at}")).await;
     for value in 0..4 {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
+use conclave_tests::secured;
 use tempfile::TempDir;
-use testbed::{Process, free_port, until};
+use testbed::{Process, until};
 use tokio::time::sleep;
+use xtask::server::Ports;
 
 use crate::commands::cluster::{conclave, start};
 
@@ -25,7 +26,7 @@ pub(crate) async fn fails(line: &str, code: i32, text: &str) {
 }
 
 pub(crate) fn operand(name: &str) -> String {
-    format!("{name}=127.0.0.1:{}:{}", free_port(), free_port())
+    secured::operand(name, Ports::free(1)[0])
 }
 
 /// All files below `dir` whose names end with `end`. Checks that they are private.
@@ -76,13 +77,12 @@ impl Made {
     }
 
     pub(crate) fn start(&self, name: &str) -> Process {
-        let folder = self.dir.join("nodes").join(name);
-        let settings = fs::read_to_string(folder.join("conclave.env")).unwrap();
-        let settings = settings.replace("=./", &format!("={}/", folder.display()));
-        let mut command = Command::new("conclave");
-        command.envs(settings.lines().filter_map(|line| line.split_once('=')));
-        command.arg("--data-dir").arg(self.home.path().join(name));
-        Process::of_command(name, conclave_node::program, &command)
+        secured::start_node(
+            name,
+            &self.dir.join("nodes").join(name),
+            &self.home.path().join(name),
+            "",
+        )
     }
 
     /// The variables in a folder with credentials, as flags.

@@ -1,19 +1,13 @@
 //! Tests the metrics of a real node.
 
-use conclave_platform::net::TcpStream;
+use conclave_tests::requests::page;
 use expect_test::expect_file;
 use testbed::LIMIT;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::commands::cluster::Cluster;
 
 pub(crate) async fn metrics(cluster: &Cluster, member: usize) -> String {
-    let mut stream = TcpStream::connect(cluster.endpoint(member)).await.unwrap();
-    let request = "GET /metrics HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n";
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.unwrap();
-    response
+    page(cluster.endpoint(member), "/metrics").await.unwrap()
 }
 
 /// The beginning of the file that lists the names of the metrics.
@@ -22,7 +16,7 @@ const DESCRIPTION: &str =
 
 #[testbed::test]
 async fn the_names_of_metrics_stay() {
-    let cluster = Cluster::start(2, |_| {}).await;
+    let cluster = Cluster::advertised(2, |_| {}).await;
     // Wait until the members have measured their first round-trip time.
     let is_measured = |text: &str| {
         let name = "etcd_network_peer_round_trip_time_seconds_count{";

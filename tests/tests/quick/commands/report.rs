@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use conclave_api::authpb::{Permission, permission::Type};
 use conclave_api::etcdserverpb::{
-    self as etcd, auth_client::AuthClient, watch_client::WatchClient, watch_request::RequestUnion,
+    self as etcd, watch_client::WatchClient, watch_request::RequestUnion,
 };
 use conclave_api::etcdserverpb::{kv_client::KvClient, request_op::Request as Op};
-use conclave_client::{Client, Config, Get, Keys, Tls};
+use conclave_client::{Client, Get, Keys};
+use conclave_tests::secured::{client_of, require_users};
 use futures::future::join_all;
 use futures::stream;
 use serde_json::Value;
@@ -36,34 +36,16 @@ impl Site {
         let (made, nodes) = Made::finished().await;
         let (admin, tenant) = (made.flags("admin"), made.flags("stores/shop"));
         let site = Self { made, nodes, admin, tenant };
-        let mut auth = AuthClient::new(channel(&site.client(0)).await);
-        for (user, role) in [("root", "root"), ("ann", "app")] {
-            let (user, role) = (|| user.to_owned(), || role.to_owned());
-            let add =
-                etcd::AuthUserAddRequest { name: user(), password: user(), ..Default::default() };
-            auth.user_add(add).await.unwrap();
-            auth.role_add(etcd::AuthRoleAddRequest { name: role() }).await.unwrap();
-            let grant = etcd::AuthUserGrantRoleRequest { user: user(), role: role() };
-            auth.user_grant_role(grant).await.unwrap();
-        }
-        let perm_type = Type::Readwrite.into();
-        let perm = Some(Permission { perm_type, key: "/app/".into(), range_end: "/app0".into() });
-        let grant = etcd::AuthRoleGrantPermissionRequest { name: "app".into(), perm };
-        auth.role_grant_permission(grant).await.unwrap();
-        auth.auth_enable(etcd::AuthEnableRequest {}).await.unwrap();
+        require_users(&site.client(0), "ann", &[["ann", "/app/", "/app0"]]).await.unwrap();
         site
     }
 
     /// A client with the tenant's certificate, which talks to one member.
     fn client(&self, member: usize) -> Client {
         let flag = |name| self.tenant.split(' ').find_map(|flag| flag.strip_prefix(name)).unwrap();
-        let tls = Tls {
-            authorities: Some(flag("--cacert=").into()),
-            certificate: Some((flag("--cert=").into(), flag("--key=").into())),
-            ..Tls::default()
-        };
+        let files = ["--cacert=", "--cert=", "--key="].map(|name| flag(name).into());
         let endpoint = flag("--endpoints=").split(',').nth(member).unwrap();
-        Client::secured(Config::of([endpoint]), &tls).unwrap()
+        client_of(files, [endpoint.to_owned()]).unwrap()
     }
 }
 
@@ -283,8 +265,8 @@ async fn a_sick_member_is_named_and_a_store_without_a_quorum_still_has_a_report(
 
 #[testbed::test]
 async fn forwarded_calls_count_once_and_a_member_without_figures_is_named() {
-    // Such a member refuses the questions of the report, as the previous release does.
-    let cluster = Cluster::start(3, |config| config.console = config.name != "n2").await;
+    // Such a member refuses the questions of the report.
+    let cluster = Cluster::advertised(3, |config| config.console = config.name != "n2").await;
     let at = |member| format!("--endpoints={}", cluster.endpoint(member));
     works(&format!("node set n0 --pool=small {}", at(0))).await;
     works(&format!("store create shop --replicas=1 --pool=small {}", at(0))).await;

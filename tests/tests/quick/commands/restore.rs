@@ -12,11 +12,11 @@ use conclave_node::Config;
 use conclave_node::config::Backup;
 use conclave_node::config::url::Url;
 use conclave_platform::thread::block_on;
+use conclave_tests::secured::require_users;
 use serde_json::json;
 use testbed::{LIMIT, free_port, until};
 
 use crate::commands::cluster::{Cluster, Outcome, conclave};
-use crate::commands::secured::require_users;
 use crate::commands::store::shown;
 
 /// The newest file that any member has written. Each file name ends with a member id and a time.
@@ -58,7 +58,7 @@ fn restore_member(file: &Path, config: &Config) {
 async fn a_lost_cluster_gets_its_stores_back() {
     let root = tempfile::tempdir().unwrap();
     let backup = root.path().join("backup");
-    let lost = Cluster::start(3, |config| {
+    let lost = Cluster::advertised(3, |config| {
         let (dir, interval) = (backup.clone(), Duration::from_secs(1));
         config.backup = Some(Backup { dir, interval, keep: 2 });
     })
@@ -97,7 +97,7 @@ async fn a_lost_cluster_gets_its_stores_back() {
 
     // Step 1: restore `default` on each new member, and start the members.
     let file = saved(&backup, 2).await;
-    let new = Cluster::start(3, |config| restore_member(&file, config)).await;
+    let new = Cluster::advertised(3, |config| restore_member(&file, config)).await;
     let endpoints = [0, 1, 2].map(|member| new.endpoint(member)).join(",");
     let run = async |line: &str| conclave(&format!("{line} --endpoints={endpoints}")).await;
 
@@ -163,13 +163,13 @@ async fn expect(cluster: &Cluster, code: i32, line: &str) -> Outcome {
 
 /// A cluster without TLS needs users before it can protect a store.
 async fn with_users(cluster: Cluster) -> Cluster {
-    require_users(&Client::connect([cluster.endpoint(0)]).unwrap(), "secret").await;
+    require_users(&Client::connect([cluster.endpoint(0)]).unwrap(), "secret", &[]).await.unwrap();
     cluster
 }
 
 /// Starts members that save their back-ups in a subdirectory of `root` each.
 async fn saving_to(root: &Path, members: usize, interval: Duration) -> Cluster {
-    Cluster::start(members, |config| {
+    Cluster::advertised(members, |config| {
         config.backup = Some(Backup { dir: root.join(&config.name), interval, keep: 1 });
     })
     .await
@@ -205,7 +205,7 @@ async fn a_store_never_comes_back_more_open_than_it_was() {
     fs::create_dir(stores.join("late.19")).unwrap();
     fs::copy(file, stores.join("late.19/backup-0000000000000001-2999.db")).unwrap();
 
-    let new = with_users(Cluster::start(1, |_| {}).await).await;
+    let new = with_users(Cluster::advertised(1, |_| {}).await).await;
     let restore = format!("store restore {}/n0", root.path().display());
     let refused = expect(&new, 1, &restore).await.output;
     assert_eq!(clients(&new, "changed").await, json!(["a"]));
@@ -245,7 +245,7 @@ async fn a_store_that_has_moved_gets_its_newest_file() {
     lost.shutdown().await;
 
     let restore = format!("store restore {}", root.path().display());
-    let new = Cluster::start(1, |_| {}).await;
+    let new = Cluster::advertised(1, |_| {}).await;
     let refused = expect(&new, 1, &format!("{restore}/{first}")).await;
     assert!(refused.output.contains(&format!("has moved to {second}")), "{refused:?}");
     assert!(refused.errors.contains(&format!("member {second} are missing")), "{refused:?}");
@@ -269,11 +269,11 @@ async fn the_lists_of_a_new_cluster_do_not_hide_the_stores_of_the_lost_one() {
         config.initial_advertise_peer_urls = urls.clone();
         config.initial_cluster = [(config.name.clone(), urls.clone())].into_iter().collect();
     };
-    let lost = with_users(Cluster::start(1, same).await).await;
+    let lost = with_users(Cluster::advertised(1, same).await).await;
     expect(&lost, 0, "store create old --client-cert-name=a").await;
     saved(&root.path().join("stores/old.16"), 0).await;
     lost.shutdown().await;
-    let new = with_users(Cluster::start(1, same).await).await;
+    let new = with_users(Cluster::advertised(1, same).await).await;
     expect(&new, 0, "store create new").await;
     saved(&root.path().join("stores/new.16"), 0).await;
     let restore = format!("store restore {}", root.path().display());

@@ -10,15 +10,18 @@ use std::{
     time::Duration,
 };
 
-use conclave_client::{Client, Tls};
+use conclave_client::Client;
 use conclave_config::{Archive, Backup, Config};
-use conclave_tls::{Authority, KeyId, Subject};
+use conclave_tests::{
+    access::{PASSWORD, SERVER},
+    secured::{Certificates, require_users},
+};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
 use crate::commands::{
     cluster::{Cluster, Outcome, conclave},
-    secured::{require_users, secure},
+    init::works,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -28,10 +31,8 @@ const VALUE: &str = "vJ5tY8nC3pL6";
 const PASSWORD_HASH: &str = "$04$";
 
 struct Site {
-    directory: TempDir,
+    certificates: Certificates,
     cluster: Cluster,
-    /// The key of a second operator, whose files are `former.pem` and `former.key`.
-    former_key: KeyId,
 }
 
 fn files(path: &Path) -> Vec<PathBuf> {
@@ -44,12 +45,6 @@ fn contains(directory: &Path, text: &str) -> bool {
     files(directory).into_iter().any(has_text)
 }
 
-async fn well(line: &str) -> String {
-    let outcome = conclave(line).await;
-    assert_eq!(outcome.code, 0, "{line}: {outcome:?}");
-    outcome.output
-}
-
 async fn refused(line: &str, why: &str) {
     let Outcome { code, output, errors } = conclave(line).await;
     let text = output + &errors;
@@ -59,7 +54,7 @@ async fn refused(line: &str, why: &str) {
 /// Returns a public key, and the flag for its private key.
 async fn keygen(directory: &TempDir, name: &str) -> (String, String) {
     let path = directory.path().join(name).display().to_string();
-    let public = well(&format!("archive keygen {path}")).await;
+    let public = works(&format!("archive keygen {path}")).await;
     refused(&format!("archive keygen {path}"), "choose another file").await;
     (public.trim().to_owned(), format!("--identity={path}"))
 }
@@ -70,20 +65,10 @@ impl Site {
     }
 
     async fn start_with(size: usize, adjust: impl Fn(&mut Config)) -> Self {
-        let (directory, authority) =
-            (tempfile::tempdir().unwrap(), Authority::new("test").unwrap());
-        let (path, own) =
-            (directory.path(), authority.issue(&Subject::new("own", ["127.0.0.1"])).unwrap());
-        for name in ["the ca.pem", "ca.pem"] {
-            fs::write(path.join(name), authority.certificate()).unwrap();
-        }
-        fs::write(path.join("own.pem"), &own.certificate).unwrap();
-        fs::write(path.join("own.key"), &own.key).unwrap();
-        let former = authority.issue(&Subject::new("former", ["127.0.0.1"])).unwrap();
-        fs::write(path.join("former.pem"), &former.certificate).unwrap();
-        fs::write(path.join("former.key"), &former.key).unwrap();
-        let cluster = Cluster::start(size, |config| {
-            secure(config, path);
+        let certificates = Certificates::create().unwrap();
+        let path = certificates.dir();
+        let cluster = Cluster::advertised(size, |config| {
+            certificates.secure(config);
             let archive =
                 config.archive.insert(Archive::new(format!("file://{}/bucket", path.display())));
             archive.interval = 5 * SECOND;
@@ -92,44 +77,35 @@ impl Site {
             adjust(config);
         })
         .await;
-        Self { directory, cluster, former_key: former.parse().unwrap().key_id() }
+        Self { certificates, cluster }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.directory.path().join(name)
+        self.certificates.path(name)
     }
 
     /// Adds the flags for the connection to a command.
     fn at(&self, line: &str) -> String {
-        let (path, endpoint) = (self.directory.path().display(), self.cluster.endpoint(0));
-        format!(
-            "{line} --endpoints=https://{endpoint} --cacert={path}/ca.pem --cert={path}/own.pem \
-             --key={path}/own.key --user=root:secret"
-        )
+        let files = self.certificates.flags("--", SERVER).join(" ");
+        format!("{line} --endpoints={} {files} --user=root:{PASSWORD}", self.cluster.url(0))
     }
 
     fn client(&self) -> Client {
-        let tls = Tls {
-            authorities: Some(self.path("ca.pem")),
-            certificate: Some((self.path("own.pem"), self.path("own.key"))),
-            ..Tls::default()
-        };
-        let config = conclave_client::Config::of([format!("https://{}", self.cluster.endpoint(0))]);
-        Client::secured(config, &tls).unwrap()
+        self.certificates.client(SERVER, [self.cluster.url(0)]).unwrap()
     }
 
     /// Gives `default` and a new store `a` the secrets.
     async fn fill(&self) {
         let client = self.client();
-        well(&self.at("store create a")).await;
+        works(&self.at("store create a")).await;
         for client in [client.in_store("a").unwrap(), client] {
-            require_users(&client, "secret").await;
+            require_users(&client, PASSWORD, &[]).await.unwrap();
         }
-        well(&self.at(&format!("put {KEY} {VALUE} --store=a"))).await;
+        works(&self.at(&format!("put {KEY} {VALUE} --store=a"))).await;
     }
 
     async fn has_value(&self, store: &str) -> bool {
-        well(&self.at(&format!("get {KEY} --store={store}"))).await.contains(VALUE)
+        works(&self.at(&format!("get {KEY} --store={store}"))).await.contains(VALUE)
     }
 
     /// Waits for the archive and the back-ups, and counts the secrets that each of them shows.
@@ -154,19 +130,19 @@ async fn no_secret_leaves_a_cluster_or_its_restores_although_members_lack_the_fl
     }
     site.fill().await;
     assert_eq!(site.exposed().await, [0, 0]);
-    well(&site.at("status")).await;
+    works(&site.at("status")).await;
 
     let [bucket, backup] = ["bucket", "backup"].map(|name| site.path(name).display().to_string());
-    assert!(well(&format!("archive list {bucket}")).await.contains("encrypted"));
+    assert!(works(&format!("archive list {bucket}")).await.contains("encrypted"));
     refused(&format!("archive verify {bucket}"), &public).await;
-    well(&format!("archive verify {bucket} {identity}")).await;
+    works(&format!("archive verify {bucket} {identity}")).await;
     for at in 0..3 {
         site.cluster.stop(at).await;
     }
     for line in [format!("archive restore {bucket}"), format!("store restore {backup}")] {
         let new = Site::start(1, "").await;
         refused(&new.at(&line), "--identity").await;
-        well(&new.at(&format!("{line} {identity}"))).await;
+        works(&new.at(&format!("{line} {identity}"))).await;
         assert!(new.has_value("a").await);
         assert_eq!(new.exposed().await, [0, 0]);
         new.cluster.shutdown().await;
@@ -178,7 +154,7 @@ async fn no_secret_leaves_a_cluster_or_its_restores_although_members_lack_the_fl
         format!("snapshot restore {name} --data-dir={}", data.display()),
     ] {
         refused(&line, "is encrypted").await;
-        well(&format!("{line} {identity}")).await;
+        works(&format!("{line} {identity}")).await;
     }
     fs::write(&file, &fs::read(&file).unwrap()[..2_000]).unwrap();
     refused(&format!("snapshot status {name} {identity}"), "cut or changed").await;
@@ -206,43 +182,43 @@ async fn keys_rotate_and_a_store_with_its_own_key_needs_that_key() {
     {
         refused(&site.at(&format!("{command}{private}")), "private key").await;
         for _ in 0..2 {
-            well(&site.at(&format!("{command}{public}"))).await;
-            well(&export(identity)).await;
+            works(&site.at(&format!("{command}{public}"))).await;
+            works(&export(identity)).await;
         }
         refused(&export(former), public).await;
         former = identity;
     }
     assert_eq!(site.exposed().await, [3, 0]);
     let all = format!("{} {} {}", old.1, new.1, own.1);
-    well(&format!("archive verify {bucket} {all}")).await;
+    works(&format!("archive verify {bucket} {all}")).await;
     let saved = files(&site.path("backup/stores/a.16")).remove(0);
     refused(&format!("snapshot status {} {}", saved.display(), new.1), "is encrypted").await;
 
     // A copy and a rewind keep the store's key, even for a moment before it.
-    well(&site.at(&format!("del {KEY} --store=a"))).await;
+    works(&site.at(&format!("del {KEY} --store=a"))).await;
     for (command, store) in [(format!("copy {bucket} b"), "b"), (format!("rewind {bucket}"), "a")] {
-        well(&site.at(&format!("archive {command} --store=a --at={clear} {all}"))).await;
+        works(&site.at(&format!("archive {command} --store=a --at={clear} {all}"))).await;
         assert!(site.has_value(store).await);
-        assert!(well(&site.at(&format!("store show {store}"))).await.contains(&own.0));
+        assert!(works(&site.at(&format!("store show {store}"))).await.contains(&own.0));
     }
     fs::write(&file, "stores: [{name: a}, {name: b, archive-recipient: default}]").unwrap();
-    well(&site.at(&format!("store apply -f {file}"))).await;
-    assert!(well(&site.at("store show a")).await.contains(&own.0));
-    assert!(!well(&site.at("store show b")).await.contains(&own.0));
+    works(&site.at(&format!("store apply -f {file}"))).await;
+    assert!(works(&site.at("store show a")).await.contains(&own.0));
+    assert!(!works(&site.at("store show b")).await.contains(&own.0));
 
     site.cluster.stop(2).await;
     site.cluster.configs[2].archive_recipients = old.0;
     site.cluster.start_member(2).await;
     sleep(5 * SECOND).await;
     refused(&site.at("status"), "does not use the --archive-recipient of n2").await;
-    assert!(well(&site.at("store list")).await.contains(&new.0));
+    assert!(works(&site.at("store list")).await.contains(&new.0));
 }
 
 #[testbed::test]
 async fn the_values_of_a_purged_store_leave_all_data_directories() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
+    let mut cluster = Cluster::advertised(3, |_| {}).await;
     let endpoint = cluster.endpoint(0);
-    let run = async |line: &str| well(&format!("{line} --endpoints={endpoint}")).await;
+    let run = async |line: &str| works(&format!("{line} --endpoints={endpoint}")).await;
     for (store, value) in [("goes", VALUE), ("stays", "other")] {
         run(&format!("store create {store}")).await;
         run(&format!("put {KEY} {value} --store={store}")).await;

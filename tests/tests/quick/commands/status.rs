@@ -3,16 +3,16 @@
 use std::fs;
 
 use conclave_node::config::url::Url;
-use conclave_tls::{Authority, Names, Subject};
+use conclave_tests::{access::SERVER, secured::Certificates};
+use conclave_tls::{Authority, Names};
 use serde_json::Value;
 use testbed::LIMIT;
 
 use crate::commands::cluster::{Cluster, conclave};
-use crate::commands::secured::secure;
 
 #[testbed::test]
 async fn a_healthy_cluster_is_shown_from_any_member() {
-    let cluster = Cluster::start(3, |_| {}).await;
+    let cluster = Cluster::advertised(3, |_| {}).await;
     let shown = conclave(&format!("status --endpoints {}", cluster.endpoint(2))).await;
     assert_eq!(shown.code, 0, "{shown:?}");
     assert!(shown.output.starts_with("All is well: 3 members serve.\n\nNAME"), "{shown:?}");
@@ -31,7 +31,7 @@ async fn a_healthy_cluster_is_shown_from_any_member() {
 
 #[testbed::test]
 async fn a_stopped_member_and_a_lost_quorum_are_named() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
+    let mut cluster = Cluster::advertised(3, |_| {}).await;
     let line = format!("status --endpoints {},{}", cluster.endpoint(0), cluster.endpoint(1));
     cluster.stop(1).await;
     let shown = conclave(&line).await;
@@ -47,20 +47,11 @@ async fn a_stopped_member_and_a_lost_quorum_are_named() {
 
 #[testbed::test]
 async fn a_client_with_a_certificate_learns_that_a_restarted_member_has_no_quorum() {
-    let directory = tempfile::tempdir().unwrap();
-    let (path, authority) = (directory.path(), Authority::new("test").unwrap());
-    let own = authority.issue(&Subject::new("own", ["127.0.0.1"])).unwrap();
-    fs::write(path.join("the ca.pem"), authority.certificate()).unwrap();
-    fs::write(path.join("own.pem"), &own.certificate).unwrap();
-    fs::write(path.join("own.key"), &own.key).unwrap();
-    let mut cluster = Cluster::start(2, |config| secure(config, path)).await;
-    let [first, second] = [0, 1].map(|at| format!("https://{}", cluster.endpoint(at)));
-    fs::write(path.join("ca.pem"), authority.certificate()).unwrap();
-    let dir = path.display();
-    let flags = format!(
-        "--endpoints={first},{second} --cacert={dir}/ca.pem --cert={dir}/own.pem \
-         --key={dir}/own.key"
-    );
+    let certificates = Certificates::create().unwrap();
+    let mut cluster = Cluster::advertised(2, |config| certificates.secure(config)).await;
+    let [first, second] = [0, 1].map(|at| cluster.url(at));
+    let files = certificates.flags("--", SERVER).join(" ");
+    let flags = format!("--endpoints={first},{second} {files}");
     let created = conclave(&format!("store create t1 {flags}")).await;
     assert_eq!(created.code, 0, "{created:?}");
     cluster.stop(0).await;
@@ -74,24 +65,20 @@ async fn a_client_with_a_certificate_learns_that_a_restarted_member_has_no_quoru
 
 #[testbed::test]
 async fn a_peer_port_that_accepts_the_certificates_of_clients_is_named() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path();
+    let certificates = Certificates::empty().unwrap();
+    let path = certificates.dir();
     fs::create_dir(path.join("both")).unwrap();
     for name in ["clients", "peers"] {
         let authority = Authority::new(name).unwrap();
-        let own = authority.issue(&Subject::new(name, ["127.0.0.1"])).unwrap();
+        certificates.issue(name, &authority).unwrap();
         // A file of a secret often lacks the last line end.
         fs::write(path.join(format!("both/{name}.crt")), authority.certificate().trim()).unwrap();
-        fs::write(path.join(format!("{name}.pem")), own.certificate).unwrap();
-        fs::write(path.join(format!("{name}.key")), own.key).unwrap();
     }
-    fs::copy(path.join("both/clients.crt"), path.join("the ca.pem")).unwrap();
-    let cluster = Cluster::start(3, |config| {
-        secure(config, path);
-        for (name, tls) in [("clients", &mut config.client_tls), ("peers", &mut config.peer_tls)] {
-            tls.cert_file = Some(path.join(format!("{name}.pem")));
-            tls.key_file = Some(path.join(format!("{name}.key")));
-        }
+    fs::copy(path.join("both/clients.crt"), path.join("ca.pem")).unwrap();
+    let cluster = Cluster::advertised(3, |config| {
+        certificates.secure(config);
+        config.client_tls = certificates.port("clients");
+        config.peer_tls = certificates.port("peers");
         let trusted = if config.name == "n0" { "both/peers.crt" } else { "both" };
         config.peer_tls.trusted_ca_file = Some(path.join(trusted));
         config.peer_tls.allowed_names = match &*config.name {
@@ -100,11 +87,9 @@ async fn a_peer_port_that_accepts_the_certificates_of_clients_is_named() {
         };
     })
     .await;
-    let (dir, endpoint) = (path.display(), cluster.endpoint(2));
-    let flags = format!(
-        "--endpoints=https://{endpoint} --cacert={dir}/both/clients.crt --cert={dir}/clients.pem \
-         --key={dir}/clients.key"
-    );
+    let dir = path.display();
+    let files = certificates.flags("--", "clients").join(" ");
+    let flags = format!("--endpoints={} {files}", cluster.url(2));
     let shown = conclave(&format!("status {flags}")).await;
     assert!(shown.code == 0 && shown.output.contains("The peer port of n2 trusts"), "{shown:?}");
     // A tenant must not get an authority of the directory.
@@ -118,7 +103,7 @@ async fn a_peer_port_that_accepts_the_certificates_of_clients_is_named() {
 async fn endpoints_of_different_clusters_are_a_problem() {
     // Clusters with the same peer address have the same id.
     let start = |port| {
-        Cluster::start(1, move |config| {
+        Cluster::advertised(1, move |config| {
             let address = vec![Url::new("127.0.0.1", port)];
             config.initial_cluster = [(config.name.clone(), address.clone())].into();
             config.initial_advertise_peer_urls = address;

@@ -6,11 +6,11 @@ mod settings;
 use std::time::Duration;
 
 use conclave_client::{Client, Error};
+use conclave_tests::secured::require_users;
 use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::commands::cluster::{Cluster, Outcome, conclave};
-use crate::commands::secured::require_users;
 
 /// Checks that a command succeeded, and returns its JSON output.
 pub(crate) fn shown(outcome: &Outcome) -> Value {
@@ -20,7 +20,7 @@ pub(crate) fn shown(outcome: &Outcome) -> Value {
 
 #[testbed::test]
 async fn a_store_is_created_used_deleted_and_restored() {
-    let cluster = Cluster::start(3, |_| {}).await;
+    let cluster = Cluster::advertised(3, |_| {}).await;
     let run = async |member: usize, line: &str| {
         conclave(&format!("{line} --endpoints {}", cluster.endpoint(member))).await
     };
@@ -59,7 +59,7 @@ async fn a_store_is_created_used_deleted_and_restored() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("t2.db").display().to_string();
     assert_eq!(run(1, &format!("snapshot save {file} --store t2")).await.code, 0);
-    require_users(&client(0), "secret").await;
+    require_users(&client(0), "secret", &[]).await.unwrap();
     let run =
         async |member: usize, line: &str| run(member, &format!("{line} --user=root:secret")).await;
     let create =
@@ -84,12 +84,12 @@ async fn a_store_is_created_used_deleted_and_restored() {
 
 #[testbed::test]
 async fn mistakes_with_stores_are_named() {
-    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster = Cluster::advertised(1, |_| {}).await;
     let run =
         async |line: &str| conclave(&format!("{line} --endpoints {}", cluster.endpoint(0))).await;
     let refused = run("store create t1 --client-cert-name=a").await;
     assert!(refused.code == 1 && refused.errors.contains("enable users"), "{refused:?}");
-    require_users(&Client::connect([cluster.endpoint(0)]).unwrap(), "secret").await;
+    require_users(&Client::connect([cluster.endpoint(0)]).unwrap(), "secret", &[]).await.unwrap();
     let run = async |line: &str| run(&format!("{line} --user=root:secret")).await;
     for (line, code, hint) in [
         ("store", 2, "use one of: conclave store create, conclave store list"),

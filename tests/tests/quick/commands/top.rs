@@ -4,16 +4,15 @@
 use conclave_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use conclave_api::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use conclave_client::{Client, Config};
-use conclave_platform::net::TcpStream;
+use conclave_tests::requests::page;
 use serde_json::Value;
 use testbed::LIMIT;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::commands::cluster::{Cluster, conclave};
 
 #[testbed::test]
 async fn all_members_report_their_state_until_one_stops() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
+    let mut cluster = Cluster::advertised(3, |_| {}).await;
     let line = format!("top --endpoints {}", cluster.endpoint(0));
     // The members connect to each other only when the first request arrives, so the first attempts
     // can fail.
@@ -60,17 +59,9 @@ async fn until(line: &str, store: &str, kinds: &[&str]) -> Value {
     report
 }
 
-/// The status line, the headers and the body of a page.
-async fn page(endpoint: &str, path: &str) -> String {
-    let (mut stream, mut text) = (TcpStream::connect(endpoint).await.unwrap(), String::new());
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-    stream.read_to_string(&mut text).await.unwrap();
-    text
-}
-
 #[testbed::test]
 async fn status_and_metrics_name_the_stores_with_problems_even_without_the_console() {
-    let mut cluster = Cluster::start(3, |config| config.console = false).await;
+    let mut cluster = Cluster::advertised(3, |config| config.console = false).await;
     let endpoint = cluster.endpoint(0);
     let line = |command: &str| format!("{command} --json --endpoints={endpoint}");
     for store in ["small --quota-bytes=1000", "wrong", "fine"] {
@@ -98,9 +89,9 @@ async fn status_and_metrics_name_the_stores_with_problems_even_without_the_conso
     assert!(rows.len() == 3 && rows[0]["name"] == "small", "{top}");
     // The alarm of `default` does not cut off the other stores.
     for path in ["/readyz/data_corruption", "/health"] {
-        assert!(page(&endpoint, path).await.contains("200 OK"), "{path}");
+        assert!(page(&endpoint, path).await.unwrap().contains("200 OK"), "{path}");
     }
-    let metrics = page(&endpoint, "/metrics").await;
+    let metrics = page(&endpoint, "/metrics").await.unwrap();
     for line in [r#"problem{store="wrong",problem="corrupt"} 1"#, r#"health{store="default"} 2"#] {
         assert!(metrics.contains(line), "{line} in {metrics}");
     }

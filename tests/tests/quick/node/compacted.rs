@@ -5,33 +5,29 @@ use std::time::Duration;
 use conclave_api::{
     errors::EtcdError,
     etcdserverpb::{
-        AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
-        PutRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
+        AuthenticateRequest, PutRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
     },
 };
-use conclave_client::plain_channel;
 use conclave_node::{
     Config, Node,
     config::{AutoCompaction, url::Url},
+};
+use conclave_tests::{
+    access::{PASSWORD, ROOT},
+    secured::require_users,
 };
 use testbed::eventually;
 use tonic::{
     Request,
     metadata::{Ascii, MetadataValue},
-    transport::{Channel, Endpoint},
+    transport::Channel,
 };
 
 /// Enables authentication, and returns a token of the user `root`.
 async fn enable_users(channel: Channel) -> MetadataValue<Ascii> {
-    let mut auth = AuthClient::new(channel);
-    let [name, password, role] = ["root", "secret", "root"].map(str::to_owned);
-    let user = AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() };
-    auth.user_add(user.clone()).await.unwrap();
-    let grant = AuthUserGrantRoleRequest { user: user.name.clone(), role };
-    auth.user_grant_role(grant).await.unwrap();
-    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-    let login = AuthenticateRequest { name: user.name, password: user.password };
-    auth.authenticate(login).await.unwrap().into_inner().token.parse().unwrap()
+    require_users(&channel, PASSWORD, &[]).await.unwrap();
+    let login = AuthenticateRequest { name: ROOT.into(), password: PASSWORD.into() };
+    AuthClient::new(channel).authenticate(login).await.unwrap().into_inner().token.parse().unwrap()
 }
 
 #[testbed::test]
@@ -54,8 +50,7 @@ async fn check(has_users: bool) {
         ..Config::default()
     };
     let node = Node::start(config).await.unwrap();
-    let endpoint = Endpoint::from_shared(format!("http://{}", node.client_addr())).unwrap();
-    let channel = plain_channel(endpoint);
+    let channel = crate::harness::channel(&node);
     let token = if has_users { Some(enable_users(channel.clone()).await) } else { None };
     let kv = KvClient::with_interceptor(channel, move |mut request: Request<()>| {
         if let Some(token) = &token {

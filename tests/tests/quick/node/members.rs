@@ -8,13 +8,14 @@ use conclave_api::etcdserverpb::{MemberListRequest, MemberUpdateRequest};
 use conclave_node::Config;
 use conclave_node::config::url::Url;
 use conclave_platform::net::TcpStream;
+use conclave_tests::access::SERVER;
+use conclave_tests::secured::{Certificates, trusting_dialer};
 use conclave_tls::{Authority, Subject};
 use conclave_transport::{Enquiry, Plain, enquire};
 use testbed::eventually;
 
 use crate::harness::Cluster;
 use crate::node::logs;
-use crate::node::office::Office;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Listens {
@@ -24,7 +25,7 @@ enum Listens {
 }
 
 impl Listens {
-    fn configure(self, config: &mut Config, office: &Office) {
+    fn configure(self, config: &mut Config, files: &Certificates) {
         if self == Self::Plain {
             return;
         }
@@ -39,24 +40,21 @@ impl Listens {
                 .for_each(|url| *url = url.clone().secured());
         }
         config.listen_peer_urls.extend(secure);
-        config.peer_tls.cert_file = Some(office.path("server.pem"));
-        config.peer_tls.key_file = Some(office.path("server.key"));
-        config.peer_tls.trusted_ca_file = Some(office.path("ca.pem"));
-        config.peer_tls.client_cert_auth = true;
-        config.peer_tls.crl_file = Some(office.path("revoked.pem")).filter(|file| file.exists());
+        config.peer_tls = files.port(SERVER);
+        config.peer_tls.crl_file = Some(files.path("revoked.pem")).filter(|file| file.exists());
     }
 }
 
-async fn start(office: &Office, listens: Listens) -> Cluster {
-    Cluster::running(3, |config| listens.configure(config, office)).await
+async fn start(files: &Certificates, listens: Listens) -> Cluster {
+    Cluster::running(3, |config| listens.configure(config, files)).await
 }
 
 /// Restarts the members one after the other. The other members continue to serve.
-async fn restart(cluster: &mut Cluster, office: &Office, listens: Listens) {
+async fn restart(cluster: &mut Cluster, files: &Certificates, listens: Listens) {
     for member in 0..3 {
         cluster.stop(member).await;
         cluster.put((member + 1) % 3, "k", "").await;
-        listens.configure(&mut cluster.configs[member], office);
+        listens.configure(&mut cluster.configs[member], files);
         cluster.start_member(member).await;
         // Wait until this member can write again before restarting the next member.
         cluster.put(member, "k", "").await;
@@ -65,11 +63,12 @@ async fn restart(cluster: &mut Cluster, office: &Office, listens: Listens) {
 
 #[testbed::test]
 async fn members_connect_with_tls_and_refuse_plain_text_and_invalid_certificates() {
-    let office = Office::open();
-    let revoked = office.issue("eve");
-    let list = office.authority.revoke(&[&revoked]).unwrap();
-    fs::write(office.path("revoked.pem"), list).unwrap();
-    let cluster = start(&office, Listens::Tls).await;
+    let authority = Authority::new("members").unwrap();
+    let files = Certificates::of(&authority).unwrap();
+    let revoked = files.issue("eve", &authority).unwrap();
+    let list = authority.revoke(&[&revoked]).unwrap();
+    fs::write(files.path("revoked.pem"), list).unwrap();
+    let cluster = start(&files, Listens::Tls).await;
     for member in 0..3 {
         cluster.put(member, "k", "").await;
     }
@@ -86,7 +85,7 @@ async fn members_connect_with_tls_and_refuse_plain_text_and_invalid_certificates
         let stream = TcpStream::connect(&address).await.unwrap();
         // With TLS 1.3, the client's handshake ends before the server has checked the client's
         // certificate. So only the server's log shows the refusal.
-        let _ = office.client(made).connect(stream, "127.0.0.1").await;
+        let _ = trusting_dialer(made).unwrap().connect(stream, "127.0.0.1").await;
         logs::wait_for(&["rejected connection on peer endpoint", why]).await;
     }
     cluster.shutdown().await;
@@ -96,10 +95,10 @@ async fn members_connect_with_tls_and_refuse_plain_text_and_invalid_certificates
 /// listens only with TLS, it must ignore this scheme, and connect to these addresses with TLS.
 #[testbed::test]
 async fn a_move_to_tls_without_new_registered_addresses_keeps_the_quorum() {
-    let office = Office::open();
-    let mut cluster = start(&office, Listens::Plain).await;
-    restart(&mut cluster, &office, Listens::Both).await;
-    restart(&mut cluster, &office, Listens::Tls).await;
+    let files = Certificates::create().unwrap();
+    let mut cluster = start(&files, Listens::Plain).await;
+    restart(&mut cluster, &files, Listens::Both).await;
+    restart(&mut cluster, &files, Listens::Tls).await;
     for member in 0..3 {
         cluster.put(member, "k", "").await;
     }
@@ -108,9 +107,9 @@ async fn a_move_to_tls_without_new_registered_addresses_keeps_the_quorum() {
 
 #[testbed::test]
 async fn a_running_cluster_moves_to_tls_member_by_member() {
-    let office = Office::open();
-    let mut cluster = start(&office, Listens::Plain).await;
-    restart(&mut cluster, &office, Listens::Both).await;
+    let files = Certificates::create().unwrap();
+    let mut cluster = start(&files, Listens::Plain).await;
+    restart(&mut cluster, &files, Listens::Both).await;
     let mut members = ClusterClient::new(cluster.channel(0));
     let listed = members.member_list(MemberListRequest { linearizable: true }).await.unwrap();
     for member in listed.into_inner().members {
@@ -119,7 +118,7 @@ async fn a_running_cluster_moves_to_tls_member_by_member() {
         eventually(async || members.clone().member_update(update.clone()).await.is_ok()).await;
         cluster.put(0, "k", "").await;
     }
-    restart(&mut cluster, &office, Listens::Tls).await;
+    restart(&mut cluster, &files, Listens::Tls).await;
     for member in 0..3 {
         cluster.put(member, "k", "").await;
     }

@@ -8,7 +8,5 @@ mod kept;
 #[path = "../../../../crates/server/tests/shared/logs.rs"]
 mod logs;
 mod members;
-#[path = "../../../../crates/server/tests/shared/office.rs"]
-mod office;
 mod process;
 mod readiness;

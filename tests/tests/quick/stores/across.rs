@@ -1,22 +1,23 @@
 //! Tests transactions across stores with real nodes.
 
 use conclave_api::{
-    authpb::Permission,
     conclave::v1::{
         LeasesRequest, ListTransactionsRequest, Part, TxnRequest, TxnResponse,
         console_client::ConsoleClient, transactions_client::TransactionsClient,
     },
     etcdserverpb::{
-        AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserGrantRoleRequest, AuthenticateRequest, Compare, RequestOp, auth_client::AuthClient,
-        compare, lease_client::LeaseClient, request_op::Request,
+        AuthenticateRequest, Compare, RequestOp, auth_client::AuthClient, compare,
+        lease_client::LeaseClient, request_op::Request,
     },
 };
 use conclave_backend::Replica;
 use conclave_catalog::{DEFAULT, Engine};
-use conclave_client::Client;
 use conclave_commit::twopc::{Outcome, ParticipantId, Patience, Proposal, TxnId, Verdict, Vote};
 use conclave_kv::across;
+use conclave_tests::{
+    access::{PASSWORD, ROOT, SERVER},
+    secured::{Certificates, require_users},
+};
 use tonic::{Code, Status, transport::Channel};
 
 use super::*;
@@ -481,19 +482,10 @@ async fn only_root_sees_the_keys_of_prepared_parts() {
     let Stuck { cluster, at, .. } = Stuck::start(3).await;
     // `default` may have lost its leader.
     put(&cluster.open(at, "default").await, "k", "1").await;
-    let (mut auth, name) = (AuthClient::new(cluster.channel(at)), str::to_owned);
-    auth.role_add(AuthRoleAddRequest { name: name("reader") }).await.unwrap();
-    let all = Permission { perm_type: 0, key: "\0".into(), range_end: "\0".into() };
-    let grant = AuthRoleGrantPermissionRequest { name: name("reader"), perm: Some(all) };
-    auth.role_grant_permission(grant).await.unwrap();
-    for (user, role) in [("root", "root"), ("ann", "reader")] {
-        let [name, password, user, role] = [user, user, user, role].map(name);
-        auth.user_add(AuthUserAddRequest { name, password, ..Default::default() }).await.unwrap();
-        auth.user_grant_role(AuthUserGrantRoleRequest { user, role }).await.unwrap();
-    }
-    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    require_users(&cluster.channel(at), PASSWORD, &[["ann", "\0", "\0"]]).await.unwrap();
+    let mut auth = AuthClient::new(cluster.channel(at));
     for (user, shown) in [("root", "k"), ("ann", "")] {
-        let login = AuthenticateRequest { name: name(user), password: name(user) };
+        let login = AuthenticateRequest { name: user.into(), password: PASSWORD.into() };
         let token = auth.authenticate(login).await.unwrap().into_inner().token;
         let listed = async {
             loop {
@@ -598,85 +590,24 @@ async fn concurrent_transfers_keep_the_sum() {
     cluster.settled().await;
 }
 
-/// Issues certificates for the client port, and creates a client for each user.
-struct Office {
-    authority: conclave_tls::Authority,
-    files: TempDir,
-}
-
-impl Office {
-    fn open() -> Self {
-        let authority = conclave_tls::Authority::new("office").unwrap();
-        let files = tempfile::tempdir().unwrap();
-        std::fs::write(files.path().join("ca"), authority.certificate()).unwrap();
-        Self { authority, files }
-    }
-
-    /// Issues a certificate. Returns the paths of the certificate file and of the key file.
-    fn issue(&self, name: &str) -> (std::path::PathBuf, std::path::PathBuf) {
-        let made = self.authority.issue(&conclave_tls::Subject::new(name, ["127.0.0.1"])).unwrap();
-        let [certificate, key] =
-            ["cert", "key"].map(|kind| self.files.path().join(format!("{name}-{kind}")));
-        std::fs::write(&certificate, made.certificate).unwrap();
-        std::fs::write(&key, made.key).unwrap();
-        (certificate, key)
-    }
-
-    fn client(&self, cluster: &Cluster, at: usize, name: &str) -> Client {
-        let address = cluster.node(at).client_addr();
-        let tls = conclave_client::Tls {
-            authorities: Some(self.files.path().join("ca")),
-            certificate: Some(self.issue(name)),
-            ..conclave_client::Tls::default()
-        };
-        let config = conclave_client::Config::of([format!("https://{address}")]);
-        Client::secured(config, &tls).unwrap()
-    }
-}
-
-/// Allows only the user `ann` to write the key `k` of a store. Certificates identify the users.
-async fn guard(root: &Client, store: &str) {
-    let client = root.in_store(store).unwrap();
-    let name = str::to_owned;
-    for user in ["root", "ann", "bob"] {
-        let options = Some(conclave_api::authpb::UserAddOptions { no_password: true });
-        let add = AuthUserAddRequest { name: name(user), options, ..AuthUserAddRequest::default() };
-        let call = |way, request| async move { AuthClient::new(way).user_add(request).await };
-        client.ask_once(add, call).await.unwrap();
-    }
-    let call = |way, request| async move { AuthClient::new(way).role_add(request).await };
-    client.ask_once(AuthRoleAddRequest { name: name("writer") }, call).await.unwrap();
-    let perm = Some(Permission { perm_type: 2, key: "k".into(), ..Permission::default() });
-    let grant = AuthRoleGrantPermissionRequest { name: name("writer"), perm };
-    let call =
-        |way, request| async move { AuthClient::new(way).role_grant_permission(request).await };
-    client.ask_once(grant, call).await.unwrap();
-    for (user, role) in [("root", "root"), ("ann", "writer")] {
-        let grant = AuthUserGrantRoleRequest { user: name(user), role: name(role) };
-        let call =
-            |way, request| async move { AuthClient::new(way).user_grant_role(request).await };
-        client.ask_once(grant, call).await.unwrap();
-    }
-    let call = |way, request| async move { AuthClient::new(way).auth_enable(request).await };
-    client.ask_once(AuthEnableRequest {}, call).await.unwrap();
-}
-
 /// The stores have no replica on the node that coordinates the transaction.
 #[testbed::test]
 async fn the_certificate_of_a_client_identifies_its_user_in_stores_on_other_nodes() {
-    let office = Office::open();
-    let (certificate, key) = office.issue("server");
+    let authority = conclave_tls::Authority::new("office").unwrap();
+    let certificates = Certificates::of(&authority).unwrap();
     let cluster = Cluster::start_with(3, |config| {
         config.listen_client_urls = vec![Url::new("127.0.0.1", 0).secured()];
-        config.client_tls.cert_file = Some(certificate.clone());
-        config.client_tls.key_file = Some(key.clone());
-        config.client_tls.trusted_ca_file = Some(office.files.path().join("ca"));
-        config.client_tls.client_cert_auth = true;
+        config.client_tls = certificates.port(SERVER);
     })
     .await;
+    let client = |at, user: &str| {
+        certificates.issue(user, &authority).unwrap();
+        certificates.client(user, [format!("https://{}", cluster.node(at).client_addr())]).unwrap()
+    };
     for (store, engine) in [("a", Engine::Raft), ("b", Engine::Paxos)] {
         cluster.create_on(store, engine, 1).await;
-        guard(&office.client(&cluster, 0, "root"), store).await;
+        let root = client(0, ROOT).in_store(store).unwrap();
+        require_users(&root, "", &[["ann", "k", ""], ["bob", "unused", ""]]).await.unwrap();
     }
     let at = (0..3).find(|at| BOTH.iter().all(|name| cluster.stores(*at).running(name).is_none()));
     let at = at.expect("a node without replicas");
@@ -684,7 +615,7 @@ async fn the_certificate_of_a_client_identifies_its_user_in_stores_on_other_node
     for (user, key) in [("ann", "k"), ("ann", "other"), ("bob", "k")] {
         let request = TxnRequest { parts: BOTH.map(|store| write(store, key, user)).into() };
         let call = |way, request| async move { TransactionsClient::new(way).txn(request).await };
-        let answer = office.client(&cluster, at, user).ask_once(request, call).await;
+        let answer = client(at, user).ask_once(request, call).await;
         replies.push(answer.map(|answer| answer.succeeded).map_err(|error| error.to_string()));
     }
     assert_eq!(replies[0], Ok(true));

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use conclave_backend::StoreChange;
 use conclave_client::{Client, Error, Keys, Revision, Watch};
 use conclave_platform::net::TcpStream;
+use conclave_tests::requests::exchange;
 use futures::future::join_all;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::Code;
 
 use super::*;
@@ -140,12 +140,10 @@ async fn a_forwarded_call_of_the_gateway_keeps_the_host_name_of_its_store() {
     cluster.stores(0).admin().set_domain("stores.example").await.unwrap();
     cluster.wait_for_catalog(1).await;
     let node = cluster.nodes[cluster.without_replica("a").await].as_ref().unwrap();
-    let mut http = TcpStream::connect(node.client_addr()).await.unwrap();
+    let http = TcpStream::connect(node.client_addr()).await.unwrap();
     let request = "POST /v3/cluster/member/list HTTP/1.0\r\nHost: a.stores.example\r\n\
                    Content-Length: 2\r\n\r\n{}";
-    http.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    http.read_to_string(&mut answer).await.unwrap();
+    let answer = exchange(http, request).await.unwrap();
     assert!(answer.contains("http://a.stores.example:"), "{answer}");
 }
 

@@ -10,7 +10,6 @@ use conclave_api::etcdserverpb::{
 use conclave_config::{AutoCompaction, Backup};
 use conclave_datadir::snapshot_file::{HashCheck, SnapshotFile};
 use conclave_metrics::StoreMetrics;
-use tonic::transport::Endpoint;
 
 use super::*;
 
@@ -35,12 +34,9 @@ async fn metrics_of(cluster: &Cluster, name: &str) -> StoreMetrics {
 
 /// Calls etcd's method `Alarm` in a store.
 async fn alarm(cluster: &Cluster, store: &str, request: AlarmRequest) -> Vec<AlarmMember> {
-    let address = cluster.node(0).client_addr();
-    let channel =
-        conclave_client::plain_channel(Endpoint::from_shared(format!("http://{address}")).unwrap());
     let mut request = tonic::Request::new(request);
     request.metadata_mut().insert("conclave-store", store.parse().unwrap());
-    MaintenanceClient::new(channel).alarm(request).await.unwrap().into_inner().alarms
+    MaintenanceClient::new(cluster.channel(0)).alarm(request).await.unwrap().into_inner().alarms
 }
 
 #[testbed::test]

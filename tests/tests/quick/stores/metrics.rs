@@ -3,17 +3,12 @@
 use conclave_api::etcdserverpb::{RequestOp, TxnRequest, kv_client::KvClient, request_op::Request};
 use conclave_api::v3lockpb::{LockRequest, lock_client::LockClient};
 use conclave_config::url::Url;
-use conclave_platform::net::TcpStream;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use conclave_tests::requests::page;
 
 use super::*;
 
 async fn metrics_at(address: &str) -> String {
-    let mut page = TcpStream::connect(address.to_owned()).await.unwrap();
-    page.write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut text = String::new();
-    page.read_to_string(&mut text).await.unwrap();
-    text
+    page(address, "/metrics").await.unwrap()
 }
 
 /// In Kubernetes, each pod can reach a port that no network policy limits. The client port must

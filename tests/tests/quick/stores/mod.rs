@@ -51,7 +51,6 @@ use conclave_node::Node;
 use conclave_platform::net::TcpListener;
 use conclave_storage::LogStore as _;
 use futures::future::join_all;
-use tempfile::TempDir;
 use testbed::{LIMIT, retry, until, within};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -1,13 +1,12 @@
 //! A client that repeats no call, so that a test sees every error of the server.
 
 use conclave_api::etcdserverpb::{
-    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
-    WatchCreateRequest, WatchRequest, WatchResponse, auth_client::AuthClient, kv_client::KvClient,
-    watch_client::WatchClient, watch_request::RequestUnion,
+    AuthenticateRequest, WatchCreateRequest, WatchRequest, WatchResponse, auth_client::AuthClient,
+    kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
-use conclave_client::plain_channel;
+use conclave_tests::secured::{Way, require_users};
 use futures::{StreamExt as _, stream};
-use tonic::{Request, Status, Streaming, transport::Channel};
+use tonic::{Request, Response, Status, Streaming, transport::Channel};
 
 use super::*;
 
@@ -20,9 +19,7 @@ pub(super) struct PlainClient {
 
 impl Cluster {
     pub(super) fn plain_client(&self, at: usize, store: &str) -> PlainClient {
-        let address = self.node(at).client_addr();
-        let channel = plain_channel(Channel::from_shared(format!("http://{address}")).unwrap());
-        let client = PlainClient { channel, metadata: Vec::new() };
+        let client = PlainClient { channel: self.channel(at), metadata: Vec::new() };
         client.with("conclave-store", store).with("hasleader", "true")
     }
 
@@ -45,6 +42,16 @@ impl Cluster {
     }
 }
 
+impl Way for PlainClient {
+    async fn send<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
+        &self,
+        request: Q,
+        call: impl Fn(Channel, Request<Q>) -> F,
+    ) -> anyhow::Result<A> {
+        Ok(call(self.channel.clone(), self.request(request)).await?.into_inner())
+    }
+}
+
 impl PlainClient {
     pub(super) fn with(mut self, key: &'static str, value: &str) -> Self {
         self.metadata.push((key, value.to_owned()));
@@ -61,12 +68,7 @@ impl PlainClient {
 
     /// Enables users, and returns a token of `root`.
     pub(super) async fn require_users(&self) -> String {
-        let (mut auth, root) = (AuthClient::new(self.channel.clone()), || "root".to_owned());
-        let user = AuthUserAddRequest { name: root(), password: root(), ..Default::default() };
-        auth.user_add(self.request(user)).await.unwrap();
-        let role = AuthUserGrantRoleRequest { user: root(), role: root() };
-        auth.user_grant_role(self.request(role)).await.unwrap();
-        auth.auth_enable(self.request(AuthEnableRequest {})).await.unwrap();
+        require_users(self, "root", &[]).await.unwrap();
         self.log_in().await.unwrap()
     }
 

@@ -5,8 +5,7 @@ use conclave_config::engine::Engine;
 use conclave_kv::RevisionObserver;
 use conclave_membership::Departures as _;
 use conclave_multistore::PATIENCE;
-use conclave_platform::net::TcpStream;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use conclave_tests::requests::page;
 
 use super::*;
 
@@ -17,11 +16,7 @@ impl Cluster {
     }
 
     pub(super) async fn passes(&self, at: usize, check: &str) -> bool {
-        let mut http = TcpStream::connect(self.node(at).client_addr()).await.unwrap();
-        http.write_all(format!("GET /{check} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        http.read_to_string(&mut answer).await.unwrap();
-        answer.contains(" 200 ")
+        page(self.node(at).client_addr(), &format!("/{check}")).await.unwrap().contains(" 200 ")
     }
 }
 

@@ -15,9 +15,8 @@ use conclave_api::etcdserverpb::{
     MoveLeaderRequest, PutRequest, StatusRequest, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
 };
-use conclave_tests::access::{
-    Certificates, DEFAULT, NAMELESS, PASSWORD, ROOT, STORE, Target, USER,
-};
+use conclave_tests::access::{DEFAULT, NAMELESS, PASSWORD, ROOT, STORE, Target, USER};
+use conclave_tests::secured::{Certificates, require_users};
 use conclave_tests::trial::{engine, program};
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -108,12 +107,11 @@ impl Site {
             Fault::OthersDown => {}
             Fault::SlowSyncs(_) => server = with_slow_disk(&server, dir.path())?,
         }
-        let mut cluster = Launch::nodes(3)
+        let mut cluster = certificates
+            .launch(Launch::nodes(3))
             .program(&server)
             .dir(&dir.path().canonicalize()?)
             .proxies(&proxies)
-            .certificates(Some(certificates.dir()))
-            .flags(["--client-cert-auth", "--peer-client-cert-auth", "--bcrypt-cost=4"])
             .flags(flag)
             .spawn()?;
         let links = runtime.block_on(async { Links::start(listeners, &cluster) });
@@ -136,13 +134,8 @@ impl Site {
             eventually("the member serves", || self.runtime.block_on(put(&channel, WATCHED)))?;
         }
         if self.has_users {
-            self.etcdctl(&format!("user add {ROOT}:{PASSWORD}"))?;
-            self.etcdctl(&format!("user grant-role {ROOT} root"))?;
-            self.etcdctl(&format!("user add {USER}:{PASSWORD}"))?;
-            self.etcdctl(&format!("role add {USER}"))?;
-            self.etcdctl(&format!("role grant-permission {USER} readwrite --from-key /"))?;
-            self.etcdctl(&format!("user grant-role {USER} {USER}"))?;
-            self.etcdctl("auth enable")?;
+            let channel = self.channel_within(self.leader(), PATIENCE)?;
+            self.runtime.block_on(require_users(&channel, PASSWORD, &[[USER, "/", "\0"]]))?;
         }
         Ok(())
     }
@@ -191,12 +184,7 @@ impl Site {
     /// The authority, the certificate and the key of the clients.
     pub(super) fn client_files(&self) -> [PathBuf; 3] {
         // etcd's gateway for JSON refuses a certificate with a name.
-        self.files(if self.system == System::Etcd { NAMELESS } else { STORE })
-    }
-
-    fn files(&self, name: &str) -> [PathBuf; 3] {
-        ["ca.pem", &format!("{name}.pem"), &format!("{name}.key")]
-            .map(|file| self.certificates.path(file))
+        self.certificates.files(if self.system == System::Etcd { NAMELESS } else { STORE })
     }
 
     /// The certificate of the store's user `root`.
@@ -206,8 +194,7 @@ impl Site {
 
     fn as_administrator(&self, program: &Path, certificate: &str) -> Command {
         let mut command = Command::new(program);
-        let variables = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"];
-        command.envs(variables.into_iter().zip(self.files(certificate)));
+        command.envs(self.certificates.variables(certificate));
         command.env("ETCDCTL_ENDPOINTS", self.cluster.servers()[self.leader()].endpoint());
         command
     }
@@ -219,10 +206,14 @@ impl Site {
     }
 
     fn channel(&self, member: usize) -> Result<Channel> {
+        self.channel_within(member, CALL_LIMIT)
+    }
+
+    fn channel_within(&self, member: usize, limit: Duration) -> Result<Channel> {
         let _entered = self.runtime.enter();
         let port = self.cluster.ports()[member].client;
         let certificates = Some(self.certificates.clone());
-        Target { port, store: DEFAULT.into(), certificates }.channel_with(self.root(), CALL_LIMIT)
+        Target { port, store: DEFAULT.into(), certificates }.channel_with(self.root(), limit)
     }
 
     /// Writes to [`WATCHED`] all the time, or to another key if the watched one must be quiet.

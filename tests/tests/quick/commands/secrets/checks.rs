@@ -9,7 +9,7 @@ use std::{
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{SECOND, Site, files, keygen, refused, well};
+use super::{SECOND, Site, files, keygen, refused, works};
 use crate::commands::cluster::conclave;
 
 /// The files directly in a directory, from old to new.
@@ -73,11 +73,11 @@ async fn a_damaged_back_up_of_an_idle_store_is_replaced() {
                 assert!(!damaged.exists() && saved(&site, series).len() == 1, "{damaged:?}");
             }
             let backup = site.path("backup/stores/a.16");
-            well(&format!("snapshot status {} {identity}", files(&backup)[0].display())).await;
+            works(&format!("snapshot status {} {identity}", files(&backup)[0].display())).await;
         }
         let report = status(&site).await;
         assert!(report["well"] == true && report["backup_checked_at"].is_string(), "{report}");
-        assert!(well(&site.at("status")).await.contains("checked at 2"));
+        assert!(works(&site.at("status")).await.contains("checked at 2"));
 
         // A restart replaces only the damaged files, and does not wait for the interval.
         site.cluster.configs[0].backup.as_mut().unwrap().interval = 1_000_000 * SECOND;
@@ -118,7 +118,7 @@ async fn a_new_cluster_with_the_same_settings_keeps_the_last_back_ups_of_the_los
     for _ in 0..2 {
         fs::remove_dir_all(&site.cluster.configs[0].data_dir).unwrap();
         site.cluster.start_all().await;
-        well(&site.at("store create a")).await;
+        works(&site.at("store create a")).await;
         sleep(45 * SECOND).await;
         assert!(last[0].exists() && last[2].exists(), "{last:?}");
         site.cluster.stop(0).await;
@@ -146,7 +146,7 @@ async fn damage_in_the_archive_is_reported_and_gets_a_new_base() {
         objects.iter().for_each(|object| flip(object));
         sleep(330 * SECOND).await;
         refused(&site.at("status"), "some moments cannot be restored").await;
-        well(&export).await;
+        works(&export).await;
     }
     assert!(status(&site).await["archive_checked_at"].is_string());
 }
@@ -155,27 +155,27 @@ async fn damage_in_the_archive_is_reported_and_gets_a_new_base() {
 async fn a_snapshot_of_default_does_not_pass_for_one_of_all_stores() {
     use conclave_api::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient};
 
-    let cluster = crate::commands::cluster::Cluster::start(1, |_| {}).await;
+    let cluster = crate::commands::cluster::Cluster::advertised(1, |_| {}).await;
     let file = cluster.root.path().join("out.db");
     let at = |line: &str| format!("{line} --endpoints={}", cluster.endpoint(0));
     let save = at(&format!("snapshot save {}", file.display()));
     let etcdctl = async || {
         MaintenanceClient::new(cluster.channel(0)).snapshot(SnapshotRequest {}).await.map(drop)
     };
-    well(&save).await;
+    works(&save).await;
     etcdctl().await.unwrap();
     fs::remove_file(&file).unwrap();
 
-    well(&at("store create a")).await;
+    works(&at("store create a")).await;
     refused(&save, "--store=NAME").await;
     assert!(!file.exists());
     assert!(etcdctl().await.unwrap_err().message().contains("--store=NAME"));
     // The clients of `default` cannot name their store, and their jobs must go on.
-    well(&at("put k v")).await;
+    works(&at("put k v")).await;
     etcdctl().await.unwrap();
     refused(&save, "--store=NAME").await;
     for store in ["default", "a"] {
-        well(&format!("{save} --store={store}")).await;
+        works(&format!("{save} --store={store}")).await;
     }
 }
 

@@ -6,7 +6,7 @@ use conclave_api::conclave::v1::tenants_client::TenantsClient;
 use conclave_config::Config;
 use tokio::time::sleep;
 
-use super::{SECOND, Site, checks::saved, files, keygen, refused, well};
+use super::{SECOND, SERVER, Site, checks::saved, files, keygen, refused, works};
 
 fn has_only_encrypted_back_ups(site: &Site) -> bool {
     let mut all = files(&site.path("backup"));
@@ -44,7 +44,7 @@ async fn a_member_without_the_flag_saves_no_clear_text() {
 #[testbed::test]
 async fn a_member_that_has_not_reached_its_cluster_saves_no_clear_text() {
     let directory = tempfile::tempdir().unwrap();
-    let mut cluster = crate::commands::cluster::Cluster::start(3, |_| {}).await;
+    let mut cluster = crate::commands::cluster::Cluster::advertised(3, |_| {}).await;
     for at in 0..3 {
         cluster.stop(at).await;
     }
@@ -64,7 +64,7 @@ async fn the_clear_back_ups_of_an_idle_store_expire_after_the_encryption_has_beg
     let site = Site::start_with(1, |config| config.backup.as_mut().unwrap().keep = 3).await;
     site.fill().await;
     sleep(25 * SECOND).await;
-    well(&site.at(&format!("archive encrypt {}", keygen(&keys, "cluster").await.0))).await;
+    works(&site.at(&format!("archive encrypt {}", keygen(&keys, "cluster").await.0))).await;
     sleep(65 * SECOND).await;
     assert!(has_only_encrypted_back_ups(&site));
 }
@@ -85,16 +85,16 @@ async fn recipients_stay_with_a_store_in_a_cluster_that_has_none() {
     ]
     .map(|path| path.display().to_string());
     fs::copy(&saved(&site, "backup/stores/a.16")[0], &file).unwrap();
-    well(&site.at(&format!("snapshot save {clear} --store=a"))).await;
-    well(&format!("archive export {bucket} {clear}2 --store=a --at=latest {identity}")).await;
+    works(&site.at(&format!("snapshot save {clear} --store=a"))).await;
+    works(&format!("archive export {bucket} {clear}2 --store=a --at=latest {identity}")).await;
     site.cluster.stop(0).await;
     let data_dir = site.cluster.configs[0].data_dir.display();
-    well(&format!("snapshot export {data_dir} a {clear}3")).await;
+    works(&format!("snapshot export {data_dir} a {clear}3")).await;
 
     let new = Site::start(1, "").await;
-    well(&new.at("store create replaced")).await;
+    works(&new.at("store create replaced")).await;
     // The back-up of an earlier version does not name its recipients.
-    well(&new.at(&format!("snapshot save {former} --store=replaced"))).await;
+    works(&new.at(&format!("snapshot save {former} --store=replaced"))).await;
     let bytes = fs::read(&former).unwrap();
     let recipients: conclave_encryption::Recipients = first.parse().unwrap();
     let mut out = recipients.encrypt(fs::File::create(&former).unwrap()).unwrap();
@@ -110,23 +110,20 @@ async fn recipients_stay_with_a_store_in_a_cluster_that_has_none() {
         ("copied", format!("archive copy {bucket} copied --store=a --at=latest {identity}")),
         ("former", format!("store create former --snapshot={former} {identity}")),
     ] {
-        well(&new.at(&line)).await;
-        let shown = well(&new.at(&format!("store show {store}"))).await;
+        works(&new.at(&line)).await;
+        let shown = works(&new.at(&format!("store show {store}"))).await;
         assert!(shown.contains(&first) && shown.contains(&second) != (store == "former"), "{line}");
     }
     assert_eq!(new.exposed().await, [0, 0]);
 
-    well(&new.at("store create open")).await;
-    let path = new.directory.path().display();
-    let import = new.at(&format!(
-        "import --from=https://{} --from-cacert={path}/ca.pem --from-cert={path}/own.pem \
-         --from-key={path}/own.key --from-store=former --store=open",
-        new.cluster.endpoint(0)
-    ));
+    works(&new.at("store create open")).await;
+    let from = new.certificates.flags("--from-", SERVER).join(" ");
+    let url = new.cluster.url(0);
+    let import = new.at(&format!("import --from={url} {from} --from-store=former --store=open"));
     let remedy = format!("store set open --archive-recipient={first}");
     refused(&import, &remedy).await;
-    well(&new.at(&remedy)).await;
-    well(&import).await;
+    works(&new.at(&remedy)).await;
+    works(&import).await;
 }
 
 #[testbed::test]
@@ -139,9 +136,12 @@ async fn a_restored_snapshot_keeps_its_recipients_and_its_revocations() {
     })
     .await;
     sleep(5 * SECOND).await;
-    well(&site.at("get k").replace("/own.", "/former.")).await;
+    // The certificate `app` belongs to a former operator.
+    let former = site.at("get k").replace("/server.", "/app.");
+    let key = conclave_tls::Certificate::read(&site.path("app.pem")).unwrap().key_id();
+    works(&former).await;
     let mut change = conclave_catalog::ClusterChange::default();
-    change.restore.push(conclave_catalog::revocation(site.former_key));
+    change.restore.push(conclave_catalog::revocation(key));
     let set = |way, request| async move { TenantsClient::new(way).set_cluster(request).await };
     site.client().ask_once(change, set).await.unwrap();
     sleep(5 * SECOND).await;
@@ -159,7 +159,7 @@ async fn a_restored_snapshot_keeps_its_recipients_and_its_revocations() {
         keep_all(config);
         let members = config.initial_cluster.iter();
         let members = Vec::from_iter(members.map(|(name, urls)| format!("{name}={}", urls[0])));
-        well(&format!(
+        works(&format!(
             "snapshot restore {} {identity} --name={} --data-dir={} --initial-cluster={} \
              --initial-advertise-peer-urls={}",
             file.display(),
@@ -177,10 +177,10 @@ async fn a_restored_snapshot_keeps_its_recipients_and_its_revocations() {
         }
         sleep(30 * SECOND).await;
         assert!(has_only_encrypted_back_ups(&site));
-        well(&site.at("get k")).await;
-        refused(&site.at("get k").replace("/own.", "/former."), "").await;
+        works(&site.at("get k")).await;
+        refused(&former, "").await;
     }
-    assert!(well(&site.at("store list")).await.contains(&public));
+    assert!(works(&site.at("store list")).await.contains(&public));
 }
 
 #[test]
@@ -236,7 +236,7 @@ async fn a_misspelled_setting_reaches_no_node_of_a_folder() {
     let home = tempfile::tempdir().unwrap();
     let folder = home.path().join("cluster");
     let [client, peer] = [testbed::free_port(), testbed::free_port()];
-    well(&format!("init --dir={} n1=127.0.0.1:{client}:{peer}", folder.display())).await;
+    works(&format!("init --dir={} n1=127.0.0.1:{client}:{peer}", folder.display())).await;
     fs::write(folder.join("settings.env"), "CONCLAVE_ARCHIVE_RECIPIENTS=x\n").unwrap();
     let renew = format!("init renew --dir={}", folder.display());
     refused(&renew, "(did you mean CONCLAVE_ARCHIVE_RECIPIENT?)").await;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use conclave_client::{Client, Config, Tls};
-use conclave_tls::{Authority, Subject};
+use conclave_tests::{access::ROOT, secured::Certificates};
+use conclave_tls::Authority;
 use serde_json::{Value, json};
 use testbed::{LIMIT, until};
 use xtask::server::{Cluster, Launch};
@@ -13,23 +13,20 @@ use crate::commands::cluster::conclave;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_are_logged_and_a_restore_admits_the_same_clients() {
-    let root = tempfile::tempdir().unwrap();
-    let (dir, file) = (root.path().display(), |name: &str| root.path().join(name));
-    for (ca, clients) in
-        [("ca", &["server", "root", "left"][..]), ("ca1", &["one"]), ("ca2", &["two"])]
-    {
+    let own = Authority::new("ca").unwrap();
+    let certificates = Certificates::of(&own).unwrap();
+    certificates.issue("left", &own).unwrap();
+    let dir = certificates.dir().display();
+    let file = |name: &str| certificates.path(name);
+    for (ca, client) in [("ca1", "one"), ("ca2", "two")] {
         let authority = Authority::new(ca).unwrap();
         fs::write(file(&format!("{ca}.pem")), authority.certificate()).unwrap();
-        for name in clients {
-            let made = authority.issue(&Subject::new(*name, ["127.0.0.1"])).unwrap();
-            fs::write(file(&format!("{name}.pem")), &made.certificate).unwrap();
-            fs::write(file(&format!("{name}.key")), &made.key).unwrap();
-        }
+        certificates.issue(client, &authority).unwrap();
     }
     let program = &crate::binary();
-    let launch = || Launch::nodes(1).program(program).certificates(Some(root.path()));
+    let launch = || Launch::nodes(1).program(program).certificates(Some(certificates.dir()));
     let run = async |cluster: &Cluster, line: &str| {
-        let tls = format!("--cacert={dir}/ca.pem --cert={dir}/root.pem --key={dir}/root.key");
+        let tls = certificates.flags("--", ROOT).join(" ");
         conclave(&format!("{line} --json --endpoints={} {tls}", cluster.endpoints()[0])).await
     };
     let saves = [format!("--backup-dir={dir}/saved"), "--backup-interval=1s".to_owned()];
@@ -90,9 +87,7 @@ async fn changes_are_logged_and_a_restore_admits_the_same_clients() {
         ("left", "open", false),
     ];
     for (name, store, is_admitted) in cases {
-        let certificate = Some((file(&format!("{name}.pem")), file(&format!("{name}.key"))));
-        let tls = Tls { authorities: Some(file("ca.pem")), certificate, ..Tls::default() };
-        let client = Client::secured(Config::of(new.endpoints()), &tls).unwrap();
+        let client = certificates.client(name, new.endpoints()).unwrap();
         let put = client.with_timeout(LIMIT).in_store(store).unwrap().put("k", "v").await;
         assert_eq!(put.is_ok(), is_admitted, "{name} in {store}: {put:?}");
     }

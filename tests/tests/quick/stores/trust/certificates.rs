@@ -103,7 +103,7 @@ async fn a_name_that_has_chosen_a_store_reaches_default_only_after_its_release()
     let fleet = Fleet::start().await;
     // An earlier release has created these stores, so the catalog keeps no tombstones yet.
     let stores = fleet.stores();
-    stores.node.features.require(conclave_kv::feature::Feature::Stores).await.unwrap();
+    stores.node.features.require_base_level().await.unwrap();
     let reader = &stores.catalog.group().await.reader;
     until("the catalog knows the nodes", async || {
         reader.nodes().len() == fleet.cluster.nodes.len()
@@ -145,11 +145,8 @@ async fn an_authority_that_moves_to_a_store_loses_its_open_connections_to_defaul
     let fleet = Fleet::start().await;
     let before = fleet.connect(SERVES, &fleet.authority, "root").await;
     let mut watch = before.watch().await;
-    let (next_authority, file) = (kubeadm(), |name| fleet.files.path().join(name));
-    let server = issue(&next_authority, "member");
-    std::fs::write(file("client-ca.pem"), next_authority.certificate()).unwrap();
-    std::fs::write(file("client.pem"), server.certificate).unwrap();
-    std::fs::write(file("client.key"), server.key).unwrap();
+    let next_authority = kubeadm();
+    fleet.files.change_authority(&next_authority).unwrap();
     sleep(2 * conclave_tls::CHECK_EVERY).await;
     let root = fleet.connect(SERVES, &next_authority, "root").await;
     fleet.create_as(&root, "a", &[&fleet.authority]).await.unwrap();

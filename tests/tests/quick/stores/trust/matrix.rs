@@ -146,11 +146,12 @@ async fn a_tenant_reaches_only_its_store_and_learns_nothing_about_the_others() {
 
     // The peer port refuses the tenant even after an operator has trusted its authority there.
     let trusted = fleet.peers.certificate() + &own.certificate();
-    std::fs::write(fleet.files.path().join("peer-ca.pem"), trusted).unwrap();
+    std::fs::write(fleet.peer_files.path("ca.pem"), trusted).unwrap();
     sleep(conclave_tls::CHECK_EVERY).await;
     let port = fleet.cluster.configs[SERVES].listen_peer_urls[0].port();
     let stream = TcpStream::connect(format!("127.0.0.1:{}", port)).await.unwrap();
-    let mut stream = tls_client(forged).connect(stream, "127.0.0.1").await.unwrap();
+    let dialer = trusting_dialer(Some(forged)).unwrap();
+    let mut stream = dialer.connect(stream, "127.0.0.1").await.unwrap();
     let refusal = within("the peer port answers", stream.read_u8()).await.unwrap_err();
     assert!(refusal.to_string().contains("alert"), "{refusal}");
 }

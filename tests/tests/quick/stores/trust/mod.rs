@@ -9,7 +9,11 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::etcdserverpb::{self as etcd, watch_request::RequestUnion};
 use conclave_backend::StoreChange;
 use conclave_platform::net::TcpStream;
-use conclave_tls::{Authority, ClientSettings, KeyPair, Made, Protocol, Subject};
+use conclave_tests::{
+    access::SERVER,
+    secured::{Certificates, trusting_dialer},
+};
+use conclave_tls::{Authority, Made, Subject};
 use h2::{RecvStream, client::SendRequest};
 use prost::Message;
 use testbed::free_port;
@@ -32,7 +36,8 @@ struct Fleet {
     cluster: Cluster,
     authority: Authority,
     peers: Authority,
-    files: TempDir,
+    files: Certificates,
+    peer_files: Certificates,
     /// The number of replicas of new stores.
     replica_count: u32,
 }
@@ -46,45 +51,25 @@ fn issue(authority: &Authority, name: &str) -> Made {
     authority.issue(&Subject::new(name, ["127.0.0.1"])).unwrap()
 }
 
-fn tls_client(made: Made) -> conclave_tls::Client {
-    let (key_pair, protocol) = (Some(KeyPair::Made(made.into())), Protocol::default());
-    let settings = ClientSettings { key_pair, servers: None, server_name: None, protocol };
-    conclave_tls::Client::new(settings, &[]).unwrap()
-}
-
 fn key_of(authority: &Authority) -> Bytes {
     conclave_tls::Certificate::parse(&authority.der()).unwrap().key_id().to_vec().into()
 }
 
 impl Fleet {
     async fn start() -> Self {
-        let (authority, peers, files) = (kubeadm(), kubeadm(), tempfile::tempdir().unwrap());
-        let write = |name: String, text: &str| {
-            std::fs::write(files.path().join(&name), text).unwrap();
-            Some(files.path().join(name))
-        };
-        let equip = |port: &str, authority: &Authority, tls: &mut conclave_config::Tls| {
-            let made = issue(authority, "member");
-            tls.cert_file = write(format!("{port}.pem"), &made.certificate);
-            tls.key_file = write(format!("{port}.key"), &made.key);
-            tls.trusted_ca_file = write(format!("{port}-ca.pem"), &authority.certificate());
-            tls.client_cert_auth = true;
-        };
+        let [authority, peers] = [kubeadm(), kubeadm()];
+        let [files, peer_files] = [&authority, &peers].map(|own| Certificates::of(own).unwrap());
         let cluster = Cluster::start_with(3, |config| {
             config.heartbeat_interval = Duration::from_millis(100);
             config.election_timeout = Duration::from_secs(1);
+            files.secure(config);
+            config.peer_tls = peer_files.port(SERVER);
             let url = || Url::new("127.0.0.1", free_port());
             config.listen_client_urls = vec![url(), url().secured()];
             config.advertise_client_urls = config.listen_client_urls.clone();
             config.listen_metrics_urls = vec![url().secured()];
-            let own = [&mut config.listen_peer_urls, &mut config.initial_advertise_peer_urls];
-            for url in config.initial_cluster.values_mut().chain(own).flatten() {
-                *url = url.clone().secured();
-            }
-            equip("client", &authority, &mut config.client_tls);
-            equip("peer", &peers, &mut config.peer_tls);
         });
-        Self { cluster: cluster.await, authority, peers, files, replica_count: 3 }
+        Self { cluster: cluster.await, authority, peers, files, peer_files, replica_count: 3 }
     }
 
     fn stores(&self) -> &NodeStores {
@@ -178,7 +163,8 @@ impl Caller {
     async fn of(url: &Url, made: Made) -> Self {
         let stream = TcpStream::connect(format!("127.0.0.1:{}", url.port())).await.unwrap();
         stream.set_nodelay(true).unwrap();
-        let stream = tls_client(made).connect(stream, "127.0.0.1").await.unwrap();
+        let stream =
+            trusting_dialer(Some(made)).unwrap().connect(stream, "127.0.0.1").await.unwrap();
         let sender = h2::client::handshake(stream).await.ok().map(|(sender, connection)| {
             tokio::spawn(connection);
             sender
