@@ -164,7 +164,6 @@ impl Operator {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn an_added_node_makes_back_ups_like_the_others() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     operator.begin_backups(1).await?;
@@ -177,7 +176,6 @@ async fn an_added_node_makes_back_ups_like_the_others() -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_store_whose_members_make_no_back_ups_is_a_problem() -> Result<()> {
     let mut operator = Operator::with_store(0).await?;
     operator.achieve(0, "node drain a0 --wait").await?;

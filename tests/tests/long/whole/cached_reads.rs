@@ -181,7 +181,6 @@ async fn start(engine: &'static str, directory: &tempfile::TempDir) -> Result<Cl
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn reads_from_a_watch_cache_pass_forwarding_and_moves() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = start("paxos", &directory).await?;
@@ -201,7 +200,6 @@ async fn reads_from_a_watch_cache_pass_forwarding_and_moves() -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn reads_from_a_watch_cache_pass_a_sick_node() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = start("raft", &directory).await?;

@@ -106,7 +106,6 @@ impl Operator {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn each_chore_does_what_it_says() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     operator.host_guest(1).await?;

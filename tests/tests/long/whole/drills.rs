@@ -314,13 +314,12 @@ impl Operator {
 /// Runs one drill on each engine, beside stores with credentials.
 pub(crate) async fn run_alone(drill: Drill) -> Result<()> {
     crate::whole::choose_mutant()?;
-    let mut operator = Operator::start(testbed::seed()).await?;
-    for (at, engine) in [(1, "raft"), (1, "paxos"), (0, *operator.random.pick(&["raft", "paxos"]))]
-    {
-        // Only the larger cluster has a node that always forwards.
-        if at == 0 && !matches!(drill, Drill::RollingRestart | Drill::StallConnections) {
-            break;
-        }
+    // Only the larger cluster has a node that always forwards.
+    let forwards = matches!(drill, Drill::RollingRestart | Drill::StallConnections);
+    let mut operator = Operator::with_clusters(if forwards { &[0, 1] } else { &[1] }).await?;
+    let mut turns = vec![(1, "raft"), (1, "paxos"), (0, *operator.random.pick(&["raft", "paxos"]))];
+    turns.retain(|(at, _)| operator.running.contains(at));
+    for (at, engine) in turns {
         operator.create(at, true).await?;
         operator.drill(at, drill, engine).await?;
         operator.check_cluster(at).await?;
@@ -329,7 +328,6 @@ pub(crate) async fn run_alone(drill: Drill) -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn no_member_goes_back_after_a_restart_of_all() -> Result<()> {
     run_alone(Drill::RestartAll).await
 }
@@ -340,49 +338,41 @@ async fn a_rolling_restart_causes_no_error() -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_that_returns_far_behind_delays_the_rollout() -> Result<()> {
     run_alone(Drill::ReturnFarBehind).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn slow_disks_cause_no_error() -> Result<()> {
     run_alone(Drill::SlowDisks).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn slow_machines_cause_no_error() -> Result<()> {
     run_alone(Drill::SlowMachines).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn elections_end_although_each_sync_takes_longer() -> Result<()> {
     run_alone(Drill::SlowElections).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn forgotten_connections_are_replaced() -> Result<()> {
     run_alone(Drill::ForgetConnections).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn stalled_connections_are_replaced() -> Result<()> {
     run_alone(Drill::StallConnections).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn clients_are_served_while_a_node_is_down() -> Result<()> {
     run_alone(Drill::LoseNode).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn streams_and_weak_reads_outlive_the_quorum() -> Result<()> {
     run_alone(Drill::LoseQuorum).await
 }

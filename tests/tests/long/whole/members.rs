@@ -292,7 +292,6 @@ impl Operator {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_cluster_outlives_its_founders_and_is_rebuilt_from_its_folder() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     let founder = operator.clusters[1].machine_dir(0);
@@ -327,7 +326,6 @@ async fn a_forced_new_cluster_gets_new_nodes() -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn credentials_that_are_about_to_lose_their_last_address_are_a_problem() -> Result<()> {
     let mut operator = Operator::with_store(1).await?;
     operator.add_node(1).await?;

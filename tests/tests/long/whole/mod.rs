@@ -95,7 +95,6 @@ fn run(seed: u64, rounds: u32) -> Result<()> {
     let command = format!("cargo xtask sim --whole --seeds {seed} --rounds {rounds}");
     Run { seed, limit: Duration::from_secs(600) * (rounds + 2), command }.execute(async move || {
         let mut operator = Operator::start(seed).await?;
-        operator.end_unneeded_cluster();
         operator.choose_protection().await?;
         let at_start = operator.resources().await?;
         for _ in 0..rounds {
@@ -145,9 +144,8 @@ fn have_equal_traces(first: u64, second: u64) -> Result<bool> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn homes_and_viewers_survive_a_rewind_and_the_loss_of_the_cluster() -> Result<()> {
-    let mut operator = Operator::start(testbed::seed()).await?;
+    let mut operator = Operator::with_clusters(&[1]).await?;
     operator.change_home(1).await?;
     let home = operator.stores[0].home.context("the store has no home")?;
     let (id, archive) = (operator.stores[home].id, operator.clusters[1].archive());
@@ -161,7 +159,6 @@ async fn homes_and_viewers_survive_a_rewind_and_the_loss_of_the_cluster() -> Res
 }
 
 #[test]
-#[ignore = "long: a long virtual time"]
 fn some_seeds_pass_with_different_traces() -> Result<()> {
     ensure!(!have_equal_traces(1, 2)?);
     Ok(())

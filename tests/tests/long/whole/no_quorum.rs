@@ -125,7 +125,6 @@ async fn a_wait_for_a_lock_outlives_the_quorum_and_a_cancelled_one_leaves_no_key
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_forwarded_wait_outlives_its_replica_and_the_quorum() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (mut cluster, [client, _]) = start(4, "paxos", &directory).await?;
@@ -238,7 +237,6 @@ async fn put_in_part(client: &GoClient) -> Result<i64> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_weak_read_has_a_write_that_another_replica_has_answered() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (cluster, clients) = start(3, "raft", &directory).await?;
@@ -308,7 +306,6 @@ async fn a_member_with_a_bad_link_serves_the_clients_that_have_no_other() -> Res
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_watch_that_requires_a_leader_ends_only_without_one() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (cluster, clients) = start(3, "paxos", &directory).await?;

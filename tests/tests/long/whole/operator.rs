@@ -1,6 +1,14 @@
 //! Runs the rounds, and the commands within them.
 
-use std::{collections::BTreeMap, env, fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    env,
+    fmt::Debug,
+    ops::{Index, IndexMut},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use conclave_client::Client;
@@ -21,7 +29,7 @@ use crate::whole::{
 
 pub(crate) struct Operator {
     pub(crate) random: Rng,
-    pub(crate) clusters: [Cluster; 2],
+    pub(crate) clusters: Clusters,
     /// The indexes of the clusters that run.
     pub(crate) running: Vec<usize>,
     /// All stores that have ever existed.
@@ -42,6 +50,23 @@ pub(crate) struct Operator {
     directory: TempDir,
 }
 
+/// The clusters of a run. The cluster 0 has four nodes, and the cluster 1 has three.
+pub(crate) struct Clusters([Option<Cluster>; 2]);
+
+impl Index<usize> for Clusters {
+    type Output = Cluster;
+
+    fn index(&self, at: usize) -> &Cluster {
+        self.0[at].as_ref().expect("the run has founded this cluster")
+    }
+}
+
+impl IndexMut<usize> for Clusters {
+    fn index_mut(&mut self, at: usize) -> &mut Cluster {
+        self.0[at].as_mut().expect("the run has founded this cluster")
+    }
+}
+
 /// Between a quarter and a half of the choices. Each appears as often as its weight says.
 fn subset<T: Copy + Debug>(random: &mut Rng, all: &[(T, usize)]) -> Vec<T> {
     let mut chosen = all.to_vec();
@@ -57,15 +82,30 @@ fn subset<T: Copy + Debug>(random: &mut Rng, all: &[(T, usize)]) -> Vec<T> {
 }
 
 impl Operator {
+    /// Starts a random run. It has a second cluster only if one of its actions needs two. With one
+    /// cluster, a run takes less time, and the cluster gets a longer sequence of actions.
     pub(crate) async fn start(seed: u64) -> Result<Self> {
-        let (mut random, directory) = (Rng::new(seed), tempfile::tempdir()?);
-        let mut start = |name, size| {
-            let (engine, interval) = (random.pick(&["raft", "paxos"]), random.pick(&[2, 10, 30]));
-            Cluster::start(name, size, engine, *interval * SECOND, directory.path())
-        };
-        // In the larger cluster, one node forwards the calls of each store.
-        let clusters = tokio::try_join!(start('a', 4), start('b', 3))?.into();
-        let (stores, fault, doomed, done) = Default::default();
+        let needs_two =
+            |action: &Action| matches!(action, Action::FollowOrPromote | Action::MakeMistake);
+        Self::found(seed, |random, actions| {
+            if actions.iter().any(needs_two) { vec![0, 1] } else { vec![1 - random.index(2)] }
+        })
+        .await
+    }
+
+    /// Starts a run for a fixed story, with the clusters that have these indexes.
+    pub(crate) async fn with_clusters(running: &[usize]) -> Result<Self> {
+        Self::found(testbed::seed(), |_, _| running.to_vec()).await
+    }
+
+    /// Draws the actions and the faults of a run, and founds the clusters that `choose` returns.
+    async fn found(
+        seed: u64,
+        choose: impl FnOnce(&mut Rng, &[Action]) -> Vec<usize>,
+    ) -> Result<Self> {
+        let mut random = Rng::new(seed);
+        let settings =
+            [(); 2].map(|()| (*random.pick(&["raft", "paxos"]), *random.pick(&[2, 10, 30])));
         let mut actions = subset(&mut random, actions::WEIGHTS);
         // Several actions need a second store.
         actions.extend([Action::Create; 2]);
@@ -73,30 +113,31 @@ impl Operator {
         actions.push(Action::LoseDisks);
         let faults = subset(&mut random, faults::WEIGHTS);
         tracing::info!("actions: {actions:?}, faults: {faults:?}");
+        let running = choose(&mut random, &actions);
+
+        let directory = tempfile::tempdir()?;
+        let start = async |at: usize, name, size| {
+            if !running.contains(&at) {
+                return Ok(None);
+            }
+            let (engine, interval) = settings[at];
+            Cluster::start(name, size, engine, interval * SECOND, directory.path()).await.map(Some)
+        };
+        // In the larger cluster, one node forwards the calls of each store.
+        let clusters = Clusters(tokio::try_join!(start(0, 'a', 4), start(1, 'b', 3))?.into());
         Ok(Self {
             random,
             clusters,
-            running: vec![0, 1],
-            stores,
-            fault,
-            doomed,
+            running,
+            stores: Vec::new(),
+            fault: None,
+            doomed: None,
             sickness: None,
-            done,
+            done: BTreeMap::new(),
             actions,
             faults,
             directory,
         })
-    }
-
-    /// Ends one cluster, unless an action of this run needs two. The run then takes less time, and
-    /// the other cluster gets a longer sequence of actions.
-    pub(crate) fn end_unneeded_cluster(&mut self) {
-        let needs_two =
-            |action: &Action| matches!(action, Action::FollowOrPromote | Action::MakeMistake);
-        if !self.actions.iter().any(needs_two) {
-            let unneeded = self.running.remove(self.random.index(2));
-            self.clusters[unneeded].nodes.iter().for_each(Process::kill);
-        }
     }
 
     /// Lets some runs have recipients or back-ups from their start.
@@ -217,9 +258,7 @@ impl Operator {
 
     /// Starts a run for a fixed story, with one cluster and one protected store.
     pub(crate) async fn with_store(at: usize) -> Result<Self> {
-        let mut operator = Self::start(testbed::seed()).await?;
-        operator.clusters[1 - at].nodes.iter().for_each(Process::kill);
-        operator.running = vec![at];
+        let mut operator = Self::with_clusters(&[at]).await?;
         operator.create(at, true).await?;
         Ok(operator)
     }

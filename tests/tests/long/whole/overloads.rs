@@ -154,19 +154,16 @@ fn check_throughput(written: u32, possible_per_second: u32) -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn an_overload_ends_with_its_cause() -> Result<()> {
     run_alone(Drill::Overload(Overload::Flood)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_fast_node_does_not_outrun_the_quorum() -> Result<()> {
     run_alone(Drill::Overload(Overload::FloodAtFastNode)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn neighbours_are_served_beside_a_bulk_load() -> Result<()> {
     run_alone(Drill::Overload(Overload::BulkLoad)).await
 }
@@ -243,7 +240,7 @@ async fn renew(client: &GoClient, id: i64) -> Option<bool> {
 /// Each node in turn applies nothing, so one of them is the leader.
 #[testbed::test]
 async fn a_leader_that_cannot_apply_renews_only_the_leases_that_certainly_exist() -> Result<()> {
-    let operator = Operator::start(testbed::seed()).await?;
+    let operator = Operator::with_clusters(&[1]).await?;
     let cluster = &operator.clusters[1];
     for engine in ["raft", "paxos"] {
         cluster.repeat(&format!("store create {engine} --engine={engine}")).await;

@@ -164,7 +164,6 @@ async fn drain_each(cluster: &Cluster) -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn drains_end_no_watch_and_no_lease() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (cluster, [client, _]) = start(4, "raft", &directory).await?;
@@ -188,14 +187,12 @@ async fn drain_on_slow_disks(engine: &'static str) -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_drain_on_slow_disks_causes_no_error_with_raft() -> Result<()> {
     drain_on_slow_disks("raft").await
 }
 
 /// Each change of the membership needs an election here.
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_drain_on_slow_disks_causes_no_error_with_paxos() -> Result<()> {
     drain_on_slow_disks("paxos").await
 }

@@ -183,14 +183,15 @@ impl Operator {
 }
 
 async fn run(recovery: Recovery) -> Result<()> {
-    let mut operator = Operator::start(testbed::seed()).await?;
+    // A missing key is also tried in a restore into another cluster.
+    let running: &[usize] = if recovery == Recovery::MissingKey { &[0, 1] } else { &[1] };
+    let mut operator = Operator::with_clusters(running).await?;
     operator.clusters[1].uses_password = recovery == Recovery::Advice;
     operator.recover(1, recovery).await?;
     operator.check_cluster(1).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_repeated_rewind_repairs_repeated_damage() -> Result<()> {
     run(Recovery::RepeatedDamage).await
 }
@@ -201,13 +202,11 @@ async fn a_dry_run_notices_a_missing_key() -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_moving_store_keeps_its_settings_and_its_source() -> Result<()> {
     run(Recovery::Move).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn remedies_run_as_they_are_printed() -> Result<()> {
     run(Recovery::Advice).await
 }

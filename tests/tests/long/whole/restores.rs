@@ -334,7 +334,6 @@ impl Operator {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_rewind_never_takes_a_store_that_was_already_replaced() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start('c', 3, "raft", 2 * SECOND, directory.path()).await?;

@@ -235,7 +235,6 @@ impl Operator {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn each_action_for_room_does_what_it_says() -> Result<()> {
     let mut operator = Operator::with_store(0).await?;
     operator.grow_tenant(0).await?;
@@ -245,7 +244,6 @@ async fn each_action_for_room_does_what_it_says() -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn large_stores_spread_unless_the_moves_are_stopped_and_then_rest() -> Result<()> {
     let operator = Operator::with_six_nodes().await?;
     let cluster = &operator.clusters[0];
@@ -286,7 +284,6 @@ async fn large_stores_spread_unless_the_moves_are_stopped_and_then_rest() -> Res
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_pool_survives_a_drain_a_rewind_and_the_loss_of_the_cluster() -> Result<()> {
     let mut operator = Operator::with_six_nodes().await?;
     let cluster = &operator.clusters[0];
@@ -337,7 +334,6 @@ async fn a_pool_survives_a_drain_a_rewind_and_the_loss_of_the_cluster() -> Resul
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_drain_stops_before_it_fills_a_disk_and_status_has_warned() -> Result<()> {
     let operator = Operator::with_store(0).await?;
     let cluster = &operator.clusters[0];

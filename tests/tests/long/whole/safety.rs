@@ -76,7 +76,6 @@ async fn has_fruit(cluster: &Cluster) -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn drains_leave_each_store_three_replicas() -> Result<()> {
     let (_directory, mut cluster) = shop(3).await?;
     cluster.must("node drain c0").await?;
@@ -142,7 +141,6 @@ async fn a_deleted_store_without_a_quorum_does_not_return() -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_healthy_member_stays_while_another_one_is_sick() -> Result<()> {
     let (_directory, cluster) = shop(4).await?;
     let healthy = id_of(&cluster, 0).await?;

@@ -292,107 +292,89 @@ async fn check_node(
 /// Runs the drill on a cluster that has stores of both engines.
 async fn run_alone(at: usize, drill: Drill) -> Result<()> {
     crate::whole::choose_mutant()?;
-    let mut operator = Operator::start(testbed::seed()).await?;
-    operator.clusters[1 - at].nodes.iter().for_each(Process::kill);
-    operator.create(at, true).await?;
+    let mut operator = Operator::with_store(at).await?;
     let engine = if operator.clusters[at].engine == "raft" { "paxos" } else { "raft" };
     operator.drill(at, drill, engine).await?;
     operator.check_cluster(at).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_log_that_hangs_is_invisible() -> Result<()> {
     run_alone(0, Drill::Sick(LogHangs)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_slow_log_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(SlowLog)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_checkpoint_that_hangs_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(StateHangs)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn an_apply_thread_that_hangs_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(ApplyHangs)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_watch_thread_that_hangs_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(WatchesHang)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_full_disk_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(DiskFull)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_without_peers_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(CutOff)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_that_nobody_hears_is_invisible() -> Result<()> {
     run_alone(0, Drill::Sick(Mute)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_cut_link_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(LinkCut)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_that_is_too_slow_for_a_load_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(TooSlowForLoad)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_without_cpu_time_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(Starved)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_that_loses_packets_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(LosesPackets)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_that_loses_large_packets_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(LosesLargePackets)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_whose_links_flap_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(Flaps)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_node_that_reads_slowly_is_invisible() -> Result<()> {
     run_alone(1, Drill::Sick(SlowReads)).await
 }
 
 /// The drain begins either after the verdict, or so early that replicas set out for the sick node.
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_drain_does_not_wait_for_a_sick_node() -> Result<()> {
     for (sickness, head_start) in [(LogHangs, 10), (LogHangs, 0), (ApplyHangs, 0), (CutOff, 10)] {
         let directory = tempfile::tempdir()?;
@@ -464,37 +446,31 @@ async fn a_disk_that_hangs_is_noticed_without_any_write() -> Result<()> {
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn two_sicknesses_of_one_node_are_invisible() -> Result<()> {
     run_alone(0, Drill::SickTwice).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_full_disk_does_not_hide_that_links_flap() -> Result<()> {
     run_alone(0, Drill::SickWith(DiskFull, Flaps)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn a_full_disk_does_not_hide_lost_packets() -> Result<()> {
     run_alone(0, Drill::SickWith(DiskFull, LosesPackets)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn too_little_cpu_time_does_not_hide_that_links_flap() -> Result<()> {
     run_alone(0, Drill::SickWith(Starved, Flaps)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn too_little_cpu_time_does_not_hide_lost_packets() -> Result<()> {
     run_alone(0, Drill::SickWith(Starved, LosesPackets)).await
 }
 
 #[testbed::test]
-#[ignore = "long: a long virtual time"]
 async fn two_sick_nodes_of_five_are_invisible_with_only_default() -> Result<()> {
     crate::whole::choose_mutant()?;
     for engine in ["raft", "paxos"] {
