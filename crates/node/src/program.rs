@@ -77,3 +77,17 @@ fn print_error(error: &dyn std::fmt::Display) {
     let text = config::secrets::hide(&error.to_string());
     logging::print_last_words(&format!("conclave: {text}\n"));
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_names_the_features_and_the_commit() {
+        let text = version("conclave");
+        assert_eq!(text.contains("testing"), cfg!(feature = "testing"), "{text}");
+        assert_eq!(text.contains("mutants"), cfg!(feature = "mutants"), "{text}");
+        let commit = text.lines().last().unwrap().strip_prefix("Git SHA: ");
+        assert_eq!(commit.unwrap_or_default(), env!("BUILD_COMMIT"), "{text}");
+    }
+}

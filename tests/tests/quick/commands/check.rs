@@ -6,7 +6,7 @@ use crate::commands::cluster::{Cluster, conclave};
 
 #[testbed::test]
 async fn a_machine_is_measured_against_the_members_of_its_cluster() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
+    let mut cluster = Cluster::advertised(3, |_| {}).await;
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
     let line = format!("check {} --json --endpoints {}", data.display(), cluster.endpoint(0));

@@ -32,6 +32,7 @@ async fn fill(flags: &str, key: impl Fn(u32) -> String) {
 }
 
 #[testbed::test]
+#[ignore = "long: a long virtual time"]
 async fn a_tenant_frees_its_full_store_also_twice_and_beside_a_sick_member() {
     let (made, nodes) = Made::finished().await;
     works(&made.init("viewer ann")).await;

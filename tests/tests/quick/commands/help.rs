@@ -104,7 +104,7 @@ async fn with_json_each_error_is_json() {
 
 #[testbed::test]
 async fn the_completion_knows_stores_and_nodes_and_gives_up_silently() {
-    let cluster = Cluster::start(2, |_| {}).await;
+    let cluster = Cluster::advertised(2, |_| {}).await;
     let at = cluster.endpoint(0);
     for line in ["store create shop", "store create gone", "store delete gone"] {
         works(&format!("{line} --endpoints={at}")).await;

@@ -6,7 +6,7 @@ use crate::commands::init::{fails, works};
 #[testbed::test]
 async fn a_host_name_that_begins_with_the_name_of_a_store_never_reaches_default() {
     const REFUSAL: &str = "begins with the name of the store";
-    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster = Cluster::advertised(1, |_| {}).await;
     let at = |host: &str, line: &str| {
         format!("{line} --endpoints={}", cluster.endpoint(0).replace("127.0.0.1", host))
     };
@@ -36,7 +36,7 @@ async fn a_host_name_that_begins_with_the_name_of_a_store_never_reaches_default(
 
 #[testbed::test]
 async fn the_clients_of_a_former_domain_do_not_reach_default() {
-    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster = Cluster::advertised(1, |_| {}).await;
     let line = |words: &str| format!("{words} --endpoints={}", cluster.endpoint(0));
     for words in
         ["domain typo.localhost", "domain old.localhost", "create a", "delete a", "purge a"]

@@ -73,7 +73,7 @@ async fn an_empty_file_of_settings_starts_no_node() {
 
 #[testbed::test]
 async fn all_settings_of_a_store_accept_the_same_forms() {
-    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster = Cluster::advertised(1, |_| {}).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("stores.yaml");
     let at = format!("--endpoints={}", cluster.endpoint(0));

@@ -10,7 +10,7 @@ const TOO_FEW: &str = "1 of the replicas on n0 stay, because too few nodes remai
 
 #[testbed::test]
 async fn nodes_are_listed_changed_and_drained() {
-    let cluster = Cluster::start(2, |_| {}).await;
+    let cluster = Cluster::advertised(2, |_| {}).await;
     let run =
         async |line: &str| conclave(&format!("{line} --endpoints {}", cluster.endpoint(0))).await;
     for (line, code, hint) in [

@@ -51,6 +51,7 @@ async fn rotate(made: &Made, step: &str) {
 }
 
 #[testbed::test]
+#[ignore = "long: a long virtual time"]
 async fn a_copy_from_before_a_step_of_a_rotation_writes_nothing() {
     let (made, nodes) = Made::finished().await;
     let mut copies = Vec::new();
@@ -73,6 +74,7 @@ async fn a_copy_from_before_a_step_of_a_rotation_writes_nothing() {
 }
 
 #[testbed::test]
+#[ignore = "long: a long virtual time"]
 async fn a_copy_that_lacks_a_member_or_a_revocation_writes_nothing() {
     let (made, _nodes) = Made::finished().await;
     let old = copy(&made, "without-n4");
@@ -147,6 +149,7 @@ async fn the_end_of_a_rotation_of_credentials_spares_their_connected_clients() {
 }
 
 #[testbed::test]
+#[ignore = "long: a long virtual time"]
 async fn a_revoked_key_counts_as_people_write_it() {
     let (made, nodes) = Made::finished().await;
     works(&made.init("viewer ann")).await;

@@ -11,7 +11,7 @@ use crate::commands::cluster::{Cluster, conclave};
 
 #[testbed::test]
 async fn five_members_shrink_to_one_and_keep_all_stores() {
-    let cluster = Cluster::start(5, |_| {}).await;
+    let cluster = Cluster::advertised(5, |_| {}).await;
     let run =
         async |line: &str| conclave(&format!("{line} --endpoints={}", cluster.endpoint(0))).await;
     let stores = [("a", "default"), ("b", "3"), ("c", "5"), ("d", "1"), ("gone", "default")];

@@ -10,7 +10,7 @@ use crate::commands::store::shown;
 
 #[testbed::test]
 async fn the_list_names_the_members_that_do_not_answer() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
+    let mut cluster = Cluster::advertised(3, |_| {}).await;
     let endpoint = cluster.endpoint(0);
     let run = async |line: &str| conclave(&format!("{line} --endpoints {endpoint}")).await;
     let outcome = run("txn").await;
@@ -29,7 +29,7 @@ async fn the_list_names_the_members_that_do_not_answer() {
 /// so the other store cannot learn the outcome.
 #[testbed::test]
 async fn a_prepared_part_is_in_the_list_and_in_the_metrics() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
+    let mut cluster = Cluster::advertised(3, |_| {}).await;
     let endpoint = cluster.endpoint(0);
     let create = format!("store create decider --replicas 1 --json --endpoints {endpoint}");
     let created = shown(&conclave(&create).await);

@@ -37,7 +37,7 @@ async fn start(members: usize) -> Cluster {
 
 impl Cluster {
     /// Returns this member's value for the key `changed`.
-    async fn value(&self, member: usize) -> Bytes {
+    async fn changed_value(&self, member: usize) -> Bytes {
         let key = "changed".into();
         let range = RangeRequest { key, serializable: true, ..RangeRequest::default() };
         let found = KvClient::new(self.channel(member)).range(range).await.unwrap().into_inner();
@@ -140,7 +140,7 @@ async fn check_rebuilding(leads: bool) {
     config.initial_cluster.retain(|name, _| *name == config.name);
     cluster.nodes[2] = Some(Node::start(config).await.unwrap());
     timeout(PATIENCE, cluster.node(2).ready()).await.expect("the member is ready");
-    assert_eq!(cluster.value(2).await, "right");
+    assert_eq!(cluster.changed_value(2).await, "right");
     eventually(async || cluster.alarms(0).await.is_empty()).await;
     cluster.shutdown().await;
 }
@@ -178,7 +178,7 @@ async fn a_member_that_always_has_the_flag_rejoin_keeps_its_data() {
     std::fs::remove_dir_all(&config.data_dir).unwrap();
     cluster.nodes[2] = Some(Node::start(config).await.unwrap());
     timeout(PATIENCE, cluster.node(2).ready()).await.expect("the member is ready");
-    assert_eq!(cluster.value(2).await, "right");
+    assert_eq!(cluster.changed_value(2).await, "right");
     cluster.shutdown().await;
 }
 
@@ -194,7 +194,7 @@ async fn wrong_data_is_better_than_none_if_the_other_members_are_lost() {
         let config = Config { force_new_cluster, ..cluster.configs[2].clone() };
         cluster.nodes[2] = Some(Node::start(config).await.unwrap());
         cluster.put(2, "later", "").await;
-        assert_eq!(cluster.value(2).await, "wrong");
+        assert_eq!(cluster.changed_value(2).await, "wrong");
         eventually(async || cluster.alarms(2).await.is_empty()).await;
         cluster.stop(2).await;
     }
@@ -244,7 +244,7 @@ async fn two_members_that_differ_raise_an_alarm_and_continue() {
         let halted = timeout(Duration::from_millis(500), cluster.node(member).halted()).await;
         assert!(halted.is_err(), "{halted:?}");
     }
-    assert_eq!(cluster.value(0).await, "right");
-    assert_eq!(cluster.value(1).await, "wrong");
+    assert_eq!(cluster.changed_value(0).await, "right");
+    assert_eq!(cluster.changed_value(1).await, "wrong");
     cluster.shutdown().await;
 }

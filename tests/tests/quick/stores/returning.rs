@@ -67,6 +67,7 @@ impl Cluster {
 }
 
 #[testbed::test]
+#[ignore = "long: a long virtual time"]
 async fn after_a_clean_stop_a_lone_member_shows_all_that_it_had() {
     for engine in Engine::ALL {
         let mut cluster = Cluster::with_tails(engine).await;
@@ -137,6 +138,7 @@ async fn a_member_that_has_missed_the_closing_of_default_does_not_serve_it() {
 }
 
 #[testbed::test]
+#[ignore = "long: a long virtual time"]
 async fn after_a_crash_a_lone_member_serves_only_calls_that_accept_an_old_state() {
     for engine in Engine::ALL {
         let mut cluster = Cluster::with_tails(engine).await;

@@ -7,7 +7,7 @@ use crate::commands::cluster::{Cluster, conclave};
 
 #[testbed::test]
 async fn a_command_skips_addresses_that_refuse_connections_or_never_answer() {
-    let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
+    let (from, to) = (Cluster::advertised(1, |_| {}).await, Cluster::advertised(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     source.put("key", "value").await.unwrap();
     // The operating system accepts connections to these sockets, but no process answers.

@@ -57,7 +57,7 @@ pub(super) async fn end_many(client: &Client, lease: LeaseId) {
 #[testbed::test]
 #[ignore = "long: heavy load"]
 async fn a_target_follows_whole_transactions_until_the_clients_move() {
-    let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(3, |_| {}).await);
+    let (from, to) = (Cluster::advertised(1, |_| {}).await, Cluster::advertised(3, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     // A client renews this lease at the source. The import must renew the copy at the target.
     let short = source.lease(Duration::from_secs(4)).await.unwrap();
@@ -94,7 +94,7 @@ async fn a_target_follows_whole_transactions_until_the_clients_move() {
 
 #[testbed::test]
 async fn a_killed_import_continues() {
-    let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
+    let (from, to) = (Cluster::advertised(1, |_| {}).await, Cluster::advertised(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     for at in 0..200 {
         source.put(format!("key/{at}"), "1").await.unwrap();
@@ -139,7 +139,7 @@ async fn a_killed_import_continues() {
 
 #[testbed::test]
 async fn a_lease_that_expires_during_a_large_transaction_loses_no_keys() {
-    let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
+    let (from, to) = (Cluster::advertised(1, |_| {}).await, Cluster::advertised(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     source.put("leased", "1").await.unwrap();
     let mut running = Running::start(&from, &to, "--follow");
@@ -163,7 +163,7 @@ async fn a_lease_that_expires_during_a_large_transaction_loses_no_keys() {
 
 #[testbed::test]
 async fn of_two_imports_only_one_continues() {
-    let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
+    let (from, to) = (Cluster::advertised(1, |_| {}).await, Cluster::advertised(1, |_| {}).await);
     let source = client(&from);
     let is_done = Arc::new(AtomicBool::new(false));
     let working = tokio::spawn(work(source.clone(), is_done.clone()));
@@ -186,14 +186,14 @@ async fn another_source_with_the_same_id_does_not_continue_an_import() {
     // The id of a cluster depends only on its founders. So all clusters with default addresses have
     // the same id.
     let start = || {
-        Cluster::start(1, |config| {
+        Cluster::advertised(1, |config| {
             let address = vec![Url::new("127.0.0.1", 1)];
             config.initial_cluster = [(config.name.clone(), address.clone())].into_iter().collect();
             config.initial_advertise_peer_urls = address;
         })
     };
     let (from, other) = (start().await, start().await);
-    let to = Cluster::start(1, |_| {}).await;
+    let to = Cluster::advertised(1, |_| {}).await;
     let (source, target) = (client(&other), client(&to));
     client(&from).put("key", "1").await.unwrap();
     let mut running = Running::start(&from, &to, "--follow");
@@ -217,7 +217,7 @@ async fn another_source_with_the_same_id_does_not_continue_an_import() {
 #[testbed::test]
 #[ignore = "long: heavy load"]
 async fn compactions_of_the_source_lose_nothing() {
-    let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
+    let (from, to) = (Cluster::advertised(1, |_| {}).await, Cluster::advertised(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     for at in 0..1000 {
         source.put(format!("key/{at}"), vec![b'v'; 20_000]).await.unwrap();
@@ -262,7 +262,8 @@ async fn compactions_of_the_source_lose_nothing() {
 
 #[testbed::test]
 async fn without_the_source_an_import_is_not_complete() {
-    let (mut from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
+    let (mut from, to) =
+        (Cluster::advertised(1, |_| {}).await, Cluster::advertised(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     let lease = source.lease(Duration::from_secs(3)).await.unwrap();
     source.write(Put::new("leased", "1").with_lease(lease.id())).await.unwrap();

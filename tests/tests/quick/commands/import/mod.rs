@@ -16,7 +16,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 #[testbed::test]
 async fn a_copy_has_all_keys_and_leases_and_needs_consent_for_other_data() {
-    let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
+    let (from, to) = (Cluster::advertised(1, |_| {}).await, Cluster::advertised(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     source.grant(LeaseId(7), HOUR).await.unwrap();
     source.grant(LeaseId(8), 2 * HOUR).await.unwrap();
@@ -57,7 +57,7 @@ async fn a_copy_has_all_keys_and_leases_and_needs_consent_for_other_data() {
 
 #[testbed::test]
 async fn a_prefix_limits_the_copy() {
-    let (from, to) = (Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await);
+    let (from, to) = (Cluster::advertised(1, |_| {}).await, Cluster::advertised(1, |_| {}).await);
     let (source, target) = (client(&from), client(&to));
     target.put("own", "1").await.unwrap();
     for key in ["a", "b/1", "b/2", "c"] {
@@ -87,7 +87,7 @@ async fn a_prefix_limits_the_copy() {
 
 #[testbed::test]
 async fn wrong_addresses_are_named_by_their_flags() {
-    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster = Cluster::advertised(1, |_| {}).await;
     let here = cluster.endpoint(0);
     // This listener accepts connections but never answers.
     let listener = testbed::listen(0);

@@ -21,7 +21,7 @@ async fn restored(from: &Cluster) -> Cluster {
     let file = directory.path().join("snapshot.db");
     let line = format!("snapshot save --endpoints {} {}", from.endpoint(0), file.display());
     assert_eq!(conclave(&line).await.code, 0);
-    Cluster::start(1, |config| {
+    Cluster::advertised(1, |config| {
         let options = Options { hash_check: HashCheck::Required, revision_bump: 0 };
         restore(config, &file, options).unwrap();
     })
@@ -31,7 +31,7 @@ async fn restored(from: &Cluster) -> Cluster {
 #[testbed::test]
 #[ignore = "long: heavy load"]
 async fn a_restored_target_keeps_the_revisions_of_the_source() {
-    let from = Cluster::start(1, |_| {}).await;
+    let from = Cluster::advertised(1, |_| {}).await;
     let source = client(&from);
     change(&source, LeaseId(5)).await;
     source.grant(LeaseId(6), HOUR).await.unwrap();
@@ -61,7 +61,7 @@ async fn a_restored_target_keeps_the_revisions_of_the_source() {
 async fn a_restored_target_gets_lower_revisions_only_with_consent() {
     // Without a lasting key, the end of the lease leaves the target empty.
     for has_lasting_key in [true, false] {
-        let from = Cluster::start(1, |_| {}).await;
+        let from = Cluster::advertised(1, |_| {}).await;
         let source = client(&from);
         source.grant(LeaseId(6), HOUR).await.unwrap();
         source.write(Put::new("leased", "1").with_lease(LeaseId(6))).await.unwrap();

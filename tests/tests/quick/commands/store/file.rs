@@ -84,7 +84,7 @@ async fn an_export_with_every_setting_changes_nothing_and_each_later_change_is_d
 
 #[testbed::test]
 async fn one_file_moves_a_store_and_its_node_to_other_pools() {
-    let cluster = Cluster::start(2, |_| {}).await;
+    let cluster = Cluster::advertised(2, |_| {}).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("stores.yaml");
     let line = |words: &str, nodes: &str, pool: &str| {
