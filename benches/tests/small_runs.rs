@@ -31,7 +31,6 @@ fn rows<'a>(text: &'a str, start: &str) -> Vec<Vec<&'a str>> {
 }
 
 #[test]
-#[ignore = "long: runs a benchmark"]
 fn tenants_with_tls_and_users_keep_their_objects_and_leases_when_all_nodes_restart() {
     let command = "--only fleet --kind real --tenants 2 --objects 200 --rate 20 --seconds 1 \
                    --compact-seconds 0.4 --passwords --restart --memory-mib 256 \
@@ -46,7 +45,6 @@ fn tenants_with_tls_and_users_keep_their_objects_and_leases_when_all_nodes_resta
 
 /// The benchmark itself fails if a method has no row.
 #[test]
-#[ignore = "long: runs a benchmark"]
 fn each_method_of_the_api_is_timed() {
     let text = run(&["--only=calls", "--share=0.003", "--node-flag=--bcrypt-cost=4"]);
     let setups = rows(&text, "| conclave | KV/Range | one key |").into_iter().map(|row| row[3]);
@@ -54,7 +52,6 @@ fn each_method_of_the_api_is_timed() {
 }
 
 #[test]
-#[ignore = "long: runs a benchmark"]
 fn the_commands_are_timed_with_few_and_with_more_stores() {
     let text = run(&["--only=commands", "--stores=10"]);
     assert_eq!(rows(&text, "| `node drain --wait` |").len(), 1, "{text}");
@@ -93,7 +90,6 @@ fn a_store_is_filled_compacted_restarted_moved_saved_and_rewound_beside_a_tenant
 }
 
 #[test]
-#[ignore = "long: runs a benchmark"]
 fn the_failover_is_measured_for_both_failures_with_one_and_with_many_stores() {
     let text = run(&["--only", "failover", "--stores", "5", "--rounds", "1", "--seconds", "0"]);
     assert_eq!(rows(&text, "| conclave | 1 |").len(), 2, "{text}");
@@ -101,7 +97,6 @@ fn the_failover_is_measured_for_both_failures_with_one_and_with_many_stores() {
 }
 
 #[test]
-#[ignore = "long: runs a benchmark"]
 fn clients_of_the_go_library_are_measured_beside_a_sick_node() {
     if xtask::workspace::on_path("go").is_none() {
         return xtask::skipped::record("the benchmark with a sick node needs Go");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use xtask::{command, workspace};
+use xtask::{command, skipped, workspace};
 
 use crate::cluster::LIMIT;
 use crate::etcd_recipes;
@@ -72,7 +72,7 @@ pub(crate) fn with_protoc(subcommand: &str, folder: &str) -> Result<Command> {
 /// Runs `benches/peers/stores`, which uses etcd's client for Go in several stores.
 fn go_stores(endpoints: &[String]) -> Result<()> {
     if workspace::on_path("go").is_none() {
-        println!("scenario etcd-go-stores left out: no Go on the PATH");
+        skipped::record("the scenario etcd-go-stores needs Go on the PATH");
         return Ok(());
     }
     let mut run = Command::new("go");
@@ -108,7 +108,7 @@ fn etcdctl(endpoints: &[String]) -> Result<()> {
     let program = match workspace::peer("etcdctl") {
         Ok(program) => program,
         Err(reason) => {
-            println!("scenario etcdctl left out: {reason:#}");
+            skipped::record(&format!("the scenario etcdctl: {reason:#}"));
             return Ok(());
         }
     };
@@ -189,7 +189,7 @@ fn python_etcd3(endpoints: &[String]) -> Result<()> {
     let environment = workspace::target().join("python-etcd3");
     let python = environment.join("bin").join("python");
     if let Err(reason) = python_environment(&environment, &python) {
-        println!("scenario python-etcd3 left out: {reason:#}");
+        skipped::record(&format!("the scenario python-etcd3: {reason:#}"));
         return Ok(());
     }
     let walk = workspace::root().join("tests").join("python-etcd3").join("walk.py");

@@ -1,11 +1,10 @@
 //! `cargo xtask cluster`: runs fault scenarios on whole clusters. Also runs clients from other
 //! projects.
 //!
-//! The fault scenarios are in the test target `cluster` of the package `tests`. The clients are in
-//! [`clients`](crate::clients).
+//! The fault scenarios are the long tests in the module `cluster` of the package `tests`. The
+//! clients are in [`clients`](crate::clients).
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -14,11 +13,9 @@ use xtask::server::Launch;
 use xtask::{command, workspace};
 
 use crate::clients::{CLIENTS, Client};
-use crate::stages::{self, Ended, Stage};
-use crate::test::programs;
+use crate::test::{self, SCENARIOS, Selection, Tier, Variables};
 
-/// Time limit for each client. This limit also applies to the total time of all fault scenarios on
-/// one engine.
+/// Time limit for each client, and for the tests of a proof on one engine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(25 * 60);
 /// The scenario that runs the tests of `conclave-client`. Use this scenario to test another server,
 /// such as etcd: set `CONCLAVE_BIN` to the server's program. `cargo xtask ci` runs the same tests
@@ -33,7 +30,7 @@ pub(crate) struct Args {
     /// Print the scenarios instead of running them.
     #[arg(long)]
     pub(crate) list: bool,
-    /// The consensus engine. By default, the scenarios alternate between the engines.
+    /// The consensus engine. By default, about half of the scenarios run on each engine.
     #[arg(long, value_enum)]
     pub(crate) engine: Option<Engine>,
 }
@@ -42,8 +39,9 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, node: &Path) -> Result<()> {
     let wanted = args.scenario.as_deref().unwrap_or_default();
     if wanted == CLIENT {
-        let mut test = command::cargo(["test", "--workspace", "--test", "client", "--"]);
-        test.args(["--include-ignored", "--test-threads=1"]).env("CONCLAVE_REAL_TIME", "1");
+        let mut test = command::cargo(["test", "--workspace", "--test", "quick", "--"]);
+        test.args(["--include-ignored", "--test-threads=1"]).args(tests_of_client()?);
+        test.arg("--exact").env("CONCLAVE_REAL_TIME", "1");
         return command::run_within(test.env("CONCLAVE_BIN", node), LIMIT);
     }
     let is_wanted = |client: &&Client| {
@@ -64,27 +62,14 @@ pub(crate) fn run(args: &Args, node: &Path) -> Result<()> {
         !faults.is_empty() || !clients.is_empty(),
         "no scenario's name contains `{wanted}`; see --list"
     );
-    let ended = run_faults(&faults, node, args.engine)?;
-    let walked = walk(&clients, node, args.engine);
-    let checked = stages::check(&ended);
-    walked.and(checked)
-}
-
-fn run_faults(faults: &[String], node: &Path, wanted: Option<Engine>) -> Result<Vec<Ended>> {
-    // Run only one scenario per engine at a time, because each scenario starts several nodes and
-    // measures time. The two engines can run in parallel, because together they need less than two
-    // CPU cores.
-    let mut scenarios = Engine::ALL.into_iter().filter_map(|engine| {
-        let its = faults.iter().zip(turns(wanted)).filter(|(_, turn)| *turn == engine);
-        let its: Vec<&String> = its.map(|(name, _)| name).collect();
-        let mut test = test_target();
-        test.args(["--", "--exact", "--test-threads=1", "--nocapture"]).args(&its);
-        test.env("CONCLAVE_BIN", node).env("CONCLAVE_TEST_ENGINE", engine.name());
-        test.env("CONCLAVE_TEST_EMPTY_DISK", "1");
-        let name = format!("scenarios on {}", engine.name());
-        (!its.is_empty()).then(|| Stage::new(&name, test).within(LIMIT))
-    });
-    stages::run_beside(Vec::from_iter(scenarios.next()), scenarios.collect(), 0)
+    let mut variables = Variables::from([("CONCLAVE_BIN", path::absolute(node)?.into())]);
+    variables.extend(args.engine.map(|engine| (Engine::VARIABLE, engine.name().into())));
+    let is_wanted = |name: &str| faults.iter().any(|fault| name == format!("{SCENARIOS}{fault}"));
+    let selection = Selection { tiers: &[Tier::Long], part: None, is_wanted: &is_wanted };
+    let has_passed = faults.is_empty() || test::run_selected("cluster", &selection, &variables)?;
+    walk(&clients, node, args.engine)?;
+    ensure!(has_passed, "a scenario has failed");
+    Ok(())
 }
 
 /// Runs each client against a new cluster.
@@ -108,22 +93,24 @@ fn turns(wanted: Option<Engine>) -> impl Iterator<Item = Engine> {
 /// core is optimised.
 pub(crate) fn optimised_node() -> Result<PathBuf> {
     if let Some(program) = std::env::var_os("CONCLAVE_BIN") {
-        return Ok(std::path::absolute(program)?);
+        return Ok(path::absolute(program)?);
     }
     workspace::build("--profile=optimised --bin conclave")?;
     Ok(workspace::target().join("optimised/conclave"))
 }
 
-fn test_target() -> Command {
-    command::cargo(["test", "--workspace", "--test", "cluster"])
+/// Lists the fault scenarios whose names contain `wanted`.
+fn fault_scenarios(wanted: &str) -> Result<Vec<String>> {
+    let mut scenarios = test::names(SCENARIOS, &[Tier::Long])?;
+    scenarios.retain(|name| name.contains(wanted));
+    Ok(scenarios)
 }
 
-/// Lists the fault scenarios whose names contain `wanted`. The ignored ones belong to proofs.
-fn fault_scenarios(wanted: &str) -> Result<Vec<String>> {
-    let list = |flags: &[&str]| command::output(test_target().args(["--", "--list"]).args(flags));
-    let (all, ignored) = (list(&[wanted])?, list(&["--ignored"])?);
-    let is_scenario = |name: &&str| programs::names(&ignored).all(|other| other != *name);
-    Ok(programs::names(&all).filter(is_scenario).map(str::to_owned).collect())
+/// Lists the tests of `conclave-client` against servers. A filter for `client::` would also match
+/// other modules, such as `plain_client`.
+fn tests_of_client() -> Result<Vec<String>> {
+    let names = test::names("conclave-tests/quick client::", &[Tier::Quick, Tier::Long])?;
+    Ok(names.iter().map(|name| format!("client::{name}")).collect())
 }
 
 #[cfg(test)]

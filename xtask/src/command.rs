@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -173,6 +174,25 @@ fn check(shown: &str, status: ExitStatus) -> Result<()> {
         bail!("`{shown}` failed: {status}");
     }
     Ok(())
+}
+
+/// A line for a shell that runs the command, with its folder and its environment variables.
+pub fn for_shell(command: &Command) -> String {
+    let quote = |word: &OsStr| {
+        let word = word.to_string_lossy();
+        shlex::try_quote(&word).expect("an argument has no zero byte").into_owned()
+    };
+    let mut words = Vec::new();
+    if let Some(folder) = command.get_current_dir().filter(|folder| *folder != workspace::root()) {
+        words.push(format!("cd {} &&", quote(folder.as_os_str())));
+    }
+    for (name, value) in command.get_envs() {
+        words.extend(value.map(|value| format!("{}={}", name.display(), quote(value))));
+    }
+    let program = Path::new(command.get_program());
+    words.push(if program.ends_with("cargo") { "cargo".into() } else { quote(program.as_ref()) });
+    words.extend(command.get_args().map(quote));
+    words.join(" ")
 }
 
 fn show(command: &Command) -> String {

@@ -11,6 +11,8 @@ pub enum Engine {
 }
 
 impl Engine {
+    /// The environment variable that selects the engine of a test's cluster.
+    pub const VARIABLE: &str = "CONCLAVE_TEST_ENGINE";
     /// All engines.
     pub const ALL: [Engine; 2] = [Engine::Raft, Engine::Paxos];
 

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use xtask::{command, workspace};
+use xtask::{command, skipped, workspace};
 
 use crate::cluster::LIMIT;
 
@@ -27,7 +27,7 @@ const READY: (&str, &str) =
 
 pub(crate) fn run(endpoints: &[String]) -> Result<()> {
     if workspace::on_path("go").is_none() {
-        println!("scenario etcd-recipes left out: no Go on the PATH");
+        skipped::record("the scenario etcd-recipes needs Go on the PATH");
         return Ok(());
     }
     let tests = workspace::target().join("etcd-recipes");

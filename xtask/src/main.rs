@@ -61,14 +61,14 @@ enum Task {
     Certs(certs::Args),
     /// Kill nodes under load, and show that no acknowledged write is lost (under a minute).
     Demo(bench::DemoArgs),
-    /// Test all crates, and kill the leader of a real cluster. Slow tests have other tiers.
+    /// Run the quick tests of all crates, which also kill the leader of a real cluster.
     Test(test::Args),
     /// List all tests, each with the command that runs it. Fails if no command runs a test.
     Tiers(test::ListArgs),
     /// Rewrite golden transcripts and other expected texts. Check the differences before you
     /// commit.
     Bless,
-    /// Run the fault scenarios on real processes: all scenarios, or only those whose names contain
+    /// Run the fault scenarios on whole clusters: all scenarios, or only those whose names contain
     /// SCENARIO.
     Cluster(cluster::Args),
     /// Link the node without shared libraries, for the container image, and start the node.
@@ -108,8 +108,9 @@ enum Task {
     Fuzz(fuzz::Args),
     /// Check rules that the compiler does not check: dependencies, manifests, unfinished code.
     Tidy,
-    /// Run the gate, which every change must pass, and print the duration of each stage.
-    Ci,
+    /// Run the gate, which every change must pass: the lints, the quick tests, and one part of the
+    /// long tests.
+    Ci(ci::Args),
     /// Run one of the proofs that take too long for the gate.
     #[command(subcommand)]
     Prove(prove::Proof),
@@ -151,7 +152,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Screenshots => screenshots::run(),
         Task::Fuzz(args) => fuzz::run(&args),
         Task::Tidy => tidy::run(),
-        Task::Ci => ci::run(),
+        Task::Ci(args) => ci::run(&args),
         Task::Prove(proof) => prove::run(&proof),
     };
     outcome.map(|()| ExitCode::SUCCESS)

@@ -1,6 +1,6 @@
 //! Parses the output of `cargo metadata`. Keeps only the fields that xtask uses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -25,8 +25,8 @@ pub(crate) struct Package {
     pub(crate) shipped: bool,
     /// The kind and the root file of each library, binary, test, example and bench.
     pub(crate) targets: Vec<(String, PathBuf)>,
-    /// The integration tests with `test = false`, each with the tier that the manifest gives it.
-    pub(crate) left_out: BTreeMap<String, Option<String>>,
+    /// The integration tests with `test = false`.
+    pub(crate) left_out: BTreeSet<String>,
 }
 
 impl Package {
@@ -57,11 +57,7 @@ fn parse_package(json: &Value) -> Result<Package> {
         })
         .collect::<Result<_>>()?;
     let is_left_out = |t: &&Value| t["kind"][0] == "test" && t["test"] == false;
-    let left_out = list(&json["targets"]).iter().filter(is_left_out).map(|t| {
-        let name = text(&t["name"])?;
-        let tier = json["metadata"]["tiers"][&name].as_str().map(str::to_owned);
-        Ok((name, tier))
-    });
+    let left_out = list(&json["targets"]).iter().filter(is_left_out).map(|t| text(&t["name"]));
     Ok(Package {
         name: text(&json["name"])?,
         manifest_path: text(&json["manifest_path"])?.into(),

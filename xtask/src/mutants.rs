@@ -73,7 +73,7 @@ const SHOWN_BY_THE_SUITE: &[(Option<Engine>, &str, &str, &str)] = &[
 ];
 
 /// The bugs of restores, standbys and the archive, each with a part of the name of the test in
-/// `tests/tests/etcd_data` that must fail.
+/// `tests/tests/long/etcd_data` that must fail.
 const OF_THE_NODE: &[(&str, &str)] = &[
     ("restore-into-service", "a_restore_spares_a_cluster_in_service"),
     ("restore-opens-standby", "a_restore_spares_a_cluster_in_service"),
@@ -115,8 +115,8 @@ const OF_THE_REQUESTS: &[(&str, &str)] = &[
     ("neighbour-pays", "metadata_neither_burdens_the_members_connection"),
     ("keys-exceed-memory", "the_largest_store_can_only_overwrite"),
 ];
-/// The folder of the test program `stores`. Its tests report a bug with a panic.
-const STORES_TESTS: &str = "crates/node/tests/stores/";
+/// The folder of the tests of stores. They report a bug with a panic.
+const STORES_TESTS: &str = "tests/tests/quick/stores/";
 
 /// A violation that a checker has reported for a mutant.
 #[derive(Debug, PartialEq, Eq)]
@@ -164,8 +164,9 @@ fn of_the_node(args: &Args) -> Result<(u32, u32)> {
     let of_drills = OF_THE_DRILLS.iter().map(|mutant| ("whole", mutant));
     let of_requests = OF_THE_REQUESTS.iter().map(|mutant| ("stores", mutant));
     let all = of_restores.chain(of_drills).chain(of_requests);
-    for (program, (name, test)) in all.filter(|(_, (name, _))| is_wanted(*name)) {
-        if program == "etcd_data" {
+    for (module, (name, test)) in all.filter(|(_, (name, _))| is_wanted(*name)) {
+        let program = if module == "stores" { "quick" } else { "long" };
+        if module == "etcd_data" {
             // Without etcd, a test would be skipped.
             workspace::peer("etcd")?;
         }
@@ -354,7 +355,7 @@ mod tests {
 
     #[test]
     fn a_panic_in_the_tested_code_is_no_verdict() {
-        assert!(is_verdict("thread 'testbed' panicked at crates/node/tests/stores/users.rs:4:2:"));
+        assert!(is_verdict("thread 'testbed' panicked at tests/tests/quick/stores/users.rs:4:2:"));
         assert!(!is_verdict("thread 'testbed' panicked at crates/server/src/routing.rs:4:2:"));
     }
 }

@@ -112,7 +112,7 @@ pub(crate) enum Proof {
         rounds: u32,
         /// Run only scenarios whose names contain this text.
         scenario: Option<String>,
-        /// The consensus engine. By default, the scenarios alternate between the engines.
+        /// The consensus engine. By default, about half of the scenarios run on each engine.
         #[arg(long, value_enum)]
         engine: Option<Engine>,
     },
@@ -206,7 +206,7 @@ pub(crate) enum Proof {
         /// Run only the rows whose client or fault contains this text.
         rows: Option<String>,
         /// The consensus engine.
-        #[arg(long, value_enum, default_value_t, env = "CONCLAVE_TEST_ENGINE")]
+        #[arg(long, value_enum, default_value_t, env = Engine::VARIABLE)]
         engine: Engine,
     },
     /// Install the Helm chart under a real Kubernetes, and change the release while a tenant works.
@@ -215,7 +215,7 @@ pub(crate) enum Proof {
     /// Compile the examples and the documented programs of the kept release with the current
     /// crates. The gate does this too.
     ReleasedPrograms,
-    /// Run all proofs: the tiers `slow` and `search`, released programs, neighbours, crash points,
+    /// Run all proofs: the long tests, released programs, neighbours, crash points,
     /// a full disk, power cuts, exploration, placement, users, two-phase commit, transactions
     /// across stores, transfers (if PostgreSQL is installed), an upgrade, the soak, real programs,
     /// clients, mutants, stores and locks. Then run five hundred simulated hours and ten rounds of
@@ -251,9 +251,7 @@ pub(crate) fn run(proof: &Proof) -> Result<()> {
         Proof::Kubernetes => real::kubernetes(),
         Proof::ReleasedPrograms => released::programs(),
         Proof::All(seeds) => {
-            for tier in ["--tier=slow", "--tier=search"] {
-                command::run(&mut command::cargo(["xtask", "test", tier]))?;
-            }
+            command::run(&mut command::cargo(["xtask", "test", "--tier=long"]))?;
             released::programs()?;
             neighbours()?;
             tests("crash-points", &[])?;
@@ -351,7 +349,7 @@ fn neighbours() -> Result<()> {
     workspace::tested_node()?;
     for mut test in proofs::tests_in("dev", "neighbours", "")? {
         for engine in Engine::ALL {
-            test.env("CONCLAVE_TEST_ENGINE", engine.name()).env("CONCLAVE_TEST_EMPTY_DISK", "1");
+            test.env(Engine::VARIABLE, engine.name()).env("CONCLAVE_TEST_EMPTY_DISK", "1");
             command::run_within(&mut test, cluster::LIMIT)?;
         }
     }
@@ -411,7 +409,7 @@ fn explore(bounds: &[String]) -> Result<()> {
     if bounds.is_empty() {
         // Check that the explorer finds known bugs in the engines and in the code that drives them.
         // A run that finds no violation proves something only if the explorer can detect bugs.
-        let searches = ["xtask", "test", "--tier=search", "conclave-sim/explore"];
+        let searches = ["xtask", "test", "--tier=long", "conclave-sim/suite explore::"];
         command::run(&mut command::cargo(searches))?;
         tests("explore", &[])?;
     }
@@ -420,7 +418,7 @@ fn explore(bounds: &[String]) -> Result<()> {
 
 fn transfers(minutes: u64, seed: u64) -> Result<()> {
     ensure!(postgres::programs().is_some(), "PostgreSQL is not installed");
-    let mut test = command::cargo(["test", "--locked", "--workspace", "--test", "commit"]);
+    let mut test = command::cargo(["test", "--locked", "--workspace", "--test", "long"]);
     test.args(["--", "--nocapture", "the_total_stays_the_same_whichever_process_is_killed"]);
     test.env("CONCLAVE_BIN", cluster::optimised_node()?);
     test.env("CONCLAVE_TRANSFERS_SECONDS", (minutes * 60).to_string());

@@ -1,5 +1,5 @@
 //! `cargo xtask prove real`: runs programs of other projects against real processes. The tests are
-//! in the test target `real` of the package `tests`, and install the programs that they need.
+//! in the module `real` of the package `tests`, and install the programs that they need.
 
 use std::env;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ const LIMIT: Duration = Duration::from_secs(45 * 60);
 pub(crate) fn run(wanted: Option<&str>, engine: Engine) -> Result<()> {
     let node = cluster::optimised_node()?;
     for mut test in proofs::tests("real", wanted.unwrap_or_default())? {
-        test.env("CONCLAVE_BIN", &node).env("CONCLAVE_TEST_ENGINE", engine.name());
+        test.env("CONCLAVE_BIN", &node).env(Engine::VARIABLE, engine.name());
         command::run_within(&mut test, LIMIT)?;
     }
     if wanted.is_some() {
@@ -25,8 +25,8 @@ pub(crate) fn run(wanted: Option<&str>, engine: Engine) -> Result<()> {
     // Helm is installed now, so the tests of all settings of the chart can run.
     let mut path: Vec<_> = env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
     path.push(workspace::target().join("real/helm/bin"));
-    let mut test = command::cargo(["test", "--workspace", "--test", "deploy", "--"]);
-    test.args(["chart::", "authorities::"]);
+    let mut test = command::cargo(["test", "--workspace", "--test", "long", "--"]);
+    test.args(["deploy::chart::", "deploy::authorities::"]);
     command::run(test.env("PATH", env::join_paths(path)?))
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn clients(rows: Option<&str>, engine: Engine) -> Result<()> {
     let node = std::path::absolute(workspace::tested_node()?)?;
     command::run(&mut clients::with_protoc("build", "tests/real-clients/rust")?)?;
     for mut test in proofs::tests_in("test", "clients", "")? {
-        test.env("CONCLAVE_BIN", &node).env("CONCLAVE_TEST_ENGINE", engine.name());
+        test.env("CONCLAVE_BIN", &node).env(Engine::VARIABLE, engine.name());
         command::run_within(test.env("CONCLAVE_TEST_ROWS", rows.unwrap_or_default()), LIMIT)?;
     }
     Ok(())

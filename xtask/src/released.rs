@@ -18,8 +18,8 @@ use xtask::{command, skipped, workspace};
 
 use crate::metadata::{list, search_paths};
 
-/// The commit of the release whose programs, commands and members must keep working.
-pub(crate) const KEPT: &str = "1b99059a";
+/// The commit of 0.2.0, whose programs, commands and members must keep working.
+pub(crate) const KEPT: &str = "37b70fd9";
 /// The root files of the programs, as patterns of git.
 const PROGRAMS: [&str; 2] = [":(glob)crates/*/examples/*.rs", "examples/ledger/src/main.rs"];
 /// The files whose text can have examples, as patterns of git.

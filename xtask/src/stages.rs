@@ -13,7 +13,7 @@ use tempfile::NamedTempFile;
 use xtask::{command, skipped};
 
 /// The niceness of stages that get only the CPU time that other stages leave.
-pub(crate) const IDLE: i32 = 19;
+const IDLE: i32 = 19;
 /// A stage that runs for this long hangs, and is ended.
 pub(crate) const LIMIT: Duration = Duration::from_secs(75 * 60);
 /// Interval at which new output of a stage is copied to the terminal.
@@ -30,18 +30,25 @@ pub(crate) const FAILURE: &str = "== FAILED: ";
 pub(crate) struct Stage {
     pub(crate) name: String,
     command: Command,
+    /// The line for a shell that repeats the stage.
+    repeat: String,
     limit: Duration,
     grace: Duration,
 }
 
 impl Stage {
     pub(crate) fn new(name: &str, command: Command) -> Stage {
-        Stage { name: name.to_owned(), command, limit: LIMIT, grace: command::END_WAIT }
+        let repeat = command::for_shell(&command);
+        Stage { name: name.to_owned(), command, repeat, limit: LIMIT, grace: command::END_WAIT }
     }
 
     /// A stage that runs cargo. Spaces separate the arguments.
     pub(crate) fn cargo(name: &str, args: &str) -> Stage {
         Stage::new(name, command::cargo(args.split_whitespace()))
+    }
+
+    pub(crate) fn repeated_by(self, repeat: String) -> Stage {
+        Stage { repeat, ..self }
     }
 
     pub(crate) fn within(self, limit: Duration) -> Stage {
@@ -56,9 +63,11 @@ impl Stage {
     /// Runs the stage, and keeps its output.
     pub(crate) fn run(self) -> Ended {
         let name = self.name.clone();
+        let repeat = self.repeat.clone();
         let ended = NamedTempFile::new().context("creating a file for the output");
         ended.and_then(|file| self.run_into(file)).unwrap_or_else(|error| Ended {
             name,
+            repeat,
             took: Duration::ZERO,
             outcome: Err(error),
             output: String::new(),
@@ -73,7 +82,7 @@ impl Stage {
         let started = Instant::now();
         let outcome = command::supervise(&mut self.command, self.limit, self.grace);
         let output = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
-        Ok(Ended { name: self.name, took: started.elapsed(), outcome, output })
+        Ok(Ended { name: self.name, repeat: self.repeat, took: started.elapsed(), outcome, output })
     }
 
     /// Runs the stage, and copies its output to the terminal meanwhile.
@@ -97,6 +106,7 @@ impl Stage {
 /// A stage that has ended.
 pub(crate) struct Ended {
     pub(crate) name: String,
+    pub(crate) repeat: String,
     pub(crate) took: Duration,
     outcome: Result<()>,
     pub(crate) output: String,
@@ -107,7 +117,7 @@ impl Ended {
         self.outcome.is_ok()
     }
 
-    /// The messages of a failed stage, and the last lines of its output.
+    /// The messages of a failed stage, the last lines of its output, and how to repeat it.
     pub(crate) fn failure(&self) -> Option<String> {
         let error = self.outcome.as_ref().err()?;
         // A stage that has stages of its own has already selected the lines.
@@ -127,7 +137,8 @@ impl Ended {
                 kept.push(format!("{line:.COLUMNS_MAX$}\n"));
             }
         }
-        Some(format!("{FAILURE}{}: {error:#}\n{}", self.name, kept.concat()))
+        let Ended { name, repeat, .. } = self;
+        Some(format!("{FAILURE}{name}: {error:#}\n{}repeat with: {repeat}", kept.concat()))
     }
 }
 
@@ -136,15 +147,11 @@ pub(crate) fn run(stages: Vec<Stage>) -> Result<Vec<Ended>> {
     stages.into_iter().map(Stage::run_on_terminal).collect()
 }
 
-/// Like [`run`], but also runs the stages in `background` at the same time, with this `niceness`.
-/// Their output appears at the end.
-pub(crate) fn run_beside(
-    stages: Vec<Stage>,
-    background: Vec<Stage>,
-    niceness: i32,
-) -> Result<Vec<Ended>> {
+/// Like [`run`], but also runs the stages in `background`, which get only the CPU time that the
+/// others leave. Their output appears at the end.
+pub(crate) fn run_beside(stages: Vec<Stage>, background: Vec<Stage>) -> Result<Vec<Ended>> {
     let beside = thread::spawn(move || -> Result<Vec<Ended>> {
-        lower_priority(niceness);
+        lower_priority(IDLE);
         background.into_iter().map(|stage| stage.run_into(NamedTempFile::new()?)).collect()
     });
     let ended = run(stages);
@@ -177,7 +184,7 @@ pub(crate) fn summarize(ended: &[Ended], started: Instant) -> Result<()> {
 }
 
 /// Repeats the messages of the failed stages. Fails if there is such a stage.
-pub(crate) fn check(ended: &[Ended]) -> Result<()> {
+fn check(ended: &[Ended]) -> Result<()> {
     ended.iter().filter_map(Ended::failure).for_each(|failure| println!("{failure}"));
     let failed: Vec<&str> =
         ended.iter().filter(|stage| !stage.is_successful()).map(|stage| &*stage.name).collect();
@@ -201,12 +208,13 @@ mod tests {
             shell("echo Error: expected"),
             shell(&format!("seq 99; echo '{FAILURE}inner'; exit 1")),
         ];
-        let ended = run_beside(vec![shell("echo a reason; exit 4")], stages, IDLE).unwrap();
+        let ended = run_beside(vec![shell("echo a reason; exit 4")], stages).unwrap();
         let failures: Vec<String> = ended.iter().filter_map(Ended::failure).collect();
         let [plain, buried, nested] = &failures[..] else { panic!("{failures:?}") };
         assert_eq!(buried.lines().nth(1), Some("Error: backtrace 0"));
-        assert_eq!(buried.lines().count(), 1 + 2 * MESSAGE_LINES);
+        assert_eq!(buried.lines().count(), 2 + 2 * MESSAGE_LINES);
         assert_eq!(*nested, format!("{FAILURE}inner"));
-        assert!(plain.ends_with("exit status: 4\na reason\n"), "{plain}");
+        let end = "exit status: 4\na reason\nrepeat with: sh -c 'echo a reason; exit 4'";
+        assert!(plain.ends_with(end), "{plain}");
     }
 }

@@ -13,7 +13,7 @@ use xtask::{command, engine::Engine};
 use crate::{cluster, released, test::proofs};
 
 /// The commit of the newest release whose members this version refuses.
-const REFUSED: &str = "1d915abc";
+const REFUSED: &str = "1b99059a";
 
 pub(crate) fn run() -> Result<()> {
     let programs = [
@@ -21,11 +21,11 @@ pub(crate) fn run() -> Result<()> {
         release("CONCLAVE_TEST_REFUSED_BIN", REFUSED)?,
         ("CONCLAVE_BIN", cluster::optimised_node()?),
     ];
-    // The tests mostly wait for the nodes, so they use the build of `cargo xtask cluster`.
+    // The tests mostly wait for the nodes, so they use the build of the gate.
     for mut test in proofs::tests_in("test", "upgrade", "")? {
         test.envs(programs.clone());
         for engine in Engine::ALL {
-            command::run_within(test.env("CONCLAVE_TEST_ENGINE", engine.name()), cluster::LIMIT)?;
+            command::run_within(test.env(Engine::VARIABLE, engine.name()), cluster::LIMIT)?;
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! `cargo xtask sim --whole`: runs the random operator of `tests/tests/whole`. Each seed gets a
-//! process of its own, because only the first run of a process repeats exactly.
+//! `cargo xtask sim --whole`: runs the random operator of `tests/tests/long/whole`. Each seed
+//! gets a process of its own, because only the first run of a process repeats exactly.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -34,7 +34,7 @@ pub(crate) fn seeds(text: &str) -> Result<Range<u64>> {
 pub(crate) fn run(seeds: Range<u64>, rounds: Option<u32>, limit: Duration) -> Result<()> {
     let mut built = None;
     let profile = if seeds.end - seeds.start > UNOPTIMISED_SEEDS_MAX { "whole" } else { "dev" };
-    programs::build(&format!("--profile={profile} --workspace --test whole"), |program| {
+    programs::build(&format!("--profile={profile} --workspace --test long"), |program| {
         built = Some(program);
         Ok(())
     })?;
@@ -48,7 +48,7 @@ pub(crate) fn run(seeds: Range<u64>, rounds: Option<u32>, limit: Duration) -> Re
                 break;
             };
             let (mut test, since) = (program.command(), Instant::now());
-            test.args(["--ignored", "--nocapture", "one_seed"])
+            test.args(["--ignored", "--nocapture", "--exact", "whole::one_seed"])
                 .env("GLIBC_TUNABLES", KEEP_MEMORY)
                 .env("CONCLAVE_SEED", seed.to_string());
             let output =

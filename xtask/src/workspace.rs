@@ -12,8 +12,8 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::command;
 
-/// The variable with which xtask tells a test that all programs are built. Without it, a test that
-/// needs the node or an example starts cargo. Under xtask, that cargo would wait for other builds.
+/// The variable with which xtask tells a test that the node is built. Without it, a test that
+/// needs the node starts cargo. Under xtask, that cargo would wait for other builds.
 pub const BUILT: &str = "XTASK_BUILT";
 
 /// The workspace's root folder, which contains the folder `xtask`.
@@ -69,14 +69,14 @@ pub fn build_command(targets: &str) -> Command {
     build
 }
 
-/// Runs [`build_command`], unless the variable [`BUILT`] is set or this process has run it before.
+/// Runs [`build_command`], unless this process has run it before.
 ///
 /// # Errors
 /// If the build fails.
 pub fn build(targets: &str) -> Result<()> {
     static DONE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let mut done = DONE.lock().unwrap_or_else(PoisonError::into_inner);
-    if env::var_os(BUILT).is_none() && !done.contains(targets) {
+    if !done.contains(targets) {
         command::run(&mut build_command(targets))?;
         done.insert(targets.to_owned());
     }
@@ -89,7 +89,9 @@ pub fn build(targets: &str) -> Result<()> {
 /// # Errors
 /// If the build fails.
 pub fn development_node() -> Result<PathBuf> {
-    build("--bin conclave").context("building the node")?;
+    if env::var_os(BUILT).is_none() {
+        build("--bin conclave").context("building the node")?;
+    }
     Ok(target().join("debug/conclave"))
 }
 
@@ -110,9 +112,7 @@ pub fn tested_node() -> Result<PathBuf> {
 /// If the build fails.
 pub fn example(name: &str) -> Result<PathBuf> {
     build(&format!("--example {name}"))?;
-    let path = target().join("debug/examples").join(name);
-    ensure!(path.exists(), "the example {name} is not built; the tier `test` builds no examples");
-    Ok(path)
+    Ok(target().join("debug/examples").join(name))
 }
 
 /// The path of a program of etcd: the program that `cargo xtask peers` has built, or else the

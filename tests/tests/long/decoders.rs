@@ -47,9 +47,8 @@ fn hold(target: Target) {
 }
 
 macro_rules! decoders {
-    ($($(#[$tier:meta])* $test:ident $name:literal,)*) => {
+    ($($test:ident $name:literal,)*) => {
         $(#[test]
-        $(#[$tier])*
         fn $test() {
             hold(target($name));
         })*
@@ -77,7 +76,6 @@ decoders! {
     history "history",
     table "table",
     ring "ring",
-    #[ignore = "long: large inputs"]
     cluster "cluster",
     identity "identity",
     flags "flags",
@@ -88,7 +86,6 @@ decoders! {
     etcd_database "etcd-database",
     etcd_log "etcd-log",
     etcd_records "etcd-records",
-    #[ignore = "long: large inputs"]
     archive "archive",
     stores_file "stores-file",
 }

@@ -1,6 +1,7 @@
 //! `cargo xtask test` runs the tests of one [tier](tiers), and `cargo xtask tiers` lists the tier
 //! of each test. Both need only cargo.
 
+pub(crate) mod parts;
 pub(crate) mod programs;
 pub(crate) mod proofs;
 mod runner;
@@ -14,24 +15,29 @@ use std::time::Instant;
 use anyhow::{Result, bail, ensure};
 use xtask::{command, skipped, workspace};
 
+use self::parts::Part;
+use self::programs::Program;
 use self::runner::Queue;
-use self::tiers::Tier;
+pub(crate) use self::runner::{PROPTEST_SEED, SCENARIOS, Variables};
+pub(crate) use self::tiers::Tier;
 use crate::metadata::Metadata;
 
 /// The programs whose tests wait longest. They are built first, so that they wait while the other
 /// programs compile.
-const FIRST: &str = "--test stores --test server --test node --test commands --test client";
+const FIRST: &str = "--workspace --test quick --test server";
 /// Selects the programs that `cargo test` runs.
 const USUAL: &str = "--workspace --tests";
-/// Runs the examples in the documentation.
-const DOCTESTS: &str = "test --workspace --doc --no-fail-fast --quiet";
+/// The name of the long test that runs the examples in the documentation.
+const DOCTESTS: &str = "doctests";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The tier to run. The default is `test`; with names of tests, it is `test`, `gate` and
-    /// `slow`.
+    /// The tier to run. The default is `quick`; with names of tests, it is both.
     #[arg(long, value_enum)]
     tier: Option<Wanted>,
+    /// Run only the long tests of this part of the gate: 1 to 4.
+    #[arg(long, conflicts_with = "tier")]
+    part: Option<Part>,
     /// Run only the tests whose names contain one of these texts. If an argument begins with `-`,
     /// run `cargo test --workspace` with these arguments instead.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -41,92 +47,154 @@ pub(crate) struct Args {
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Wanted {
     /// The tests that `cargo test` runs too.
-    Test,
-    /// The tests that need other programs, or whole clusters.
-    Gate,
-    /// The tests that need too much CPU time for the gate.
-    Slow,
-    /// The searches and the sweeps of seeds, with optimisation.
-    Search,
+    Quick,
+    /// The tests that need much time, or other programs.
+    Long,
+}
+
+/// Which tests to run.
+pub(crate) struct Selection<'a> {
+    pub(crate) tiers: &'a [Tier],
+    pub(crate) part: Option<Part>,
+    /// Judges a test by its full name, such as `conclave-kv/lib keymap::tests::…`.
+    pub(crate) is_wanted: &'a (dyn Fn(&str) -> bool + Sync),
+}
+
+impl Selection<'_> {
+    fn has(&self, tier: &Tier, program: &str, test: &str) -> bool {
+        self.tiers.contains(tier)
+            && self.part.is_none_or(|part| part == Part::of(program, test))
+            && (self.is_wanted)(&format!("{program} {test}"))
+    }
+
+    /// The selected tests of a program in one tier.
+    fn of(&self, program: &Program, metadata: &Metadata, tier: &Tier) -> Result<Vec<String>> {
+        let mut tests = tiers::select(program, metadata, tier)?;
+        tests.retain(|test| self.has(tier, &program.name(), test));
+        Ok(tests)
+    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let (started, words) = (Instant::now(), &args.args);
+    let words = &args.args;
     skipped::forget();
     if words.iter().any(|word| word.starts_with('-')) {
-        ensure!(args.tier.is_none(), "with --tier, give only names of tests");
+        let has_own_flag = args.tier.is_some() || args.part.is_some();
+        ensure!(!has_own_flag, "with --tier or --part, give only names of tests");
         let outcome = command::run(command::cargo(["test", "--workspace"]).args(words));
         skipped::report();
         return outcome.map(|()| ExitCode::SUCCESS);
     }
-    let tiers: &[Tier] = match args.tier {
-        None if !words.is_empty() => &[Tier::Test, Tier::Gate, Tier::Slow],
-        None | Some(Wanted::Test) => &[Tier::Test],
-        Some(Wanted::Gate) => &[Tier::Gate],
-        Some(Wanted::Slow) => &[Tier::Slow],
-        Some(Wanted::Search) => &[Tier::Search],
+    let (tiers, label): (&[Tier], _) = match (args.tier, args.part) {
+        (_, Some(part)) => (&[Tier::Long], format!("part-{part}")),
+        (Some(Wanted::Long), _) => (&[Tier::Long], "long".to_owned()),
+        (None, _) if !words.is_empty() => (&[Tier::Quick, Tier::Long], "named".to_owned()),
+        (None | Some(Wanted::Quick), _) => (&[Tier::Quick], "quick".to_owned()),
     };
+    let is_wanted = |name: &str| words.is_empty() || words.iter().any(|word| name.contains(word));
+    let selection = Selection { tiers, part: args.part, is_wanted: &is_wanted };
+    let has_passed = run_selected(&label, &selection, &Variables::new())?;
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Runs tests with these environment variables, and prints the results under `label`. Returns
+/// whether no test has failed.
+pub(crate) fn run_selected(
+    label: &str,
+    selection: &Selection<'_>,
+    variables: &Variables,
+) -> Result<bool> {
+    let started = Instant::now();
     let metadata = Metadata::read()?;
-    // Most tests of the later tiers start a cluster and keep it busy.
-    let waiting_per_core = if tiers == [Tier::Test] { 4 } else { 2 };
-    let report = runner::run(waiting_per_core, |queue| {
-        let added = tiers.iter().map(|tier| fill(queue, tier, words, &metadata));
-        let added = added.sum::<Result<usize>>()?;
-        ensure!(added > 0, "no such test in this tier; `cargo xtask tiers` lists all tests");
+    let is_quick = selection.tiers == [Tier::Quick];
+    // Most long tests that wait start a cluster and keep it busy.
+    let waiting_per_core = if is_quick { 4 } else { 1 };
+    let report = runner::run(waiting_per_core, variables, |queue| {
+        workspace::development_node()?;
+        let fill = if is_quick { fill_quick } else { fill_any };
+        fill(queue, selection, &metadata)?;
+        ensure!(!queue.is_unused(), "no such test; `cargo xtask tiers` lists all tests");
         Ok(())
     })?;
 
-    let times = workspace::target().join(format!("seconds-of-{}.txt", tiers[0]));
+    let times = workspace::target().join(format!("seconds-of-{label}.txt"));
     fs::write(&times, report.times)?;
     report.failures.iter().for_each(|failure| println!("\n{failure}"));
     println!();
     skipped::report();
     let minutes = started.elapsed().as_secs_f64() / 60.0;
     println!("{minutes:.1} minutes; the time of each test is in {}", times.display());
-    println!("{}: {}", tiers[0], report.totals);
-    Ok(if report.totals.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    println!("{label}: {}", report.totals);
+    Ok(report.totals.failed == 0)
 }
 
-/// Builds the programs of a tier, adds their tests to the queue, and returns the number of these
-/// tests. With `words`, adds only the tests whose names contain one of them.
-fn fill(queue: &Queue<'_>, tier: &Tier, words: &[String], metadata: &Metadata) -> Result<usize> {
-    let builds = match tier {
-        Tier::Search => vec![proofs::searches()],
-        Tier::Gate | Tier::Slow => {
-            workspace::build("--bins --examples")?;
-            all_programs(metadata)
-        }
-        _ => {
-            workspace::development_node()?;
-            vec![format!("--workspace {FIRST}"), USUAL.to_owned()]
-        }
-    };
-    let is_wanted = |name: &str| words.is_empty() || words.iter().any(|word| name.contains(word));
-    let (mut seen, mut added) = (BTreeSet::new(), 0);
-    for build in builds {
-        programs::build(&build, |program| {
+/// Adds the quick tests of each program as soon as the program is built.
+fn fill_quick(queue: &Queue<'_>, selection: &Selection<'_>, metadata: &Metadata) -> Result<()> {
+    let mut seen = BTreeSet::new();
+    for build in [FIRST, USUAL] {
+        programs::build(build, |program| {
             if seen.insert(program.executable.clone()) {
-                let mut tests = tiers::select(&program, metadata, tier)?;
-                tests.retain(|test| is_wanted(&format!("{} {test}", program.name())));
-                queue.add(&program, tier, &tests);
-                added += tests.len();
+                queue.add(&program, &Tier::Quick, &selection.of(&program, metadata, &Tier::Quick)?);
             }
             Ok(())
         })?;
     }
-    if *tier == Tier::Gate && is_wanted("doctests") {
-        queue.add_cargo("doctests", DOCTESTS);
-        added += 1;
-    }
-    Ok(added)
+    Ok(())
 }
 
-/// The two builds of all test programs: those that `cargo test` leaves out, and the others. In one
-/// command, `--tests` would override `--test`.
-fn all_programs(metadata: &Metadata) -> Vec<String> {
-    let left_out = metadata.members().flat_map(|package| package.left_out.keys());
+/// Builds all programs, and then adds the selected tests. Some long tests build an example, and
+/// their cargo would have to wait for a build that still runs.
+fn fill_any(queue: &Queue<'_>, selection: &Selection<'_>, metadata: &Metadata) -> Result<()> {
+    let programs = all_programs(metadata)?;
+    if selection.has(&Tier::Long, DOCTESTS, "") {
+        queue.add_cargo(DOCTESTS, "test --workspace --doc --no-fail-fast --quiet");
+    }
+    let mut has_searches = false;
+    for program in &programs {
+        for tier in selection.tiers {
+            let tests = selection.of(program, metadata, tier)?;
+            if *tier == Tier::Long && Part::of(&program.name(), "") == Part::SEARCHES {
+                has_searches |= !tests.is_empty();
+            } else {
+                queue.add(program, tier, &tests);
+            }
+        }
+    }
+    if has_searches {
+        programs::build(&parts::build_of_searches(), |program| {
+            queue.add(&program, &Tier::Long, &selection.of(&program, metadata, &Tier::Long)?);
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Builds all test programs: those that `cargo test` leaves out, and the others. This takes two
+/// commands, because `--tests` would override `--test`.
+fn all_programs(metadata: &Metadata) -> Result<Vec<Program>> {
+    let left_out = metadata.members().flat_map(|package| &package.left_out);
     let left_out = left_out.fold("--workspace".to_owned(), |all, name| all + " --test " + name);
-    vec![left_out, USUAL.to_owned()]
+    // A name such as `suite` selects a program of both kinds.
+    let mut programs = BTreeMap::new();
+    for build in [&left_out, USUAL] {
+        programs::build(build, |program| {
+            programs.insert(program.executable.clone(), program);
+            Ok(())
+        })?;
+    }
+    Ok(programs.into_values().collect())
+}
+
+/// The tests of these tiers whose full names begin with `start`, without this start.
+pub(crate) fn names(start: &str, tiers: &[Tier]) -> Result<Vec<String>> {
+    let metadata = Metadata::read()?;
+    let mut names = Vec::new();
+    for (tier, program, test) in tiers::all(&all_programs(&metadata)?, &metadata)? {
+        if tier.is_some_and(|tier| tiers.contains(&tier)) {
+            names.extend(format!("{program} {test}").strip_prefix(start).map(str::to_owned));
+        }
+    }
+    Ok(names)
 }
 
 #[derive(clap::Args)]
@@ -136,28 +204,27 @@ pub(crate) struct ListArgs {
     count: bool,
 }
 
-/// Prints each test with its tier. Fails if a test has no tier.
+/// Prints each test with its tier, and a long test also with its part. Fails if a test has no tier.
 pub(crate) fn list(args: &ListArgs) -> Result<()> {
-    let (metadata, mut programs) = (Metadata::read()?, Vec::new());
-    for build in all_programs(&metadata) {
-        programs::build(&build, |program| {
-            programs.push(program);
-            Ok(())
-        })?;
-    }
-    let (mut counts, mut lost) = (BTreeMap::<Tier, usize>::new(), String::new());
-    for (tier, program, name) in tiers::all(&programs, &metadata)? {
-        let Some(tier) = tier else {
-            lost += &format!("\n  {program} {name}");
-            continue;
+    let metadata = Metadata::read()?;
+    let mut all = tiers::all(&all_programs(&metadata)?, &metadata)?;
+    all.insert((Some(Tier::Long), DOCTESTS.to_owned(), String::new()));
+    let mut counts = BTreeMap::<String, usize>::new();
+    let mut lost = String::new();
+    for (tier, program, name) in all {
+        let tier = match tier {
+            Some(Tier::Long) if program == tiers::ETCD_CLIENT => "long (clients)".to_owned(),
+            Some(Tier::Long) => format!("long (part {})", Part::of(&program, &name)),
+            Some(tier) => tier.to_string(),
+            None => {
+                lost += &format!("\n  {program} {name}");
+                continue;
+            }
         };
         if !args.count {
             println!("{tier}\t{program}\t{name}");
         }
         *counts.entry(tier).or_default() += 1;
-    }
-    if !args.count {
-        println!("{}\tdoctests\tall examples in the documentation", Tier::Gate);
     }
     let counts: Vec<_> = counts.iter().map(|(tier, count)| format!("{tier} {count}")).collect();
     eprintln!("tests in each tier: {}", counts.join(", "));

@@ -78,7 +78,7 @@ impl Program {
 }
 
 /// The names in the output of `--list`.
-pub(crate) fn names(listed: &str) -> impl Iterator<Item = &str> {
+fn names(listed: &str) -> impl Iterator<Item = &str> {
     listed.lines().filter_map(|line| line.strip_suffix(": test"))
 }
 

@@ -1,5 +1,4 @@
-//! Finds the tests that run with optimisation: the tier `search`, and the tests of each
-//! subcommand of `cargo xtask prove`.
+//! Finds and builds the tests of each subcommand of `cargo xtask prove`.
 
 use std::process::Command;
 
@@ -9,48 +8,24 @@ use super::programs;
 use super::tiers::{self, Tier};
 use crate::metadata::Metadata;
 
-/// The program with the scenarios on real processes.
-pub(super) const SCENARIOS: &str = "conclave-tests/cluster";
+/// The program with the long tests of whole nodes.
+const LONG: &str = "conclave-tests/long";
 /// The programs in which each proof looks for its tests.
 const PROGRAMS: [(&str, &str); 13] = [
-    ("clients", "conclave-tests/real"),
-    ("crash-points", "conclave-sim/crash_points"),
-    ("explore", "conclave-sim/explore"),
+    ("clients", LONG),
+    ("crash-points", "conclave-sim/suite"),
+    ("explore", "conclave-sim/suite"),
     ("full-disk", "conclave-storage/lib"),
-    ("kubernetes", "conclave-tests/real"),
-    ("neighbours", SCENARIOS),
+    ("kubernetes", LONG),
+    ("neighbours", LONG),
     ("placement", "conclave-hashring/suite"),
     ("power-cuts", "conclave-storage/killed"),
-    ("real", "conclave-tests/real"),
-    ("soak", SCENARIOS),
+    ("real", LONG),
+    ("soak", LONG),
     ("stores", "conclave-catalog/catalog"),
-    ("transactions-across", "conclave-sim/sim"),
-    ("upgrade", SCENARIOS),
+    ("transactions-across", "conclave-sim/suite"),
+    ("upgrade", LONG),
 ];
-
-/// The programs with tests of the tier `search`. Each one makes the build of this tier longer.
-const SEARCHES: [&str; 8] = [
-    "conclave-catalog/catalog",
-    "conclave-hashring/suite",
-    "conclave-paxos/suite",
-    "conclave-raft/suite",
-    "conclave-sim/crash_points",
-    "conclave-sim/explore",
-    "conclave-sim/sim",
-    "conclave-sim/transactions",
-];
-
-pub(super) fn is_searched(program: &str) -> bool {
-    SEARCHES.contains(&program)
-}
-
-/// The arguments with which cargo builds the programs with searches.
-pub(super) fn searches() -> String {
-    let programs = SEARCHES.iter().filter_map(|program| program.split_once('/'));
-    programs.fold("--profile=optimised --all-features".to_owned(), |all, (package, target)| {
-        format!("{all} --package {package} --test {target}")
-    })
-}
 
 /// Whether a proof runs its tests in this program.
 pub(super) fn runs(proof: &str, program: &str) -> bool {

@@ -5,6 +5,8 @@
 //! leave, and do not make the servers miss their timeouts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::env;
+use std::ffi::OsString;
 use std::fmt::{self, Write as _};
 use std::io::{self, IsTerminal};
 use std::panic::resume_unwind;
@@ -14,25 +16,32 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use xtask::{command, skipped};
+use xtask::{command, engine::Engine, skipped};
 
+use super::parts::checksum;
 use super::programs::Program;
 use super::tiers::Tier;
 use crate::stages::{self, Ended, Stage};
 
-/// The tests of these packages only compute, and must not measure time.
-const COMPUTING: [&str; 10] = [
-    "conclave-across",
-    "conclave-bolt",
-    "conclave-catalog",
-    "conclave-consensus",
-    "conclave-hashring",
-    "conclave-kv",
-    "conclave-paxos",
-    "conclave-raft",
-    "conclave-sim",
-    "conclave-twopc",
+/// The tests whose full names start with these texts only compute, and must not measure time.
+const COMPUTING: [&str; 11] = [
+    "conclave-across/",
+    "conclave-bolt/",
+    "conclave-catalog/",
+    "conclave-consensus/",
+    "conclave-hashring/",
+    "conclave-kv/",
+    "conclave-paxos/",
+    "conclave-raft/",
+    "conclave-sim/",
+    "conclave-tests/long whole::",
+    "conclave-twopc/",
 ];
+/// The start of the full names of the fault scenarios. Each runs on one engine, which depends on
+/// its name.
+pub(crate) const SCENARIOS: &str = "conclave-tests/long cluster::";
+/// The variable with the seed of the property tests.
+pub(crate) const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 /// The niceness of the build and of the tests that only compute. With a higher number, they would
 /// hardly advance beside the other programs of a busy machine.
 const NICENESS: i32 = 5;
@@ -43,51 +52,69 @@ const WAITING_LIMIT: Duration = Duration::from_secs(10 * 60);
 /// Interval at which the runner names the tests that have run for at least as long.
 const SLOW: Duration = Duration::from_secs(60);
 
+/// Environment variables that change what a test does.
+pub(crate) type Variables = BTreeMap<&'static str, OsString>;
+
 /// One process that the runner starts.
 struct Job {
     /// The name of the test program.
     program: String,
     stage: Stage,
-    /// The command that repeats the job.
-    repeat: String,
 }
 
 /// Accepts tests. The runner starts them in the order of their arrival.
 pub(crate) struct Queue<'a> {
     waiting: Sender<Job>,
     computing: Sender<Job>,
+    variables: &'a Variables,
     progress: &'a Mutex<Progress>,
 }
 
 impl Queue<'_> {
     /// Adds these tests of a program, also if they are ignored.
     pub(crate) fn add(&self, program: &Program, tier: &Tier, tests: &[String]) {
-        let computes = COMPUTING.contains(&&*program.package);
-        let (queue, limit) = match computes {
-            true => (&self.computing, stages::LIMIT),
-            false => (&self.waiting, WAITING_LIMIT),
-        };
         lock(self.progress).expect(&program.name(), tests.len());
         for test in tests {
+            let name = format!("{} {test}", program.name());
+            let seed = env::var_os(PROPTEST_SEED).map(|seed| (PROPTEST_SEED, seed));
+            let mut variables = Variables::from_iter(seed);
+            variables.extend(self.variables.clone());
+            if name.starts_with(SCENARIOS) {
+                let engine = Engine::ALL[usize::from(checksum(test) % 2 == 1)];
+                let engine = env::var_os(Engine::VARIABLE).unwrap_or_else(|| engine.name().into());
+                variables.entry(Engine::VARIABLE).or_insert(engine);
+            }
+            let mut repeat = command::cargo(["xtask", "test", "--tier", &tier.to_string(), &name]);
+            let repeat = command::for_shell(repeat.envs(&variables));
+
             let mut command = program.command();
             command.args(["--include-ignored", "--nocapture", "--quiet", "--exact", test]);
-            command.env("CONCLAVE_TEST_EMPTY_DISK", "1");
-            // The zeros in new segments only make the log faster. The other tiers keep them.
+            command.envs(variables).env("CONCLAVE_TEST_EMPTY_DISK", "1");
+            // The zeros in new segments only make the log faster. The long tests keep them.
             let tests_storage = ["conclave-storage", "conclave-wal"].contains(&&*program.package);
-            if *tier == Tier::Test && !tests_storage {
+            if *tier == Tier::Quick && !tests_storage {
                 command.env("CONCLAVE_TEST_NO_ZEROS", "1");
             }
-            let stage = Stage::new(&format!("{} {test}", program.name()), command).within(limit);
-            let repeat = format!("cargo xtask test --tier={tier} '{}'", stage.name);
-            let _ = queue.send(Job { program: program.name(), stage, repeat });
+            let (queue, limit) = match COMPUTING.iter().any(|start| name.starts_with(start)) {
+                true => (&self.computing, stages::LIMIT),
+                false => (&self.waiting, WAITING_LIMIT),
+            };
+            let stage = Stage::new(&name, command).within(limit).repeated_by(repeat);
+            let _ = queue.send(Job { program: program.name(), stage });
         }
     }
 
     /// Adds a cargo command that runs several tests.
     pub(crate) fn add_cargo(&self, name: &str, args: &str) {
         lock(self.progress).expect(name, 1);
-        let (stage, repeat) = (Stage::cargo(name, args), format!("cargo {args}"));
-        let _ = self.waiting.send(Job { program: name.to_owned(), stage, repeat });
+        let stage = Stage::cargo(name, args);
+        let _ = self.computing.send(Job { program: name.to_owned(), stage });
+    }
+
+    /// Whether no test has been added.
+    pub(crate) fn is_unused(&self) -> bool {
+        let progress = lock(self.progress);
+        progress.programs.values().all(|program| *program == (0, Totals::default()))
     }
 }
 
@@ -156,15 +183,15 @@ impl Progress {
         self.programs.entry(program.to_owned()).or_default().0 += jobs;
     }
 
-    fn record(&mut self, program: &str, repeat: &str, ended: &Ended) {
+    fn record(&mut self, program: &str, ended: &Ended) {
         let totals = Totals::of(ended);
         let _ = writeln!(self.report.times, "{:.2}\t{}", ended.took.as_secs_f64(), ended.name);
         if totals.failed > 0 {
             self.say(&format!("FAILED {}\n{}", ended.name, ended.output.trim()));
-            let no_result =
-                || format!("{}{}: it reported no result\n", stages::FAILURE, ended.name);
-            let failure = ended.failure().unwrap_or_else(no_result);
-            self.report.failures.push(format!("{failure}repeat with: {repeat}"));
+            let Ended { name, repeat, .. } = ended;
+            let no_result = format!("{name}: it reported no result\nrepeat with: {repeat}");
+            let failure = ended.failure().unwrap_or(format!("{}{no_result}", stages::FAILURE));
+            self.report.failures.push(failure);
         }
         self.report.totals.add(totals);
         let (left, of_program) = self.programs.entry(program.to_owned()).or_default();
@@ -201,6 +228,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// error of `fill`, such as a failed build, counts as one failure.
 pub(crate) fn run(
     waiting_per_core: usize,
+    variables: &Variables,
     fill: impl FnOnce(&Queue<'_>) -> Result<()> + Send,
 ) -> Result<Report> {
     let (programs, running, report) = Default::default();
@@ -227,7 +255,7 @@ pub(crate) fn run(
         drop(alive);
         let filling = scope.spawn(move || {
             stages::lower_priority(NICENESS);
-            fill(&Queue { waiting, computing, progress })
+            fill(&Queue { waiting, computing, variables, progress })
         });
         while workers.recv_timeout(SLOW) == Err(RecvTimeoutError::Timeout) {
             lock(progress).name_slow_tests();
@@ -245,7 +273,7 @@ pub(crate) fn run(
 
 fn work(jobs: &Mutex<Receiver<Job>>, progress: &Mutex<Progress>) {
     loop {
-        let Ok(Job { program, stage, repeat }) = lock(jobs).recv() else { return };
+        let Ok(Job { program, stage }) = lock(jobs).recv() else { return };
         let running = (Instant::now(), stage.name.clone());
         lock(progress).running.insert(running.clone());
         let ended = stage.inner().run();
@@ -254,7 +282,7 @@ fn work(jobs: &Mutex<Receiver<Job>>, progress: &Mutex<Progress>) {
         }
         let mut progress = lock(progress);
         progress.running.remove(&running);
-        progress.record(&program, &repeat, &ended);
+        progress.record(&program, &ended);
     }
 }
 
@@ -271,7 +299,7 @@ mod tests {
 
     /// Whether the runner has started this test, and not `cargo test -- --ignored`.
     fn is_alone() -> bool {
-        std::env::args().any(|arg| arg == "--exact")
+        env::args().any(|arg| arg == "--exact")
     }
 
     #[test]
@@ -297,10 +325,10 @@ mod tests {
     #[test]
     fn only_a_test_that_reports_its_success_has_passed() {
         let tests = ["passes", "fails", "ends_its_process", "skips", "does_not_exist"];
-        let report = run(1, |queue| {
+        let report = run(1, &[(PROPTEST_SEED, "7".into())].into(), |queue| {
             queue.add(
                 &this_program(),
-                &Tier::Gate,
+                &Tier::Long,
                 &tests.map(|name| format!("test::runner::tests::{name}")),
             );
             bail!("the build failed")
@@ -309,7 +337,8 @@ mod tests {
         assert_eq!(totals, Totals { passed: 1, failed: 4, skipped: 1 });
         assert_eq!((failures.len(), times.lines().count()), (4, 5));
         let failure = failures.iter().find(|failure| failure.contains("a wrong result")).unwrap();
-        let repeat = "cargo xtask test --tier=gate 'xtask/bin test::runner::tests::fails'";
+        let repeat = "repeat with: PROPTEST_RNG_SEED=7 cargo xtask test --tier long \
+                      'xtask/bin test::runner::tests::fails'";
         assert!(failure.ends_with(repeat), "{failure}");
         assert!(failures[3].ends_with("the build failed"), "{failures:?}");
     }

@@ -1,10 +1,10 @@
 //! Says which command runs a test: its *tier*.
 //!
-//! A test belongs to `cargo xtask test`, unless one of two marks moves it:
+//! A test is *quick*, unless one of two marks moves it:
 //!
 //! - The attribute `#[ignore = "TIER: reason"]` moves one test.
-//! - A program with `test = false` in its manifest is not built by `cargo test`. The table
-//!   `[package.metadata.tiers]` of that manifest names the tier of its tests.
+//! - A program with `test = false` in its manifest is not built by `cargo test`. Its tests are
+//!   *long*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,20 +19,16 @@ use super::proofs;
 use crate::metadata::Metadata;
 
 /// This file of a separate workspace runs in `cargo xtask cluster etcd-client`.
-const ETCD_CLIENT: &str = "tests/etcd-client/tests/smoke.rs";
+pub(super) const ETCD_CLIENT: &str = "tests/etcd-client/tests/smoke.rs";
+/// The starts of the attributes that make a function a test.
+const ATTRIBUTES: [&str; 3] = ["#[test]", "#[tokio::test", "#[testbed::test"];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
-    /// `cargo xtask test` and `cargo test`.
-    Test,
-    /// `cargo xtask test --tier gate`, which is a part of the gate.
-    Gate,
-    /// `cargo xtask test --tier search`, which runs by hand.
-    Search,
-    /// `cargo xtask test --tier slow`, which runs by hand.
-    Slow,
-    /// `cargo xtask cluster`, which is a part of the gate.
-    Cluster,
+    /// `cargo xtask test` and `cargo test`. Each run of the gate has these tests.
+    Quick,
+    /// `cargo xtask test --tier long`. Each run of the gate has one part of these tests.
+    Long,
     /// The subcommand of `cargo xtask prove` with this name.
     Prove(String),
     /// A function that checks nothing: it writes a sample, or another test runs it as a process.
@@ -44,9 +40,7 @@ impl Tier {
     fn named(name: &str, program: &str) -> Option<Tier> {
         match name.strip_prefix("prove ") {
             Some(proof) => proofs::runs(proof, program).then(|| Tier::Prove(proof.to_owned())),
-            None if name == "search" => proofs::is_searched(program).then_some(Tier::Search),
-            None if name == "gate" => Some(Tier::Gate),
-            None if name == "slow" => Some(Tier::Slow),
+            None if name == "long" => Some(Tier::Long),
             None => (name == "no check").then_some(Tier::NoCheck),
         }
     }
@@ -54,15 +48,12 @@ impl Tier {
 
 impl fmt::Display for Tier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&match self {
-            Tier::Test => "test".to_owned(),
-            Tier::Gate => "gate".to_owned(),
-            Tier::Search => "search".to_owned(),
-            Tier::Slow => "slow".to_owned(),
-            Tier::Cluster => "cluster".to_owned(),
-            Tier::Prove(proof) => format!("prove {proof}"),
-            Tier::NoCheck => "no check".to_owned(),
-        })
+        match self {
+            Tier::Quick => write!(f, "quick"),
+            Tier::Long => write!(f, "long"),
+            Tier::Prove(proof) => write!(f, "prove {proof}"),
+            Tier::NoCheck => write!(f, "no check"),
+        }
     }
 }
 
@@ -70,15 +61,10 @@ impl fmt::Display for Tier {
 pub(crate) fn of(program: &Program, metadata: &Metadata) -> Result<Vec<(String, Option<Tier>)>> {
     let package = metadata.members().find(|package| package.name == program.package);
     let Some(package) = package else { bail!("{} is no member", program.package) };
-    let of_program = package.left_out.get(&program.target);
-    let tier = |reason: Option<String>| match (&reason, of_program) {
-        (Some(reason), _) => Tier::named(reason.split_once(": ")?.0, &program.name()),
-        // `cargo xtask cluster` runs one program, without its ignored tests.
-        (None, Some(Some(tier))) if tier == "cluster" => {
-            (program.name() == proofs::SCENARIOS).then_some(Tier::Cluster)
-        }
-        (None, Some(tier)) => Tier::named(tier.as_deref()?, &program.name()),
-        (None, None) => Some(Tier::Test),
+    let tier = |reason: Option<String>| match reason {
+        Some(reason) => Tier::named(reason.split_once(": ")?.0, &program.name()),
+        None if package.left_out.contains(&program.target) => Some(Tier::Long),
+        None => Some(Tier::Quick),
     };
     Ok(program.tests()?.into_iter().map(|(name, reason)| (name, tier(reason))).collect())
 }
@@ -111,7 +97,7 @@ pub(crate) fn all(
         let package = package_of(&path, metadata);
         for function in test_functions(&source) {
             let tier = match built.get_mut(&(package.to_owned(), function.to_owned())) {
-                _ if file == ETCD_CLIENT => (!source.contains("#[ignore")).then_some(Tier::Cluster),
+                _ if file == ETCD_CLIENT => (!source.contains("#[ignore")).then_some(Tier::Long),
                 // Tests in different modules can have the same name, so each one counts only once.
                 Some(left @ 1..) => {
                     *left -= 1;
@@ -159,7 +145,7 @@ fn test_functions(source: &str) -> Vec<&str> {
             let end = format!("{}}}", &line[..line.len() - code.len()]);
             lines.find(|line| *line == end);
         }
-        is_test |= code.starts_with("#[test]") || code.starts_with("#[tokio::test");
+        is_test |= ATTRIBUTES.iter().any(|attribute| code.starts_with(attribute));
         let function = code.split_once("fn ").filter(|_| is_test && !code.starts_with(['#', '/']));
         if let Some((_, rest)) = function {
             functions.extend(rest.split('(').next());
@@ -177,11 +163,9 @@ mod tests {
     #[test]
     fn a_mark_counts_only_if_its_command_runs_the_program() {
         let named = |name, program| Tier::named(name, program).map(|tier| tier.to_string());
-        assert_eq!(named("gate", "conclave-kv/lib").unwrap(), "gate");
-        assert_eq!(named("slow", "conclave-kv/lib").unwrap(), "slow");
+        assert_eq!(named("long", "conclave-kv/lib").unwrap(), "long");
         assert_eq!(named("prove placement", "conclave-hashring/suite").unwrap(), "prove placement");
-        assert_eq!(named("cluster", "conclave-tests/cluster"), None);
-        for name in ["prove placement", "prove nothing", "search", "long", "test", ""] {
+        for name in ["prove placement", "prove nothing", "slow", "quick", ""] {
             assert_eq!(named(name, "conclave-kv/lib"), None, "{name}");
         }
     }
@@ -190,15 +174,16 @@ mod tests {
     fn only_functions_with_the_attribute_are_tests() {
         let source = "fn a() {}\n#[test]\n#[ignore = \"a fn of\"]\nfn b() {\nfn c() {}\n}\n\
                       // #[test]\nfn e() {}\nmacro_rules! m {\n #[test]\n fn f() {\n }\n}\n\
-                      #[tokio::test(start_paused = true)]\nasync fn d() {}";
-        assert_eq!(test_functions(source), ["b", "d"]);
+                      #[tokio::test(start_paused = true)]\nasync fn d() {}\n\
+                      #[testbed::test]\nasync fn g() {}";
+        assert_eq!(test_functions(source), ["b", "d", "g"]);
     }
 
     #[test]
     fn a_test_that_is_in_no_program_has_no_tier() {
         let all = all(&[this_program()], &Metadata::read().unwrap()).unwrap();
         let tier = |test: &str| &all.iter().find(|(.., name)| name.ends_with(test)).unwrap().0;
-        assert_eq!(*tier("::a_test_that_is_in_no_program_has_no_tier"), Some(Tier::Test));
+        assert_eq!(*tier("::a_test_that_is_in_no_program_has_no_tier"), Some(Tier::Quick));
         assert_eq!(*tier("::ends_its_process"), Some(Tier::NoCheck));
         assert_eq!(*tier("a_port_in_use_is_skipped"), None);
     }

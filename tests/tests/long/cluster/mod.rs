@@ -3,8 +3,8 @@
 //! of their data. The clusters have the [production set-up](conclave_tests::trial), and clients use
 //! both `default` and the named store.
 //!
-//! `cargo xtask cluster` builds the node and runs the tests one after the other. Two tests
-//! switch on a known bug and require that the checks detect it.
+//! `cargo xtask cluster` runs these tests. Two tests switch on a known bug and require that the
+//! checks detect it.
 
 mod coordination;
 mod failover;

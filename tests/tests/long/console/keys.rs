@@ -38,7 +38,6 @@ fn keys_are_found_and_shown() -> Result<()> {
 }
 
 #[test]
-#[ignore = "long: much data"]
 fn many_keys_and_large_values_are_shown() -> Result<()> {
     let Some(site) = Site::own(3)? else { return Ok(()) };
     site.check_all(checks![a_hundred_thousand_keys_scroll, values_of_a_megabyte_are_complete])

@@ -98,7 +98,6 @@ pub(super) fn fails<T>(result: Result<T>, text: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: several clusters"]
 async fn stores_are_copied_rewound_and_erased() -> Result<()> {
     let operator = Operator::new()?;
     let (trial, stores) = start(&operator).await?;

@@ -295,7 +295,6 @@ async fn no_way_back_admits_a_deleted_user_or_switches_the_users_off() -> Result
 }
 
 #[testbed::test]
-#[ignore = "long: several clusters"]
 async fn a_store_without_a_quorum_keeps_the_newest_known_users() -> Result<()> {
     let operator = Operator::new()?;
     let setup = operator.setup(Setup { nodes: Some(5), ..Setup::default() });

@@ -81,7 +81,6 @@ pub(super) async fn moment() -> conclave_archive::Time {
 }
 
 #[testbed::test]
-#[ignore = "long: several clusters"]
 async fn a_rewind_begins_a_timeline_and_loses_nothing_from_before_its_moment() -> Result<()> {
     let operator = Operator::new()?;
     let (trial, [tenant, bank]) = start(&operator).await?;

@@ -195,6 +195,7 @@ fn block(start: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "prove real: installs and runs programs of other projects"]
 fn moved_stores_are_restored_from_a_shared_volume() -> Result<()> {
     let mut release = Release::secured("backups")?;
     release.live_and_fail()?;
@@ -202,6 +203,7 @@ fn moved_stores_are_restored_from_a_shared_volume() -> Result<()> {
 }
 
 #[test]
+#[ignore = "prove real: installs and runs programs of other projects"]
 fn moved_stores_are_restored_from_the_volumes_of_all_pods() -> Result<()> {
     let mut release = Release::secured("")?;
     release.live_and_fail()?;
@@ -212,6 +214,7 @@ fn moved_stores_are_restored_from_the_volumes_of_all_pods() -> Result<()> {
 }
 
 #[test]
+#[ignore = "prove real: installs and runs programs of other projects"]
 fn the_job_gives_an_existing_root_the_password_of_a_secret() -> Result<()> {
     let automatic = json!({ "secureTransport": true, "useAutoTLS": true });
     let values = json!({ "auth": { "client": automatic, "peer": automatic } });
@@ -230,6 +233,7 @@ fn the_job_gives_an_existing_root_the_password_of_a_secret() -> Result<()> {
 }
 
 #[test]
+#[ignore = "prove real: installs and runs programs of other projects"]
 fn the_job_creates_and_prunes_the_stores_of_the_values() -> Result<()> {
     let mut release = Release::secured("")?;
     let authority = Authority::new("etcd-ca")?.certificate();
@@ -248,6 +252,7 @@ fn the_job_creates_and_prunes_the_stores_of_the_values() -> Result<()> {
 /// With four members, one pod has no replica of the store, and forwards its watch to a pod that
 /// restarts.
 #[test]
+#[ignore = "prove real: installs and runs programs of other projects"]
 fn a_rollout_ends_a_plain_watch_only_with_its_pod() -> Result<()> {
     let mut release = Release::secured("")?;
     release.values["replicaCount"] = json!(4);
@@ -284,6 +289,7 @@ fn a_rollout_ends_a_plain_watch_only_with_its_pod() -> Result<()> {
 /// cert-manager writes the root into `ca.crt`, also if the issuer is an intermediate. Another
 /// issuer of the company can sign a certificate with all names of a member.
 #[test]
+#[ignore = "prove real: installs and runs programs of other projects"]
 fn the_peer_port_refuses_other_certificates_of_the_company() -> Result<()> {
     let secure = json!({ "secureTransport": true });
     let values = json!({

@@ -68,6 +68,7 @@ impl Tenant<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn the_api_server_recovers_from_its_quota_and_from_crowded_disks() -> Result<()> {
     let variables = vec![("CONCLAVE_TEST_EMPTY_DISK", "0".to_owned())];
     let mut trial = Trial::start(&Setup { nodes: Some(3), variables, ..Setup::default() }).await?;

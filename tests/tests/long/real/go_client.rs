@@ -57,6 +57,7 @@ impl Program for Clients {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
     let command = Command::new(programs::watches()?);
     let mut trial = cluster(&STORES).await?;
@@ -65,6 +66,7 @@ async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn a_rolling_restart_during_a_bulk_load_fails_no_call_and_ends_no_lease() -> Result<()> {
     let mut command = Command::new(programs::watches()?);
     command.args(["-pinned=false", "-lease=10", "-clients=2"]);

@@ -93,6 +93,7 @@ pub(crate) async fn start(trial: &Trial, dir: &Path, port: u16, more: &[&str]) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn no_watch_ends_and_planned_work_fails_no_write() -> Result<()> {
     let (dir, port) = (directory()?, Ports::free(1)[0].client);
     let mut trial = cluster(&[]).await?;

@@ -42,6 +42,7 @@ fn prints(process: &mut Process, text: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn no_object_is_lost_and_a_watch_resumes_from_its_revision() -> Result<()> {
     let (dir, ports, trial) = (directory()?, Ports::free(2), cluster(&[]).await?);
     let (certificates, port) = (trial.certificates()?.path(""), ports[1].client);

@@ -165,6 +165,7 @@ impl Program for Pair {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn the_primary_keeps_its_role_and_planned_work_fails_no_request() -> Result<()> {
     print!("{}", output(Command::new(programs::patroni()?).arg("--version"))?);
     let (mut trial, dir) = (cluster(&[]).await?, directory()?);
@@ -188,6 +189,7 @@ async fn the_primary_keeps_its_role_and_planned_work_fails_no_request() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn the_pair_goes_on_after_a_rewind_without_a_restart() -> Result<()> {
     let (operator, dir) = (Operator::new()?, directory()?);
     let mut trial = Trial::start(&operator.setup(Setup::default())).await?;
@@ -239,6 +241,7 @@ async fn the_pair_goes_on_after_a_rewind_without_a_restart() -> Result<()> {
 /// With `failsafe_mode`, a primary keeps its role while the cluster does not answer. But Patroni
 /// reads with `serializable`, and demotes the primary if an old answer lacks the leader's key.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn a_failsafe_primary_keeps_its_role_through_ten_restarts_of_all_members() -> Result<()> {
     let (mut trial, dir) = (cluster(&[]).await?, directory()?);
     // With users, Patroni would log in first, and a login waits for the leader.

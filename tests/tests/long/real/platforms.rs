@@ -125,7 +125,7 @@ async fn the_objects_of_each_platform_lead_its_calls_to_its_store() -> Result<()
     let (site, mut objects) = (Site::start().await?, Vec::new());
     for (platform, store) in [("cluster-api", "alpha"), ("hypershift", "beta"), ("kamaji", "gamma")]
     {
-        site.run(&blocks::with(&format!("--platform={platform}"))?)?;
+        site.run(&blocks::with(&format!("--credentials={store} --platform={platform}"))?)?;
         objects.extend(site.unpack(store)?);
     }
     for (store, servers, own) in [

@@ -14,6 +14,7 @@ use crate::real::output;
 use crate::real::sandbox::Process;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove real: installs and runs programs of other projects"]
 async fn deleted_objects_return_without_a_restart() -> Result<()> {
     let (operator, port) = (Operator::new()?, Ports::free(1)[0].client);
     let trial = Trial::start(&operator.setup(Setup::default())).await?;
