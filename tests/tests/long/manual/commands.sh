@@ -8,6 +8,10 @@ trap 'export -p | grep " ETCDCTL_" > variables.$$; mv variables.$$ variables' EX
 
 sudo() (unset "${!ETCDCTL_@}" && "$@")
 
+# Most commands of etcdctl start their clock before they read the variables, so they need the flag.
+# etcdctl refuses a flag beside its variable.
+etcdctl() { env -u ETCDCTL_COMMAND_TIMEOUT etcdctl --command-timeout=30s "$@"; }
+
 # The program is built already. The machines install a small script that starts it, because many
 # copies of the large program would keep the disk busy.
 cargo() {
