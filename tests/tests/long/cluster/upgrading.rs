@@ -1,8 +1,8 @@
 //! Tests clusters with members of a release and of this version.
 //!
 //! `cargo xtask prove upgrade` builds the releases and runs these tests. The variable
-//! `CONCLAVE_TEST_KEPT_BIN` names the program of `1b99059a`, and `CONCLAVE_TEST_REFUSED_BIN` that
-//! of `1d915abc`.
+//! `CONCLAVE_TEST_KEPT_BIN` names the program of 0.2.0, and `CONCLAVE_TEST_REFUSED_BIN` that of
+//! `1b99059a`.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ use conclave_api::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 use conclave_client::{Get, Keys};
 use conclave_sim::check::agree;
 use conclave_tests::{
-    access::{Login, RETRY_PAUSE, STORE, is_connected, is_repeated, is_unsent},
+    access::{DOMAIN, Login, RETRY_PAUSE, STORE, is_connected, is_repeated, is_unsent},
     archive::Operator,
     load::Load,
     trial::{ELECTION, Setup, Trial, program},
@@ -34,12 +34,12 @@ use super::{
     transfers::{self, Bank, nothing_is_prepared},
 };
 
-/// The variable that names the program of `1b99059a`.
+/// The variable that names the program of 0.2.0.
 const KEPT: &str = "CONCLAVE_TEST_KEPT_BIN";
-/// The variable that names the program of `1d915abc`.
+/// The variable that names the program of `1b99059a`.
 const REFUSED: &str = "CONCLAVE_TEST_REFUSED_BIN";
-/// The format of a data directory at the feature level 4.
-const FORMAT_OF_LEVEL_4: u32 = 6;
+/// The format of a data directory at the feature level 1.
+const FORMAT_OF_LEVEL_1: u32 = 2;
 /// The format of a data directory at the feature level 8.
 const FORMAT_OF_LEVEL_8: u32 = 10;
 
@@ -224,12 +224,11 @@ async fn a_cluster_from_init_is_upgraded_and_returns_without_a_failed_call() -> 
     Ok(())
 }
 
-/// A cluster that `1b99059a` has founded from flags has only the features that it has used: here
-/// users and stores. All commands have this version.
+/// The cluster has users, stores, watches and transactions across stores. All commands have this
+/// version.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "prove upgrade: needs the programs of releases"]
-async fn a_cluster_from_flags_gets_all_features_while_it_is_mixed_and_still_returns() -> Result<()>
-{
+async fn a_cluster_from_flags_uses_its_features_while_it_is_mixed_and_returns() -> Result<()> {
     let (kept, new) = (release(KEPT)?, program()?);
     let mut mixed = Mixed::start(&kept, Setup::default()).await?;
     mixed.trial.add_store("shop").await?;
@@ -239,11 +238,9 @@ async fn a_cluster_from_flags_gets_all_features_while_it_is_mixed_and_still_retu
     for node in 0..2 {
         mixed.change(node, &new, &load).await?;
     }
-    mixed.check_format(FORMAT_OF_LEVEL_4)?;
 
-    // The command asks the first node, which has this version. A weight needs the level 6.
+    // The command asks the first node, which has this version.
     mixed.trial.conclave(&["store", "set", STORE, "--weight=2"])?;
-    retry("all members have the level 8", async || mixed.check_format(FORMAT_OF_LEVEL_8)).await;
     let bank = Bank::open(&mixed.trial).await?;
     bank.progress("transfers in the mixed cluster").await?;
 
@@ -254,14 +251,46 @@ async fn a_cluster_from_flags_gets_all_features_while_it_is_mixed_and_still_retu
             bank.progress("transfers after a restart").await?;
         }
     }
+    mixed.check_format(FORMAT_OF_LEVEL_8)?;
     writers.check(&mixed.trial).await?;
     load.check_undisturbed()?;
     mixed.check_transfers(bank).await?;
     check_watchers(&mut mixed.trial, load, watchers).await
 }
 
+/// 0.2.0 founds a cluster at the level 8. A cluster from an older release still has the level 1 if
+/// it has used no feature, and if nobody has run `upgrade finish`.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "prove upgrade: needs the programs of releases"]
+async fn an_older_cluster_gets_all_features_while_it_is_mixed_and_still_returns() -> Result<()> {
+    let (kept, new) = (release(KEPT)?, program()?);
+    let mut mixed = Mixed::start(&release(REFUSED)?, Setup::plain()).await?;
+    let load = start_load(&mixed.trial, 9)?;
+    let nodes = mixed.trial.nodes();
+    for (program, nodes) in [(&kept, nodes.clone()), (&new, 0..2)] {
+        for node in nodes {
+            mixed.change(node, program, &load).await?;
+        }
+    }
+    mixed.check_format(FORMAT_OF_LEVEL_1)?;
+
+    // The commands ask the first node, which has this version. Stores need only the level 4.
+    mixed.trial.conclave(&["store", "domain", DOMAIN])?;
+    mixed.trial.conclave(&["store", "create", "shop"])?;
+    retry("all members have the level 8", async || mixed.check_format(FORMAT_OF_LEVEL_8)).await;
+    let writers = Writers::start(&mixed.trial, "shop")?;
+    for (program, nodes) in [(&new, 2..nodes.end), (&kept, nodes)] {
+        for node in nodes {
+            mixed.change(node, program, &load).await?;
+        }
+    }
+    writers.check(&mixed.trial).await?;
+    load.check_undisturbed()?;
+    mixed.trial.check(load).await
+}
+
 /// The cluster is plain, because the set-up of users and stores would send the commands of this
-/// version to members of `1d915abc`.
+/// version to members of `1b99059a`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "prove upgrade: needs the programs of releases"]
 async fn an_older_member_is_refused_and_the_step_in_the_log_helps() -> Result<()> {
@@ -273,7 +302,9 @@ async fn an_older_member_is_refused_and_the_step_in_the_log_helps() -> Result<()
     mixed.trial.cluster.servers_mut()[0].restart()?;
     retry("the log names the release to install first", async || {
         let said = mixed.trial.log_text(0).split_off(before);
-        ensure!(said.contains("1b99059a"), "{said}");
+        // The line of the start names the version too.
+        let names_step = |line: &str| line.contains("0.2.0") && line.contains("upgrade");
+        ensure!(said.lines().any(names_step), "{said}");
         anyhow::Ok(())
     })
     .await;
