@@ -18,8 +18,8 @@ use crate::test::{self, SCENARIOS, Selection, Tier, Variables};
 /// Time limit for each client, and for the tests of a proof on one engine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(25 * 60);
 /// The scenario that runs the tests of `conclave-client`. Use this scenario to test another server,
-/// such as etcd: set `CONCLAVE_BIN` to the server's program. `cargo xtask ci` runs the same tests
-/// directly, so it does not need this scenario.
+/// such as etcd: set `CONCLAVE_BIN` to the server's program. The same tests are in the tiers, so
+/// the gate does not need this scenario.
 const CLIENT: &str = "conclave-client";
 
 #[derive(clap::Args)]

@@ -18,6 +18,11 @@ fn file() -> PathBuf {
 /// Prints and saves the reason why a test is skipped.
 pub fn record(reason: &str) {
     println!("{MARK}{reason}");
+    save(reason);
+}
+
+/// Saves a reason for [`report`].
+pub fn save(reason: &str) {
     // Write each line with a single call, because several tests can write to this file at the same
     // time.
     if let Ok(mut file) = File::options().create(true).append(true).open(file()) {

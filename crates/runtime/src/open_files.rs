@@ -103,7 +103,9 @@ mod tests {
 
     #[test]
     fn open_files_are_counted() {
-        let Some(before) = in_use() else { return };
+        let Some(before) = in_use() else {
+            return println!("skipped: this system cannot count the open files");
+        };
         let files: Vec<File> = (0..500).map(|_| File::open("/dev/null").unwrap()).collect();
         assert!(in_use().unwrap() >= before + 400, "{before} and {:?}", in_use());
         drop(files);

@@ -196,7 +196,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_taken_on_ipv6_leaves_ipv4() {
-        let Ok(other) = std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)) else { return };
+        let Ok(other) = std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)) else {
+            return println!("skipped: a test of ports needs IPv6");
+        };
         let port = other.local_addr().unwrap().port();
         let listening = Listening::open(any_ipv4(port), false).unwrap();
         assert!(answers((Ipv4Addr::LOCALHOST, port)).await);

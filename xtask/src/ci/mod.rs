@@ -151,7 +151,9 @@ fn rotating(part: Part, commit: Commit) -> Vec<Stage> {
         let threads = thread::available_parallelism().map_or(1, |count| count.get());
         for (program, flags, count) in SIMULATIONS {
             let args = format!("{flags} {} --threads {threads}", take_seeds(count));
-            stages.push(built(part, &format!("optimised/{program}"), &args));
+            let repeat = format!("cargo run --profile=optimised -p conclave-sim --bin {program}");
+            let stage = built(part, &format!("optimised/{program}"), &args);
+            stages.push(stage.repeated_by(format!("{repeat} -- {args}")));
         }
     } else {
         let run =
@@ -167,7 +169,10 @@ fn rotating(part: Part, commit: Commit) -> Vec<Stage> {
             let examples = EXAMPLES.map(|example| format!("--example {example}")).join(" ");
             let build = workspace::build_command(&examples);
             stages.push(Stage::new(&label(part, "build of the examples"), build));
-            stages.extend(EXAMPLES.map(|name| built(part, &format!("debug/examples/{name}"), "")));
+            for name in EXAMPLES {
+                let stage = built(part, &format!("debug/examples/{name}"), "");
+                stages.push(stage.repeated_by(format!("cargo run --example {name}")));
+            }
         }
         4 => stages.push(cargo("static binary", "xtask static")),
         _ => {}

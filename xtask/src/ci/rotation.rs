@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use xtask::{command, workspace};
+use xtask::{command, skipped, workspace};
 
 use crate::test::parts::Part;
 
@@ -24,7 +24,10 @@ impl Commit {
     pub(super) fn current() -> Result<Commit> {
         let mut git = Command::new("git");
         git.current_dir(workspace::root()).args(["rev-parse", "HEAD"]);
-        let hash = command::output(&mut git).context("the gate needs a clone of the repository")?;
+        let Ok(hash) = command::output(&mut git) else {
+            skipped::record("the gate does not rotate, because git names no commit; give --all");
+            return Ok(Commit(0));
+        };
         Commit::of(&hash)
     }
 

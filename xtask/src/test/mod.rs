@@ -121,6 +121,7 @@ pub(crate) fn run_selected(
     fs::write(&times, report.times)?;
     report.failures.iter().for_each(|failure| println!("\n{failure}"));
     println!();
+    report.skips.iter().for_each(|reason| skipped::save(reason));
     skipped::report();
     let minutes = started.elapsed().as_secs_f64() / 60.0;
     println!("{minutes:.1} minutes; the time of each test is in {}", times.display());

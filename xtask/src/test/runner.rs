@@ -166,6 +166,8 @@ pub(crate) struct Report {
     pub(crate) totals: Totals,
     /// For each failure, its messages and the command that repeats it.
     pub(crate) failures: Vec<String>,
+    /// The reasons that skipped tests have printed.
+    pub(crate) skips: Vec<String>,
     /// One line for each test: its seconds, a tab and its name.
     pub(crate) times: String,
 }
@@ -193,6 +195,8 @@ impl Progress {
             let failure = ended.failure().unwrap_or(format!("{}{no_result}", stages::FAILURE));
             self.report.failures.push(failure);
         }
+        let skips = ended.output.lines().filter_map(|line| line.strip_prefix(skipped::MARK));
+        self.report.skips.extend(skips.map(str::to_owned));
         self.report.totals.add(totals);
         let (left, of_program) = self.programs.entry(program.to_owned()).or_default();
         of_program.add(totals);
@@ -333,7 +337,8 @@ mod tests {
             );
             bail!("the build failed")
         });
-        let Report { totals, failures, times } = report.unwrap();
+        let Report { totals, failures, skips, times } = report.unwrap();
+        assert_eq!(skips, ["a program is missing"]);
         assert_eq!(totals, Totals { passed: 1, failed: 4, skipped: 1 });
         assert_eq!((failures.len(), times.lines().count()), (4, 5));
         let failure = failures.iter().find(|failure| failure.contains("a wrong result")).unwrap();

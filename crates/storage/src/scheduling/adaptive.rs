@@ -189,8 +189,9 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn the_kernel_counts_the_turns_of_a_thread() {
-        let Ok(mut file) = File::open("/proc/thread-self/schedstat") else { return };
-        let Some(before) = counts(&mut file) else { return };
+        let skip = || println!("skipped: the kernel does not count the turns of a thread");
+        let Ok(mut file) = File::open("/proc/thread-self/schedstat") else { return skip() };
+        let Some(before) = counts(&mut file) else { return skip() };
         std::thread::sleep(std::time::Duration::from_millis(2));
         assert!(counts(&mut file).unwrap().turns > before.turns);
     }

@@ -46,7 +46,10 @@ fn a_wildcard_address_serves_ipv4_and_ipv6() -> Result<()> {
 
 #[test]
 fn a_port_in_use_on_ipv6_is_served_on_ipv4() -> Result<()> {
-    let Ok(other) = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)) else { return Ok(()) };
+    let Ok(other) = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)) else {
+        xtask::skipped::record("a test of ports needs IPv6");
+        return Ok(());
+    };
     let directory = tempfile::tempdir()?;
     let ports = xtask::server::Ports {
         client: other.local_addr()?.port(),
