@@ -1,6 +1,6 @@
 # Tests for `promtool test rules`. A store gets one alert, even if several members report it.
 rule_files:
-  - ../../../deploy/helm/conclave/files/alerts.yaml
+  - ../../../../deploy/helm/conclave/files/alerts.yaml
 tests:
   - interval: 1m
     input_series:

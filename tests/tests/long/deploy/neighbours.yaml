@@ -3,7 +3,7 @@
 # - One Prometheus serves many programs, and some have metrics with the same names as ours.
 # - Prometheus has no target for a pod that is Pending or gone, so such a pod has no series `up`.
 rule_files:
-  - ../../../deploy/helm/conclave/files/alerts.yaml
+  - ../../../../deploy/helm/conclave/files/alerts.yaml
 tests:
   - name: the same metrics fire no alert for etcd, and all alerts once the target is a member
     interval: 1m
