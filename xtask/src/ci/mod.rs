@@ -161,11 +161,12 @@ fn rotating(part: Part, commit: Commit) -> Vec<Stage> {
         stages.push(cargo("random operator", &run));
     }
     match part.number() {
-        2 => {
+        3 => {
             stages.push(cargo("etcd-client", "xtask cluster etcd-client --engine raft"));
             stages.push(cargo("etcdctl", "xtask cluster etcdctl --engine paxos"));
         }
-        3 => {
+        4 => {
+            stages.push(cargo("static binary", "xtask static"));
             let examples = EXAMPLES.map(|example| format!("--example {example}")).join(" ");
             let build = workspace::build_command(&examples);
             stages.push(Stage::new(&label(part, "build of the examples"), build));
@@ -174,7 +175,6 @@ fn rotating(part: Part, commit: Commit) -> Vec<Stage> {
                 stages.push(stage.repeated_by(format!("cargo run --example {name}")));
             }
         }
-        4 => stages.push(cargo("static binary", "xtask static")),
         _ => {}
     }
     stages
