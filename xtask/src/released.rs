@@ -84,7 +84,9 @@ fn tracked(source: &Path, patterns: [&str; 2]) -> Result<Vec<PathBuf>> {
 /// Builds the libraries of the workspace. Returns the flags with which rustc finds them and their
 /// dependencies.
 fn libraries() -> Result<Vec<String>> {
-    let mut build = workspace::build_command("--lib --message-format=json-render-diagnostics");
+    // The test `embed` brings the library of SQLite, which an example uses.
+    let targets = "--lib --test embed --message-format=json-render-diagnostics";
+    let mut build = workspace::build_command(targets);
     let (messages, mut libraries) = (command::output(&mut build)?, Vec::new());
     for line in messages.lines() {
         let message: Value = serde_json::from_str(line)?;
