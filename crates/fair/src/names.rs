@@ -94,5 +94,7 @@ named! {
         Logins = "waiting-logins",
         /// The tenant has too many open snapshots.
         Snapshots = "snapshots",
+        /// The tenant's data has reached its quota.
+        Quota = "quota",
     }
 }

@@ -253,6 +253,9 @@ fn has_put(txn: &TxnRequest) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct AlarmFront {
     is_active: AtomicBool,
+    /// Whether the store has had the alarm `NOSPACE`, and has not been seen with room since. This
+    /// value is not replicated, so no log entry may depend on it.
+    was_full: AtomicBool,
 }
 
 impl AlarmFront {
@@ -260,6 +263,13 @@ impl AlarmFront {
     /// state.
     pub(crate) fn show(&self, alarms: &Alarms) {
         self.is_active.store(!alarms.is_empty(), Ordering::Release);
+        self.was_full.fetch_or(alarms.refuses(AlarmType::Nospace), Ordering::Release);
+    }
+
+    /// Records that the leader or this replica has measured the store, and that it fits its quota.
+    /// The caller must hold the lock of the state.
+    pub(crate) fn found_room(&self, alarms: &Alarms) {
+        self.was_full.store(alarms.refuses(AlarmType::Nospace), Ordering::Release);
     }
 }
 
@@ -277,6 +287,21 @@ impl Reader {
     #[must_use]
     pub fn has_alarms(&self) -> bool {
         self.shared.alarms.is_active.load(Ordering::Acquire)
+    }
+
+    /// Whether the store has had the alarm `NOSPACE`, and this replica still exceeds the quota. The
+    /// end of the alarm changes the result only if the leader has ended it. Takes no lock unless
+    /// the store was full.
+    #[must_use]
+    pub fn is_still_full(&self, quota_bytes: impl FnOnce() -> u64) -> bool {
+        if !self.shared.alarms.was_full.load(Ordering::Acquire) {
+            return false;
+        }
+        if self.usage().size_bytes > quota_bytes() {
+            return true;
+        }
+        self.shared.alarms.found_room(&self.shared.state.peek().alarms);
+        false
     }
 
     /// Whether the quota has ever raised an alarm in this store.

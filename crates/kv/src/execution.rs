@@ -343,8 +343,12 @@ impl Execution<'_> {
                 Ok(Reply::Registry)
             }
             FeatureOperation::ChangeAlarm(request) => {
+                let has_room = request.ends && request.alarm.is_some_and(|alarm| alarm.by_quota);
                 state.alarms.change(request)?;
                 shared.alarms.show(&state.alarms);
+                if has_room {
+                    shared.alarms.found_room(&state.alarms);
+                }
                 Ok(Reply::Registry)
             }
             FeatureOperation::FoundCatalog(request) => {

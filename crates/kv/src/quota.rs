@@ -1,6 +1,7 @@
 //! Decides, on the leader, whether the store has reached its quota. If the store is full, the
-//! leader raises an alarm with a command in the log ([`alarms`](crate::alarms)). The replicas never
-//! check the size themselves. They only check whether the alarm is active.
+//! leader raises an alarm with a command in the log ([`alarms`](crate::alarms)). When the replicas
+//! apply a command, they only check whether the alarm is active. A client can end the alarm, so
+//! each member also checks [its own size](Reader::is_still_full) before it proposes a write.
 //!
 //! # Which data the quota limits
 //!
@@ -22,8 +23,8 @@
 //! 5. During a removal or merge of data, the size may reach `max(initial size, quota) + quota / 4`.
 //!    The initial size is the size when the removal or merge began, or when the alarm was raised
 //!    during it. Above this limit, the alarm is raised immediately.
-//! 6. If a client ends the alarm, the leader waits for another write before it raises the alarm
-//!    again.
+//! 6. If a client ends the alarm, the leader raises it again after the next write, or after a short
+//!    pause. A member ends the alarm for one write of Kubernetes, which needs this time.
 //! 7. The default quota does not apply if the store already exceeded it when this member started.
 //!    Such a store comes from a version without quotas. Exception: the default quota applies if any
 //!    quota has ever raised an alarm in this store.
@@ -50,6 +51,9 @@ const ROOM_SHARE: u64 = 16;
 /// [`next`](QuotaKeeper::next). At ten calls a second, the pause lasts five minutes. Each further
 /// pause is twice as long as the one before.
 const REPEAT_CALLS: u32 = 3_000;
+/// The pause of rule 6, in calls of [`next`](QuotaKeeper::next). It is shorter than a second,
+/// because the leader then stops checking a store that does not change.
+const ENDED_CALLS: u32 = 8;
 
 /// The next action of the leader to enforce the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,6 +161,8 @@ pub struct QuotaKeeper {
     was_full: bool,
     /// The store's revision when `next` last saw the alarm active.
     full_at: Option<i64>,
+    /// The number of calls of `next` that are left of the pause of rule 6.
+    ended_calls_left: u32,
 }
 
 impl QuotaKeeper {
@@ -184,6 +190,7 @@ impl QuotaKeeper {
             excess_bytes: None,
             was_full: false,
             full_at: None,
+            ended_calls_left: 0,
         }
     }
 
@@ -197,6 +204,7 @@ impl QuotaKeeper {
         self.size_bytes = size_bytes;
         if usage.is_full {
             self.full_at = Some(usage.revision);
+            self.ended_calls_left = ENDED_CALLS;
         }
         if usage.is_full && !self.was_full {
             self.raised();
@@ -243,7 +251,8 @@ impl QuotaKeeper {
             self.excess_bytes = None;
             return QuotaDuty::Rest;
         }
-        if self.full_at == Some(usage.revision) {
+        if self.full_at == Some(usage.revision) && self.ended_calls_left > 0 {
+            self.ended_calls_left -= 1;
             return QuotaDuty::Rest;
         }
         match self.merged_bytes {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use conclave_api::errors::EtcdError;
 use conclave_auth::Credentials;
 use conclave_fair::Limit;
+use conclave_kv::alarms::takes_space;
 use conclave_kv::command;
 use conclave_kv::feature::Feature;
 use tonic::Status;
@@ -27,6 +28,9 @@ impl ServiceContext {
         }
         if let Some(full) = self.disk_full(&command) {
             return Err(Status::resource_exhausted(full));
+        }
+        if self.exceeds_quota() && takes_space(&command) {
+            return Err(self.write_refusal(EtcdError::NoSpace.into()));
         }
         self.wait_for_token(user).await?;
         let caller = self.auth.caller(user)?;

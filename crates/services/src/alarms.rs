@@ -9,7 +9,7 @@ use conclave_kv::{Reply, command};
 use tonic::{Request, Status};
 
 use super::ServiceContext;
-use super::context::{Origin, mismatched, refusal};
+use super::context::{Origin, mismatched};
 
 impl ServiceContext {
     /// Carries out a client's request to list, raise or end alarms. As in etcd, the answer contains
@@ -102,7 +102,7 @@ impl ServiceContext {
             // Check again after a barrier, because this member may not know yet that the alarm has
             // ended.
             self.read_barrier().await?;
-            reader.check_alarms(command).map_err(refusal)?;
+            reader.check_alarms(command).map_err(|error| self.write_refusal(error))?;
         }
         Ok(())
     }

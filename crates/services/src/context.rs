@@ -332,6 +332,10 @@ impl ServiceContext {
                 None => Status::resource_exhausted(full),
             });
         }
+        // Few commands meet a full store, so the futures of the others should not contain these.
+        if self.exceeds_quota() && takes_space(&command) && !Box::pin(self.finds_room()).await? {
+            return Box::pin(self.refuse_at_quota(origin)).await;
+        }
         let mut admitted = self.admit_effect(&command, &origin.credentials).await?;
         let outcome = self.apply_admitted(origin, command).await;
         admitted.applied();
@@ -377,7 +381,7 @@ impl ServiceContext {
         takes_space(command).then_some(text)
     }
 
-    async fn apply_as(
+    pub(crate) async fn apply_as(
         &self,
         caller: Option<&Caller>,
         command: &Bytes,

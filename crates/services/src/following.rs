@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use conclave_api::conclave::v1::following_server::Following;
 use conclave_api::conclave::v1::{FollowPosition, FollowPositionRequest};
+use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::PutRequest;
 use conclave_api::prost::Message as _;
 use conclave_auth::Credentials;
+use conclave_fair::Limit;
 use conclave_kv::command::{self, Revision};
 use conclave_kv::following::{self, Batch, FollowPiece};
 use conclave_kv::{KvError, Reply};
@@ -28,8 +30,11 @@ const READ_ONLY: &str = "etcdserver: the store follows another cluster, and is r
 pub struct FollowingService(pub Arc<ServiceContext>);
 
 impl ServiceContext {
-    /// Converts the error of a client's command to a status.
+    /// Converts the error of a client's command to a status, and counts a refusal at the quota.
     pub(crate) fn write_refusal(&self, error: KvError) -> Status {
+        if error.etcd() == Some(EtcdError::NoSpace) {
+            self.account.add_refusal(Limit::Quota);
+        }
         if error.etcd() == Some(following::REFUSED) && self.backend.reader().is_following() {
             return Status::failed_precondition(READ_ONLY);
         }
@@ -136,6 +141,10 @@ impl Following for FollowingService {
             }
             Ok(batch) if batch.changes.is_empty() => applied.await?,
             _ => {
+                // With an alarm, the replicas decide. They accept a batch that only deletes.
+                if self.0.exceeds_quota() && !self.0.backend.reader().has_alarms() {
+                    return Err(self.0.write_refusal(EtcdError::NoSpace.into()));
+                }
                 let account = &self.0.account;
                 self.0.check_memory_for_keys().map_err(|limit| refuse(account, limit))?;
                 applied.await?

@@ -29,6 +29,7 @@ mod new_authority;
 mod new_snapshot;
 mod nodes;
 mod queue;
+mod quota;
 mod reading;
 mod sampling;
 mod shares;

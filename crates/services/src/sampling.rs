@@ -153,13 +153,15 @@ impl Drop for Followed {
         let now = now();
         // A call that has ended earlier has spent all its time in the wait for the quorum.
         let confirmed = self.confirmed.get().copied().unwrap_or(now);
+        let has_failed = self.has_effect.get().is_none();
+        let is_failed_write = has_failed && self.call > Call::List;
         let ended = Ended {
             call: self.call,
             key: &self.key,
             name: &self.name,
-            bytes: self.bytes.load(Relaxed),
+            bytes: if is_failed_write { 0 } else { self.bytes.load(Relaxed) },
             is_repeat: self.can_repeat && self.has_effect.get() == Some(&true),
-            has_failed: self.has_effect.get().is_none(),
+            has_failed,
             stages: Stages {
                 arrival: self.entered.saturating_duration_since(self.sample.began),
                 quorum: confirmed.saturating_duration_since(self.entered),

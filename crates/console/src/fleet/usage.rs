@@ -88,7 +88,8 @@ impl Meters {
             }
             for (known, &limit) in meter.now.refusals.iter_mut().zip(Limit::ALL) {
                 let refusals = account.refusals(limit);
-                if std::mem::replace(known, refusals) < refusals {
+                // A store at its quota already has the problem `full`.
+                if std::mem::replace(known, refusals) < refusals && limit != Limit::Quota {
                     meter.refused_at.insert(limit, now);
                 }
             }

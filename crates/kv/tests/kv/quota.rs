@@ -162,7 +162,9 @@ fn an_operator_can_end_the_alarm_of_a_full_store() {
     let (mut store, mut keeper) = (store(2 * QUOTA), QuotaKeeper::new(QUOTA, false, None));
     assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Raise);
     store.is_full = false;
-    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Rest);
+    assert_eq!(store.step(&mut keeper), QuotaDuty::Rest);
+    assert_eq!(store.do_all_duties(&mut keeper), QuotaDuty::Raise, "also without a write");
+    store.is_full = false;
     store.write(1);
     assert_eq!(store.step(&mut keeper), QuotaDuty::Raise);
     // After a compaction, new data is accepted immediately, although the old data is not removed

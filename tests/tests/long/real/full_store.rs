@@ -56,7 +56,7 @@ impl Tenant<'_> {
         output(curl.args(["--request", "DELETE"])).map(drop)
     }
 
-    /// A single write can pass beside `compact_rev_key`, so this waits for a series of them.
+    /// Waits until the store accepts a series of writes.
     fn recover(&mut self) -> Result<()> {
         let began = Instant::now();
         eventually("the store accepts data", || {

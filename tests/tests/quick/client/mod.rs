@@ -6,6 +6,7 @@
 
 mod compactor;
 mod consistency;
+mod disarming;
 mod elections;
 mod failover;
 mod keys;
