@@ -32,7 +32,7 @@ extraEnvVarsCM: ""
 extraEnvVarsSecret: ""
 
 # The stores of the cluster, as in the file of `conclave store apply`. A job creates and changes
-# them. For example:
+# them. A setting that you remove stays as it is, and the value `default` resets it. For example:
 #   - name: tenant-7
 #     quota-bytes: 2Gi
 #     client-ca: |

@@ -7,7 +7,6 @@ mod nodes;
 mod plan;
 mod yaml;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
@@ -106,13 +105,10 @@ pub fn names_in_file(bytes: &[u8], dir: &Path) -> Result<Vec<String>, String> {
 /// Refuses a pool or a number of replicas that the cluster would refuse, before the first change.
 async fn check_nodes(
     client: &Client,
-    file: &file::File,
     steps: &[Step],
     of_nodes: &[NodeStep],
 ) -> Result<(), Failure> {
-    let placed =
-        BTreeSet::from_iter(steps.iter().filter(|step| step.places()).map(|step| &step.store));
-    if placed.is_empty() {
+    if steps.iter().all(|step| step.placement.is_none()) {
         return Ok(());
     }
     let mut nodes = observe::nodes(client).await?;
@@ -121,12 +117,11 @@ async fn check_nodes(
             pool.clone_from(after);
         }
     }
-    for wanted in file.stores.iter().filter(|wanted| placed.contains(&wanted.name)) {
-        let replicas = wanted.change.store.as_ref().map_or(0, |store| store.replica_count());
-        let pool = observe::checked_pool(wanted.change.settings.as_ref());
+    for step in steps {
+        let Some((replicas, pool)) = &step.placement else { continue };
         nodes
-            .check_nodes(replicas, pool)
-            .map_err(|why| format!("cannot place the store {}: {why}", wanted.name))?;
+            .check_nodes(*replicas, Some(pool.as_str()))
+            .map_err(|why| format!("cannot place the store {}: {why}", step.store))?;
     }
     Ok(())
 }
@@ -207,7 +202,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             )
             .into());
         }
-        check_nodes(&client, &file, &steps, &of_nodes).await?;
+        check_nodes(&client, &steps, &of_nodes).await?;
         let issuer = match steps.iter().any(|step| step.credentials.is_some()) {
             true => Some(Issuer::new(arguments, &client).await?),
             false => None,

@@ -1,7 +1,7 @@
 //! `conclave store export`: describes a running cluster as a file for `store apply`.
 //!
-//! The file also has the defaults of those settings that stay if it leaves them out. Otherwise
-//! `store diff` would miss a later change of them.
+//! The file also has the settings whose value is `default`. `store diff` ignores a setting that a
+//! file leaves out, and would miss a later change of it.
 
 use std::process::ExitCode;
 
@@ -14,7 +14,7 @@ use conclave_admin::{
     store::{
         calls, client,
         credentials::{CA_FLAG, id},
-        settings::{CLIENTS, COMPACTION, CONNECTIONS, HOME, QUOTA, RECIPIENT, WATCHES, WEIGHT},
+        settings::{CLIENTS, HOME, RECIPIENT},
     },
 };
 use conclave_api::conclave::v1 as pb;
@@ -37,10 +37,6 @@ pub(crate) const EXPORT: Command = Command {
     flags: &[],
     run: Run::Plain(run),
 };
-
-/// The settings that return to their defaults if the file leaves them out.
-const RESETTING: [&str; 5] =
-    [QUOTA.name, WEIGHT.name, CONNECTIONS.name, WATCHES.name, COMPACTION.name];
 
 /// The settings of a store or a node, in the order of the file.
 type Entry = Vec<(&'static str, Value)>;
@@ -117,11 +113,9 @@ fn store(tenant: &pb::Tenant) -> Option<Entry> {
     let settings = tenant.settings.clone().unwrap_or_default();
     let mut entry: Entry = vec![("name", store.name.into()), ("engine", store.engine.into())];
     for (key, text) in PLAIN.into_iter().zip(present_texts(tenant)) {
-        if text != "default" || !RESETTING.contains(&key) {
-            // A pool can have the name `010`, which must stay a text.
-            let number = text.parse::<u32>().ok().filter(|number| number.to_string() == text);
-            entry.push((key, number.map_or_else(|| text.into(), Value::from)));
-        }
+        // A pool can have the name `010`, which must stay a text.
+        let number = text.parse::<u32>().ok().filter(|number| number.to_string() == text);
+        entry.push((key, number.map_or_else(|| text.into(), Value::from)));
     }
     let recipients = match &*settings.archive_recipients {
         "" => "default".into(),

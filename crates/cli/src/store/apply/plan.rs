@@ -1,4 +1,6 @@
 //! Compares the file of stores with the cluster, and lists the steps that remove the differences.
+//!
+//! A setting that the file leaves out is never a difference. The value `default` resets a setting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -29,6 +31,9 @@ pub(super) struct Step {
     /// The directory for the first credentials of the store.
     #[serde(skip)]
     pub(super) credentials: Option<PathBuf>,
+    /// The number of replicas and the pool after the step, if the step chooses one of them.
+    #[serde(skip)]
+    pub(super) placement: Option<(u32, String)>,
 }
 
 #[derive(Debug)]
@@ -48,19 +53,8 @@ impl Step {
             Request::Set(_) | Request::CloseDefault(_) => "change",
             Request::Delete => "delete",
         };
-        Self { store: store.to_owned(), action, details, request, credentials: None }
-    }
-
-    /// Whether the step chooses the pool or the number of replicas.
-    pub(super) fn places(&self) -> bool {
-        match &self.request {
-            Request::Create(_) => true,
-            Request::Set(set) => {
-                set.store.iter().any(|store| store.replica_count.is_some())
-                    || set.settings.iter().any(|settings| settings.pool.is_some())
-            }
-            _ => false,
-        }
+        let store = store.to_owned();
+        Self { store, action, details, request, credentials: None, placement: None }
     }
 }
 
@@ -170,8 +164,14 @@ fn check(wanted: &Wanted, present: &Present<'_>) -> Result<(), String> {
 
 /// The values that a store has for the [`PLAIN`] settings.
 pub(super) fn present_texts(tenant: &pb::Tenant) -> [String; 10] {
-    let settings = as_change(tenant.settings.clone().unwrap_or_default());
-    texts(tenant.own_quota_bytes, Some(tenant.own_replica_count), &settings)
+    let store = pb::SetRequest {
+        quota_bytes: Some(tenant.own_quota_bytes),
+        replica_count: Some(tenant.own_replica_count),
+        ..pb::SetRequest::default()
+    };
+    let mut settings = as_change(tenant.settings.clone().unwrap_or_default());
+    settings.archive_off = Some(settings.archive_off());
+    texts(&store, &settings).map(|text| text.unwrap_or_else(|| "default".to_owned()))
 }
 
 fn shown(text: &str) -> String {
@@ -183,23 +183,27 @@ pub(super) fn difference(key: &str, before: &str, after: &str) -> String {
     format!("{key} {} -> {}", shown(before), shown(after))
 }
 
-/// The values of the [`PLAIN`] settings, in a form that reads back exactly.
-fn texts(quota_bytes: u64, replicas: Option<u32>, of: &pb::SettingsChange) -> [String; 10] {
+/// The values that a change gives to the [`PLAIN`] settings, in a form that reads back exactly.
+/// `None` for each setting that the change leaves out.
+fn texts(store: &pb::SetRequest, settings: &pb::SettingsChange) -> [Option<String>; 10] {
     let number = |number: u64| if number == 0 { "default".to_owned() } else { number.to_string() };
-    let size = Some(format_size(quota_bytes))
-        .filter(|text| quota_bytes > 0 && parse_size(text) == Some(quota_bytes));
-    let count = |count: Option<u32>| number(count.unwrap_or_default().into());
+    let size = |bytes: u64| match format_size(bytes) {
+        text if bytes > 0 && parse_size(&text) == Some(bytes) => text,
+        _ => number(bytes),
+    };
+    let count = |count: u32| number(count.into());
+    let sets_retention = settings.reset_retention || settings.retention.is_some();
     [
-        size.unwrap_or_else(|| number(quota_bytes)),
-        count(replicas),
-        count(of.weight),
-        count(of.connections_max),
-        count(of.watches_max),
-        compaction_text(of.retention),
-        if of.archive_off() { "off" } else { "on" }.to_owned(),
-        period_text(of.archive_interval_seconds()),
-        period_text(of.archive_keep_seconds()),
-        pool_text(of.pool()).to_owned(),
+        store.quota_bytes.map(size),
+        store.replica_count.map(count),
+        settings.weight.map(count),
+        settings.connections_max.map(count),
+        settings.watches_max.map(count),
+        sets_retention.then(|| compaction_text(settings.retention)),
+        settings.archive_off.map(|is_off| if is_off { "off" } else { "on" }.to_owned()),
+        settings.archive_interval_seconds.map(period_text),
+        settings.archive_keep_seconds.map(period_text),
+        settings.pool.as_deref().map(|pool| pool_text(pool).to_owned()),
     ]
 }
 
@@ -210,20 +214,15 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
     if existing.is_some() && wanted.engine.as_ref().is_some_and(|engine| *engine != store.engine) {
         return Err(format!("has the engine {}, which cannot change", store.engine));
     }
-    let mut set = wanted.change.store.clone().unwrap_or_default();
-    let mut new = wanted.change.settings.clone().unwrap_or_default();
-    let present = as_change(old.clone());
-    let before = present_texts(&tenant);
-    // These settings stay if the file leaves them out. Their defaults would remove replicas or
-    // archived data, or would put the data on other nodes or into the bucket.
-    set.replica_count = set.replica_count.or(Some(tenant.own_replica_count));
-    new.pool = new.pool.or(present.pool);
-    new.archive_off = new.archive_off.or(present.archive_off);
-    new.archive_interval_seconds =
-        new.archive_interval_seconds.or(present.archive_interval_seconds);
-    new.archive_keep_seconds = new.archive_keep_seconds.or(present.archive_keep_seconds);
-    let after = texts(set.quota_bytes.unwrap_or_default(), set.replica_count, &new);
-    let mut changes: Vec<_> = PLAIN.into_iter().zip(before.into_iter().zip(after)).collect();
+    let set = wanted.change.store.clone().unwrap_or_default();
+    let new = wanted.change.settings.clone().unwrap_or_default();
+    let replicas = set.replica_count.unwrap_or(tenant.own_replica_count);
+    let pool = new.pool.clone().unwrap_or_else(|| old.pool.clone());
+    let places = existing.is_none() || replicas != tenant.own_replica_count || pool != old.pool;
+    let placement = places.then_some((replicas, pool));
+    let values = PLAIN.into_iter().zip(present_texts(&tenant)).zip(texts(&set, &new));
+    let mut changes: Vec<_> =
+        values.filter_map(|((key, before), after)| Some((key, (before, after?)))).collect();
     if let Some(home) = new.clients_of {
         changes
             .push((settings::HOME.name, (settings::home_text(&tenant).unwrap_or_default(), home)));
@@ -307,5 +306,5 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
         Some(_) if details.is_empty() => Request::None,
         Some(_) => Request::Set(request),
     };
-    Ok(Step { credentials, ..Step::new(&wanted.name, request, details) })
+    Ok(Step { credentials, placement, ..Step::new(&wanted.name, request, details) })
 }

@@ -52,6 +52,8 @@ async fn an_export_with_every_setting_changes_nothing_and_each_later_change_is_d
 
     for (change, difference) in [
         ("store set shop --weight=3", "change shop: weight 3 -> default"),
+        ("store set shop --quota-bytes=1GiB", "quota-bytes 1.0 GiB -> default"),
+        ("store set shop --compaction=off", "compaction off -> default"),
         ("store set shop --archive-keep=2d", "archive-keep 2d -> default"),
         ("store set shop --client-cert-name=x", "client-cert-name x -> none"),
         ("store set open --archive=off", "archive off -> on"),
@@ -80,6 +82,73 @@ async fn an_export_with_every_setting_changes_nothing_and_each_later_change_is_d
     fails(&format!("{admin} {apply}"), 1, "the store open is deleted").await;
     fs::write(&file, "stores: [").unwrap();
     fails(&format!("{admin} {diff}"), 1, "line ").await;
+}
+
+#[testbed::test]
+async fn a_setting_stays_if_the_file_leaves_it_out_and_default_resets_it() {
+    let cluster = Cluster::advertised(2, |_| {}).await;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("stores.yaml");
+    let at = format!("--endpoints={}", cluster.endpoint(0));
+    let run = async |line: &str| works(&format!("{line} {at}")).await;
+    let [apply, diff] = ["apply", "diff"].map(|word| format!("store {word} -f {}", file.display()));
+    let key = conclave_encryption::new_key_pair(false).0;
+    let settings = [
+        ("quota-bytes", "8000000001"),
+        ("weight", "7"),
+        ("max-connections", "8"),
+        ("max-watches", "9"),
+        ("compaction", "off"),
+        ("archive", "off"),
+        ("archive-interval", "90s"),
+        ("archive-keep", "30d"),
+        ("archive-recipient", &key),
+        ("pool", "own"),
+        ("replicas", "1"),
+    ];
+    run("node set n1 --pool=own").await;
+    let flags = settings.map(|(name, value)| format!("--{name}={value}")).join(" ");
+    run(&format!("store create a {flags}")).await;
+    let exported = run("store export").await;
+
+    fs::write(&file, "stores: [{name: a}]").unwrap();
+    assert_eq!(run(&diff).await, "The cluster matches the file.\n");
+    run(&format!("{apply} --prune")).await;
+    assert_eq!(run("store export").await, exported);
+
+    for (name, value) in settings {
+        fs::write(&file, format!("stores: [{{name: a, {name}: default}}]")).unwrap();
+        let default = if name == "archive" { "on" } else { "default" };
+        let expected = format!(
+            "change a: {name} {value} -> {default}\n0 created, 1 changed, 0 deleted, 0 kept.\n"
+        );
+        assert_eq!(run(&apply).await, expected);
+        assert_eq!(run(&diff).await, "The cluster matches the file.\n", "{name}");
+        if name == "pool" {
+            // The default number of replicas needs both nodes.
+            run("node set n1 --pool=default").await;
+        }
+    }
+    cluster.shutdown().await;
+}
+
+#[testbed::test]
+async fn the_check_of_the_nodes_uses_the_pool_and_the_replicas_that_the_file_leaves_out() {
+    let cluster = Cluster::advertised(4, |_| {}).await;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("stores.yaml");
+    let at = format!("--endpoints={}", cluster.endpoint(0));
+    let apply = |setting: &str| {
+        fs::write(&file, format!("stores: [{{name: a, {setting}}}]")).unwrap();
+        format!("store apply -f {} {at}", file.display())
+    };
+    for node in ["n1", "n2", "n3"] {
+        works(&format!("node set {node} --pool=big {at}")).await;
+    }
+    works(&apply("pool: big, replicas: 1")).await;
+    works(&apply("replicas: 3")).await;
+    fails(&(apply("pool: default") + " --dry-run"), 1, "cannot place the store a").await;
+    cluster.shutdown().await;
 }
 
 #[testbed::test]
