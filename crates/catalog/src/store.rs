@@ -43,7 +43,8 @@ pub struct Store {
     /// command-line flags.
     #[prost(uint64, tag = "8")]
     pub quota_bytes: u64,
-    /// Time after which the data of a deleted store can be removed, in seconds since 1970.
+    /// Time after which the data of a deleted store can be removed, in seconds since 1970. It does
+    /// not apply while the store [awaits a restore](crate::Reader::awaits_restore).
     #[prost(uint64, tag = "9")]
     pub purge_at: u64,
     /// The [version](crate::Reader::version) of the catalog after the last change of this entry.

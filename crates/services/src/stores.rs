@@ -117,6 +117,8 @@ impl StoresService {
             0 => self.context.quota.shown_bytes(),
             own => i64::try_from(own).unwrap_or(i64::MAX),
         };
+        let stays = store.state() == State::Deleted
+            && self.stores.catalog().reader().is_some_and(|all| all.awaits_restore(&store));
         pb::Store {
             id: store.group,
             engine: Engine::from(store.engine()).name().to_owned(),
@@ -131,7 +133,7 @@ impl StoresService {
                     node_name: name_of(replica.node).unwrap_or_default(),
                 })
                 .collect(),
-            purge_at: store.purge_at,
+            purge_at: if stays { 0 } else { store.purge_at },
             client_cert_names: store.client_names,
             name: store.name,
         }

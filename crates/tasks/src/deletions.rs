@@ -8,6 +8,10 @@
 //!
 //! So a wrong clock or a new leader can delay the removal, but never make it earlier. Only an
 //! operator can remove the data earlier, with [`purge`](crate::purge).
+//!
+//! A store that has lost all replicas is deleted too, but no time removes it. Otherwise its problem
+//! would end by itself, and a file of stores would create an empty store under its name. Its
+//! retention time begins when a restored store has taken its place.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -36,7 +40,7 @@ pub struct Deletions {
     known: BTreeMap<(u64, u64), Known>,
     /// The version of the catalog from which `candidates` were taken.
     version: Option<u64>,
-    /// The stores that are deleted or lost.
+    /// The deleted stores that time can remove, and the lost stores that are not deleted yet.
     candidates: Vec<Arc<Store>>,
 }
 
@@ -57,8 +61,10 @@ impl Deletions {
         let (config, version, nodes) = (node.config(), catalog.version(), catalog.nodes());
         if self.version.replace(version) != Some(version) {
             self.candidates = catalog.stores();
-            self.candidates
-                .retain(|store| store.state() == State::Deleted || is_lost(store, &nodes));
+            self.candidates.retain(|store| match store.state() {
+                State::Active => is_lost(store, &nodes),
+                State::Deleted => !catalog.awaits_restore(store),
+            });
         }
         let stores = self.candidates.clone();
         self.update(&stores, Instant::now());
@@ -80,8 +86,8 @@ impl Deletions {
                         );
                         self.postpone(&store, Instant::now() + config.purge_pause);
                     }
-                    // Also remove a lost store. Otherwise, its transactions would keep keys locked
-                    // forever.
+                    // An operator has deleted or replaced the store. If it stayed for lack of a
+                    // quorum, its transactions would keep keys locked forever.
                     done @ (Transactions::Finished | Transactions::Lost) => {
                         remove_data(node, &store, done).await?;
                     }

@@ -108,7 +108,7 @@ pub(super) fn judge(views: &[View], names: &Names, now: u64) -> Vec<Finding> {
     if store.is_lost {
         case.add(
             Kind::Lost,
-            "All replicas are lost. The settings and credentials stay for 24 hours.",
+            "All replicas are lost. The settings and credentials stay until a purge.",
             format!(
                 "From the archive: `conclave archive rewind URL --store={0} --at=latest --force`. \
                  From a back-up: `conclave store replace {0} FILE`. If a new store has taken the \

@@ -159,11 +159,10 @@ impl<'a> Survey<'a> {
     /// The catalog's leader deletes a store that has lost all replicas. It remains a problem until
     /// an operator replaces or purges it.
     pub(super) fn of_lost(&self, store: &Store) -> Option<StoreFacts> {
-        let (catalog, id) = (&self.monitor.catalog.get()?.reader, GroupId(store.group));
-        let is_replaced = catalog.settings(id).is_some_and(|settings| settings.replaced_by != 0);
+        let catalog = &self.monitor.catalog.get()?.reader;
         let mut facts = StoreFacts::default();
-        (facts.id, facts.name, facts.is_lost) = (id.0, store.name.clone(), true);
-        (conclave_tasks::is_lost(store, &self.nodes) && !is_replaced).then_some(facts)
+        (facts.id, facts.name, facts.is_lost) = (store.group, store.name.clone(), true);
+        catalog.awaits_restore(store).then_some(facts)
     }
 
     fn of_group<R>(&self, id: GroupId, name: &str, group: Option<&Group<R>>) -> StoreFacts {

@@ -311,7 +311,7 @@ groups:
           severity: critical
         annotations:
           summary: A store has lost all its replicas.
-          description: "The settings of the store {{ $labels.store }} stay for 24 hours. See docs/operations/way-back.md."
+          description: "The settings of the store {{ $labels.store }} stay until you restore or purge it. See docs/operations/way-back.md."
       - alert: ConclaveCredentialsOutdated
         expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="credentials-outdated"})
         for: 15m

@@ -292,7 +292,7 @@ tests:
           - exp_labels: {severity: critical, store: t}
             exp_annotations:
               summary: A store has lost all its replicas.
-              description: "The settings of the store t stay for 24 hours. See docs/operations/way-back.md."
+              description: "The settings of the store t stay until you restore or purge it. See docs/operations/way-back.md."
       - alertname: ConclaveCredentialsOutdated
         eval_time: 60m
         exp_alerts:

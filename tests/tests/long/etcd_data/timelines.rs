@@ -309,6 +309,10 @@ async fn a_store_that_a_forced_cluster_has_lost_is_reported_and_returns() -> Res
         run("store list").is_ok_and(|list| list.contains("deleted"))
     })
     .await;
+    let list = run("store list")?;
+    ensure!(!list.contains("deleted until"), "no time removes a lost store: {list}");
+    fs::write(operator.path("stores.yaml"), "stores: [{name: shop}]")?;
+    fails(run("store apply -f stores.yaml"), "if its replicas are lost")?;
     for step in ["store list", "store create shop", "store delete shop"] {
         run(step)?;
         fails(run("status"), "All replicas are lost")?;
@@ -319,6 +323,8 @@ async fn a_store_that_a_forced_cluster_has_lost_is_reported_and_returns() -> Res
     ensure!(number(&trial.client_of(vec![endpoint.clone()], SHOP)?).await? == 1);
     let status = run("status").unwrap_or_else(|error| error.to_string());
     ensure!(!status.contains("are lost"), "{status}");
+    let list = run("store list")?;
+    ensure!(list.contains("deleted until"), "the replaced store expires: {list}");
     Ok(())
 }
 

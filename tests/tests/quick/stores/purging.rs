@@ -157,6 +157,36 @@ async fn a_failed_import_removes_only_a_store_that_has_never_been_active() {
 }
 
 #[testbed::test]
+async fn a_lost_store_stays_until_an_operator_purges_it() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create(0, "active").await;
+    cluster.stores(0).nodes().stop_moves(true).await.unwrap();
+    // Both stores are long overdue. The leader looks at the lost one first.
+    for (name, at) in [("lost", 2), ("due", 0)] {
+        let group = cluster.add_entry(name, cluster.stores(at).place, 0).await.group;
+        put(&cluster.open(at, name).await, "k", "1").await;
+        cluster.stores(0).catalog.change(Command::Delete { group, purge_at: 1 }).await.unwrap();
+    }
+    // The removal of a member begins moves, unless an operator already drains the member.
+    cluster.set_draining(cluster.stores(2).place.node, true).await;
+    cluster.lose(2).await;
+    let stores = cluster.stores(0);
+    let catalog = stores.catalog.group().await;
+    until("the node has left the catalog", async || catalog.reader.nodes().len() == 2).await;
+
+    until("the store with data is purged", async || {
+        let mut deletions = Deletions::default();
+        deletions.update(&catalog.reader.stores(), Instant::now() - RETENTION);
+        let _ = stores.keeper.keep_entries(catalog, &mut deletions).await;
+        !catalog.reader.knows_name("due")
+    })
+    .await;
+    assert_eq!(cluster.names().await, ["active", "lost"]);
+    stores.admin().purge("lost", true).await.unwrap();
+    assert_eq!(cluster.names().await, ["active"]);
+}
+
+#[testbed::test]
 async fn silent_stores_keep_their_data_and_do_not_hold_up_the_leader_of_the_catalog() {
     let mut cluster = Cluster::start(3).await;
     cluster.create(0, "active").await;
