@@ -16,6 +16,7 @@ use thiserror::Error;
 
 use crate::Command;
 use crate::command::bare;
+use crate::output::Format;
 
 pub struct Flag {
     /// The name of the flag, without dashes.
@@ -57,6 +58,13 @@ impl Flag {
         }
         let action = if self.separator().is_some() { ArgAction::Append } else { ArgAction::Set };
         flag.value_name(self.value).allow_hyphen_values(true).action(action)
+    }
+
+    /// Whether `word` is the long or the short name of this flag, with its dashes.
+    fn is_named(&self, word: &str) -> bool {
+        let is_short =
+            |(short, name): &(char, &str)| *name == self.name && word == format!("-{short}");
+        word.strip_prefix("--") == Some(self.name) || SHORT.iter().any(is_short)
     }
 
     fn separator(&self) -> Option<&'static str> {
@@ -104,6 +112,12 @@ pub enum UsageError {
     InvalidOperand(String, &'static str),
     #[error("flag needs an argument: --{0}")]
     MissingValue(&'static str),
+    /// The text lacks the other flag, because it can be a password, or have one.
+    #[error(
+        "flag needs an argument: --{0} is followed by another flag; give its value, and write \
+         --{0}=VALUE if the value looks like a flag"
+    )]
+    FlagAsValue(&'static str),
     #[error("invalid value {value:?} for --{flag}: {expected}")]
     InvalidValue { flag: &'static str, value: String, expected: String },
     #[error("expected: conclave {0} [flags]")]
@@ -176,9 +190,21 @@ impl Arguments {
         arguments: &[OsString],
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Option<Self>, UsageError> {
+        Self::parse_among(&[], command, arguments, environment)
+    }
+
+    /// Like [`parse`](Self::parse), but no flag of the `others` can be a separate value either. A
+    /// user can expect `--dry-run` of a command that lacks it.
+    pub fn parse_among(
+        others: &[Command],
+        command: &Command,
+        arguments: &[OsString],
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<Option<Self>, UsageError> {
         if let Some(index) = arguments.iter().position(|argument| argument.to_str().is_none()) {
             return Err(UsageError::NotUnicode(index + 1));
         }
+        check_values(others, command, arguments)?;
         // As in etcdctl, a switch can have a value, but only after an equals sign.
         let with_value = |argument: Arg| {
             if !matches!(argument.get_action(), ArgAction::SetTrue) {
@@ -225,19 +251,9 @@ impl Arguments {
     }
 
     fn read_flags(&mut self, command: &Command, matches: &ArgMatches) -> Result<(), UsageError> {
-        let brings_password = |value: &str| {
-            let name = value.split(['=', ' ']).next().and_then(|word| word.strip_prefix("--"));
-            // People know `-uroot:secret` from curl.
-            value.starts_with("-u") && value.contains(':')
-                || command.all_flags().any(|flag| flag.has_password() && Some(flag.name) == name)
-        };
         for flag in command.all_flags().filter(|flag| matches.contains_id(flag.name)) {
             let values = Vec::from_iter(given(matches, flag.name).map(|text| flag.clean(text)));
             let value = values.join(flag.separator().unwrap_or_default());
-            // After `--cacert $EMPTY --password=secret`, an error would quote the password.
-            if values.iter().any(|value| brings_password(value)) {
-                return Err(UsageError::MissingValue(flag.name));
-            }
             if flag.value.is_empty() && parse_bool(&value).is_none() {
                 return Err(invalid(flag.name, &value, "expected true or false"));
             }
@@ -327,6 +343,35 @@ impl Arguments {
         let parse = |text: &str| text.parse().map_err(|error: T::Err| invalid(flag, text, error));
         self.text(flag).map(parse).transpose()
     }
+}
+
+/// Refuses a flag in the place of a value. Otherwise `--password $EMPTY --dry-run` would be a real
+/// run, and the error after `--cacert $EMPTY --password=secret` would quote the password.
+fn check_values(
+    others: &[Command],
+    command: &Command,
+    arguments: &[OsString],
+) -> Result<(), UsageError> {
+    let is_flag = |word: &str| {
+        let name = word.split(['=', ' ']).next().unwrap_or_default();
+        let mut known = others.iter().chain([command]).flat_map(Command::all_flags);
+        matches!(name, "--help" | "-h")
+            || word == "--"
+            || word.strip_prefix("-w").is_some_and(|format| format.parse::<Format>().is_ok())
+            // People know `-uroot:secret` from curl.
+            || word.starts_with("-u") && word.contains(':')
+            || name.starts_with('-') && known.any(|flag| flag.is_named(name))
+    };
+    let mut words = arguments.iter().filter_map(|word| word.to_str());
+    while let Some(word) = words.next().filter(|word| *word != "--") {
+        if let Some(flag) = command.all_flags().find(|flag| flag.is_named(word))
+            && !flag.value.is_empty()
+            && words.next().map(clean).is_some_and(is_flag)
+        {
+            return Err(UsageError::FlagAsValue(flag.name));
+        }
+    }
+    Ok(())
 }
 
 /// The values that the command line has for a flag or an operand.
@@ -422,7 +467,7 @@ mod tests {
             assert!(error.contains(hint), "{line}: {error}");
         }
         let parsed = parse("-w yaml", &[]).unwrap().unwrap();
-        let error = parsed.value::<crate::output::Format>("write-out").unwrap_err();
+        let error = parsed.value::<Format>("write-out").unwrap_err();
         assert!(error.to_string().contains("expected table or json"), "{error}");
     }
 }

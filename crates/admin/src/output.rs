@@ -1,10 +1,10 @@
 //! Formats the output of commands: tables for people, JSON for programs, and the texts of errors.
 
 use std::error::Error;
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::str::FromStr;
 
-use conclave_platform::process::Output;
+use conclave_platform::process::{Output, has_terminal};
 use serde::Serialize;
 use tonic::Status;
 
@@ -62,7 +62,7 @@ impl FromStr for Format {
 /// Prints a message to standard error, without the secrets that it may quote.
 pub fn notice(text: &str) {
     let text = conclave_config::secrets::hide(text);
-    let _ = Output::Errors.print(&format!("conclave: {text}\n"));
+    let _ = write(Output::Errors, &format!("conclave: {text}\n"));
 }
 
 /// Prints why a command has failed, as one line on standard error.
@@ -72,7 +72,7 @@ pub fn print_error(text: &str, exit_code: u8, format: Format) {
     }
     let error = conclave_config::secrets::hide(text);
     let line = serde_json::json!({ "error": error, "exit_code": exit_code });
-    let _ = Output::Errors.print(&format!("{line}\n"));
+    let _ = write(Output::Errors, &format!("{line}\n"));
 }
 
 /// Writes to standard output.
@@ -82,17 +82,49 @@ pub fn print_error(text: &str, exit_code: u8, format: Format) {
 pub fn print(text: &str) -> io::Result<()> {
     // A pager lets the write wait, and a line on standard error would land on its screen.
     let _quiet = crate::progress::Progress::quiet();
-    Output::Standard.print(text)
+    write(Output::Standard, text)
 }
 
-/// Aligns the columns of a table. The first row is its header.
+/// A text can quote what a tenant has chosen, so only a pipe or a file gets it unchanged.
+fn write(output: Output, text: &str) -> io::Result<()> {
+    let is_terminal = match output {
+        Output::Standard => has_terminal(),
+        Output::Errors => conclave_platform::is_system() && io::stderr().is_terminal(),
+    };
+    if is_terminal { output.print(&escaped(text, &['\n', '\t'])) } else { output.print(text) }
+}
+
+/// Whether a character can give a terminal an order, break a line, or reverse the text after it.
+pub fn controls_terminal(letter: char) -> bool {
+    letter.is_control() || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Escapes the characters that control a terminal, except the `kept` ones. The escapes are those of
+/// JSON, so that `--json` stays valid behind `ssh -t`.
+fn escaped(text: &str, kept: &[char]) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for letter in text.chars() {
+        if controls_terminal(letter) && !kept.contains(&letter) {
+            shown += &format!("\\u{:04x}", u32::from(letter));
+        } else {
+            shown.push(letter);
+        }
+    }
+    shown
+}
+
+/// Aligns the columns of a table. The first row is its header. On a terminal, no cell can begin a
+/// new row.
 pub fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
+    let is_terminal = has_terminal();
+    let shown = |cell: &String| if is_terminal { escaped(cell, &[]) } else { cell.clone() };
+    let rows = Vec::from_iter(rows.iter().map(|row| row.each_ref().map(shown)));
     let width = |text: &str| text.chars().count();
     let widths: [usize; COLUMNS] = std::array::from_fn(|column| {
         rows.iter().map(|row| width(&row[column])).max().unwrap_or_default()
     });
     let mut text = String::new();
-    for row in rows {
+    for row in &rows {
         let mut line = String::new();
         for (cell, column_width) in row.iter().zip(widths) {
             line.push_str(cell);

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Maximum number of client names in a store's list.
-pub(crate) const NAMES_MAX: usize = 64;
+pub const NAMES_MAX: usize = 64;
 /// Maximum length of a client name in a store's list, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
 

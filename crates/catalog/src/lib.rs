@@ -31,7 +31,7 @@ mod trends;
 pub use absence::{Contact, next_lost};
 pub use amendment::{AmendError, Amendment};
 pub use catalog::{NODES_MAX, STORES_MAX};
-pub use clients::Choice;
+pub use clients::{Choice, NAMES_MAX};
 pub use command::{Changed, Command, Refusal};
 pub use homes::concerns_homes;
 pub use machine::Machine;

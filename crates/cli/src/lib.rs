@@ -143,7 +143,7 @@ pub fn run(
     };
     let end = start + command.name.split(' ').count();
     let rest = [&arguments[..start], &arguments[end..]].concat();
-    let parsed = match Arguments::parse(command, &rest, environment.iter().cloned()) {
+    let parsed = match Arguments::parse_among(COMMANDS, command, &rest, environment.clone()) {
         Ok(Some(parsed)) => parsed,
         other => return Some(show(other.map(|_| help::of(command.name)))),
     };

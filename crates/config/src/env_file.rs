@@ -12,7 +12,7 @@ use super::settings::Settings;
 const DATA_OF_SERVICE: &str = "/var/lib/conclave/data";
 
 pub(super) fn check(settings: &Settings) -> Result<(), ConfigError> {
-    if ["name", "listen-client-urls"].iter().any(|flag| settings.is_set(flag)) {
+    if settings.describes_node() {
         return Ok(());
     }
     // The unit and the script set only this variable themselves.

@@ -65,6 +65,12 @@ pub enum ConfigError {
     /// The last flag on the command line has no value.
     #[error("flag needs an argument: --{0}")]
     MissingValue(&'static str),
+    /// Another flag stands where the value of this flag belongs.
+    #[error(
+        "flag needs an argument: --{0} is followed by another flag; give its value, and write \
+         --{0}=VALUE if the value looks like a flag"
+    )]
+    FlagAsValue(&'static str),
     /// A value does not have the type that its flag needs.
     #[error("invalid value {value:?} for {}: {expected}", origin.in_go_style())]
     InvalidValue {
@@ -102,6 +108,18 @@ pub enum ConfigError {
         /// The problem, with its position if the parser knows it.
         reason: String,
     },
+    /// The configuration file is empty, or has only comments.
+    #[error(
+        "the configuration file {} has no settings: copy it again; for a single node without TLS, \
+         write 'name: default' into it",
+        .0.display()
+    )]
+    EmptyFile(PathBuf),
+    /// `--config-file` has an empty value, and no other setting describes a node.
+    #[error(
+        "--config-file is empty: name the file; for a single node without TLS, remove the flag"
+    )]
+    EmptyPath,
     /// A list of addresses cannot be parsed, or the node cannot use an address for listening.
     #[error("invalid --{flag}: {source}")]
     Url {
@@ -332,6 +350,8 @@ impl ConfigError {
             Self::UnknownFlag { .. }
             | Self::NotAFlag(_)
             | Self::MissingValue(_)
+            | Self::FlagAsValue(_)
+            | Self::EmptyPath
             | Self::InvalidValue { origin: Source::Flag(_), .. } => 2,
             _ => 1,
         }

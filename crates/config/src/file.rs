@@ -5,6 +5,8 @@
 //! `010`. Only numbers, durations and booleans are interpreted, and they mean the same as in etcd.
 
 use std::borrow::Cow;
+use std::fs::File;
+use std::io::Read as _;
 use std::path::Path;
 
 use conclave_platform::text::{self, Alphabet};
@@ -16,6 +18,7 @@ use super::flags::{self, Flag, Kind};
 use super::settings::Settings;
 use super::unknown;
 use super::values::{clean, yaml_bool, yaml_number};
+use super::yaml::{FILE_BYTES_MAX, check_size};
 
 /// Maps the keys in the sections of etcd's configuration file to their flags.
 const SECTION_KEYS: &[(&str, &str)] = &[
@@ -45,14 +48,19 @@ const SECTION_KEYS: &[(&str, &str)] = &[
 /// Reads a file into the settings.
 ///
 /// # Errors
-/// Fails if the file cannot be read or is malformed, or if one of its settings is invalid.
+/// Fails if the file cannot be read, is malformed or has no settings, or if a setting is invalid.
 pub(super) fn read(path: &Path, settings: &mut Settings) -> Result<(), ConfigError> {
     let malformed = |reason: String| ConfigError::FileForm { path: path.to_owned(), reason };
-    let bytes = std::fs::read(path)
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(|source| ConfigError::File { path: path.to_owned(), source })?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(malformed(format!("it has more than {} MiB", FILE_BYTES_MAX >> 20)));
+    }
     let text =
         text::decode(&bytes, Alphabet::Unicode).map_err(|error| malformed(error.to_string()))?;
-    let strict = load(&text, false);
+    let strict = load(&text, false).map(drop);
     let documents = match load(&text, true) {
         Ok(documents) => documents,
         Err(error) => return Err(malformed(format!("{error}{}", hint(&text)))),
@@ -63,7 +71,10 @@ pub(super) fn read(path: &Path, settings: &mut Settings) -> Result<(), ConfigErr
             path.display()
         ));
     }
-    let Some(document) = documents.first() else { return Ok(()) };
+    // After a failed copy or template, the node would found a cluster of its own, without TLS.
+    let Some(document) = documents.first().filter(|document| !is_empty(document)) else {
+        return Err(ConfigError::EmptyFile(path.to_owned()));
+    };
     if documents.len() > 1 {
         let path = path.display();
         settings.notices.push(format!(
@@ -73,11 +84,18 @@ pub(super) fn read(path: &Path, settings: &mut Settings) -> Result<(), ConfigErr
     let mut reader = Reader { settings, malformed: &malformed };
     match document {
         Yaml::Mapping(entries) => reader.section("", entries),
-        _ if scalar(document).is_some_and(|scalar| scalar.is_null()) => Ok(()),
         _ => Err(malformed(format!(
             "it must contain settings in the form 'name: value'{}",
             hint(&text)
         ))),
+    }
+}
+
+fn is_empty(document: &Yaml<'_>) -> bool {
+    match document {
+        Yaml::Mapping(entries) => entries.is_empty(),
+        Yaml::BadValue => true,
+        _ => scalar(document).is_some_and(|scalar| scalar.is_null()),
     }
 }
 
@@ -92,6 +110,7 @@ fn hint(text: &str) -> String {
 
 /// Parses the YAML documents of a text. Scalars keep their original notation.
 fn load(text: &str, allow_duplicate_keys: bool) -> Result<Vec<Yaml<'_>>, ScanError> {
+    check_size(text)?;
     let mut loader: YamlLoader<'_, Yaml<'_>> = YamlLoader::default();
     loader.early_parse(false);
     loader.allow_duplicate_keys(allow_duplicate_keys);

@@ -32,6 +32,7 @@ mod tokens;
 mod unknown;
 pub mod url;
 mod values;
+pub mod yaml;
 
 #[cfg(test)]
 mod tests;
@@ -71,6 +72,9 @@ pub const SNAPSHOT_SERVE_MIN: u64 = 1024 * 1024;
 
 /// Minimum `memory_limit`. The program and its fixed buffers would fill a lower limit.
 pub const MEMORY_LIMIT_MIN: u64 = 128 << 20;
+
+/// A smaller quota leaves room for almost nothing, so its number probably lacks a unit.
+pub const QUOTA_BYTES_MIN: u64 = 64 << 10;
 
 /// What the command line asks the process to do.
 #[derive(Debug)]
@@ -354,6 +358,13 @@ fn read(
                     "the data directory is still {:?}, as named by an earlier release: stop the \
                      node and rename the directory to {data_dir:?}",
                     config.data_dir
+                ));
+            }
+            // etcd accepts such a quota, so the node only warns.
+            if let Quota::Bytes(bytes @ ..QUOTA_BYTES_MIN) = config.quota {
+                settings.notices.push(format!(
+                    "--quota-backend-bytes is only {bytes} bytes, so the stores can hold almost \
+                     nothing: add a unit, as in {bytes}MiB or {bytes}GiB"
                 ));
             }
             if config.name == "default" && config.initial_cluster.len() > 1 {

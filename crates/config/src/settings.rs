@@ -81,6 +81,11 @@ impl Settings {
         self.values.contains_key(name)
     }
 
+    /// Whether somebody has configured this node. Otherwise it is the default one, without TLS.
+    pub(super) fn describes_node(&self) -> bool {
+        self.is_set("name") || self.is_set("listen-client-urls")
+    }
+
     /// Cleans a value, and completes a path. Refuses a private key, which the log would quote.
     pub(super) fn read(
         &self,

@@ -62,10 +62,18 @@ pub(super) fn collect(
         ));
         return Ok(Line::Serve);
     }
+    let has_empty_path = given.iter().any(|(flag, ..)| flag.name == "config-file");
     for (flag, value, source) in given {
         settings.set(flag, &value, source)?;
     }
     read_environment(variables, settings)?;
+    // As in etcd, an empty path means no file. But `--config-file=$UNSET` alone is a mistake.
+    if has_empty_path {
+        if !settings.describes_node() {
+            return Err(ConfigError::EmptyPath);
+        }
+        settings.notices.push("--config-file is empty, so the node reads no file".to_owned());
+    }
     Ok(Line::Serve)
 }
 
@@ -147,7 +155,14 @@ fn read_arguments(
         let value = match (inline, flag.kind) {
             (Some(value), _) => value,
             (None, Kind::Bool) => "true".to_owned(),
-            (None, _) => unicode(arguments.next().ok_or(ConfigError::MissingValue(name))?)?,
+            (None, _) => {
+                let next = unicode(arguments.next().ok_or(ConfigError::MissingValue(name))?)?;
+                // `--name $EMPTY --client-cert-auth` would start a node that checks no client.
+                if is_flag(&next) {
+                    return Err(ConfigError::FlagAsValue(name));
+                }
+                next
+            }
         };
         let source = Source::Flag(name);
         if name != flag.name {
@@ -156,6 +171,16 @@ fn read_arguments(
         given.push((flag, value, source));
     }
     Ok(None)
+}
+
+/// Whether an argument is a known flag, with or without a value.
+fn is_flag(argument: &str) -> bool {
+    let Some(body) = clean(argument).strip_prefix('-') else { return false };
+    let body = body.strip_prefix('-').unwrap_or(body);
+    let name = body.split(['=', ' ']).next().unwrap_or_default();
+    matches!(name, "help" | "h" | "version")
+        || IGNORED.contains(&name)
+        || flags::find_any(name).is_some()
 }
 
 /// Converts an argument to text. An argument that is not valid Unicode is an error. Replacing the

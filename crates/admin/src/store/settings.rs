@@ -3,8 +3,8 @@
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{STORE_WEIGHT_MAX, check_name, read_pool};
 use conclave_config::flags::{parse_duration, yaml_bool};
-use conclave_config::sizes::{SIZE_EXPECTED, parse_size};
-use conclave_config::{PERIOD_EXPECTED, format_period, parse_period};
+use conclave_config::sizes::{SIZE_EXPECTED, format_size, parse_size};
+use conclave_config::{PERIOD_EXPECTED, QUOTA_BYTES_MIN, format_period, parse_period};
 use conclave_encryption::Recipients;
 
 use crate::arguments::{Arguments, Flag, UsageError};
@@ -12,7 +12,8 @@ use crate::arguments::{Arguments, Flag, UsageError};
 pub const QUOTA: Flag = Flag::new(
     "quota-bytes",
     "SIZE",
-    "Maximum size of the store, such as 2GiB. 0 means the --quota-backend-bytes of the members.",
+    "Maximum size of the store, such as 2GiB. A number without a unit must be at least 65536. 0 \
+     means the --quota-backend-bytes of the members.",
 );
 pub const CLIENTS: Flag = Flag::new(
     "client-cert-name",
@@ -158,10 +159,25 @@ pub fn read(
     Ok(request)
 }
 
+/// Refuses a quota such as `8` or `4096`, whose writer has forgotten the unit. `8B` is no mistake.
+///
+/// # Errors
+/// The expected form.
+pub fn check_quota(text: &str) -> Result<(), String> {
+    match text.parse::<u64>() {
+        Ok(number @ 1..QUOTA_BYTES_MIN) => Err(format!(
+            "a number without a unit means bytes, and must be at least {QUOTA_BYTES_MIN} ({}): \
+             add a unit, as in {number}MiB or {number}GiB",
+            format_size(QUOTA_BYTES_MIN)
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// The change that a command line describes. Its first operand is the name of the store.
 pub fn of(arguments: &Arguments) -> Result<pb::SetTenantRequest, UsageError> {
     let value = |flag: &str| arguments.text(flag).map(str::to_owned);
-    read(&arguments.operands()[0], &value).map_err(|(flag, expected)| UsageError::InvalidValue {
+    let invalid = |(flag, expected): (&'static str, String)| UsageError::InvalidValue {
         flag,
         // A wrong recipient can be a private key.
         value: if flag == RECIPIENT.name {
@@ -170,7 +186,10 @@ pub fn of(arguments: &Arguments) -> Result<pb::SetTenantRequest, UsageError> {
             value(flag).unwrap_or_default()
         },
         expected,
-    })
+    };
+    let quota = arguments.text(QUOTA.name).unwrap_or_default();
+    check_quota(quota).map_err(|expected| invalid((QUOTA.name, expected)))?;
+    read(&arguments.operands()[0], &value).map_err(invalid)
 }
 
 /// The request for a new store that has the settings of `change`.

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use conclave_admin::{
     arguments::{Arguments, UsageError},
-    output::{Format, print},
+    output::{Format, controls_terminal, print},
 };
 use conclave_client::{Batch, Deleted, Event, EventKind, Found, KeyValue, Written};
 use conclave_console::kubernetes;
@@ -68,34 +68,35 @@ impl Printer {
     }
 
     /// A pipe or a file gets the exact bytes. A terminal gets no control characters, because a
-    /// tenant chooses the data. It gets an object of Kubernetes as the console shows it.
+    /// tenant chooses the data. Only a value keeps its lines and tabs there, and an object of
+    /// Kubernetes looks as in the console.
     fn lines<'a>(
         &self,
         title: Option<&str>,
         pairs: impl IntoIterator<Item = &'a KeyValue>,
     ) -> io::Result<()> {
         let is_exact = conclave_platform::is_system() && !has_terminal();
-        let show = |bytes: &[u8]| match is_exact {
+        let show = |bytes: &[u8], kept: &[char]| match is_exact {
             true => io::stdout().write_all(&[bytes, b"\n"].concat()),
-            false => print(&(escaped(bytes) + "\n")),
+            false => print(&(escaped(bytes, kept) + "\n")),
         };
-        title.map(str::as_bytes).map_or(Ok(()), show)?;
+        title.map_or(Ok(()), |title| show(title.as_bytes(), &[]))?;
         for KeyValue { key, value, .. } in pairs {
             if !self.only_values {
-                show(key)?;
+                show(key, &[])?;
             }
             let object = if is_exact { None } else { kubernetes::describe(value) };
-            show(object.as_ref().map_or(&value[..], String::as_bytes))?;
+            show(object.as_ref().map_or(&value[..], String::as_bytes), &['\n', '\t'])?;
         }
         io::stdout().flush()
     }
 }
 
-fn escaped(bytes: &[u8]) -> String {
+fn escaped(bytes: &[u8], kept: &[char]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
         for letter in chunk.valid().chars() {
-            match letter.is_control() && !matches!(letter, '\n' | '\t') {
+            match controls_terminal(letter) && !kept.contains(&letter) {
                 true => text.extend(letter.escape_debug()),
                 false => text.push(letter),
             }
@@ -133,7 +134,7 @@ fn line(object: Value) -> io::Result<()> {
 mod tests {
     #[test]
     fn a_value_cannot_control_the_terminal() {
-        let shown = super::escaped(b"\x1b[2J\r\xc2\x9b\xff \xc3\xa9\n");
+        let shown = super::escaped(b"\x1b[2J\r\xc2\x9b\xff \xc3\xa9\n", &['\n']);
         assert_eq!(shown, "\\u{1b}[2J\\r\\u{9b}\\xff é\n");
     }
 }

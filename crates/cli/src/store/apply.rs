@@ -28,13 +28,12 @@ use conclave_admin::{
 };
 use conclave_api::conclave::v1::{self as pb, stores_client::StoresClient};
 use conclave_client::Client;
+use conclave_config::yaml::FILE_BYTES_MAX;
 
 pub(crate) use self::export::EXPORT;
 use self::nodes::NodeStep;
 use self::plan::{CONFLICT, Request, Step};
 
-/// Maximum size of the file. This is enough for 10,000 stores with their authorities.
-const FILE_BYTES_MAX: u64 = 32 << 20;
 const EMPTY: &str = "allow-empty";
 const FILE: Flag = Flag::new(
     "file",

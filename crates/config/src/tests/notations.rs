@@ -322,6 +322,7 @@ fn variables_and_keys_that_etcd_ignores_do_not_prevent_a_start() {
 #[test]
 fn invalid_flags_and_variables_are_ignored_with_a_configuration_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "name: default").unwrap();
     let path = file.path().to_str().unwrap();
     for (arguments, variables) in [
         (vec!["--cert-file=a.pem", "--config-file", path], vec![]),

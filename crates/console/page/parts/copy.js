@@ -16,6 +16,19 @@ async function copy(text) {
   return undefined;
 }
 
+// A spreadsheet runs a cell that begins with one of these signs, also after it has removed quotes.
+const FORMULA = /^\s*[-=+@"＝＋－＠]/;
+const NUMBER = /^[-+]?[\d.,]*$/;
+
+/**
+ * Rows of cells as text, with a tab between the cells. Tenants choose keys and names, so an
+ * apostrophe marks each cell as text that a spreadsheet would take for a formula.
+ */
+export function rowsText(rows) {
+  const asText = (cell) => (FORMULA.test(cell) && !NUMBER.test(cell) ? `'${cell}` : cell);
+  return rows.map((cells) => cells.map(asText).join('\t')).join('\n');
+}
+
 /** A button that copies the text that `text()` returns. */
 export function copyButton(label, text, attributes) {
   const element = button(

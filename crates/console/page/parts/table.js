@@ -1,7 +1,7 @@
 // A table that can be copied as text and that changes in place, so that a selection or the focus
 // survives each update.
 
-import { copyButton } from './copy.js';
+import { copyButton, rowsText } from './copy.js';
 import { el } from './dom.js';
 import { replace } from './focus.js';
 
@@ -18,9 +18,11 @@ export function update(element, content) {
 
 /** The rows of a table as text, with a tab between the cells. */
 export const tableText = (rows) =>
-  Array.from(rows, ({ cells }) =>
-    Array.from(cells, (cell) => cell.innerText.replace(/\s+/g, ' ').trim()).join('\t'),
-  ).join('\n');
+  rowsText(
+    Array.from(rows, ({ cells }) =>
+      Array.from(cells, (cell) => cell.innerText.replace(/\s+/g, ' ').trim()),
+    ),
+  );
 
 /**
  * Creates a table. Each column has a `title`, and `cell(row)` returns the content of a cell. A

@@ -4,7 +4,7 @@
 // the rows that have changed since it was opened.
 
 import { fromBase64, prefixEnd, show, toBase64 } from '../parts/bytes.js';
-import { copyButton } from '../parts/copy.js';
+import { copyButton, rowsText } from '../parts/copy.js';
 import { el } from '../parts/dom.js';
 import { problem } from '../parts/problem.js';
 import { call, repeat } from '../parts/request.js';
@@ -202,9 +202,9 @@ export function keyList({ store, prefix, separator, signal, link, isChosen }) {
 
   /** The loaded rows as text, with a tab between the cells. */
   const text = () => {
-    const lines = found.map((item) => `${show(item.key)}\t${detail(item)}`);
-    const rest = page ? ['… and more keys that the page has not loaded'] : [];
-    return ['Key\tSize', ...lines, ...rest].join('\n');
+    const lines = found.map((item) => [show(item.key), detail(item)]);
+    const rest = page ? [['… and more keys that the page has not loaded']] : [];
+    return rowsText([['Key', 'Size'], ...lines, ...rest]);
   };
   const header = el('header', null, summary, copyButton('Copy as text', text));
 

@@ -114,6 +114,21 @@ fn scrolling_continues_after_a_compaction() -> Result<()> {
     site.check()
 }
 
+#[test]
+fn no_copied_cell_is_a_formula() -> Result<()> {
+    let Some(site) = Site::own(1)? else { return Ok(()) };
+    for key in ["\"=1\"", "+A1", "-1", "-1+A1", "=1+1", "@A1", "a=1"] {
+        site.node.put(key, "")?;
+    }
+    site.open("keys")?;
+    site.page.until("pick('.row a', 'a=1')")?;
+    let copied = site.copy(".list")?;
+    let cells = Vec::from_iter(copied.lines().filter_map(|line| line.split('\t').next()));
+    let expected = ["Key", "'\"=1\"", "'+A1", "-1", "'-1+A1", "'=1+1", "'@A1", "a=1"];
+    ensure!(cells == expected, "{copied}");
+    site.check()
+}
+
 fn a_hundred_thousand_keys_scroll(site: &Site) -> Result<()> {
     for part in 0..10 {
         put_numbered(site, "many/", part * 10_000..(part + 1) * 10_000)?;

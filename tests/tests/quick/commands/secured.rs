@@ -88,7 +88,7 @@ async fn all_commands_and_their_advice_work_with_tls_users_and_a_store() {
     }
 
     // The advice for a full store must change that store, and not `default`.
-    well(run("store set t1 --quota-bytes=1000").await);
+    well(run("store set t1 --quota-bytes=1000B").await);
     let status = format!("status {in_store}");
     let full = async {
         while !run(&status).await.output.contains("NOSPACE") {}

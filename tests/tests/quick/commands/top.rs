@@ -64,7 +64,7 @@ async fn status_and_metrics_name_the_stores_with_problems_even_without_the_conso
     let mut cluster = Cluster::advertised(3, |config| config.console = false).await;
     let endpoint = cluster.endpoint(0);
     let line = |command: &str| format!("{command} --json --endpoints={endpoint}");
-    for store in ["small --quota-bytes=1000", "wrong", "fine"] {
+    for store in ["small --quota-bytes=1000B", "wrong", "fine"] {
         let created = conclave(&line(&format!("store create {store}"))).await;
         assert_eq!(created.code, 0, "{created:?}");
     }

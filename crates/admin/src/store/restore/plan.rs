@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use conclave_catalog::{Authority, ClusterChange, StoreSettings, Tombstone, check_name};
-use conclave_config::layout::quoted;
+use conclave_config::{QUOTA_BYTES_MIN, layout::quoted};
 use conclave_datadir::{
     backup_list::{List, Listed},
     backup_names::Named,
@@ -251,9 +251,10 @@ fn command_to_create(store: &Listed, file: &Path) -> String {
         true => String::new(),
         false => format!(" --client-cert-name={}", quoted(client_names.join(","))),
     };
+    let unit = if (1..QUOTA_BYTES_MIN).contains(quota_bytes) { "B" } else { "" };
     format!(
-        "conclave store create {name} --snapshot={} --engine={engine} --quota-bytes={quota_bytes} \
-         --replicas={replica_count}{clients}",
+        "conclave store create {name} --snapshot={} --engine={engine} \
+         --quota-bytes={quota_bytes}{unit} --replicas={replica_count}{clients}",
         quoted(file)
     )
 }

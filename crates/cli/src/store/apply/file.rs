@@ -16,7 +16,8 @@ use conclave_admin::{
     },
 };
 use conclave_api::conclave::v1 as pb;
-use conclave_catalog::{DEFAULT_NAME, check_name};
+use conclave_catalog::{DEFAULT_NAME, NAMES_MAX, check_name};
+use conclave_config::sizes::{format_size, parse_size};
 use conclave_config::{flags::yaml_bool, home};
 use conclave_platform::text::{self, Alphabet};
 
@@ -139,8 +140,12 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
         return Err(invalid(REPLICAS.name, "expected 1, 3, 5 or 7"));
     }
     PLAIN.iter().chain([&settings::HOME.name]).try_for_each(|key| value(key).map(drop))?;
+    if let Some(quota) = value(QUOTA.name)?.filter(|quota| !is_exported(quota)) {
+        settings::check_quota(quota).map_err(|expected| invalid(QUOTA.name, &expected))?;
+    }
     let join = |node, between| {
-        items(node).iter().map(text).collect::<Result<Vec<_>, _>>().map(|all| all.join(between))
+        let distinct = items(node).iter().map(text).collect::<Result<BTreeSet<_>, _>>();
+        distinct.map(|all| Vec::from_iter(all).join(between))
     };
     let recipients = all.get(RECIPIENT.name).map(|node| join(*node, "\n")).transpose()?;
     let setting = |key: &str| match value(key).ok().flatten() {
@@ -155,8 +160,13 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     }
     let mut authorities = all.get(CA_FLAG.name).map(|_| Vec::new());
     let mut authority_ids = Vec::new();
+    let mut seen = BTreeSet::new();
     for item in all.get(CA_FLAG.name).into_iter().flat_map(|node| items(node)) {
         let written = text(item)?;
+        // Otherwise each alias of a path would add all certificates of its file again.
+        if !seen.insert(written) {
+            continue;
+        }
         if let Some(id) = written.strip_prefix(BY_ID) {
             authority_ids.push(id.trim().to_lowercase());
         } else {
@@ -169,16 +179,32 @@ fn read_store(node: &Node<'_>, dir: &Path) -> Result<Wanted, String> {
     Ok(Wanted { name: name.to_owned(), engine, change, authorities, authority_ids, credentials })
 }
 
+/// Whether `store export` writes this quota without a unit, as it does if no short size is exact.
+/// The file of a store that has a tiny quota already must stay valid.
+fn is_exported(quota: &str) -> bool {
+    quota.parse::<u64>().is_ok_and(|bytes| parse_size(&format_size(bytes)) != Some(bytes))
+}
+
 /// Commas separate the names, except in an item such as `{exact: "Acme, Inc."}`. For an empty list,
 /// the result is one empty name, which removes all names.
 fn read_names(node: &Node<'_>) -> Result<Vec<String>, String> {
-    let mut names = Vec::new();
+    let mut names: Vec<String> = Vec::new();
+    // A long text of commas must not become millions of names.
+    let mut add = |name: &str| {
+        if name.is_empty() || names.iter().all(|known| known != name) {
+            names.push(name.to_owned());
+        }
+        if names.len() > NAMES_MAX {
+            return Err(at(node, format_args!("a store can have at most {NAMES_MAX} names")));
+        }
+        Ok(())
+    };
     for item in items(node) {
         if yaml::is_mapping(item) {
             let name = entries(item, &[EXACT])?.remove(EXACT).ok_or_else(|| at(item, "no name"))?;
-            names.push(yaml::quoted(name).map_or_else(|| text(name), Ok)?.to_owned());
+            add(yaml::quoted(name).map_or_else(|| text(name), Ok)?)?;
         } else {
-            names.extend(text(item)?.split(',').map(|name| name.trim().to_owned()));
+            text(item)?.split(',').map(str::trim).try_for_each(&mut add)?;
         }
     }
     if names.is_empty() {

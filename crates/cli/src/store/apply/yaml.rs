@@ -3,13 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use conclave_config::yaml::check_size;
 use saphyr::{MarkedYaml, ScalarStyle, ScanError, YamlData, YamlLoader};
-use saphyr_parser::{Event, Parser};
-
-/// Maximum number of values in a document, with each alias replaced by its values.
-const VALUES_MAX: usize = 1_000_000;
-/// Maximum nesting of lists and mappings.
-const DEPTH_MAX: usize = 16;
+use saphyr_parser::Parser;
 
 pub(super) type Node<'a> = MarkedYaml<'a>;
 
@@ -24,7 +20,7 @@ fn malformed(error: &ScanError) -> String {
 
 /// Parses a text with one document. Scalars keep their notation, so `010` stays `010`.
 pub(super) fn parse(text: &str) -> Result<Option<Node<'_>>, String> {
-    check_size(text)?;
+    check_size(text).map_err(|error| malformed(&error))?;
     let mut loader: YamlLoader<'_, Node<'_>> = YamlLoader::default();
     loader.early_parse(false);
     loader.allow_duplicate_keys(false);
@@ -37,32 +33,6 @@ pub(super) fn parse(text: &str) -> Result<Option<Node<'_>>, String> {
         (_, Some(second)) => Err(at(&second, "a second document begins: join it with the first")),
         (first, None) => Ok(first),
     }
-}
-
-/// Refuses a document that would exhaust the memory or the stack.
-fn check_size(text: &str) -> Result<(), String> {
-    let (mut values, mut open, mut anchored) = (0, Vec::new(), BTreeMap::new());
-    for event in Parser::new_from_str(text) {
-        let (event, span) = event.map_err(|error| malformed(&error))?;
-        values += 1;
-        match event {
-            Event::SequenceStart(anchor, ..) | Event::MappingStart(anchor, ..) => {
-                open.push((anchor, values))
-            }
-            Event::SequenceEnd | Event::MappingEnd => {
-                anchored.extend(open.pop().map(|(anchor, before)| (anchor, values - before)))
-            }
-            Event::Alias(anchor) => values += anchored.get(&anchor).unwrap_or(&0),
-            _ => {}
-        }
-        if values > VALUES_MAX || open.len() > DEPTH_MAX {
-            let line = span.start.line();
-            return Err(format!(
-                "line {line}: more than {VALUES_MAX} values or {DEPTH_MAX} levels"
-            ));
-        }
-    }
-    Ok(())
 }
 
 fn is_null(node: &Node<'_>) -> bool {
