@@ -7,7 +7,9 @@ use parking_lot::RwLock;
 
 use crate::{
     Authority, Choice, FIRST, Node, Place, PlaceError, Store, StoreSettings, Tombstone,
-    catalog::Catalog, clients, place, safety::Redundancy,
+    catalog::Catalog,
+    clients, place,
+    safety::{Health, Redundancy},
 };
 
 /// Receives notifications about changes. The apply thread calls the observer, so the observer must
@@ -208,13 +210,16 @@ impl Reader {
         self.shared.read().catalog.stores.values().cloned().collect()
     }
 
-    /// Whether a store has lost all its replicas, and no restored store has taken its place. The
+    /// Whether a store has lost all its voters, and no restored store has taken its place. The
     /// entry has the clients and the settings that a restore needs, so only an operator purges it.
     #[must_use]
     pub fn awaits_restore(&self, store: &Store) -> bool {
         let settings = self.settings(GroupId(store.group));
         let is_replaced = settings.is_some_and(|settings| settings.replaced_by != 0);
-        !store.awaits_snapshot && !is_replaced && Redundancy::listed(store, &self.nodes()).is_lost()
+        // A move can list a new replica, which gets no data without a voter.
+        let listed = Redundancy::listed(store, &self.nodes());
+        let is_lost = listed.voters().all(|(_, health)| health == Health::Gone);
+        !store.awaits_snapshot && !is_replaced && is_lost
     }
 
     /// The state of a group in the catalog, for the [`Steward`](crate::Steward).

@@ -167,8 +167,7 @@ async fn a_lost_store_stays_until_an_operator_purges_it() {
         put(&cluster.open(at, name).await, "k", "1").await;
         cluster.stores(0).catalog.change(Command::Delete { group, purge_at: 1 }).await.unwrap();
     }
-    // The removal of a member begins moves, unless an operator already drains the member.
-    cluster.set_draining(cluster.stores(2).place.node, true).await;
+    // With some seeds, the removal begins a move, whose new replica never gets any data.
     cluster.lose(2).await;
     let stores = cluster.stores(0);
     let catalog = stores.catalog.group().await;
