@@ -274,7 +274,11 @@ fn live(
         return judge(world);
     }
     world.heal()?;
-    world.run_until(world.context.now + AFTER_FAULTS)?;
+    let healed = world.context.now;
+    // A node whose snapshot has met a full disk pauses before its next fetch. If the quorum needs
+    // this node, the fault lasts until then. Within a second, each node has noticed its free space.
+    world.run_until(healed + SECOND)?;
+    world.run_until(healed + world.fetch_pause() + AFTER_FAULTS)?;
     world.await_members()?;
     world.stop_load();
     world.make_room()?;

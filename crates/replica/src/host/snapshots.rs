@@ -168,6 +168,12 @@ impl Host {
         self.feed(group, Input::SnapshotFailed);
     }
 
+    /// How much longer a group waits after a failed fetch, before it fetches a snapshot again.
+    #[must_use]
+    pub fn fetch_pause(&self, group: GroupId) -> Duration {
+        self.groups.get(group).map_or(Duration::ZERO, |g| g.fetch_after.since(self.now))
+    }
+
     /// Drops all fetched data, because an installed snapshot replaces it.
     pub(super) fn end_fetch(&mut self, group: GroupId) {
         let Some(g) = self.groups.get_mut(group) else { return };

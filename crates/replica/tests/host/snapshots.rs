@@ -470,6 +470,7 @@ fn a_snapshot_that_filled_the_disk_is_fetched_again_only_after_a_pause() {
     it.fixture.host.set_room(Room::Reserve);
     it.fixture.step(it.now, HostInput::SnapshotBroken { group: GROUP, fetch: it.fetch });
     it.fixture.host.set_room(Room::Enough);
+    assert_eq!(it.fixture.host.fetch_pause(GROUP), SECOND * 20);
     it.pass(SECOND * 19);
     assert_eq!(pulls(&offer(&mut it.fixture, 9, &[2])), []);
     it.pass(SECOND * 2);

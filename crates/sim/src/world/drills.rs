@@ -5,7 +5,7 @@
 //! can stop a majority, and then writes cannot succeed. In a drill a majority is always healthy, so
 //! writes must succeed (Ongaro's thesis, sections 3.10, 6.2, 9.6).
 
-use super::{Op, World};
+use super::{Op, World, node::GROUP};
 use crate::{
     check::Violation,
     clock::{SECOND, SimTime},
@@ -101,6 +101,13 @@ impl World {
     pub(crate) fn leader(&self) -> Option<u64> {
         let leads = |node: &super::Node| node.leads().map(|ballot| (ballot, node.id));
         self.nodes.iter().filter_map(leads).max().map(|(_, id)| id)
+    }
+
+    /// The longest time for which a node still pauses before it fetches a snapshot again.
+    pub(crate) fn fetch_pause(&self) -> SimTime {
+        let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
+        let longest = lives.map(|life| life.host.fetch_pause(GROUP)).max().unwrap_or_default();
+        u64::try_from(longest.as_nanos()).unwrap_or(SimTime::MAX)
     }
 
     /// The duration of `count` election timeouts.
