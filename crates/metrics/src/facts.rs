@@ -41,6 +41,9 @@ pub struct StoreFacts {
     /// Whether the store has lost all its replicas, and no other store has replaced it.
     #[prost(bool, tag = "30")]
     pub is_lost: bool,
+    /// Whether the store has its data, but gave its name up for a successor that is not active.
+    #[prost(bool, tag = "32")]
+    pub is_displaced: bool,
     /// Whether the replica on this member votes, but has not caught up since the member's start.
     #[prost(bool, tag = "31")]
     pub is_catching_up: bool,
