@@ -74,6 +74,13 @@ pub struct StoreFacts {
     /// Whether the member's flag names other recipients than the cluster has. Only for `default`.
     #[prost(bool, tag = "71")]
     pub has_other_recipients: bool,
+    /// The number of back-ups in this member's `--backup-dir` that are in clear text, although
+    /// encryption is on. Members that share the directory count the same files. Only for `default`.
+    #[prost(uint64, tag = "90")]
+    pub clear_backup_count: u64,
+    /// The first directories that have such files.
+    #[prost(string, repeated, tag = "91")]
+    pub clear_backup_directories: Vec<String>,
 }
 
 /// What one member knows about disk space.
