@@ -121,6 +121,10 @@ pub fn shares(stores: &[Arc<Store>], nodes: &[Node], plan: &[Move]) -> BTreeMap<
     for store in stores {
         let exists = |place: &Place| nodes.iter().any(|node| node.place() == *place);
         let has: Vec<Place> = store.voting().map(Replica::place).filter(exists).collect();
+        // A lost store has no voter from which a new replica could get the data.
+        if has.is_empty() {
+            continue;
+        }
         let wanted = match planned.get(&store.group) {
             Some(places) => places.to_vec(),
             None => store.replicas.iter().map(Replica::place).collect(),

@@ -36,7 +36,7 @@ const LED: u32 = 0;
 
 /// The number of replicas on each node, counted separately for stores with three replicas, five
 /// replicas and so on.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Loads(BTreeMap<(u32, u64), u32>);
 
 impl Loads {
@@ -70,18 +70,16 @@ pub(crate) fn place(
     pool: &str,
     replicas: usize,
 ) -> Result<Vec<Place>, PlaceError> {
-    let mut nodes: Vec<&Node> = catalog.nodes.values().filter(|node| node.can_hold()).collect();
-    if nodes.len() < replicas {
+    let available = catalog.nodes.values().filter(|node| node.can_hold()).count();
+    let mut nodes = Vec::from_iter(catalog.permitted_nodes(pool).filter(|node| node.can_hold()));
+    if available < replicas || nodes.is_empty() {
         return Err(PlaceError::TooFewNodes { replicas, nodes: nodes.len() });
     }
+    // In a pool that is too small, the store begins with fewer replicas.
+    let replicas = replicas.min(nodes.len());
     // A drained node gets only a replica that has no other place.
     nodes.sort_by_key(|node| node.draining);
     nodes.truncate(replicas.max(nodes.partition_point(|node| !node.draining)));
-    // A pool that is too small borrows nodes, as it does in the planner.
-    let is_outside = |node: &Node| catalog.pool_of_node(node.id) != pool;
-    if nodes.iter().filter(|node| !is_outside(node)).count() >= replicas {
-        nodes.retain(|node| !is_outside(node));
-    }
     let rank = |counted: u32, node: &Node| {
         // Compare nodes by `(load + 1/2) / weight` (Webster's method). This rule favours neither
         // high nor low weights.
@@ -93,9 +91,7 @@ pub(crate) fn place(
     };
     let is_crowded =
         |node: &Node| catalog.marks.iter().any(|marks| marks.crowded.contains(&node.id));
-    nodes.sort_by_cached_key(|node| {
-        (is_outside(node), is_crowded(node), rank(replicas as u32, node))
-    });
+    nodes.sort_by_cached_key(|node| (is_crowded(node), rank(replicas as u32, node)));
     let limit = zone_limit(&nodes, replicas);
     let mut used: BTreeMap<&str, usize> = BTreeMap::new();
     nodes.retain(|node| {

@@ -5,16 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_consensus::GroupId;
-
 use crate::{
-    AmendError, NODES_MAX, Node, REPLICAS_DEFAULT, Reader, Refusal, State, Store, catalog::Catalog,
-    check_name, layout::Key,
+    AmendError, NODES_MAX, Reader, Refusal, Store, catalog::Catalog, layout::Key, read_pool,
 };
-
-/// The name of the pool of all nodes and stores that have no other. The catalog and the API use the
-/// empty text for it.
-pub const DEFAULT_POOL: &str = "default";
 
 /// A store is *large* from this size on.
 pub(crate) const LARGE_BYTES: u64 = 4 << 20;
@@ -88,88 +81,15 @@ pub struct RoomChange {
     pub costs: BTreeMap<u64, Cost>,
 }
 
-/// The pools and the crowded disks. They are no fields of [`Node`], because a pool also belongs to
-/// the address of a removed member, and a [`Command::SetNode`](crate::Command::SetNode) in an old
-/// log must leave both unchanged.
+/// The pools and the crowded disks. They are no fields of [`Node`](crate::Node), because a pool
+/// also belongs to the address of a removed member, and a
+/// [`Command::SetNode`](crate::Command::SetNode) in an old log must leave both unchanged.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Marks {
     #[prost(btree_map = "fixed64, string", tag = "1")]
     pub(crate) pools: BTreeMap<u64, String>,
     #[prost(fixed64, repeated, tag = "2")]
     pub(crate) crowded: Vec<u64>,
-}
-
-/// The name of a pool, as operators write it.
-#[must_use]
-pub fn pool_text(pool: &str) -> &str {
-    if pool.is_empty() { DEFAULT_POOL } else { pool }
-}
-
-/// Converts the name of a pool to the form of the catalog.
-///
-/// # Errors
-/// [`AmendError::Pool`].
-pub fn read_pool(text: &str) -> Result<String, AmendError> {
-    if text.is_empty() || text == DEFAULT_POOL {
-        return Ok(String::new());
-    }
-    check_name(text).map_err(|_| AmendError::Pool)?;
-    Ok(text.to_owned())
-}
-
-/// Why a pool cannot take a store, or cannot spare a node.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PoolError {
-    /// No node has this pool.
-    #[error(
-        "no node is in the pool {0}: first run `conclave node set NODE --pool={0}`, or choose a \
-         pool from `conclave node list`"
-    )]
-    Unknown(String),
-    /// The pool has fewer usable nodes than the store has replicas.
-    #[error(
-        "the store needs {replicas} nodes, but only {nodes} of the pool {pool} can take replicas: \
-         first run `conclave node set NODE --pool={pool}`"
-    )]
-    TooSmall {
-        /// The name of the pool.
-        pool: String,
-        /// The number of its usable nodes.
-        nodes: usize,
-        /// The number of the store's replicas.
-        replicas: usize,
-    },
-    /// Without a node, its pool would be too small for a store.
-    #[error(
-        "the pool {pool} would be too small for the {replicas} replicas of the store {store}: \
-         first add a node to it, or run `conclave store set {store} --pool=POOL`"
-    )]
-    Needed {
-        /// The name of the pool.
-        pool: String,
-        /// The name of the store.
-        store: String,
-        /// The number of the store's replicas.
-        replicas: usize,
-    },
-}
-
-/// Checks that a pool can take a store. `usable` has the pool of each usable node, and `chosen` is
-/// the store's [`replica_count`](Store::replica_count).
-///
-/// # Errors
-/// [`PoolError::Unknown`] or [`PoolError::TooSmall`].
-pub fn check_pool(usable: &[String], pool: &str, chosen: u32) -> Result<(), PoolError> {
-    let wanted = if chosen == 0 { REPLICAS_DEFAULT } else { chosen as usize };
-    let replicas = wanted.min(usable.len());
-    let nodes = usable.iter().filter(|other| *other == pool).count();
-    if nodes == 0 && !pool.is_empty() {
-        return Err(PoolError::Unknown(pool.to_owned()));
-    }
-    if nodes < replicas {
-        return Err(PoolError::TooSmall { pool: pool_text(pool).to_owned(), nodes, replicas });
-    }
-    Ok(())
 }
 
 impl Catalog {
@@ -235,39 +155,10 @@ impl Catalog {
             marks.crowded.retain(|other| *other != node);
         }
     }
-
-    pub(crate) fn pool_of_node(&self, node: u64) -> &str {
-        self.marks.as_ref().and_then(|marks| marks.pools.get(&node)).map_or("", String::as_str)
-    }
-
-    pub(crate) fn pool_of_store(&self, group: u64) -> &str {
-        self.settings.get(&group).map_or("", |settings| &settings.pool)
-    }
-
-    fn usable_pools(&self) -> Vec<String> {
-        let usable = self.nodes.values().filter(|node| node.is_usable());
-        usable.map(|node| self.pool_of_node(node.id).to_owned()).collect()
-    }
 }
 
 #[doc(hidden)]
 impl Reader {
-    #[must_use]
-    pub fn pool_of_node(&self, node: u64) -> String {
-        self.shared.read().catalog.pool_of_node(node).to_owned()
-    }
-
-    #[must_use]
-    pub fn pool_of_store(&self, GroupId(group): GroupId) -> String {
-        self.shared.read().catalog.pool_of_store(group).to_owned()
-    }
-
-    /// The pool of each node that can get replicas.
-    #[must_use]
-    pub fn usable_pools(&self) -> Vec<String> {
-        self.shared.read().catalog.usable_pools()
-    }
-
     /// The costs of the large stores, by group.
     #[must_use]
     pub fn costs(&self) -> BTreeMap<u64, Cost> {
@@ -279,26 +170,5 @@ impl Reader {
     pub fn crowded(&self) -> BTreeSet<u64> {
         let catalog = &self.shared.read().catalog;
         catalog.marks.iter().flat_map(|marks| marks.crowded.iter().copied()).collect()
-    }
-
-    /// Checks that the present pool of a node stays large enough for its stores if the node gets
-    /// another pool. A pool that is too small already does not keep its nodes.
-    pub fn check_pool_of_node(&self, node: u64, new: &str) -> Result<(), PoolError> {
-        let catalog = &self.shared.read().catalog;
-        let pool = catalog.pool_of_node(node);
-        if pool == new || !catalog.nodes.get(&node).is_some_and(Node::is_usable) {
-            return Ok(());
-        }
-        let usable = catalog.usable_pools();
-        let nodes = usable.iter().filter(|other| *other == pool).count();
-        let needy = catalog.stores.values().find(|store| {
-            store.state() == State::Active
-                && catalog.pool_of_store(store.group) == pool
-                && store.wanted_replicas().min(usable.len()) == nodes
-        });
-        needy.map_or(Ok(()), |store| {
-            let pool = pool_text(pool).to_owned();
-            Err(PoolError::Needed { pool, store: store.name.clone(), replicas: nodes })
-        })
     }
 }

@@ -8,9 +8,15 @@
 //! | plan | what must hold |
 //! |---|---|
 //! | a stop | each store keeps its quorum |
-//! | a drain | each store keeps its number of replicas |
+//! | a drain | each store keeps its number of replicas, on the nodes of its pool |
 //! | a removal | the other replicas count, or the node's replica does not and is not the last one |
+//! | the removal of a running node | also, no store shrinks only because of its pool |
 //! | a forced start | the node has every store |
+//!
+//! [`Changes::judge`] does the same for changes of stores and of access.
+
+mod changes;
+mod preview;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +26,9 @@ use std::{
 use conclave_api::conclave::v1 as pb;
 use conclave_consensus::Quorums;
 
-use crate::{CATALOG, DEFAULT, DEFAULT_NAME, FIRST, Node, Replica, State, Store};
+pub use self::changes::{Changes, Clients, Harm, Harmed, Judgement};
+pub use self::preview::Refused;
+use crate::{CATALOG, DEFAULT, DEFAULT_NAME, FIRST, Node, Pools, Replica, State, Store};
 
 /// The state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
@@ -147,6 +155,11 @@ impl Redundancy {
         })
     }
 
+    /// Whether a node has the data of the store, or is getting it.
+    fn is_on(&self, node: u64) -> bool {
+        self.holders.iter().any(|holder| holder.node == node && holder.health != Health::Gone)
+    }
+
     /// The nodes of the replicas that count.
     fn counting(&self) -> impl Iterator<Item = u64> + Clone {
         self.voters().filter(|(_, health)| *health == Health::Well).map(|(node, _)| node)
@@ -228,7 +241,8 @@ pub enum Cause {
     NoQuorum,
     /// The store pauses, because it was set up without a spare replica. This blocks nothing.
     Fragile,
-    /// No other node can take the replica. It stays, so this blocks nothing.
+    /// No other node that the store may use can take the replica. It stays, so this blocks no
+    /// drain. It blocks a removal, unless a successor of the node comes first.
     NoPlace,
     /// The store would give up a replica that counts, while another one does not count.
     OthersUnwell,
@@ -277,8 +291,10 @@ pub struct Danger<'a> {
 pub struct Census {
     /// The stores, without those that wait for their snapshot.
     pub stores: Vec<Redundancy>,
-    /// The nodes that take new replicas.
-    pub usable: Vec<u64>,
+    /// The nodes of the catalog.
+    pub nodes: Vec<Node>,
+    /// They decide which nodes may get a replica.
+    pub pools: Pools,
     /// The pairs of nodes in which the first does not reach the second.
     pub cut: BTreeSet<(u64, u64)>,
 }
@@ -293,11 +309,26 @@ impl Census {
     ) -> Self {
         let complete = stores.into_iter().filter(|store| !store.awaits_snapshot);
         let of = |store| Redundancy::of(store, nodes, members, |replica| health(store, replica));
-        Self {
-            stores: complete.map(of).collect(),
-            usable: nodes.iter().filter(|node| node.is_usable()).map(|node| node.id).collect(),
-            cut: BTreeSet::new(),
-        }
+        Self { stores: complete.map(of).collect(), nodes: nodes.to_vec(), ..Self::default() }
+    }
+
+    /// The same census in a cluster with these pools.
+    #[must_use]
+    pub fn in_pools(self, pools: Pools) -> Self {
+        Self { pools, ..self }
+    }
+
+    /// The nodes outside `without` that may get a replica of a store, or may keep theirs.
+    pub fn places<'a>(
+        &'a self,
+        store: &'a Redundancy,
+        without: &'a [u64],
+    ) -> impl Iterator<Item = &'a Node> {
+        let pool = self.pools.permitted(store.group, &self.nodes);
+        self.nodes.iter().filter(move |node| {
+            let is_permitted = store.group < FIRST.0 || self.pools.of_node(node.id) == pool;
+            !without.contains(&node.id) && (is_permitted || store.is_on(node.id))
+        })
     }
 
     /// The stores that a plan would endanger.
@@ -334,8 +365,9 @@ impl Census {
                 }
             }
             Plan::Drain(nodes) => {
-                let places = self.usable.iter().filter(|node| !nodes.contains(node)).count();
-                let stays = store.group >= FIRST.0 && is_among(nodes) && places < store.meant;
+                let places = self.places(store, nodes).filter(|node| node.is_usable()).count();
+                let is_affected = nodes.iter().any(|node| store.is_on(*node));
+                let stays = store.group >= FIRST.0 && is_affected && places < store.meant;
                 stays.then_some(Cause::NoPlace)
             }
             Plan::Remove(node) => self.cause_of_removal(store, node),
@@ -355,10 +387,17 @@ impl Census {
         let voters = store.voters().count();
         let is_other = |(other, health): (u64, Health)| other != node && health < Health::Damaged;
         match health {
-            Health::Well => (!store.flaws(&[node]).is_empty()).then_some(Cause::OthersUnwell),
-            Health::Behind | Health::Sick => {
-                let is_safe = voters == 1 || self.has_quorum(store, &[node], voters - 1);
-                (!is_safe).then_some(Cause::NoQuorum)
+            Health::Well if !store.flaws(&[node]).is_empty() => Some(Cause::OthersUnwell),
+            Health::Behind | Health::Sick
+                if voters > 1 && !self.has_quorum(store, &[node], voters - 1) =>
+            {
+                Some(Cause::NoQuorum)
+            }
+            Health::Well | Health::Behind | Health::Sick => {
+                // A store shrinks with its cluster, as in etcd, but not with its pool.
+                let others = self.nodes.iter().filter(|other| other.id != node && other.can_hold());
+                let places = self.places(store, &[node]).filter(|other| other.can_hold()).count();
+                (places < store.meant.min(others.count())).then_some(Cause::NoPlace)
             }
             _ if !store.voters().any(is_other) => Some(Cause::LastReplica),
             _ => (!self.has_quorum(store, &[node], voters)).then_some(Cause::MayNeedDead),

@@ -222,10 +222,10 @@ fn show(
     arguments: &Arguments,
     format: Format,
 ) -> Result<ExitCode, Failure> {
-    let listed = found.list.clone().unwrap_or_default();
-    warn_of_drains(&listed, arguments);
+    warn_of_drains(found, arguments);
     nodes::zone_warnings(found).iter().for_each(|warning| notice(warning));
-    let pb::ListNodesResponse { moves_stopped, reduced_stores, .. } = listed;
+    let pb::ListNodesResponse { moves_stopped, reduced_stores, .. } =
+        found.list.clone().unwrap_or_default();
     let nodes = nodes::rooms(found).map(|(node, room)| Node::new(node.clone(), room)).collect();
     let list = List { nodes, moves_stopped, reduced_stores };
     format.print(&list, || {
@@ -239,21 +239,26 @@ fn show(
 }
 
 /// Warns the operator of each drain that cannot end.
-fn warn_of_drains(found: &pb::ListNodesResponse, arguments: &Arguments) {
-    let draining = found.nodes.iter().filter(|node| node.draining && !node.lost);
+fn warn_of_drains(found: &pb::SurveyResponse, arguments: &Arguments) {
+    let draining =
+        nodes::rooms(found).map(|(node, _)| node).filter(|node| node.draining && !node.lost);
     for node in draining.filter(|node| node.replicas > node.leaving) {
         notice(&with_connection(&format!("warning: {}", staying(node, found)), arguments));
     }
 }
 
 /// Says why replicas stay on a draining node.
-fn staying(node: &pb::Node, found: &pb::ListNodesResponse) -> String {
+fn staying(node: &pb::Node, found: &pb::SurveyResponse) -> String {
     let pb::Node { name, id, replicas, leaving, .. } = node;
-    let why = match found.reduced_stores {
-        0 => "for example because no other disk has room: see `conclave status`".to_owned(),
-        _ => format!(
-            "because too few nodes remain: add a member, or run `conclave node undrain {id:x}`"
-        ),
+    let undrain = format!("or run `conclave node undrain {id:x}`");
+    let room = found.rooms.iter().find(|room| room.id == *id);
+    let pool = pool_text(room.map_or("", |room| &room.pool));
+    let why = if found.list.as_ref().is_none_or(|list| list.reduced_stores == 0) {
+        "for example because no other disk has room: see `conclave status`".to_owned()
+    } else if found.rooms.iter().all(|room| room.pool.is_empty()) {
+        format!("because too few nodes remain: add a member, {undrain}")
+    } else {
+        format!("because too few nodes remain in the pool {pool}: add a node to it, {undrain}")
     };
     format!("{} of the replicas on {name} stay, {why}", replicas - leaving)
 }
@@ -293,8 +298,8 @@ fn change(arguments: &Arguments, change: pb::SetNodeRequest) -> Result<ExitCode,
         return show(&preview, arguments, format);
     }
     let mut node = block_on(async { nodes::set(&client(arguments).await?, settings).await })?;
-    if let Some(list) = preview.list.as_ref().filter(|_| !waits) {
-        warn_of_drains(list, arguments);
+    if !waits {
+        warn_of_drains(&preview, arguments);
     }
     nodes::zone_warnings(&preview).iter().for_each(|warning| notice(warning));
     let mut survey = preview;
@@ -332,7 +337,7 @@ async fn await_empty(arguments: &Arguments, id: u64) -> Result<pb::SurveyRespons
         if node.leaving + node.arriving > 0 || found.nodes.iter().any(|node| node.arriving > 0) {
             moved_at = Instant::now();
         } else if found.reduced_stores > 0 || moved_at.elapsed() > STILL_MAX {
-            return Err(staying(node, &found).into());
+            return Err(staying(node, &survey).into());
         }
         progress.set(&format!("replicas that must still leave {}: {left}", node.name));
         tokio::time::sleep(PAUSE).await;

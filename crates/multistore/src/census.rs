@@ -163,6 +163,7 @@ impl CensusTaker {
             Census::of(listed.iter().map(|store| &**store), &nodes, members, |_, _| {
                 Health::Unknown
             });
+        census.pools = catalog.map(|catalog| catalog.reader.pools()).unwrap_or_default();
         let default = &self.default.store.group;
         let mut own = vec![of_group(DEFAULT, DEFAULT_NAME, &default.membership.borrow(), members)];
         if catalog.is_some() || !default.reader.catalog_founders().is_empty() {

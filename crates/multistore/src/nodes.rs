@@ -44,13 +44,14 @@ async fn planned_shares(situation: &Arc<Situation>) -> Shares {
 }
 
 /// The number of stores that keep a replica on a draining node, because too few others remain.
-fn held_by_drains(Situation { stores, nodes, .. }: &Situation) -> usize {
+fn held_by_drains(Situation { stores, nodes, pools, .. }: &Situation) -> usize {
     let draining = Vec::from_iter(nodes.iter().filter(|node| node.draining).map(|node| node.id));
     if draining.is_empty() {
         return 0;
     }
     let stores = stores.iter().map(|store| &**store);
-    let census = Census::of(stores, nodes, nodes.len(), |_, _| Health::Well);
+    let census =
+        Census::of(stores, nodes, nodes.len(), |_, _| Health::Well).in_pools(pools.clone());
     census.endangered(Plan::Drain(&draining)).len()
 }
 
@@ -142,7 +143,7 @@ impl Nodes {
         if let Some((id, mut change)) = preview {
             if let Some(pool) = change.pool.take() {
                 catalog.map_or(Ok(()), |catalog| catalog.check_pool_of_node(id, &pool))?;
-                situation.node_pools.insert(id, pool);
+                situation.pools.of_nodes.insert(id, pool);
             }
             if id == NodeChange::NEW_NODE && catalog.is_some() {
                 situation.nodes.insert(0, Node { id, ..Node::default() });
@@ -163,7 +164,7 @@ impl Nodes {
         };
         let room = |id: u64| {
             let mut room = room_of(id, reports.get(&id));
-            room.pool = situation.node_pools.get(&id).cloned().unwrap_or_default();
+            room.pool = situation.pools.of_node(id).to_owned();
             room
         };
         let rooms = members.into_iter().chain([NodeChange::NEW_NODE]).map(room).collect();

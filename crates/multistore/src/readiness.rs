@@ -11,7 +11,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use conclave_backend::{Backend as _, ReplicaProgress as _, Stage, Standing};
-use conclave_catalog::{DEFAULT, Node, Place, Store, catalog_replica, safety::Redundancy};
+use conclave_catalog::{DEFAULT, Place, Reader, Store, catalog_replica, safety::Redundancy};
 use conclave_consensus::{GroupId, ReplicaId, node_mutant};
 use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use parking_lot::Mutex;
@@ -195,7 +195,7 @@ impl Readiness {
         }
         let hosted = self.hosted.read();
         let stores = catalog.reader.stores().into_iter();
-        let incomplete = stores.filter(|store| !self.is_complete(store, &nodes, &hosted));
+        let incomplete = stores.filter(|store| !self.is_complete(store, &catalog.reader, &hosted));
         pending.extend(incomplete.map(|store| GroupId(store.group)));
         Some(pending)
     }
@@ -203,7 +203,7 @@ impl Readiness {
     fn is_complete(
         &self,
         store: &Store,
-        nodes: &[Node],
+        catalog: &Reader,
         hosted: &HashMap<GroupId, Arc<HostedReplica>>,
     ) -> bool {
         if self.repairs.damage(GroupId(store.group)).is_some() {
@@ -218,8 +218,8 @@ impl Readiness {
             })
         });
         // A store has no running replica until the import of its snapshot has ended.
-        let listed = Redundancy::listed(store, nodes);
-        store.awaits_snapshot || votes && (listed.is_lost() || listed.missing() == 0)
+        let is_lost = || Redundancy::listed(store, &catalog.nodes()).is_lost();
+        store.awaits_snapshot || votes && (!catalog.awaits_replica(store) || is_lost())
     }
 }
 

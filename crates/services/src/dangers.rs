@@ -4,8 +4,8 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::errors::EtcdError;
 use conclave_api::etcdserverpb::Member;
 use conclave_backend::Stores;
-use conclave_catalog::FIRST;
-use conclave_catalog::safety::{Cause, Danger, Health, Plan, sentence};
+use conclave_catalog::safety::{Cause, Census, Danger, Health, Plan, Redundancy, sentence};
+use conclave_catalog::{FIRST, pool_text};
 use tonic::Status;
 
 use crate::ServiceContext;
@@ -28,10 +28,23 @@ pub(crate) async fn check(
     stores: &dyn Stores,
     plan: Plan<'_>,
 ) -> Result<Vec<pb::Danger>, Status> {
-    // The census must include each member and each store that a client has seen.
+    let census = census(context, stores).await?;
+    Ok(describe(context, &census, plan, census.endangered(plan)))
+}
+
+/// The census includes each member and each store that a client has seen.
+async fn census(context: &ServiceContext, stores: &dyn Stores) -> Result<Census, Status> {
     context.read_barrier().await?;
     stores.admin().list().await?;
-    let census = stores.health().census(None).await;
+    Ok(stores.health().census(None).await)
+}
+
+fn describe(
+    context: &ServiceContext,
+    census: &Census,
+    plan: Plan<'_>,
+    dangers: Vec<Danger<'_>>,
+) -> Vec<pb::Danger> {
     let members = context.backend.members();
     let shown = |Danger { store, cause }: Danger<'_>| {
         let mut danger = pb::Danger::default();
@@ -42,12 +55,16 @@ pub(crate) async fn check(
         danger.blocks = cause.blocks();
         let flaws = store.flaws(plan.nodes());
         danger.cause = match cause {
-            _ if flaws.is_empty() || cause == Cause::NoPlace => cause.text().to_owned(),
+            Cause::NoPlace => {
+                let pool = pool_text(census.pools.permitted(store.group, &census.nodes));
+                format!("{}, unless you add a node to the pool {pool}", cause.text())
+            }
+            _ if flaws.is_empty() => cause.text().to_owned(),
             _ => format!("{} while {}", cause.text(), describe_flaws(&flaws, &members)),
         };
         danger
     };
-    Ok(census.endangered(plan).into_iter().map(shown).collect())
+    dangers.into_iter().map(shown).collect()
 }
 
 /// Whether a running member has a replica that can never move, so that its removal would not end.
@@ -56,7 +73,11 @@ pub(crate) async fn is_stuck(stores: &dyn Stores, member: u64) -> bool {
         node == member && matches!(health, Health::Well | Health::Behind | Health::Sick)
     };
     let census = stores.health().census(None).await;
-    census.stores.iter().any(|store| store.matters() && store.is_dead() && store.voters().any(runs))
+    let has_no_place = |store: &Redundancy| {
+        store.group >= FIRST.0 && !census.places(store, &[member]).any(|node| node.can_hold())
+    };
+    let mut held = census.stores.iter().filter(|store| store.matters() && store.voters().any(runs));
+    held.any(|store| store.is_dead() || has_no_place(store))
 }
 
 /// Refuses etcd's `MemberRemove` if it would endanger a store. That call has no override.
@@ -65,8 +86,11 @@ pub(crate) async fn check_member_remove(
     stores: &dyn Stores,
     member: u64,
 ) -> Result<(), Status> {
-    let mut dangers = check(context, stores, Plan::Remove(member)).await?;
-    dangers.retain(|danger| danger.blocks);
+    let plan = Plan::Remove(member);
+    let census = census(context, stores).await?;
+    let mut dangers = census.endangered(plan);
+    dangers.retain(|danger| danger.cause != Cause::MayNeedDead);
+    let dangers = describe(context, &census, plan, dangers);
     if dangers.is_empty() {
         return Ok(());
     }

@@ -16,7 +16,8 @@ impl Planner<'_> {
         // All rows of a table must have the same length.
         let mut tables: BTreeMap<(usize, usize), Vec<usize>> = BTreeMap::new();
         for (at, row) in self.rows.iter().enumerate() {
-            if row.cost.is_none() && row.seats.len() <= self.pools[row.pool].nodes.len() {
+            let fits = (1..=self.pools[row.pool].nodes.len()).contains(&row.seats.len());
+            if row.cost.is_none() && fits {
                 tables.entry((row.pool, row.seats.len())).or_default().push(at);
             }
         }

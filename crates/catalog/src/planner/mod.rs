@@ -3,12 +3,13 @@
 //! The planner has a *row* for each store, with a *seat* for each replica. It fills and changes the
 //! seats by these rules. An earlier rule wins over a later one:
 //!
-//! 1. No replica moves to a node whose disk has no room for it (`space`).
+//! 1. No replica moves to a node outside the store's [pool](Pools), or to a node whose disk has no
+//!    room for it (`space`).
 //! 2. Replicas leave the nodes that are draining, gone or [lost](Node::lost). But a store keeps its
 //!    number of replicas. It shrinks only for a node that is gone or [departs](Node::is_departing).
 //! 3. A [stuck](Sickness::Stuck) node gets a new replica only if no other node can take it. It
 //!    keeps the replicas that it has.
-//! 4. The replicas of a store are in its pool. If the pool cannot take them, other nodes do.
+//! 4. A replica outside the store's pool moves into it. Without a place there, it stays.
 //! 5. They are in different zones, or spread over the zones as evenly as possible. A node without a
 //!    zone counts as its own zone.
 //! 6. A [slow](Sickness::Slow) node gets a new replica only if no other node suits as well.
@@ -35,7 +36,7 @@ use self::{
     costs::{Scale, Tally},
     space::{Need, Space},
 };
-use crate::{Cost, Disk, Move, Node, Reader, Replica, Store, place::zone_limit};
+use crate::{Cost, Disk, Move, Node, Pools, Reader, Replica, Store, place::zone_limit};
 
 /// What the nodes have measured a moment ago. A node without a report counts as having room.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,10 +76,8 @@ pub struct Situation {
     pub stores: Vec<Arc<Store>>,
     /// All nodes.
     pub nodes: Vec<Node>,
-    /// By node. The nodes of the default pool can be missing.
-    pub node_pools: BTreeMap<u64, String>,
-    /// By group. The stores of the default pool can be missing.
-    pub store_pools: BTreeMap<u64, String>,
+    /// They decide which nodes may get a replica.
+    pub pools: Pools,
     /// The lasting costs of the large stores, by group. They decide the balance.
     pub costs: BTreeMap<u64, Cost>,
     /// The nodes whose disks have been crowded for some time.
@@ -92,15 +91,12 @@ impl Reader {
     #[must_use]
     pub fn situation(&self, figures: Figures) -> Situation {
         let catalog = &self.shared.read().catalog;
-        let marks = catalog.marks.clone().unwrap_or_default();
-        let pooled = catalog.settings.iter().filter(|(_, settings)| !settings.pool.is_empty());
         Situation {
             stores: catalog.stores.values().cloned().collect(),
             nodes: catalog.nodes.values().cloned().collect(),
-            node_pools: marks.pools,
-            store_pools: pooled.map(|(group, settings)| (*group, settings.pool.clone())).collect(),
+            pools: catalog.pools(),
             costs: catalog.costs.clone(),
-            crowded: marks.crowded.into_iter().collect(),
+            crowded: catalog.marks.iter().flat_map(|marks| marks.crowded.iter().copied()).collect(),
             figures,
         }
     }
@@ -217,11 +213,13 @@ impl<'a> Planner<'a> {
         }
         let (kept, drained): (Vec<usize>, Vec<usize>) =
             store.replicas.iter().filter_map(alive).partition(|at| !nodes[*at].draining);
-        let length = store.wanted_replicas().min(usable.len());
+        let pool = self.pool_named(situation.pools.permitted(store.group, nodes));
+        let own = &self.pools[pool].nodes;
+        let is_outside = |at: &usize| nodes[*at].is_usable() && own.binary_search(at).is_err();
+        let holders = store.replicas.iter().chain(&store.leaving).filter_map(alive);
+        let length = store.wanted_replicas().min(own.len() + holders.filter(is_outside).count());
         let mut seats = Vec::from_iter(kept.iter().chain(&drained).copied().map(Some));
         seats.resize(length, None);
-        let pool = self.pool_named(situation.store_pools.get(&store.group).map_or("", |name| name));
-        let own = &self.pools[pool].nodes;
         self.zone_limits.entry((pool, length)).or_insert_with(|| {
             let own = Vec::from_iter(own.iter().map(|at| &nodes[*at]));
             zone_limit(if own.len() >= length { &own } else { usable }, length)
@@ -241,10 +239,9 @@ impl<'a> Planner<'a> {
         if let Some(at) = self.pools.iter().position(|pool| pool.name == name) {
             return at;
         }
-        let pools = &self.situation.node_pools;
         let is_member = |at: &usize| {
             let node = &self.nodes[*at];
-            node.is_usable() && pools.get(&node.id).map_or("", |pool| pool) == name
+            node.is_usable() && self.situation.pools.of_node(node.id) == name
         };
         let nodes = (0..self.nodes.len()).filter(is_member).collect();
         self.pools.push(Pool { name, nodes, scale: Scale::default() });
@@ -284,10 +281,12 @@ impl<'a> Planner<'a> {
 
     /// Whether a node could get a further replica of a store, apart from its flaws.
     fn is_open(&self, row: usize, node: usize, need: Need) -> bool {
-        let Row { store, ref seats, size_bytes, .. } = self.rows[row];
+        let Row { store, pool, ref seats, size_bytes, .. } = self.rows[row];
+        let is_inside = self.pools[pool].nodes.binary_search(&node).is_ok();
         self.nodes[node].is_usable()
             && !seats.contains(&Some(node))
-            && (self.space.fits(node, size_bytes, need) || holds(store, &self.nodes[node]))
+            && (is_inside && self.space.fits(node, size_bytes, need)
+                || holds(store, &self.nodes[node]))
     }
 
     /// Moves the replicas of a store until no seat can have fewer flaws.
@@ -328,7 +327,7 @@ impl<'a> Planner<'a> {
     /// The nodes for the replicas of a store that no usable node can take. They come after the
     /// seats, so they do not lead.
     fn last_resorts(&mut self, row: usize) -> Vec<usize> {
-        let Row { store, ref seats, size_bytes, .. } = self.rows[row];
+        let Row { store, pool, ref seats, size_bytes, .. } = self.rows[row];
         let missing = store.wanted_replicas().saturating_sub(seats.iter().flatten().count());
         if missing == 0 {
             return Vec::new();
@@ -337,8 +336,9 @@ impl<'a> Planner<'a> {
         let holders = store.replicas.iter().filter_map(|replica| self.situation.holder(replica));
         let mut nodes = Vec::from_iter(holders.filter(|at| !self.nodes[*at].is_departing()));
         for (at, node) in self.nodes.iter().enumerate() {
-            let is_drained = node.draining && node.can_hold();
-            if is_drained && !nodes.contains(&at) && self.space.fits(at, size_bytes, Need::Must) {
+            let is_inside = self.situation.pools.of_node(node.id) == self.pools[pool].name;
+            let is_spare = is_inside && node.draining && node.can_hold();
+            if is_spare && !nodes.contains(&at) && self.space.fits(at, size_bytes, Need::Must) {
                 nodes.push(at);
             }
         }

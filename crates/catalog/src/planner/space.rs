@@ -118,8 +118,8 @@ impl Situation {
     }
 
     /// The nodes that the others could not replace for lack of space, each with the size of the
-    /// replicas that would find no room. A store that has a replica on every usable node does not
-    /// count, because no disk could help it.
+    /// replicas that would find no room. A store that has a replica on every usable node of its
+    /// pool does not count, because no disk could help it.
     #[must_use]
     pub fn shortages(&self) -> Vec<(u64, u64)> {
         let mut held = vec![Vec::new(); self.nodes.len()];
@@ -135,9 +135,12 @@ impl Situation {
             let mut missing_bytes = 0_u64;
             stores.sort_by_key(|(size, _)| *size);
             for (Reverse(size_bytes), store) in stores {
+                let pool = self.pools.permitted(store.group, &self.nodes);
                 let is_candidate = |at: &usize| {
                     let node = &self.nodes[*at];
-                    node.is_usable() && store.replicas.iter().all(|of| of.place() != node.place())
+                    node.is_usable()
+                        && self.pools.of_node(node.id) == pool
+                        && store.replicas.iter().all(|of| of.place() != node.place())
                 };
                 let candidates = || (0..self.nodes.len()).filter(is_candidate);
                 let fitting = candidates().filter(|at| space.fits(*at, size_bytes, Need::Must));

@@ -128,8 +128,11 @@ impl Fleet {
                 let group = step.store.group;
                 let nodes = Vec::from_iter(step.places.iter().map(|place| place.node));
                 let earlier = self.nodes_of(group);
-                let new = nodes.iter().filter(|node| !earlier.contains(node)).count() as u64;
-                moved_bytes += new * self.now.figures.stores[&group].bytes;
+                for new in nodes.iter().filter(|node| !earlier.contains(node)) {
+                    let pools = &self.now.pools;
+                    assert_eq!(pools.of_node(*new), pools.permitted(group, &self.now.nodes));
+                    moved_bytes += self.now.figures.stores[&group].bytes;
+                }
                 self.put(group, &nodes);
             }
         }
@@ -259,28 +262,88 @@ fn a_small_difference_moves_nothing_and_a_weight_counts() {
     assert!((1.75..2.25).contains(&(bytes[&1] as f64 / bytes[&4] as f64)), "{bytes:?}");
 }
 
+/// The nodes 1 to 3 are in the default pool, and 4 to 6 in the pool `big`. Returns a store of each.
+fn two_pools(mebibytes: u64) -> (Fleet, [u64; 2]) {
+    let mut fleet = Fleet::new(6, 3);
+    let other = fleet.add_store(&[4, 5, 6], mebibytes);
+    let tenant = fleet.add_store(&[1, 2, 3], mebibytes);
+    fleet.now.pools.of_nodes.extend([4, 5, 6].map(|node| (node, "big".to_owned())));
+    fleet.now.pools.of_stores.insert(tenant, "big".to_owned());
+    fleet.rest();
+    assert_eq!([other, tenant].map(|group| fleet.nodes_of(group)), [[1, 2, 3], [4, 5, 6]]);
+    (fleet, [other, tenant])
+}
+
+fn drain(node: &mut Node) {
+    node.draining = true;
+    node.drained = true;
+}
+
 #[test]
-fn a_store_moves_to_its_pool_and_borrows_a_node_while_the_pool_is_too_small() {
+fn no_replica_leaves_its_pool_whatever_happens_to_a_node() {
+    type Event = fn(&mut Node);
+    // Each event has the number of replicas that the store keeps.
+    let events: [(&str, Event, usize); 4] = [
+        ("drained", drain, 3),
+        ("lost", |node| node.lost = true, 3),
+        ("removed", |node| node.draining = true, 2),
+        ("lost and removed", |node| (node.lost, node.draining) = (true, true), 2),
+    ];
+    for (event, happen, kept) in events {
+        for (mebibytes, side) in [(1, 0), (1, 1), (100, 0), (100, 1)] {
+            let (mut fleet, stores) = two_pools(mebibytes);
+            let before = fleet.nodes_of(stores[side]);
+            happen(fleet.node(before[2]));
+            assert_eq!(fleet.rest(), 0, "{event}");
+            assert_eq!(fleet.nodes_of(stores[side]), before[..kept], "{event}");
+
+            fleet.add_node(7, String::new());
+            fleet.now.pools.of_nodes.insert(7, ["", "big"][side].to_owned());
+            fleet.rest();
+            assert_eq!(fleet.nodes_of(stores[side]), [before[0], before[1], 7], "{event}");
+            assert!(!fleet.nodes_of(stores[1 - side]).contains(&7), "{event}");
+        }
+    }
+}
+
+#[test]
+fn neither_a_stuck_node_nor_a_full_disk_nor_a_drained_pool_lets_a_replica_leave_its_pool() {
     for mebibytes in [1, 100] {
-        let mut fleet = Fleet::new(7, 3);
-        let tenant = fleet.add_store(&[1, 2, 3], mebibytes);
-        let other = fleet.add_store(&[5, 6, 7], mebibytes);
-        fleet.now.node_pools.extend([5, 6, 7].map(|node| (node, "big".to_owned())));
-        fleet.now.store_pools.insert(tenant, "big".to_owned());
+        let (mut fleet, [other, _]) = two_pools(mebibytes);
+        fleet.add_node(7, String::new());
+        drain(fleet.node(1));
+        fleet.disk_bytes.insert(7, 1);
+        assert_eq!(fleet.rest(), 0);
+        assert!(fleet.now.shortages().contains(&(2, mebibytes * MIB)));
+        fleet.disk_bytes.clear();
+        fleet.now.figures.sick.insert(7, Stuck);
         fleet.rest();
-        assert_eq!(fleet.nodes_of(tenant), [5, 6, 7]);
-        assert!(fleet.nodes_of(other).iter().all(|node| *node < 5));
+        assert_eq!(fleet.nodes_of(other), [2, 3, 7]);
 
-        fleet.node(5).lost = true;
-        fleet.rest();
-        assert_eq!(fleet.nodes_of(tenant), [2, 6, 7], "it keeps its three zones");
-        fleet.node(5).lost = false;
-        fleet.rest();
-        assert_eq!(fleet.nodes_of(tenant), [5, 6, 7]);
-
-        fleet.now.store_pools.insert(tenant, "unknown".to_owned());
+        for node in [4, 5, 6] {
+            drain(fleet.node(node));
+        }
+        fleet.node(1).lost = true;
+        fleet.put(other, &[2, 3]);
+        fleet.node(7).lost = true;
         assert_eq!(fleet.rest(), 0);
     }
+}
+
+#[test]
+fn a_store_waits_in_the_default_pool_until_its_own_has_nodes() {
+    let (mut fleet, _) = two_pools(1);
+    let restored = fleet.add_store(&[4], 1);
+    fleet.now.pools.of_stores.insert(restored, "own".to_owned());
+    fleet.rest();
+    assert_eq!(fleet.nodes_of(restored), [1, 2, 3]);
+    for node in 7..=9 {
+        fleet.add_node(node, String::new());
+        fleet.now.pools.of_nodes.insert(node, "own".to_owned());
+        assert_eq!(fleet.rest(), MIB);
+        assert_eq!(fleet.nodes_of(restored).len(), 3);
+    }
+    assert_eq!(fleet.nodes_of(restored), [7, 8, 9]);
 }
 
 #[test]
@@ -360,15 +423,18 @@ fn every_random_cluster_comes_to_rest_with_all_replicas() {
             let load_us = 2_f64.powf(20.0 * fleet.chance()) as u64;
             fleet.set_cost(group, Cost { bytes, load_us });
             if fleet.chance() < 0.3 {
-                fleet.now.store_pools.insert(group, "big".to_owned());
+                fleet.now.pools.of_stores.insert(group, "big".to_owned());
             }
         }
         for _ in 0..6 {
             let id = 1 + (fleet.chance() * (nodes as f64 - 0.001)) as u64;
             match (fleet.chance() * 5.0) as u32 {
-                0 => drop(fleet.now.node_pools.insert(id, "big".to_owned())),
+                0 => drop(fleet.now.pools.of_nodes.insert(id, "big".to_owned())),
                 1 => fleet.node(id).weight = 300 + (fleet.chance() * 3_000.0) as u32,
-                2 => fleet.node(1).draining ^= true,
+                2 => {
+                    fleet.node(1).draining ^= true;
+                    fleet.node(1).drained ^= true;
+                }
                 3 => drop(fleet.disk_bytes.insert(id, fleet.bytes()[&id] * 9 / 8 + 20 * MIB)),
                 _ => drop(fleet.now.crowded.insert(id)),
             }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use conclave_catalog::{
-    AmendError, Amendment, Command, Cost, Disk, Figures, PoolError, RoomChange, SettingsChange,
-    Trends, check_pool,
+    AmendError, Amendment, Command, Cost, Disk, Figures, Node, PoolError, RoomChange,
+    SettingsChange, Trends, check_pool,
 };
 
 use crate::harness::{Catalog, create, group, on};
@@ -64,6 +64,39 @@ fn a_pool_must_have_enough_nodes_and_keeps_those_that_it_needs() {
     assert_eq!(check_pool(&usable, "big", 1), Ok(()));
     assert!(matches!(check_pool(&usable, "big", 0), Err(PoolError::TooSmall { nodes: 1, .. })));
     assert!(matches!(check_pool(&usable, "bgi", 1), Err(PoolError::Unknown(_))));
+}
+
+#[test]
+fn a_node_keeps_its_pool_while_a_replica_has_no_other_place() {
+    let mut catalog = Catalog::with_nodes(4);
+    catalog.amend(pools(&[4], "big")).unwrap();
+    let store = catalog.create("a", 3);
+    let third = catalog.reader.nodes().remove(2);
+    catalog.set(Node { draining: true, drained: true, ..third });
+    for node in [1, 3] {
+        let needed = catalog.reader.check_pool_of_node(node, "big");
+        assert!(matches!(needed, Err(PoolError::Needed { replicas: 3, .. })), "{needed:?}");
+    }
+    catalog.store(Command::Delete { group: store.group, purge_at: 1 });
+    let needed = catalog.reader.check_pool_of_node(3, "big");
+    assert!(matches!(needed, Err(PoolError::NeededByDeleted { .. })), "{needed:?}");
+    catalog.amend(pools(&[4], "default")).unwrap();
+    assert_eq!(catalog.reader.check_pool_of_node(3, "big"), Ok(()));
+}
+
+#[test]
+fn a_new_store_gets_no_node_of_another_pool() {
+    let mut catalog = Catalog::with_nodes(5);
+    catalog.amend(pools(&[3, 4, 5], "big")).unwrap();
+    for pool in ["", "without-nodes"] {
+        let mut places = catalog.reader.place_in("a", pool, 3).unwrap();
+        places.sort();
+        assert_eq!(places, on([1, 2]));
+    }
+    let store = catalog.create("a", 3);
+    assert!(!catalog.reader.awaits_replica(&store));
+    catalog.amend(pools(&[3], "default")).unwrap();
+    assert!(catalog.reader.awaits_replica(&store));
 }
 
 /// Measures a store every five seconds for an hour. Returns each new cost with its minute.

@@ -35,7 +35,8 @@ fn store(replicas: &str, meant: usize) -> Redundancy {
 
 /// A cluster of four usable nodes with one store.
 fn census(store: Redundancy) -> Census {
-    Census { stores: vec![store], usable: vec![1, 2, 3, 4], ..Census::default() }
+    let nodes = (1..=4).map(|id| Node { id, ..Node::default() }).collect();
+    Census { stores: vec![store], nodes, ..Census::default() }
 }
 
 fn cause(census: &Census, plan: Plan<'_>) -> Option<Cause> {
@@ -90,6 +91,35 @@ fn each_plan_has_its_verdict() {
     ] {
         assert_eq!(cause(&census(store(replicas, meant)), plan), expected, "{replicas} {plan:?}");
     }
+}
+
+#[test]
+fn a_plan_counts_only_the_nodes_that_a_store_may_use() {
+    use {Cause::NoPlace, Plan::*};
+    // The nodes of the pool `big`, and the pool of the store.
+    for (big, own, replicas, plan, expected) in [
+        (&[4][..], "", "www", Drain(&[1]), Some(NoPlace)),
+        (&[4], "", "www", Remove(1), Some(NoPlace)),
+        (&[4], "", "sww", Remove(1), Some(NoPlace)),
+        (&[4], "", "?ww", Remove(1), None),
+        (&[4], "", "w", Remove(1), None),
+        (&[4], "big", "www", Drain(&[1]), None),
+        (&[1], "big", "w", Drain(&[1]), Some(NoPlace)),
+        (&[1], "big", "w", Remove(1), Some(NoPlace)),
+        (&[1, 2, 3], "big", "www", Drain(&[1]), Some(NoPlace)),
+        (&[1, 2, 3], "big", "www", Remove(4), None),
+        (&[1, 2, 3, 4], "big", "www", Remove(1), None),
+        (&[], "big", "www", Remove(1), None),
+        (&[4], "other", "www", Remove(1), Some(NoPlace)),
+    ] {
+        let mut census = census(store(replicas, replicas.len()));
+        census.pools.of_nodes.extend(big.iter().map(|node| (*node, "big".to_owned())));
+        census.pools.of_stores.insert(16, own.to_owned());
+        assert_eq!(cause(&census, plan), expected, "{big:?} {own} {replicas} {plan:?}");
+    }
+    let mut census = census(store("www", 3));
+    census.nodes.pop();
+    assert_eq!(cause(&census, Remove(1)), None, "a store shrinks with its cluster");
 }
 
 #[test]

@@ -89,6 +89,10 @@ fn run(
     let days = days(arguments)?.unwrap_or(folder.plan.days);
     let mut facts = block_on(observe(&folder, &wish))?;
     let steps = steps::plan(&wish, &facts)?;
+    if steps.contains(&Step::AwaitNew) {
+        // The new node joins the pool before the old one leaves, and the removal checks again.
+        facts.endangered.retain(|danger| danger.blocks);
+    }
     dangers::permit_removal(&facts.endangered, &wish.given_up)?;
     facts.placement = block_on(placement(arguments, &folder, &wish, &facts))?;
     folder.inherited(&facts.variables)?;

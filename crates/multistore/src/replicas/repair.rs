@@ -18,7 +18,7 @@ use std::{
 use conclave_backend::Hosting as _;
 use conclave_catalog::{
     CATALOG, FIRST, Place, Reader, Replica,
-    safety::{Danger, Plan, Redundancy},
+    safety::{Danger, Plan},
 };
 use conclave_consensus::{GroupId, NodeId};
 use conclave_membership::{
@@ -194,7 +194,7 @@ impl Repairs {
     fn end_if_rebuilt(&self, catalog: &Reader, condition: &Condition) {
         let group = GroupId(condition.group);
         let Some(store) = catalog.store(group) else { return };
-        if Redundancy::listed(&store, &catalog.nodes()).missing() == 0 {
+        if !catalog.awaits_replica(&store) {
             tracing::info!(store = store.name, "a damaged replica is rebuilt");
             self.advance(group, Stage::Destroyed, Stage::Rebuilt);
         }

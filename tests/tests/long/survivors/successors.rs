@@ -118,3 +118,29 @@ async fn a_rejoin_does_not_give_up_the_last_replica_of_a_store() {
     site.start_node("n3", "--rejoin --give-up-stores=single");
     site.ready("n3").await;
 }
+
+#[testbed::test]
+async fn a_pool_without_a_spare_node_keeps_strangers_out_while_its_nodes_are_replaced() {
+    let mut site = with_own_machine().await;
+    let refusal = format!("{:?}", site.folder.init("remove n1").unwrap_err());
+    assert!(refusal.contains("add a node to the pool default"), "{refusal}");
+
+    let operand = site.operand("n5");
+    let command = start(&format!("init replace n1 {operand} --dir={}", site.path("cluster")));
+    until("the command waits", async || command.errors().contains("waiting for n5")).await;
+    site.start_node("n5", "");
+    assert_eq!(command.wait().await, Some(0), "{}", command.errors());
+    site.end_of("n1").await;
+
+    // A dead node can leave. The stores then have two replicas, although n4 has room.
+    site.kill("n2").await;
+    site.folder.init("remove n2").unwrap();
+    assert_eq!(settings(&site, "n4").await[0], "big");
+    assert_eq!(site.value("a").await, "a");
+
+    let operand = site.operand("n6");
+    site.folder.init(&format!("add {operand}")).unwrap();
+    site.start_node("n6", "");
+    site.ready("n6").await;
+    until("the stores have three replicas", async || site.node("n6").await["replicas"] == 4).await;
+}

@@ -313,11 +313,19 @@ async fn a_pool_survives_a_drain_a_rewind_and_the_loss_of_the_cluster() -> Resul
 
     let node = &cluster.names[5];
     cluster.refuses(&format!("node set {node} --pool=default"), "too small").await?;
-    cluster.must(&format!("node drain {node} --wait")).await?;
-    ensure!(cluster.rest().await?[&name].len() == 3, "check placement: a pool costs a replica");
-    cluster.problem("outside-pool").await;
-    cluster.must(&format!("node undrain {node}")).await?;
-    is_home(cluster).await?;
+    cluster.must("store create other").await?;
+    let apart = cluster.rest().await?;
+    for (node, pool) in [(node, "big"), (&cluster.names[0], "default")] {
+        let remedy = format!("add a node to the pool {pool}");
+        cluster.refuses(&format!("node remove {node}"), &remedy).await?;
+        let why = format!("too few nodes remain in the pool {pool}");
+        cluster.refuses(&format!("node drain {node} --wait"), &why).await?;
+        cluster.refuses(&format!("node set {node} --pool=third"), "too small").await?;
+        ensure!(cluster.rest().await? == apart, "check placement: a replica leaves its pool");
+        cluster.must(&format!("node undrain {node}")).await?;
+    }
+    cluster.must("store delete other").await?;
+    cluster.repeat("store purge other").await;
 
     let id = operator.stores[0].id;
     operator.rewind(0).await?;
