@@ -5,7 +5,7 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use conclave_api::{conclave::v1 as pb, etcdserverpb::Member};
 use conclave_backend::Room;
 use conclave_config::CONCLAVE_VERSION;
-use conclave_metrics::{BackupMetrics, StoresMetrics};
+use conclave_metrics::StoresMetrics;
 use conclave_services::DISK_FULL;
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -51,11 +51,11 @@ impl Console {
             state.lag = committed.saturating_sub(state.applied_index);
         }
         pb::NowResponse {
-            problems: Vec::new(),
             members,
             member_id: identity.member_id,
             cluster_id: identity.cluster_id,
             time_ms: now_ms(),
+            ..pb::NowResponse::default()
         }
     }
 
@@ -158,14 +158,13 @@ impl Console {
     fn backups(&self, stores: &StoresMetrics) -> Option<pb::Backups> {
         let interval = self.backup_interval?;
         let of_default = self.default.backend.metrics().backups;
-        let of_others = stores.backups.filter(|_| stores.stores > 0);
-        let all = || of_default.iter().chain(&of_others);
-        let saved_at = all().map(|BackupMetrics { saved_at, .. }| *saved_at).min()?;
-        let age = now_ms().saturating_sub(saved_at * 1_000).min(millis(self.started.elapsed()));
+        let oldest_seconds = stores.facts.iter().filter_map(|facts| facts.backup_age_seconds).max();
+        let since = of_default?.saved_at.min(stores.unsaved_since.unwrap_or(u64::MAX));
+        let waited_ms = now_ms().saturating_sub(since * 1_000).min(millis(self.started.elapsed()));
         Some(pb::Backups {
-            saved_ms: saved_at * 1_000,
-            failed: all().map(|of| of.failed).sum(),
-            overdue: age > 2 * millis(interval),
+            saved_ms: oldest_seconds.map_or(0, |age| now_ms().saturating_sub(age * 1_000)),
+            failed: of_default.iter().chain(&stores.backups).map(|backups| backups.failed).sum(),
+            overdue: waited_ms > 2 * millis(interval),
         })
     }
 }

@@ -51,6 +51,7 @@ impl Findings {
             what: what.into(),
             remedy: remedy.into(),
             member_id: self.member_id,
+            ..pb::Problem::default()
         });
     }
 }

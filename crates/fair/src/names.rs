@@ -96,5 +96,7 @@ named! {
         Snapshots = "snapshots",
         /// The tenant's data has reached its quota.
         Quota = "quota",
+        /// A disk has no room for the tenant's new data.
+        Disk = "disk",
     }
 }

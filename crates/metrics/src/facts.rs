@@ -1,6 +1,13 @@
 //! Describes what one member knows about a store. Members send these facts to each other, and
 //! derive the health of the store from them.
 
+/// Whether a store uses more than 80 % of its quota. `size_bytes` is the size on which the quota is
+/// enforced, as in [`ReplicaFacts::size_bytes`].
+#[must_use]
+pub fn is_almost_full(size_bytes: u64, quota_bytes: u64) -> bool {
+    size_bytes > quota_bytes / 5 * 4
+}
+
 /// What one member knows about a store. The member need not have a replica.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 #[non_exhaustive]
@@ -68,6 +75,9 @@ pub struct StoreFacts {
     /// Whether that pool has too few usable nodes.
     #[prost(bool, tag = "55")]
     pub pool_lacks_nodes: bool,
+    /// The name of the store's pool, if it has too few usable nodes for the store's replicas.
+    #[prost(string, optional, tag = "56")]
+    pub short_pool: Option<String>,
     /// When this member has last read its newest back-up of the store, in seconds since 1970.
     #[prost(uint64, optional, tag = "70")]
     pub backup_checked_at: Option<u64>,
@@ -112,7 +122,7 @@ pub struct ReplicaFacts {
     /// Number of existing keys.
     #[prost(uint64, tag = "3")]
     pub keys: u64,
-    /// The size of the replica.
+    /// The size that counts against the quota: the files, and the changes that they still lack.
     #[prost(uint64, tag = "4")]
     pub size_bytes: u64,
     /// The maximum size. `None` if there is no limit.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 pub use self::exposition::Exposition;
 pub use self::facts::DiskFacts;
-pub use self::facts::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts};
+pub use self::facts::{ArchiveFacts, ArchiveMetrics, ReplicaFacts, StoreFacts, is_almost_full};
 
 /// A counter that only grows.
 #[derive(Debug, Default)]
@@ -269,6 +269,9 @@ pub struct StoresMetrics {
     /// Back-ups by this member, or `None` if it makes no back-ups. The back-ups contain all writes
     /// from before the time `saved_at`. This holds for every store.
     pub backups: Option<BackupMetrics>,
+    /// The longest wait of a store for its next back-up began at this time, in seconds since 1970.
+    /// A store without a back-up waits since its replica has started on this member.
+    pub unsaved_since: Option<u64>,
     /// Metrics for each store separately. The list contains only a limited number of stores.
     pub named: Vec<StoreMetrics>,
     /// What this member knows about each store of the cluster. Unlike the other fields, this list

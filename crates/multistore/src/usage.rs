@@ -11,7 +11,7 @@ use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 use conclave_backend::{BoxFuture, NodeHealth};
 use conclave_catalog::{Place, State, safety::Census};
 use conclave_consensus::GroupId;
-use conclave_metrics::{StoreFacts, StoreMetrics, StoresMetrics};
+use conclave_metrics::{StoreFacts, StoreMetrics, StoresMetrics, is_almost_full};
 use conclave_replica::Handle;
 use conclave_store::replicated::{NodeParts, ReplicatedBackend};
 use parking_lot::Mutex;
@@ -63,10 +63,6 @@ fn class(value: u64) -> u32 {
     u64::BITS - value.leading_zeros()
 }
 
-fn is_almost_full(store: &StoreMetrics) -> bool {
-    store.quota_bytes.is_some_and(|quota_bytes| store.size_bytes > quota_bytes / 5 * 4)
-}
-
 impl Usage {
     /// Computes the totals, and chooses the stores that get separate metrics.
     fn collect(&mut self, all: Vec<(GroupId, StoreMetrics)>, now: Instant) -> StoresMetrics {
@@ -84,7 +80,8 @@ impl Usage {
             let recent = known.recent * decay + new as f64;
             self.last.insert(group, Last { revision, recent, is_named: false });
 
-            let is_full = is_almost_full(&store);
+            let is_full =
+                store.quota_bytes.is_some_and(|quota| is_almost_full(store.size_bytes, quota));
             metrics.led += u64::from(store.is_leader);
             metrics.leaderless += u64::from(!store.has_leader);
             metrics.incomplete += u64::from(store.missing_replicas > 0);
@@ -166,6 +163,7 @@ impl Monitor {
         metrics.facts = facts;
         metrics.wrong_replicas = self.hash_checks.wrong_replicas.value();
         metrics.backups = self.backups.as_ref().map(|backups| backups.metrics());
+        metrics.unsaved_since = self.backups.as_ref().and_then(|backups| backups.unsaved_since());
         metrics
     }
 }

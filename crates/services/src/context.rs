@@ -323,7 +323,7 @@ impl ServiceContext {
                 command
             }
         };
-        if let Some(full) = self.disk_full(&command) {
+        if let Some(full) = self.refuse_at_disk(&command) {
             // For a request with an id, return `Unavailable`, so that the client asks another
             // member. Such a request may be the retry of a request that was already applied.
             // `ResourceExhausted` would then tell the client that the request had no effect.
@@ -364,6 +364,11 @@ impl ServiceContext {
             caller = now;
         }
         self.apply_as(caller.as_ref(), &command).await?.map_err(|error| self.write_refusal(error))
+    }
+
+    /// Like [`disk_full`](Self::disk_full), and counts the refusal.
+    pub(crate) fn refuse_at_disk(&self, command: &Bytes) -> Option<&'static str> {
+        self.disk_full(command).inspect(|_| self.account.add_refusal(Limit::Disk))
     }
 
     /// Returns the error text if there is no disk space for the command.

@@ -12,6 +12,7 @@ use conclave_kv::{
     QuotaDuty, QuotaKeeper, RevisionObserver, Usage, alarms::Alarm, command, feature::Feature,
 };
 use conclave_membership::{features::Features, group::Group};
+use conclave_metrics::is_almost_full;
 use conclave_replica::boot_time;
 use tokio::{
     sync::{Notify, watch},
@@ -32,12 +33,6 @@ const QUIET_MAX: Duration = Duration::from_secs(60);
 /// Pause after the leader has failed to raise or end the alarm for a full store. The same pause
 /// applies if the leader has failed to raise the feature level that alarms need.
 const PAUSE: Duration = Duration::from_secs(5);
-/// If a store uses more than this percentage of its quota, the leader raises the store's feature
-/// level so that alarms are allowed.
-const ALMOST_FULL_PERCENT: u64 = 80;
-fn is_almost_full(size_bytes: u64, quota_bytes: u64) -> bool {
-    size_bytes > quota_bytes / 100 * ALMOST_FULL_PERCENT
-}
 
 /// Tells the task [`QuotaEnforcer`] that the store has changed.
 #[derive(Debug, Default)]

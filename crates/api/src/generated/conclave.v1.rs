@@ -379,7 +379,8 @@ pub struct FleetResponse {
     pub backed_up_count: u32,
     #[prost(uint64, tag = "32")]
     pub backup_age_seconds: u64,
-    /// Unsafe settings. Unlike problems, they do not affect the health of the cluster.
+    /// Unsafe settings, flags that differ between members, and slow disks. Unlike problems, notes do
+    /// not affect the health of the cluster.
     #[prost(message, repeated, tag = "33")]
     pub notes: ::prost::alloc::vec::Vec<FleetProblem>,
     /// Since this time, members have read the newest back-up of each store that has one. In seconds
@@ -469,6 +470,9 @@ pub struct FleetProblem {
     /// The number of all affected stores. 0 for a problem of a member or of the cluster.
     #[prost(uint32, tag = "6")]
     pub store_count: u32,
+    /// The member with the problem. 0 if the problem belongs to no single member.
+    #[prost(uint64, tag = "7")]
+    pub member_id: u64,
 }
 /// The health and the usage of one store. Rates are sums over all members, and cover the last 10 to
 /// 20 seconds.
@@ -740,6 +744,12 @@ pub struct Finding {
     /// The next step, for a shell. It lacks the flags for the connection.
     #[prost(string, tag = "4")]
     pub command: ::prost::alloc::string::String,
+    /// The kind of the problem that this finding repeats or explains. Empty if there is none.
+    #[prost(string, tag = "5")]
+    pub problem: ::prost::alloc::string::String,
+    /// The severity of that problem, or else `warning`.
+    #[prost(string, tag = "6")]
+    pub severity: ::prost::alloc::string::String,
 }
 /// Requests the name of the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -777,6 +787,9 @@ pub struct NowResponse {
     /// The time of the answer, in milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub time_ms: u64,
+    /// See FleetResponse.
+    #[prost(message, repeated, tag = "6")]
+    pub notes: ::prost::alloc::vec::Vec<Problem>,
 }
 /// Something that is wrong.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -793,6 +806,9 @@ pub struct Problem {
     /// The member with the problem. 0 if the problem belongs to no single member.
     #[prost(uint64, tag = "4")]
     pub member_id: u64,
+    /// See FleetProblem.
+    #[prost(string, tag = "5")]
+    pub kind: ::prost::alloc::string::String,
 }
 /// A member and its state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -910,15 +926,15 @@ pub struct StoresNow {
 /// The scheduled back-ups of a member since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Backups {
-    /// When the last successful back-up began, in milliseconds since 1970. 0 if there is none. The
-    /// member keeps one time for `default` and one for its other stores, and reports the older time.
+    /// The time of each store's newest back-up: the oldest of these times, in milliseconds since 1970.
+    /// 0 if no store has a back-up.
     #[prost(uint64, tag = "1")]
     pub saved_ms: u64,
     /// The number of failed back-ups.
     #[prost(uint64, tag = "2")]
     pub failed: u64,
-    /// Whether the last successful back-up is older than twice the interval between scheduled
-    /// back-ups.
+    /// Whether a store has waited for its next back-up for more than twice the interval between
+    /// scheduled back-ups.
     #[prost(bool, tag = "3")]
     pub overdue: bool,
 }
@@ -3620,6 +3636,9 @@ pub struct Danger {
     /// False if the operator only needs to know.
     #[prost(bool, tag = "6")]
     pub blocks: bool,
+    /// What the operator can do instead of giving the store up. Only `Tenants.Check` sets it.
+    #[prost(string, tag = "7")]
+    pub remedy: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 #[cfg(feature = "clients")]
@@ -5505,6 +5524,63 @@ pub struct ListTenantsResponse {
     #[prost(uint32, optional, tag = "50")]
     pub feature_level: ::core::option::Option<u32>,
 }
+/// Changes of stores and of access.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckChangesRequest {
+    /// The check judges the state after the last change.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<PlannedChange>,
+    /// Whether the changes come from a file, which can be old. They then must not bring back the
+    /// clients of a purged store.
+    #[prost(bool, tag = "2")]
+    pub is_from_file: bool,
+}
+/// The request that would make a change.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlannedChange {
+    /// For credentials that do not exist yet, set `protect` in the settings.
+    #[prost(oneof = "planned_change::Change", tags = "1, 2, 3, 4, 5, 6, 7")]
+    pub change: ::core::option::Option<planned_change::Change>,
+}
+/// Nested message and enum types in `PlannedChange`.
+pub mod planned_change {
+    /// For credentials that do not exist yet, set `protect` in the settings.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Change {
+        #[prost(message, tag = "1")]
+        Create(super::CreateTenantRequest),
+        #[prost(message, tag = "2")]
+        Set(super::SetTenantRequest),
+        #[prost(message, tag = "3")]
+        Delete(super::DeleteRequest),
+        #[prost(message, tag = "4")]
+        Undelete(super::UndeleteRequest),
+        #[prost(message, tag = "5")]
+        Purge(super::PurgeRequest),
+        #[prost(message, tag = "6")]
+        Cluster(super::ClusterChange),
+        #[prost(message, tag = "7")]
+        Domain(super::SetDomainRequest),
+    }
+}
+/// What some changes would do.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Harms {
+    /// A store has one entry for each kind of harm.
+    #[prost(message, repeated, tag = "1")]
+    pub stores: ::prost::alloc::vec::Vec<Danger>,
+    /// The names of the members that are down or too old. The check has not seen their clients.
+    #[prost(string, repeated, tag = "2")]
+    pub silent_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The position of the first change of access that the cluster would refuse, and the reason.
+    #[prost(uint32, optional, tag = "3")]
+    pub refused_change: ::core::option::Option<u32>,
+    #[prost(string, tag = "4")]
+    pub refusal: ::prost::alloc::string::String,
+}
 /// Generated client implementations.
 #[cfg(feature = "clients")]
 pub mod tenants_client {
@@ -5726,6 +5802,28 @@ pub mod tenants_client {
                 .insert(GrpcMethod::new("conclave.v1.Tenants", "SetCluster"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the stores that some changes would harm. The call itself changes nothing. The other
+        /// methods do not make this check.
+        pub async fn check(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckChangesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Harms>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ExactCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conclave.v1.Tenants/Check",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("conclave.v1.Tenants", "Check"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5793,6 +5891,14 @@ pub mod tenants_server {
             tonic::Response<super::ClusterSettings>,
             tonic::Status,
         > {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Lists the stores that some changes would harm. The call itself changes nothing. The other
+        /// methods do not make this check.
+        async fn check(
+            &self,
+            request: tonic::Request<super::CheckChangesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Harms>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
     }
@@ -6124,6 +6230,51 @@ pub mod tenants_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetClusterSvc(inner);
+                        let codec = crate::codec::ExactCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conclave.v1.Tenants/Check" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckSvc<T: Tenants>(pub Arc<T>);
+                    impl<
+                        T: Tenants,
+                    > tonic::server::UnaryService<super::CheckChangesRequest>
+                    for CheckSvc<T> {
+                        type Response = super::Harms;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckChangesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Tenants>::check(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckSvc(inner);
                         let codec = crate::codec::ExactCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

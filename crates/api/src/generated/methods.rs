@@ -73,6 +73,7 @@
     "/conclave.v1.Tenants/List",
     "/conclave.v1.Tenants/Set",
     "/conclave.v1.Tenants/SetCluster",
+    "/conclave.v1.Tenants/Check",
     "/conclave.v1.Transactions/Txn",
     "/conclave.v1.Transactions/List",
     "/etcdserverpb.Cluster/MemberAdd",

@@ -260,7 +260,7 @@ mod tests {
             severity: "critical".to_owned(),
             what: "Member n3 does not answer: refused.".to_owned(),
             remedy: "Start it, or check the network and its log.".to_owned(),
-            member_id: 3,
+            ..Default::default()
         };
         let point = |reads| pb::Point { reads, write_p99_us: 1_500, ..Default::default() };
         Report {

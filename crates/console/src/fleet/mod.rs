@@ -79,7 +79,7 @@ impl Console {
             severity: problem.severity.clone(),
             what: crate::problems::sentence(problem, 10),
             remedy: problem.remedy.clone(),
-            member_id: 0,
+            ..pb::Problem::default()
         }));
         now.problems.sort_by_key(|problem| problem.severity != CRITICAL);
         for (kind, found) in [(MACHINE, of_machines), (MEMBER, of_members)] {

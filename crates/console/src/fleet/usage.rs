@@ -89,7 +89,9 @@ impl Meters {
             for (known, &limit) in meter.now.refusals.iter_mut().zip(Limit::ALL) {
                 let refusals = account.refusals(limit);
                 // A store at its quota already has the problem `full`.
-                if std::mem::replace(known, refusals) < refusals && limit != Limit::Quota {
+                if std::mem::replace(known, refusals) < refusals
+                    && ![Limit::Quota, Limit::Disk].contains(&limit)
+                {
                     meter.refused_at.insert(limit, now);
                 }
             }

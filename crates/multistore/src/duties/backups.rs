@@ -56,6 +56,8 @@ struct Saved {
     is_read: bool,
     /// When this member has last read the file. Zero if there is no back-up.
     checked_at: Duration,
+    /// The Unix time at which the store was first due on this member.
+    arrived_at: Duration,
 }
 
 /// Returns the most recent time at which a back-up of the store became due. Each store is due once
@@ -129,7 +131,7 @@ impl Duty for Backups {
         let (now, interval) = (utc::now(), self.settings.interval);
         let turn = last_turn(group, self.local.place.node, interval, now);
         let mut all = self.saved.lock();
-        let saved = all.entry(group).or_default();
+        let saved = all.entry(group).or_insert(Saved { arrived_at: now, ..Saved::default() });
         // If the clock was set back, this time can be in the future.
         saved.until = saved.until.min(now);
         let left = turn.saturating_add(interval).saturating_sub(now).min(LOOK_AGAIN);
@@ -187,6 +189,11 @@ impl Backups {
     pub(crate) fn metrics(&self) -> BackupMetrics {
         let oldest = self.saved.lock().values().map(|saved| saved.until).min().unwrap_or_default();
         BackupMetrics { saved_at: oldest.as_secs(), ..self.counts.metrics() }
+    }
+
+    /// When the longest wait of a store for its next back-up began, in seconds since 1970.
+    pub(crate) fn unsaved_since(&self) -> Option<u64> {
+        self.saved.lock().values().map(|saved| saved.until.max(saved.arrived_at).as_secs()).min()
     }
 
     /// The time of this member's newest back-up of a store, in seconds since 1970, or 0.
