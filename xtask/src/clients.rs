@@ -42,7 +42,7 @@ fn etcd_client(endpoints: &[String]) -> Result<()> {
         println!("this server has no stores");
         return Ok(());
     }
-    for arguments in [["domain", domain], ["create", store]] {
+    for arguments in [&["domain", domain, "--give-up=default"][..], &["create", store]] {
         let mut change = Command::new(&node);
         change.arg("store").args(arguments).args(["--endpoints", &endpoints.join(",")]);
         command::run(&mut change)?;

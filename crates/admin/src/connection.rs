@@ -70,6 +70,8 @@ pub struct Connection {
     /// The value of `--store`. `None` if the flag is not set; the host name of the endpoint can
     /// then select the store.
     store: Option<String>,
+    /// Whether the clients only copy a store, and so never keep an operator from changing it.
+    is_visitor: bool,
     /// Replaces the client's limit for the size of an answer.
     pub answer_bytes_max: Option<usize>,
 }
@@ -133,6 +135,7 @@ impl Connection {
             tls,
             user: user.map(|(name, password)| (name.to_owned(), password.to_owned())),
             store: text("store").map(str::to_owned),
+            is_visitor: prefix == "from-",
             answer_bytes_max: None,
         })
     }
@@ -177,6 +180,9 @@ impl Connection {
         request_timeout: Duration,
     ) -> Result<Client, Failure> {
         let mut client = self.bare_client(endpoints, request_timeout)?;
+        if self.is_visitor {
+            client = client.as_visitor();
+        }
         if let Some(store) = &self.store {
             client = client.in_store(store)?;
         }

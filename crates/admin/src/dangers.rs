@@ -1,9 +1,13 @@
-//! Asks the cluster which stores a plan would endanger, and removes members with that check.
+//! Asks the cluster which stores a plan for nodes or a change of stores would harm, and removes
+//! members with that check.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::planned_change::Change;
 use conclave_api::conclave::v1::room_client::RoomClient;
+use conclave_api::conclave::v1::tenants_client::TenantsClient;
 use conclave_catalog::safety::sentence;
 use conclave_client::{Client, Error, EtcdError};
 use conclave_config::flags::items;
@@ -15,15 +19,16 @@ use crate::{
     arguments::{Arguments, Flag},
     connection::Connection,
     nodes,
+    output::notice,
     progress::Progress,
     store::calls::{explained, is_older},
 };
 
-/// The override of the commands that stop or remove a node.
+/// The override of each command that can harm a store.
 pub const GIVE_UP: Flag = Flag::new(
     "give-up",
     "STORE,...",
-    "Go on although these stores may lose their quorum or their data. The refusal names them.",
+    "Go on although the command harms these stores. The refusal names them.",
 );
 
 /// A member needs some seconds for the check if another one hangs, and then for the removal.
@@ -59,6 +64,57 @@ pub async fn check(
     request.nodes = nodes.to_vec();
     let check = |way, request| async move { RoomClient::new(way).check(request).await };
     Ok(client(connection).await?.ask(request, check).await.map_err(explained)?.stores)
+}
+
+/// Asks what some changes of stores or of access would do. A member that is down or too old causes
+/// only a warning, so that an operator can work during an outage and during an upgrade.
+pub async fn harms(
+    client: &Client,
+    changes: impl IntoIterator<Item = Change>,
+    is_from_file: bool,
+) -> Result<pb::Harms, Failure> {
+    let mut request = pb::CheckChangesRequest::default();
+    request.is_from_file = is_from_file;
+    for change in changes {
+        request.changes.push_mut(pb::PlannedChange::default()).change = Some(change);
+    }
+    let check = |way, request| async move {
+        TenantsClient::new(way).max_decoding_message_size(usize::MAX).check(request).await
+    };
+    let harms = match client.ask(request, check).await {
+        Err(error) if is_older(&error) => {
+            notice("the member is too old to check whether this harms a client: upgrade it");
+            return Ok(pb::Harms::default());
+        }
+        answer => answer?,
+    };
+    if !harms.silent_members.is_empty() {
+        let silent = harms.silent_members.join(", ");
+        notice(&format!(
+            "the clients of {silent} are not checked: such a member is down or too old"
+        ));
+    }
+    Ok(harms)
+}
+
+/// Refuses a change unless the operator has given up all stores that it would harm.
+pub async fn permit(client: &Client, arguments: &Arguments, change: Change) -> Result<(), Failure> {
+    accept(harms(client, [change], false).await?, arguments)
+}
+
+/// Like [`permit`], with the answer of [`harms`].
+pub fn accept(harms: pb::Harms, arguments: &Arguments) -> Result<(), Failure> {
+    let given_up = given_up(arguments);
+    let flag = override_for(&harms.stores);
+    let mut dangers = harms.stores;
+    dangers.retain(|danger| !given_up.contains(&danger.word));
+    if dangers.is_empty() {
+        return Ok(());
+    }
+    let remedies = BTreeSet::from_iter(dangers.iter().map(|danger| &*danger.remedy));
+    let remedies = Vec::from_iter(remedies).join("; ");
+    let why = sentence(&dangers);
+    Err(format!("nothing has changed, because {why}: {remedies}, or add {flag}").into())
 }
 
 /// Refuses a removal unless the operator has given up all endangered stores.

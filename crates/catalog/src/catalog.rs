@@ -35,7 +35,7 @@ pub const STORES_MAX: usize = conclave_hashring::SLOTS_MAX as usize;
 pub const NODES_MAX: usize = conclave_consensus::MEMBERS_MAX;
 
 /// The nodes, the stores and the settings in the catalog.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Catalog {
     /// The number of changes to the catalog so far. Each entry records the catalog version of its
     /// last change.
@@ -406,7 +406,7 @@ impl Catalog {
 }
 
 /// A wrapper that identifies a store by its name.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Named(pub(crate) Arc<Store>);
 
 impl Borrow<str> for Named {

@@ -18,7 +18,7 @@ use std::{
 };
 
 use crate::{
-    DEFAULT_NAME, Refusal, Store,
+    DEFAULT_NAME, Reader, Refusal, Store, VIEWER,
     catalog::{Catalog, Named},
 };
 
@@ -41,8 +41,49 @@ pub enum Choice {
     Gone,
 }
 
+/// What the certificate of a client proves.
+#[derive(Clone, Copy, Debug)]
+pub enum Proof<'a> {
+    /// The names that an authority of the cluster has signed. Empty without a certificate.
+    Names(&'a [String]),
+    /// The key of a store's authority. The tenant can sign any name, so names give no access.
+    Authority(&'a [u8]),
+}
+
+impl Reader {
+    /// Whether a client can use a store. For names, the result is true if this node does not know
+    /// the store.
+    #[must_use]
+    pub fn lets_in(&self, proof: Proof<'_>, store: &str) -> bool {
+        let is_viewer = |names: &[String]| names.iter().any(|name| name == VIEWER);
+        match proof {
+            // An unprotected store would let a viewer read and write its keys.
+            Proof::Names(names) if store != DEFAULT_NAME && is_viewer(names) => false,
+            Proof::Names(names) if self.admits(store, names) => true,
+            _ => self.is_tenant_of(proof, store),
+        }
+    }
+
+    /// Whether a certificate leads to this store, or to the home of this store.
+    #[must_use]
+    pub fn is_tenant_of(&self, proof: Proof<'_>, store: &str) -> bool {
+        let Choice::Store(own) = self.choice_of(proof) else { return false };
+        own.name == store || self.serves_clients_of(store, &own)
+    }
+
+    /// The store to which a certificate leads.
+    #[must_use]
+    pub fn choice_of(&self, proof: Proof<'_>) -> Choice {
+        match proof {
+            Proof::Names([]) => Choice::Free,
+            Proof::Names(names) => self.choice(names),
+            Proof::Authority(key) => self.owner(key).map_or(Choice::Gone, Choice::Store),
+        }
+    }
+}
+
 /// Maps each client name to the groups of the stores that list it in `client_names`.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Listed(BTreeMap<String, BTreeSet<u64>>);
 
 impl Listed {

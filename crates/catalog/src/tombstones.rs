@@ -19,7 +19,7 @@ use crate::{
 /// tombstones.
 pub(crate) const TOMBSTONES_MAX: usize = 100_000;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Tombstones {
     pub(crate) keys: BTreeMap<Bytes, Tombstone>,
     pub(crate) names: BTreeMap<String, Tombstone>,

@@ -11,6 +11,7 @@ use conclave_admin::{
     advice::advise,
     arguments::{Arguments, Flag, UsageError},
     connection::block_on,
+    dangers::{GIVE_UP, permit},
     identities,
     output::{Format, notice, print},
     progress::Progress,
@@ -25,6 +26,7 @@ use conclave_admin::{
     },
 };
 use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::planned_change::Change;
 use conclave_api::conclave::v1::stores_client::StoresClient;
 use conclave_catalog::DEFAULT_NAME;
 use conclave_datadir::snapshot_file::Protection;
@@ -66,6 +68,7 @@ pub(super) const CREATE: Command = Command {
         BUMP_FLAG,
         conclave_import::NEW_TIMELINE,
         inherited::UNPROTECTED,
+        GIVE_UP,
     ],
     run: Run::Plain(create),
 };
@@ -108,6 +111,7 @@ pub(super) const SET: Command = Command {
         ARCHIVE_INTERVAL,
         ARCHIVE_KEEP,
         settings::RECIPIENT,
+        GIVE_UP,
     ],
     run: Run::Plain(set),
 };
@@ -117,7 +121,7 @@ pub(super) const DELETE: Command = Command {
     operands: &["NAME"],
     summary: "Delete a store. It can be restored until its data is removed.",
     connects: true,
-    flags: &[],
+    flags: &[GIVE_UP],
     run: Run::Plain(delete),
 };
 
@@ -126,7 +130,7 @@ pub(super) const UNDELETE: Command = Command {
     operands: &["NAME"],
     summary: "Restore a deleted store. NAME can be its id.",
     connects: true,
-    flags: &[Flag::new("new-name", "NAME", "The name after the restoration.")],
+    flags: &[Flag::new("new-name", "NAME", "The name after the restoration."), GIVE_UP],
     run: Run::Plain(undelete),
 };
 
@@ -136,10 +140,13 @@ pub(super) const PURGE: Command = Command {
     summary: "Remove the data of a deleted store now. NAME can be its id. For an incomplete \
               store, give its id.",
     connects: true,
-    flags: &[Flag::switch(
-        "force",
-        "Also remove a store that has lost its quorum forever, or whose end is not in the archive.",
-    )],
+    flags: &[
+        Flag::switch(
+            "force",
+            "Also remove a store that has lost its quorum forever, or whose end is not in the archive.",
+        ),
+        GIVE_UP,
+    ],
     run: Run::Plain(purge),
 };
 
@@ -148,7 +155,7 @@ pub(super) const DOMAIN: Command = Command {
     operands: &["DOMAIN"],
     summary: "Let clients choose a store by its host name, NAME.DOMAIN. An empty DOMAIN ends this.",
     connects: true,
-    flags: &[],
+    flags: &[GIVE_UP],
     run: Run::Plain(domain),
 };
 
@@ -158,7 +165,7 @@ pub(super) const CLOSE_DEFAULT: Command = Command {
     summary: "Close the store default to all but administrators, so that no client uses it by \
               mistake.",
     connects: true,
-    flags: &[],
+    flags: &[GIVE_UP],
     run: Run::Plain(|arguments| close_default(arguments, true)),
 };
 
@@ -167,7 +174,7 @@ pub(super) const OPEN_DEFAULT: Command = Command {
     operands: &[],
     summary: "Let clients that choose no store use the store default again.",
     connects: true,
-    flags: &[],
+    flags: &[GIVE_UP],
     run: Run::Plain(|arguments| close_default(arguments, false)),
 };
 
@@ -175,6 +182,7 @@ pub(super) const OPEN_DEFAULT: Command = Command {
 fn change<Q: Clone, F>(
     arguments: &Arguments,
     request: Q,
+    planned: fn(Q) -> Change,
     call: impl Fn(StoresClient<tonic::transport::Channel>, tonic::Request<Q>) -> F,
 ) -> Result<ExitCode, Failure>
 where
@@ -188,6 +196,7 @@ where
         let is_active = |id| {
             before.iter().flat_map(|it| &it.store).any(|it| it.id == id && it.state == "active")
         };
+        permit(&client, arguments, planned(request.clone())).await?;
         let call = |channel, request| call(StoresClient::new(channel), request);
         let store = client.ask_once(request, call).await?;
         if store.state == "deleted" && is_active(store.id) {
@@ -218,6 +227,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let tenant = block_on(async {
             let client = client(arguments).await?;
             let Some(upload) = upload else {
+                permit(&client, arguments, Change::Create(request.clone())).await?;
                 return calls::create(&client, request).await;
             };
             // First send a short request, to check that a member answers. Without this check, an
@@ -230,6 +240,7 @@ fn create(arguments: &Arguments) -> Result<ExitCode, Failure> {
             if is_standby {
                 inherited::complete(&mut request, &cluster, arguments).await?;
             }
+            permit(&client, arguments, Change::Create(request.clone())).await?;
             let tenant = upload.send(&client, request).await?;
             upload::warnings(&tenant).iter().for_each(|text| advise(text, arguments));
             Ok(tenant)
@@ -301,7 +312,8 @@ fn show(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let (format, request) = (Format::of(arguments)?, settings::of(arguments)?);
-    if SET.flags.iter().all(|flag| arguments.text(flag.name).is_none()) {
+    if SET.flags.iter().all(|flag| flag.name == GIVE_UP.name || arguments.text(flag.name).is_none())
+    {
         let why = "there is nothing to change: use --quota-bytes, --client-cert-name, --replicas, \
                    --pool, --weight, --max-connections, --max-watches, --compaction, --archive, \
                    --clients-of, --archive-recipient, --archive-interval or --archive-keep";
@@ -309,8 +321,13 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     let tenant = block_on(async {
         let client = client(arguments).await?;
+        let changes_access =
+            [CLIENTS, settings::HOME].iter().any(|flag| arguments.text(flag.name).is_some());
+        if changes_access {
+            permit(&client, arguments, Change::Set(request.clone())).await?;
+        }
         let tenant = calls::set(&client, request).await?;
-        if [CLIENTS, settings::HOME].iter().any(|flag| arguments.text(flag.name).is_some()) {
+        if changes_access {
             conclave_admin::uploads::archive_access(&client).await;
         }
         let is_archived = tenant.settings.as_ref().is_some_and(|own| !own.archive_off);
@@ -326,18 +343,24 @@ fn set(arguments: &Arguments) -> Result<ExitCode, Failure> {
 
 fn delete(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let request = pb::DeleteRequest { name: name(arguments) };
-    change(arguments, request, |mut stores, request| async move { stores.delete(request).await })
+    change(arguments, request, Change::Delete, |mut stores, request| async move {
+        stores.delete(request).await
+    })
 }
 
 fn undelete(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let new_name = arguments.text("new-name").unwrap_or_default().to_owned();
     let request = pb::UndeleteRequest { name: name(arguments), new_name };
-    change(arguments, request, |mut stores, request| async move { stores.undelete(request).await })
+    change(arguments, request, Change::Undelete, |mut stores, request| async move {
+        stores.undelete(request).await
+    })
 }
 
 fn purge(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let request = pb::PurgeRequest { name: name(arguments), force: arguments.is_on("force") };
-    change(arguments, request, |mut stores, request| async move { stores.purge(request).await })
+    change(arguments, request, Change::Purge, |mut stores, request| async move {
+        stores.purge(request).await
+    })
 }
 
 fn list(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -361,6 +384,7 @@ fn close_default(arguments: &Arguments, closed: bool) -> Result<ExitCode, Failur
     change.default_closed = Some(closed);
     block_on(async {
         let client = client(arguments).await?;
+        permit(&client, arguments, Change::Cluster(change.clone())).await?;
         calls::set_cluster(&client, change).await?;
         if closed {
             conclave_admin::uploads::archive_access(&client).await;
@@ -380,7 +404,9 @@ fn domain(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let set = block_on(async {
         let set =
             |channel, request| async move { StoresClient::new(channel).set_domain(request).await };
-        Ok(client(arguments).await?.ask_once(request, set).await?)
+        let client = client(arguments).await?;
+        permit(&client, arguments, Change::Domain(request.clone())).await?;
+        Ok(client.ask_once(request, set).await?)
     })?;
     let domain = set.domain;
     format.print(&serde_json::json!({ "domain": domain }), || match &*domain {

@@ -18,6 +18,15 @@ impl Client {
         client
     }
 
+    /// Returns a new handle for a tool that only looks at a store or copies it. Its calls do not
+    /// count as the work of a tenant, so they never keep an operator from deleting the store.
+    #[must_use]
+    pub fn as_visitor(&self) -> Self {
+        let mut client = self.clone();
+        client.shared = self.shared.with_login(self.shared.login.of_visitor());
+        client
+    }
+
     /// Returns [`as_administrator`](Self::as_administrator) if only this gives the client all
     /// permissions in its store. Otherwise returns `self`.
     pub async fn or_administrator(self) -> Self {

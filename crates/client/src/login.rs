@@ -38,6 +38,8 @@ pub(crate) const STORE: &str = "conclave-store";
 
 /// The metadata key with which a client enters a store as an administrator of the cluster.
 const ADMINISTRATOR: &str = "conclave-administrator";
+/// The metadata key of a client that does not count as a client at work.
+const VISITOR: &str = "conclave-visitor";
 
 /// Maximum number of token renewals for one request. Each change of users or permissions can
 /// invalidate a token. A request reaches this limit only if such changes happen all the time.
@@ -71,6 +73,7 @@ pub(crate) struct Login {
     user: Option<User>,
     /// Whether the client enters the store as an administrator of the cluster.
     is_administrator: bool,
+    is_visitor: bool,
     state: Arc<Mutex<State>>,
 }
 
@@ -117,7 +120,12 @@ impl Login {
     /// Creates a login for the same user and store, as an administrator of the cluster.
     pub(crate) fn of_administrator(&self) -> Self {
         let (store, user) = (self.store.clone(), self.user.clone());
-        Self { store, user, is_administrator: true, state: Arc::default() }
+        Self { store, user, is_administrator: true, state: Arc::default(), ..*self }
+    }
+
+    /// Creates a login for the same user and store, as a visitor.
+    pub(crate) fn of_visitor(&self) -> Self {
+        Self { is_visitor: true, ..self.duplicate() }
     }
 
     /// Creates a login for the same user and store, which begins with the current token.
@@ -188,6 +196,9 @@ impl Login {
         }
         if self.is_administrator {
             request.metadata_mut().insert(ADMINISTRATOR, AsciiMetadataValue::from_static("true"));
+        }
+        if self.is_visitor {
+            request.metadata_mut().insert(VISITOR, AsciiMetadataValue::from_static("true"));
         }
         if let Some(token) = token {
             request.metadata_mut().insert(TOKEN, token.clone());

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+use super::at_work::Use;
 use super::slow::SlowCalls;
 
 /// Records finished calls in the metrics, and also logs the slow ones.
@@ -37,6 +38,8 @@ pub(super) struct Call {
     from: Option<SocketAddr>,
     /// Names the store in the log.
     account: Option<Account>,
+    /// Keeps the client at work until the call ends.
+    pub(super) used: Option<Arc<Use>>,
 }
 
 impl Call {
@@ -47,7 +50,15 @@ impl Call {
         account: Option<Account>,
     ) -> Self {
         records.calls.started(method);
-        Self { method, records, code: Code::Cancelled, began: Instant::now(), from, account }
+        Self {
+            method,
+            records,
+            code: Code::Cancelled,
+            began: Instant::now(),
+            from,
+            account,
+            used: None,
+        }
     }
 
     /// Counts the call's only request, or returns the counter for its stream of requests.
@@ -85,6 +96,9 @@ impl Drop for Call {
             && let Some(kind) = method.kind()
         {
             load.ended(kind, duration, ![Code::Ok, Code::Cancelled].contains(&self.code));
+        }
+        if let Some(used) = &self.used {
+            used.end_call();
         }
         if !method.is_stream() {
             self.records.slow.check(method.path, duration, self.from, self.account.as_ref());

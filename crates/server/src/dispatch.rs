@@ -39,6 +39,7 @@ use tonic::body::Body;
 
 use self::answer::Answer;
 use super::access::{self, Access};
+use super::at_work;
 use super::audit::{Audit, Audited};
 use super::call::{Call, Records};
 use super::clients::Client;
@@ -59,6 +60,9 @@ use super::store_authorities::StoreAuthorities;
 use super::stores::{self, NamedByHost, OtherStores};
 use super::transactions::{self, TransactionRouter};
 use super::{Offer, vital};
+
+/// The check of a file of stores has all its changes in one request.
+const CHANGES_BYTES_MAX: usize = conclave_config::yaml::FILE_BYTES_MAX as usize;
 
 /// Answers requests. Clones are cheap, because they share all servers.
 #[derive(Clone)]
@@ -116,8 +120,13 @@ impl Dispatch {
         let context = Arc::new(ServiceContext::new(config, backend, stopping.clone()));
         context.describe_snapshots_with(&stores);
         let calls = Arc::new(Calls::default());
-        let administration = StoresService::new(config, context.clone(), Arc::clone(&stores));
         let router = Arc::new(TransactionRouter::new(&stores));
+        let administration = StoresService::new(
+            config,
+            context.clone(),
+            Arc::clone(&stores),
+            Arc::clone(&router) as _,
+        );
         let transactions = TransactionsService::new(
             config,
             context.clone(),
@@ -141,7 +150,8 @@ impl Dispatch {
             health: HealthServer::new(HealthService::new(stopping.clone())),
             stores: StoresServer::from_arc(Arc::clone(&administration)),
             archive: ArchiveServer::from_arc(Arc::clone(&administration)),
-            tenants: TenantsServer::from_arc(administration),
+            tenants: TenantsServer::from_arc(administration)
+                .max_decoding_message_size(CHANGES_BYTES_MAX),
             nodes: NodesServer::from_arc(Arc::clone(&nodes)),
             room: RoomServer::from_arc(nodes),
             transactions: TransactionsServer::from_arc(Arc::clone(&transactions))
@@ -292,7 +302,11 @@ impl Dispatch {
         };
         let called = &METHODS[method];
         let account = self.tenants().enter(payer, Some(called), self.client.as_deref());
-        let call = Call::start(method, records.clone(), self.from, account.as_ref().ok().cloned());
+        let mut call =
+            Call::start(method, records.clone(), self.from, account.as_ref().ok().cloned());
+        if let Some(access) = self.client.as_deref().and_then(Client::access) {
+            call.used = others.record_call(access, called, &request, payer);
+        }
         let stream = call.count_requests();
         let of = Some((call, *message_bytes_max));
         let (memory, kind) =
@@ -477,6 +491,10 @@ impl Dispatch {
         if self.from_member && request.uri().path() == resuming::LOGIN {
             let others = Arc::clone(&self.shared.others);
             return Answer::other(async move { Ok(others.answer_login(request).await) });
+        }
+        if self.from_member && request.uri().path() == at_work::ASK {
+            let others = Arc::clone(&self.shared.others);
+            return Answer::other(async move { Ok(at_work::answer(others, request).await) });
         }
         if self.from_member && console::is_peer_request(request.uri().path()) {
             let console = Arc::clone(&self.shared.console);

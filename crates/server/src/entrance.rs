@@ -19,6 +19,7 @@ use http::{Extensions, Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::at_work::is_visit;
 use super::clients::Client;
 use super::decision::{Call, Sender, Step};
 use super::identity::{Identity, denied};
@@ -176,9 +177,17 @@ impl OtherStores {
             // Every member can serve a transaction across stores without forwarding it.
             (chosen, _) if need == Need::Parts => {
                 let client = client.cloned();
+                let all = Arc::clone(self);
+                let is_work = !is_visit(&request);
                 let check = Arc::new(move |store: &str| {
-                    let access = client.as_deref().and_then(Client::access);
-                    access.map_or(Ok(()), |access| access.check_unknown(store))
+                    let Some(access) = client.as_deref().and_then(Client::access) else {
+                        return Ok(());
+                    };
+                    access.check_unknown(store)?;
+                    if is_work {
+                        all.record_part(access, store);
+                    }
+                    Ok(())
                 });
                 let chosen = chosen.unwrap_or_else(|| DEFAULT_NAME.to_owned());
                 request.extensions_mut().insert(PartStores { chosen, check });

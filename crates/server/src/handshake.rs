@@ -26,6 +26,9 @@ const HANDSHAKE: u8 = 0x16;
 const WRONG_SCHEME: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
+/// A verified chain has at most this many authorities below its root.
+const CHAIN_MAX: usize = 6;
+
 /// The kinds of connections that a listening address accepts.
 #[derive(Clone, Debug)]
 pub(super) struct ListenerSecurity {
@@ -48,6 +51,9 @@ pub(super) struct Opened {
 pub(super) struct Presented {
     pub(super) admitted: Admitted,
     pub(super) key: Option<KeyId>,
+    /// The keys of the authorities that the client has sent with its certificate, the nearest
+    /// first. The handshake may not have needed them all.
+    pub(super) chain: Vec<KeyId>,
     /// The common name and the DNS names of the client's certificate. Empty if the client has no
     /// certificate.
     pub(super) names: Vec<String>,
@@ -106,7 +112,11 @@ impl ListenerSecurity {
                         let mut names = hosts.map(|(names, _)| names).unwrap_or_default();
                         names.extend(common_name.clone());
                         let secured = Some(Secured { common_name: common_name.map(Arc::from) });
-                        let presented = Presented { admitted, key, names };
+                        let sent = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                        let above = sent.iter().skip(1).take(CHAIN_MAX);
+                        let above = above.flat_map(|der| Certificate::parse(der));
+                        let chain = above.map(|authority| authority.key_id()).collect();
+                        let presented = Presented { admitted, key, chain, names };
                         return Some(Opened { stream: Box::new(stream), from, secured, presented });
                     }
                     Err(failure) if failure.is_gone() => {

@@ -4,8 +4,6 @@
 //! stores. If the operator has forgotten or mistyped the domain, all such tenants would share the
 //! keys of `default`.
 
-use std::net::IpAddr;
-
 use conclave_config::url::Url;
 use http::Request;
 use tonic::Status;
@@ -30,10 +28,9 @@ impl OtherStores {
         if *access.host_of_default.lock() == checked {
             return Ok(());
         }
-        let host = authority.host().trim_end_matches('.').to_ascii_lowercase();
-        let (store, domain) = host.split_once('.').unwrap_or((&host, "DOMAIN"));
-        let is_address = host == "localhost" || host.parse::<IpAddr>().is_ok();
-        if !is_address && catalog.knows_name(store) && !self.is_advertised(&host) {
+        let host = self.foreign_host(authority.host());
+        if let Some(store) = catalog.store_resembling(&host) {
+            let domain = host.split_once('.').map_or("DOMAIN", |(_, domain)| domain);
             let remedy = match catalog.domain() {
                 Some(own) => format!("use the host name {store}.{own}"),
                 None => format!("run `conclave store domain {domain}`"),
@@ -48,11 +45,16 @@ impl OtherStores {
         Ok(())
     }
 
-    fn is_advertised(&self, host: &str) -> bool {
+    /// A host name in lower case. Empty if a member advertises it, because it then means no store.
+    pub(super) fn foreign_host(&self, host: &str) -> String {
+        let host = host.trim_end_matches('.');
         let members = self.default.backend.members();
         let urls = members.iter().flat_map(|member| &member.client_ur_ls);
         let mut all =
             urls.flat_map(|url| Url::parse(url)).chain(self.config.advertise_client_urls.clone());
-        all.any(|url| url.host().trim_end_matches('.').eq_ignore_ascii_case(host))
+        if all.any(|url| url.host().trim_end_matches('.').eq_ignore_ascii_case(host)) {
+            return String::new();
+        }
+        host.to_ascii_lowercase()
     }
 }

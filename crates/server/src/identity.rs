@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use conclave_backend::Stores;
-use conclave_catalog::{Choice, DEFAULT_NAME, Store, VIEWER};
+use conclave_catalog::{Choice, Proof, Store};
 use conclave_consensus::node_mutant;
 use conclave_tls::KeyId;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
@@ -26,33 +26,34 @@ pub(super) enum Identity {
 }
 
 impl Identity {
+    fn proof(&self) -> Proof<'_> {
+        match self {
+            Self::Names(names) => Proof::Names(names),
+            Self::Authority(key) => Proof::Authority(key),
+        }
+    }
+
     /// Whether the client can use a store. For names, the result is true if this member does not
     /// know the store.
     pub(super) fn is_admitted(&self, stores: &dyn Stores, store: &str) -> bool {
-        match self {
-            // An unprotected store would let a viewer read and write its keys.
-            Self::Names(names) if store != DEFAULT_NAME && names.iter().any(|it| it == VIEWER) => {
-                false
-            }
-            Self::Names(names) if stores.catalog().admits(store, names) => true,
-            _ => self.is_tenant_of(stores, store),
+        match (stores.catalog().reader(), self) {
+            (Some(catalog), _) => catalog.lets_in(self.proof(), store),
+            (None, Self::Names(names)) => stores.catalog().admits(store, names),
+            (None, Self::Authority(_)) => false,
         }
     }
 
     /// Whether the certificate leads to this store, or to the home of this store.
     pub(super) fn is_tenant_of(&self, stores: &dyn Stores, store: &str) -> bool {
-        let found = self.store(stores).zip(stores.catalog().reader());
-        found.is_some_and(|(own, all)| own.name == store || all.serves_clients_of(store, &own))
+        stores.catalog().reader().is_some_and(|catalog| catalog.is_tenant_of(self.proof(), store))
     }
 
     /// The store to which the certificate leads.
     pub(super) fn choice(&self, stores: &dyn Stores) -> Choice {
-        match (self, stores.catalog().reader()) {
-            (Self::Names(names), Some(catalog)) if !names.is_empty() => catalog.choice(names),
-            (Self::Names(_), _) => Choice::Free,
-            (Self::Authority(key), catalog) => {
-                catalog.and_then(|catalog| catalog.owner(key)).map_or(Choice::Gone, Choice::Store)
-            }
+        match (stores.catalog().reader(), self) {
+            (Some(catalog), _) => catalog.choice_of(self.proof()),
+            (None, Self::Names(_)) => Choice::Free,
+            (None, Self::Authority(_)) => Choice::Gone,
         }
     }
 

@@ -19,6 +19,7 @@
 
 mod access;
 mod arrival;
+mod at_work;
 mod audit;
 mod call;
 mod checks;

@@ -22,6 +22,7 @@ use http::uri::Authority;
 use parking_lot::Mutex;
 use tonic::Status;
 
+use super::at_work::Uses;
 use super::handshake::Presented;
 use super::identity::Identity;
 use super::store_authorities::StoreAuthorities;
@@ -34,6 +35,9 @@ pub(super) struct StoreAccess {
     pub(super) identity: Identity,
     /// The keys of the authorities between the client and the cluster's root.
     path: Vec<KeyId>,
+    /// The keys of the authorities that the client has sent, up to that of its store.
+    pub(super) chain: Vec<KeyId>,
+    pub(super) uses: Uses,
     /// The client's own key.
     key: Option<KeyId>,
     /// The newest version of the stores' authorities that is known to contain no key of `path`.
@@ -54,7 +58,7 @@ impl StoreAccess {
     pub(super) fn new(
         stores: Arc<dyn Stores>,
         authorities: Arc<StoreAuthorities>,
-        Presented { names, key, admitted }: Presented,
+        Presented { names, key, chain, admitted }: Presented,
     ) -> Self {
         // Trim invisible characters from the client's names, so that they match the names in the
         // stores' access lists. The names in these lists are already trimmed.
@@ -63,6 +67,8 @@ impl StoreAccess {
             stores,
             authorities,
             identity: admitted.issuer.map_or_else(names, Identity::Authority),
+            chain: chain.into_iter().take_while(|key| Some(*key) != admitted.issuer).collect(),
+            uses: Uses::default(),
             path: admitted.path,
             key,
             path_checked: AtomicU64::new(0),

@@ -22,11 +22,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use conclave_backend::{ServedStore, Stores};
-use conclave_catalog::{DEFAULT, DEFAULT_NAME, Reader, check_name};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME, Reader, check_name, store_below};
 use conclave_config::Config;
 use conclave_platform::task::spawn;
 use conclave_services::methods::{self, METHODS};
-use conclave_services::{ServiceContext, StoreHost, store_below};
+use conclave_services::{ServiceContext, StoreHost};
 use http::header::{HOST, HeaderMap, HeaderName};
 use http::uri::Authority;
 use http::{Request, Response};
@@ -35,6 +35,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::at_work::AllUses;
 use super::clients::{Client, tenants::Tenants};
 use super::decision::{Call, Refusal::NoCatalog, Sender, Step, View, decide};
 use super::entrance::uses_data;
@@ -82,6 +83,7 @@ pub(super) struct OtherStores {
     /// The permits of [`FORWARDED_WHILE_STARTING_MAX`].
     pub(super) starting: Semaphore,
     pub(super) tenants: Arc<Tenants>,
+    pub(super) uses: AllUses,
     /// Whether the node is stopping.
     pub(super) stopping: watch::Receiver<bool>,
     started: ServerCache,
@@ -133,6 +135,7 @@ impl OtherStores {
             forwarding,
             starting: Semaphore::new(FORWARDED_WHILE_STARTING_MAX),
             tenants,
+            uses: AllUses::default(),
             stopping,
             started,
             authorities,

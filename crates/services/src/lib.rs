@@ -57,7 +57,7 @@ pub use lock::LockService;
 pub use maintenance::MaintenanceService;
 pub use nodes::NodesService;
 pub use queue::NOT_QUEUED;
-pub use stores::{OwnNames, StoresService, state_text, store_below};
+pub use stores::{ClientsOfMembers, OwnNames, StoresService, state_text};
 pub use transaction_metrics::TransactionMetrics;
 pub use transactions::{PartStores, PartsOfMembers, TransactionsService};
 pub use watch::{Lagging, MARK, TAKES_MARKS, WatchService, Watches};

@@ -169,7 +169,7 @@ use Server::{
 };
 
 /// All methods. The most frequent ones come first.
-pub static METHODS: [Method; 92] = [
+pub static METHODS: [Method; 93] = [
     method("/etcdserverpb.KV/Put", Kv, Request, Log, UNARY),
     method("/etcdserverpb.KV/Range", Kv, Request, Read, UNARY),
     method("/etcdserverpb.KV/Txn", Kv, Request, ReadOrLog, UNARY),
@@ -236,6 +236,7 @@ pub static METHODS: [Method; 92] = [
     method("/conclave.v1.Tenants/List", Stores, Admin, OwnLog, UNARY),
     method("/conclave.v1.Tenants/Set", Stores, Admin, OwnLog, UNARY),
     method("/conclave.v1.Tenants/SetCluster", Stores, Admin, OwnLog, UNARY),
+    method("/conclave.v1.Tenants/Check", Stores, Admin, OwnLog, UNARY),
     method("/conclave.v1.Archive/Upload", Stores, Admin, OwnLog, UNARY),
     method("/conclave.v1.Following/Position", Maintenance, Root, Barrier, UNARY),
     method("/conclave.v1.Following/Apply", Maintenance, Root, Log, UNARY),

@@ -2,6 +2,7 @@
 
 mod archive;
 mod audit;
+mod check;
 mod protection;
 mod tenants;
 
@@ -11,12 +12,13 @@ use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::stores_server;
 use conclave_api::etcdserverpb::Member;
 use conclave_backend::{NewStore, StoreChange, StoreError, Stores};
-use conclave_catalog::{DEFAULT, DEFAULT_NAME, FIRST, State, Store};
+use conclave_catalog::{DEFAULT, DEFAULT_NAME, FIRST, State, Store, store_below};
 use conclave_config::{Config, engine::Engine, flags::clean, url::Url};
 use conclave_runtime::limiter::Limiter;
 use tonic::{Extensions, Request, Response, Status, Streaming, async_trait};
 
 pub(crate) use self::audit::{Actor, Details};
+pub use self::check::ClientsOfMembers;
 use super::{ServiceContext, new_snapshot};
 
 /// Maximum length of a domain. A store's name, a dot and the domain must fit into a DNS name.
@@ -34,15 +36,21 @@ pub struct StoresService {
     /// The store `default`, whose users administer the cluster.
     context: Arc<ServiceContext>,
     stores: Arc<dyn Stores>,
+    clients: Arc<dyn ClientsOfMembers>,
     config: Arc<Config>,
     snapshots: Limiter,
 }
 
 impl StoresService {
     /// Creates the service. The users of the store `default` administer the stores.
-    pub fn new(config: &Config, context: Arc<ServiceContext>, stores: Arc<dyn Stores>) -> Self {
+    pub fn new(
+        config: &Config,
+        context: Arc<ServiceContext>,
+        stores: Arc<dyn Stores>,
+        clients: Arc<dyn ClientsOfMembers>,
+    ) -> Self {
         let config = Arc::new(config.clone());
-        Self { context, stores, config, snapshots: Limiter::new(SNAPSHOTS_MAX) }
+        Self { context, stores, clients, config, snapshots: Limiter::new(SNAPSHOTS_MAX) }
     }
 
     async fn create_empty(&self, actor: Actor, store: NewStore) -> Result<Store, Status> {
@@ -186,11 +194,9 @@ impl StoresService {
     }
 }
 
-/// Returns `NAME` if `host` has the form `NAME.DOMAIN`, where `DOMAIN` is the domain of the stores.
-pub fn store_below<'a>(domain: &str, host: &'a str) -> Option<&'a str> {
-    let host = host.strip_suffix('.').unwrap_or(host);
-    let (name, end) = host.split_at_checked(host.len().checked_sub(domain.len())?)?;
-    name.strip_suffix('.').filter(|_| end.eq_ignore_ascii_case(domain))
+/// The domain in the form in which the catalog keeps it.
+fn domain_of(text: &str) -> String {
+    text.trim_matches('.').to_ascii_lowercase()
 }
 
 /// The state of a store, as the API shows it.
@@ -394,30 +400,12 @@ impl stores_server::Stores for StoresService {
         request: Request<pb::SetDomainRequest>,
     ) -> Result<Response<pb::SetDomainResponse>, Status> {
         let actor = Actor::of(&self.context, &request);
-        let domain = request.into_inner().domain;
-        let domain = domain.trim_matches('.').to_ascii_lowercase();
+        let domain = domain_of(&request.get_ref().domain);
         self.check_domain(&domain)?;
         self.spare_former_clients(&domain).await?;
         let (stores, new) = (Arc::clone(&self.stores), domain.clone());
         let work = async move { stores.admin().set_domain(&new).await };
         actor.record("cluster set", String::new(), format!("domain={domain}"), work).await?;
         Ok(Response::new(pb::SetDomainResponse { domain }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::store_below;
-
-    #[test]
-    fn a_store_is_named_by_the_part_of_the_host_before_the_domain() {
-        let named = |host| store_below("stores.example", host);
-        assert_eq!(named("t1.stores.example"), Some("t1"));
-        assert_eq!(named("T1.Stores.EXAMPLE."), Some("T1"));
-        assert_eq!(named("a.t1.stores.example"), Some("a.t1"));
-        for host in ["stores.example", "t1stores.example", "t1.other.example", "example", "", "ü.x"]
-        {
-            assert_eq!(named(host), None, "{host}");
-        }
     }
 }

@@ -1,10 +1,11 @@
 //! Checks the authority of somebody else before it becomes one of the [`Issuers`](crate::Issuers).
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::{Certificate, TlsError, files};
+use crate::{Certificate, KeyId, TlsError, files};
 
 /// Why a certificate cannot be one of the [`Issuers`](crate::Issuers).
 #[derive(Debug, Error)]
@@ -67,4 +68,25 @@ pub fn check_authority(der: &[u8], own: &[&Path]) -> Result<Certificate, Authori
         }
     }
     Ok(found)
+}
+
+/// Finds the authorities that have signed another one, among certificates in DER form. Each pair has
+/// the key of the signer first.
+pub fn signed_among<'a>(authorities: impl IntoIterator<Item = &'a [u8]>) -> Vec<(KeyId, KeyId)> {
+    let all = Vec::from_iter(authorities.into_iter().flat_map(Certificate::parse));
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    for authority in &all {
+        by_name.entry(authority.as_issuer().0).or_default().push(authority);
+    }
+    let mut pairs = Vec::new();
+    for lower in &all {
+        let Some(named) = by_name.get(&lower.issuer().0) else { continue };
+        let mut others = named.iter().filter(|upper| upper.key_id() != lower.key_id()).peekable();
+        // Many roots can have one name. One signature shows that a root has no other signer.
+        if others.peek().is_some() && !lower.is_issued_by(lower) {
+            let signers = others.filter(|upper| lower.is_issued_by(upper));
+            pairs.extend(signers.map(|upper| (upper.key_id(), lower.key_id())));
+        }
+    }
+    pairs
 }

@@ -47,7 +47,7 @@ pub use failure::is_own_revoked;
 #[doc(hidden)]
 pub use files::trusted_authorities;
 pub use files::{open_key_warning, read_authorities};
-pub use foreign::{AuthorityError, check_authority};
+pub use foreign::{AuthorityError, check_authority, signed_among};
 pub use issuers::Issuers;
 #[cfg(feature = "make")]
 pub use make::{Authority, Subject, self_signed};

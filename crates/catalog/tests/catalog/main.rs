@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod balance;
+mod changes;
 mod checkpoints;
 mod clients;
 mod commands;

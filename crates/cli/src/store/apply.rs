@@ -17,22 +17,23 @@ use conclave_admin::{
     advice::with_connection,
     arguments::{Arguments, Flag, UsageError},
     connection::block_on,
+    dangers::{self, GIVE_UP},
     nodes::{survey, zone_warnings},
     output::{Format, first_cause, notice, print},
     progress::Progress,
     store::{
         calls, client,
-        credentials::{DAYS_FLAG, Issuer, NAME_FLAG, REUSE_FLAG, URLS_FLAG},
+        credentials::{DAYS_FLAG, Issuer, NAME_FLAG, REUSE_FLAG, URLS_FLAG, find},
         observe,
     },
 };
-use conclave_api::conclave::v1::{self as pb, stores_client::StoresClient};
+use conclave_api::conclave::v1::{self as pb, planned_change::Change, stores_client::StoresClient};
 use conclave_client::Client;
 use conclave_config::yaml::FILE_BYTES_MAX;
 
 pub(crate) use self::export::EXPORT;
 use self::nodes::NodeStep;
-use self::plan::{CONFLICT, Request, Step};
+use self::plan::{CONFLICT, Step};
 
 const EMPTY: &str = "allow-empty";
 const FILE: Flag = Flag::new(
@@ -55,7 +56,11 @@ pub(crate) const COMMAND: Command = Command {
             "prune",
             "Also delete the stores, and revoke the authorities, that the file lacks.",
         ),
-        Flag::switch(EMPTY, "With --prune: accept a file without stores, and delete all stores."),
+        Flag::switch(
+            EMPTY,
+            "With --prune: accept a file that keeps none of the stores, and delete them all.",
+        ),
+        GIVE_UP,
         REUSE_FLAG,
         DAYS_FLAG,
         NAME_FLAG,
@@ -192,12 +197,14 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         if let Some(step) = of_nodes.iter().find(|step| step.action == CONFLICT) {
             return Err(format!("the node {:?} {}", step.node, step.details.concat()).into());
         }
-        // A template that has failed often gives such a file.
-        let deletes = steps.iter().any(|step| matches!(step.request, Request::Delete));
-        if deletes && file.stores.is_empty() && !arguments.is_on(EMPTY) {
+        // A template that has failed gives an empty file, and another site has other stores.
+        let deleted = steps.iter().filter(|step| step.deletes()).count();
+        let keeps_none = file.stores.iter().all(|store| find(&all, &store.name).is_none());
+        let is_foreign = keeps_none && deleted > usize::from(!file.stores.is_empty());
+        if is_foreign && !arguments.is_on(EMPTY) {
             return Err(format!(
-                "{path}: the file has no stores, so --prune would delete all stores: check the \
-                 file, or add --{EMPTY}"
+                "{path}: the file has none of this cluster's stores, so --prune would delete all \
+                 stores: check the file and --endpoints, or add --{EMPTY}"
             )
             .into());
         }
@@ -214,18 +221,20 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let orders = orders.collect::<Result<Vec<_>, _>>()?;
         if is_dry {
             tell(of_nodes.iter().map(node_line).chain(steps.iter().map(store_line)).collect())?;
+        }
+        permit(&client, arguments, &steps).await?;
+        if is_dry {
             return Ok((steps, of_nodes));
         }
         let change_nodes = |left| nodes::carry_out(&client, left, |step| tell(node_line(step)));
         let apply = async |step: &Step, order| -> Result<(), Failure> {
             let new = issuer.as_ref().zip(order).map(|(issuer, order)| issuer.issue(&order));
-            carry_out(&client, step, new.transpose()?).await.map_err(|error| {
-                format!("cannot {} the store {}: {}", step.action, step.store, first_cause(&*error))
-            })?;
+            let done = carry_out(&client, step, new.transpose()?).await;
+            done.map_err(|error| step_failed(step, &first_cause(&*error)))?;
             tell(store_line(step))
         };
         let (deletions, others): (Vec<_>, Vec<_>) =
-            steps.iter().zip(orders).partition(|(step, _)| matches!(step.request, Request::Delete));
+            steps.iter().zip(orders).partition(|(step, _)| step.deletes());
         // A new pool needs its nodes before its stores, and an old one loses them afterwards.
         let waiting = change_nodes(of_nodes.iter().collect()).await?;
         for (step, order) in others {
@@ -238,7 +247,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         for (step, order) in deletions {
             apply(step, order).await?;
         }
-        let can_revoke = |step: &Step| !matches!(step.request, Request::None | Request::Create(_));
+        let can_revoke = |step: &Step| !matches!(step.change, None | Some(Change::Create(_)));
         if steps.iter().any(can_revoke) {
             conclave_admin::uploads::archive_access(&client).await;
         }
@@ -265,36 +274,41 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Asks the cluster about all steps at once, so that a refusal comes before the first change.
+async fn permit(client: &Client, arguments: &Arguments, steps: &[Step]) -> Result<(), Failure> {
+    let steps = Vec::from_iter(steps.iter().filter(|step| step.change.is_some()));
+    if steps.is_empty() {
+        return Ok(());
+    }
+    // The new credentials do not exist yet. For the present clients, they only protect the store.
+    let changes = steps.iter().filter_map(|step| {
+        step.change_with(|settings| settings.protect |= step.credentials.is_some())
+    });
+    let harms = dangers::harms(client, changes, true).await?;
+    if let Some(step) = harms.refused_change.and_then(|position| steps.get(position as usize)) {
+        return Err(step_failed(step, &harms.refusal));
+    }
+    dangers::accept(harms, arguments)
+}
+
+fn step_failed(step: &Step, cause: &str) -> Failure {
+    format!("cannot {} the store {}: {cause}", step.action, step.store).into()
+}
+
 async fn carry_out(
     client: &Client,
     step: &Step,
     new: Option<pb::Authority>,
 ) -> Result<(), Failure> {
-    let add = |settings: &mut Option<pb::SettingsChange>| {
-        settings.get_or_insert_default().add_authorities.extend(new)
-    };
-    match &step.request {
-        Request::None => {}
-        Request::Create(request) => {
-            let mut request = request.clone();
-            add(&mut request.settings);
-            calls::create(client, request).await?;
-        }
-        Request::Set(request) => {
-            let mut request = request.clone();
-            add(&mut request.settings);
-            calls::set(client, request).await?;
-        }
-        Request::Delete => {
+    match step.change_with(|settings| settings.add_authorities.extend(new)) {
+        Some(Change::Create(request)) => calls::create(client, request).await.map(drop),
+        Some(Change::Set(request)) => calls::set(client, request).await.map(drop),
+        Some(Change::Cluster(change)) => calls::set_cluster(client, change).await.map(drop),
+        Some(Change::Delete(request)) => {
             let delete =
                 |channel, request| async move { StoresClient::new(channel).delete(request).await };
-            client.ask_once(pb::DeleteRequest { name: step.store.clone() }, delete).await?;
+            Ok(client.ask_once(request, delete).await.map(drop)?)
         }
-        Request::CloseDefault(closes) => {
-            let mut change = pb::ClusterChange::default();
-            change.default_closed = Some(*closes);
-            calls::set_cluster(client, change).await?;
-        }
+        _ => Ok(()),
     }
-    Ok(())
 }

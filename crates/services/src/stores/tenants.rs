@@ -62,7 +62,7 @@ impl StoresService {
     }
 
     /// Checks the new authorities of a request, and takes their keys from their certificates.
-    async fn checked(
+    pub(super) async fn checked(
         &self,
         change: Option<pb::SettingsChange>,
     ) -> Result<pb::SettingsChange, Status> {
@@ -231,5 +231,13 @@ impl Tenants for StoresService {
         let work = async move { stores.admin().change_cluster(change).await };
         actor.record("cluster set", String::new(), details.0, work).await?;
         Ok(Response::new(self.cluster()))
+    }
+
+    async fn check(
+        &self,
+        request: Request<pb::CheckChangesRequest>,
+    ) -> Result<Response<pb::Harms>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        self.check_changes(request, &extensions).await.map(Response::new)
     }
 }

@@ -22,7 +22,7 @@ async fn a_host_name_that_begins_with_the_name_of_a_store_never_reaches_default(
     works(&at("shop.stores.localhost", "get k --store=default")).await;
     assert_eq!(works(&at("etcd.stores.localhost", "get k")).await, "k\nplain\n");
 
-    run("store domain stores.localhost").await;
+    run("store domain stores.localhost --give-up=default").await;
     works(&at("SHOP.stores.localhost", "put k shop")).await;
     fails(&at("shpo.stores.localhost", "put k shop"), 1, "there is no store").await;
     fails(&at("shop.sotres.localhost", "put k shop"), 1, REFUSAL).await;
@@ -38,9 +38,13 @@ async fn a_host_name_that_begins_with_the_name_of_a_store_never_reaches_default(
 async fn the_clients_of_a_former_domain_do_not_reach_default() {
     let cluster = Cluster::advertised(1, |_| {}).await;
     let line = |words: &str| format!("{words} --endpoints={}", cluster.endpoint(0));
-    for words in
-        ["domain typo.localhost", "domain old.localhost", "create a", "delete a", "purge a"]
-    {
+    for words in [
+        "domain typo.localhost --give-up=default",
+        "domain old.localhost",
+        "create a",
+        "delete a",
+        "purge a",
+    ] {
         works(&line(&format!("store {words}"))).await;
     }
     works(&line("store domain old.localhost")).await;

@@ -6,6 +6,7 @@ mod check;
 mod cluster;
 mod compaction;
 mod damage;
+mod harms;
 mod help;
 mod host_names;
 mod import;

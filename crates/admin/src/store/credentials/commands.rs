@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use conclave_api::conclave::v1 as pb;
 use conclave_api::conclave::v1::console_client::ConsoleClient;
+use conclave_api::conclave::v1::planned_change::Change;
 use conclave_client::Client;
 use conclave_config::layout::quoted;
 use conclave_runtime::utc;
@@ -19,6 +20,7 @@ use super::{
 use crate::advice::with_connection;
 use crate::arguments::{Arguments, Flag, UsageError};
 use crate::connection::block_on;
+use crate::dangers::{GIVE_UP, permit};
 use crate::output::{Format, notice, table};
 use crate::store::{calls, client};
 use crate::{Command, Failure, Run};
@@ -47,6 +49,7 @@ pub const ROTATE: Command = Command {
         PLATFORM_FLAG,
         OBJECT_FLAG,
         HOME_FLAG,
+        GIVE_UP,
     ],
     run: Run::Plain(rotate),
 };
@@ -63,6 +66,7 @@ pub const REVOKE: Command = Command {
             "FILE",
             "Revoke all authorities except those in this file, unless clients still use them.",
         ),
+        GIVE_UP,
     ],
     run: Run::Plain(revoke),
 };
@@ -72,7 +76,7 @@ pub const RELEASE: Command = Command {
     operands: &["ID"],
     summary: "Forget revoked credentials, or a former client name, so that any store can get them.",
     connects: true,
-    flags: &[],
+    flags: &[GIVE_UP],
     run: Run::Plain(release),
 };
 
@@ -196,15 +200,15 @@ async fn ask_uses(client: &Client) -> pb::CredentialUses {
     uses
 }
 
-pub(super) async fn change(
-    client: &Client,
+/// The request for a change of a store's settings.
+pub(super) fn change(
     name: &str,
     edit: impl FnOnce(&mut pb::SettingsChange),
-) -> Result<pb::Tenant, Failure> {
+) -> pb::SetTenantRequest {
     let mut request = pb::SetTenantRequest::default();
     request.store = Some(pb::SetRequest { name: name.to_owned(), ..Default::default() });
     edit(request.settings.get_or_insert_default());
-    calls::set(client, request).await
+    request
 }
 
 fn rotate(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -213,8 +217,12 @@ fn rotate(arguments: &Arguments) -> Result<ExitCode, Failure> {
     if new.authorities.is_empty() {
         return Err(UsageError::Contradiction("use --credentials or --client-ca").into());
     }
-    let add = |change: &mut pb::SettingsChange| change.add_authorities = new.authorities();
-    let tenant = block_on(async { change(&client(arguments).await?, name, add).await })?;
+    let request = change(name, |change| change.add_authorities = new.authorities());
+    let tenant = block_on(async {
+        let client = client(arguments).await?;
+        permit(&client, arguments, Change::Set(request.clone())).await?;
+        calls::set(&client, request).await
+    })?;
     let older = authorities_of(&tenant).iter().filter(|old| !has_key(&new.authorities, old));
     let mut flags = Vec::from_iter(older.map(|old| format!("--id={}", id(&old.key))));
     let kept = match (arguments.text(DIR_FLAG.name), arguments.text(CA_FLAG.name)) {
@@ -259,12 +267,14 @@ fn revoke(arguments: &Arguments) -> Result<ExitCode, Failure> {
             .into());
         }
         let revoked = if kept.is_some() { others } else { named };
-        if kept.is_some() && !revoked.is_empty() {
-            spare_clients(&client, name, &revoked).await?;
-        }
         let keys = revoked.iter().map(|authority| authority.key.clone()).collect();
+        let request = change(name, |change| change.revoke_keys = keys);
         if !revoked.is_empty() {
-            change(&client, name, |change| change.revoke_keys = keys).await?;
+            // The purpose of `--id` is to cut these clients off.
+            if kept.is_some() {
+                permit(&client, arguments, Change::Set(request.clone())).await?;
+            }
+            calls::set(&client, request).await?;
         }
         crate::uploads::archive_access(&client).await;
         let mut rows = rows_of(&tenant);
@@ -274,22 +284,6 @@ fn revoke(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Ok(rows)
     })?;
     show(format, &rows, "")
-}
-
-/// Fails if a client is connected with one of these authorities of `store`.
-async fn spare_clients(
-    client: &Client,
-    store: &str,
-    revoked: &[&pb::Authority],
-) -> Result<(), Failure> {
-    let mut uses = ask_uses(client).await.uses;
-    uses.retain(|used| used.connections > 0 && revoked.iter().any(|old| old.key == used.key));
-    let Some(id) = uses.first().map(|used| id(&used.key)) else { return Ok(()) };
-    Err(format!(
-        "clients still use the credentials {id}: give them the new files, or cut them off with \
-         `conclave store revoke {store} --id={id}`"
-    )
-    .into())
 }
 
 fn release(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -304,6 +298,7 @@ fn release(arguments: &Arguments) -> Result<ExitCode, Failure> {
             )
             .into());
         }
+        permit(&client, arguments, Change::Cluster(change.clone())).await?;
         calls::set_cluster(&client, change.clone()).await?;
         Ok(change.release)
     })?;

@@ -103,7 +103,8 @@ impl Written<'_> {
     ) -> Result<(), Failure> {
         if authority.endpoints != endpoints {
             authority.endpoints = endpoints.to_vec();
-            change(client, &store, |change| change.add_authorities.push(authority)).await?;
+            let request = change(&store, |change| change.add_authorities.push(authority));
+            calls::set(client, request).await?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use conclave_admin::store::{
     credentials::{authorities_of, has_key, id},
     settings::{self, CLIENTS, as_change, compaction_text, period_text},
 };
-use conclave_api::conclave::v1 as pb;
+use conclave_api::conclave::v1::{self as pb, planned_change::Change};
 use conclave_catalog::{DEFAULT_NAME, pool_text};
 use conclave_config::sizes::{format_size, parse_size};
 use serde::Serialize;
@@ -27,7 +27,7 @@ pub(super) struct Step {
     pub(super) action: &'static str,
     pub(super) details: Vec<String>,
     #[serde(skip)]
-    pub(super) request: Request,
+    pub(super) change: Option<Change>,
     /// The directory for the first credentials of the store.
     #[serde(skip)]
     pub(super) credentials: Option<PathBuf>,
@@ -36,25 +36,31 @@ pub(super) struct Step {
     pub(super) placement: Option<(u32, String)>,
 }
 
-#[derive(Debug)]
-pub(super) enum Request {
-    None,
-    Create(pb::CreateTenantRequest),
-    Set(pb::SetTenantRequest),
-    Delete,
-    CloseDefault(bool),
-}
-
 impl Step {
-    fn new(store: &str, request: Request, details: Vec<String>) -> Self {
-        let action = match request {
-            Request::None => "keep",
-            Request::Create(_) => "create",
-            Request::Set(_) | Request::CloseDefault(_) => "change",
-            Request::Delete => "delete",
+    fn new(store: &str, change: Option<Change>, details: Vec<String>) -> Self {
+        let action = match change {
+            None => "keep",
+            Some(Change::Create(_)) => "create",
+            Some(Change::Delete(_)) => "delete",
+            Some(_) => "change",
         };
         let store = store.to_owned();
-        Self { store, action, details, request, credentials: None, placement: None }
+        Self { store, action, details, change, credentials: None, placement: None }
+    }
+
+    pub(super) fn deletes(&self) -> bool {
+        matches!(self.change, Some(Change::Delete(_)))
+    }
+
+    /// The change, with an edit of the store's settings if the change has any.
+    pub(super) fn change_with(&self, edit: impl FnOnce(&mut pb::SettingsChange)) -> Option<Change> {
+        let mut change = self.change.clone()?;
+        match &mut change {
+            Change::Create(request) => edit(request.settings.get_or_insert_default()),
+            Change::Set(request) => edit(request.settings.get_or_insert_default()),
+            _ => {}
+        }
+        Some(change)
     }
 }
 
@@ -71,7 +77,9 @@ pub(super) fn steps(
     let is_closed = all.cluster.is_some_and(|cluster| cluster.default_closed);
     if let Some(closes) = file.close_default.filter(|closes| *closes != is_closed) {
         let detail = format!("close-default {is_closed} -> {closes}");
-        steps.push(Step::new(DEFAULT_NAME, Request::CloseDefault(closes), vec![detail]));
+        let mut change = pb::ClusterChange::default();
+        change.default_closed = Some(closes);
+        steps.push(Step::new(DEFAULT_NAME, Some(Change::Cluster(change)), vec![detail]));
     }
     // A home must exist before the stores that serve its clients.
     let (own, others): (Vec<_>, Vec<_>) = file.stores.iter().partition(|it| it.home().is_empty());
@@ -94,14 +102,13 @@ pub(super) fn steps(
     for wanted in own.into_iter().chain(others) {
         let existing = present.tenants.get(&*wanted.name).copied();
         let step = check(wanted, &present).and_then(|()| step(wanted, existing, prune));
-        let conflict =
-            |why| Step { action: CONFLICT, ..Step::new(&wanted.name, Request::None, vec![why]) };
+        let conflict = |why| Step { action: CONFLICT, ..Step::new(&wanted.name, None, vec![why]) };
         steps.push(step.unwrap_or_else(conflict));
     }
     let stores = all.tenants.iter().filter_map(|tenant| tenant.store.as_ref());
     for store in stores.filter(|store| store.state == "active" && !listed.contains(&*store.name)) {
-        let request = if prune { Request::Delete } else { Request::None };
-        steps.push(Step::new(&store.name, request, vec!["not in the file".to_owned()]));
+        let change = prune.then(|| Change::Delete(pb::DeleteRequest { name: store.name.clone() }));
+        steps.push(Step::new(&store.name, change, vec!["not in the file".to_owned()]));
     }
     Ok(steps)
 }
@@ -113,8 +120,6 @@ struct Present<'a> {
     tenants: BTreeMap<&'a str, &'a pb::Tenant>,
     /// The newest deleted store of each name.
     deleted: BTreeMap<&'a str, &'a pb::Store>,
-    /// The keys of the tombstones.
-    buried: BTreeSet<&'a [u8]>,
 }
 
 impl<'a> Present<'a> {
@@ -128,12 +133,11 @@ impl<'a> Present<'a> {
                 present.tenants.entry(&store.name).or_insert(tenant);
             }
         }
-        present.buried.extend(all.tombstones.iter().map(|gone| &gone.key[..]));
         present
     }
 }
 
-/// Refuses a file that would silently undo a deletion or a revocation.
+/// Refuses an entry that means a deleted store, or an authority that its store lacks.
 fn check(wanted: &Wanted, present: &Present<'_>) -> Result<(), String> {
     if !present.tenants.contains_key(&*wanted.name)
         && let Some(deleted) = present.deleted.get(&*wanted.name)
@@ -153,13 +157,7 @@ fn check(wanted: &Wanted, present: &Present<'_>) -> Result<(), String> {
             missing.escape_debug()
         ));
     }
-    let is_buried = |authority: &&pb::Authority| present.buried.contains(&authority.key[..]);
-    wanted.authorities.iter().flatten().find(is_buried).map_or(Ok(()), |gone| {
-        Err(format!(
-            "has a revoked client-ca: remove it, or run `conclave store release {}`",
-            id(&gone.key)
-        ))
-    })
+    Ok(())
 }
 
 /// The values that a store has for the [`PLAIN`] settings.
@@ -298,13 +296,11 @@ fn step(wanted: &Wanted, existing: Option<&pb::Tenant>, prune: bool) -> Result<S
             .filter(|_| existing.is_none())
             .map(|engine| format!("engine {engine}")),
     );
-    let request = match existing {
-        None => Request::Create(settings::for_new(
-            request,
-            wanted.engine.as_deref().unwrap_or_default(),
-        )),
-        Some(_) if details.is_empty() => Request::None,
-        Some(_) => Request::Set(request),
+    let engine = wanted.engine.as_deref().unwrap_or_default();
+    let change = match existing {
+        None => Some(Change::Create(settings::for_new(request, engine))),
+        Some(_) if details.is_empty() => None,
+        Some(_) => Some(Change::Set(request)),
     };
-    Ok(Step { credentials, placement, ..Step::new(&wanted.name, request, details) })
+    Ok(Step { credentials, placement, ..Step::new(&wanted.name, change, details) })
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use proptest::collection::{btree_map, btree_set};
 use proptest::prelude::*;
 
-use super::super::{file, plan, plan::Request};
+use super::super::{file, plan};
 use super::*;
 
 fn label() -> impl Strategy<Value = String> {
@@ -162,8 +162,8 @@ proptest! {
         let exported = text(&all, &survey, format);
         let read = file::read(exported.as_bytes(), Path::new("no-such-directory")).unwrap();
         let steps = plan::steps(&read, &pb::ListTenantsResponse::default(), true).unwrap();
-        let mut copies = Vec::from_iter(steps.into_iter().filter_map(|step| match step.request {
-            Request::Create(request) => Some(created(request)),
+        let mut copies = Vec::from_iter(steps.into_iter().filter_map(|step| match step.change {
+            Some(pb::planned_change::Change::Create(request)) => Some(created(request)),
             _ => None,
         }));
         copies.sort_by_key(|tenant| tenant.store.clone().unwrap().name);
