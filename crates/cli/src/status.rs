@@ -1,6 +1,7 @@
 //! `conclave status`: shows all members and the problems of the cluster and its stores.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use conclave_admin::{
     Command, Failure, Run,
@@ -13,9 +14,7 @@ use conclave_admin::{
 use conclave_api::conclave::v1 as pb;
 use conclave_api::grpc::health::v1::{HealthCheckRequest, health_client::HealthClient};
 use conclave_client::Error;
-use conclave_console::problems::{
-    CRITICAL, EXPIRY_NOTICE, MEMBER, is_slow_disk, problems, sentence,
-};
+use conclave_console::problems::{Seen, from_outside, sentence};
 use futures::future::{join_all, try_join3};
 use serde::Serialize;
 
@@ -42,12 +41,7 @@ struct Problem {
 }
 
 impl Problem {
-    fn of_members(severity: &str, what: String, remedy: String) -> Self {
-        let (kind, severity) = (MEMBER.to_owned(), severity.to_owned());
-        Self { what, remedy, kind, severity, stores: Vec::new() }
-    }
-
-    fn of_fleet(found: pb::FleetProblem, arguments: &Arguments) -> Self {
+    fn new(found: pb::FleetProblem, arguments: &Arguments) -> Self {
         Self {
             what: sentence(&found, usize::MAX),
             remedy: with_connection(&found.remedy, arguments),
@@ -58,21 +52,12 @@ impl Problem {
     }
 }
 
-/// Kinds of problems that the members' own answers can show too, each with words of that problem.
-const SHOWN_BY_MEMBERS: [(&str, &str); 4] = [
-    ("full", "NOSPACE"),
-    ("full", "of its quota"),
-    ("almost-full", "of its quota"),
-    ("corrupt", "CORRUPT"),
-];
-
 /// The state of a cluster, as the JSON output shows it.
 #[derive(Serialize)]
 struct Report {
     well: bool,
     problems: Vec<Problem>,
-    /// Slow disks. On a quiet member, one slow sync is enough, so the command does not fail.
-    /// Unsafe settings, and the expiry of the command's own certificate, are here too.
+    /// What an operator should know, although the cluster counts as well.
     notes: Vec<Problem>,
     /// The id in hexadecimal form, as in etcd's tools.
     cluster_id: String,
@@ -111,7 +96,7 @@ fn last_check(time: Option<&str>) -> String {
 fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let connection = Connection::of(arguments)?;
     let format = Format::of(arguments)?;
-    let (found, clusters, fleet) = block_on(async {
+    let (found, clusters, answer) = block_on(async {
         let fleet = async { Ok::<_, Failure>(fleet(&connection.client().await?, true).await) };
         let clusters = async { Ok(members::clusters(&connection).await) };
         match try_join3(members::find(&connection), clusters, fleet).await {
@@ -119,80 +104,39 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             answers => answers,
         }
     })?;
-    let problems = problems(&found.members.iter().map(judged).collect::<Vec<_>>());
-    let problems = problems.into_iter().map(|found| {
-        Problem::of_members(&found.severity, found.what, remedy(&found.remedy, arguments))
-    });
-    let mut problems: Vec<_> = several_clusters(&clusters).into_iter().chain(problems).collect();
-    let (mut checked_stores, mut unknown_stores) = (None, 0);
-    let reported = fleet.as_ref().ok().and_then(Option::as_ref);
-    let archived_stores = reported.map_or(0, |fleet| fleet.archived_count);
-    let archive_lag_seconds = reported.map_or(0, |fleet| fleet.archive_lag_seconds);
-    let archive_lag_is_minimum = reported.is_some_and(|fleet| fleet.is_archive_lag_minimum);
-    let backed_up_stores = reported.map_or(0, |fleet| fleet.backed_up_count);
-    let backup_age_seconds = reported.map_or(0, |fleet| fleet.backup_age_seconds);
-    let backup_checked_at = reported.and_then(|fleet| time(fleet.backup_checked_at));
-    let archive_checked_at = reported.and_then(|fleet| time(fleet.archive_checked_at));
-    let mut notes = Vec::new();
-    match fleet {
-        Ok(Some(fleet)) => {
-            (checked_stores, unknown_stores) = (Some(fleet.checked_count), fleet.unknown_count);
-            // A named store describes its problem better than the members do.
-            for (kind, words) in SHOWN_BY_MEMBERS {
-                if fleet.checked_count == 1 && fleet.problems.iter().any(|found| found.kind == kind)
-                {
-                    problems.retain(|found| !found.what.contains(words));
-                }
-            }
-            let new = fleet.problems.into_iter().filter(|found| found.kind != MEMBER);
-            problems.extend(new.map(|found| Problem::of_fleet(found, arguments)));
-            notes.extend(fleet.notes.into_iter().map(|found| Problem::of_fleet(found, arguments)));
-        }
-        Err(error) if problems.is_empty() => problems.push(Problem::of_members(
-            CRITICAL,
-            format!("The health of the stores is unknown: {}.", error.reason()),
-            "Check --user, and try again. If the error stays, see the members' logs.".to_owned(),
-        )),
-        Ok(None) | Err(_) => {}
-    }
-    problems.sort_by_key(|problem| problem.severity != CRITICAL);
-    let (slow_disks, problems): (Vec<Problem>, Vec<Problem>) =
-        problems.into_iter().partition(|problem| is_slow_disk(&problem.kind, &problem.what));
-    notes.extend(slow_disks);
-    notes.extend(own_expiry(arguments));
+    let seen = Seen {
+        store: arguments.named_store(),
+        clusters: &clusters,
+        answer: answer.as_ref().map(Option::as_ref).map_err(|error| error.reason().to_string()),
+        certificate: own_certificate(arguments),
+    };
+    let all = from_outside(found.members.iter().map(reported).collect(), &seen);
+    let shown = |problem| Problem::new(problem, arguments);
     let report = Report {
-        well: problems.is_empty(),
-        problems,
-        notes,
+        well: all.problems.is_empty(),
+        problems: all.problems.into_iter().map(shown).collect(),
+        notes: all.notes.into_iter().map(shown).collect(),
         cluster_id: format!("{:x}", found.cluster_id),
         members: found.members,
-        checked_stores,
-        unknown_stores,
-        archived_stores,
-        archive_lag_seconds,
-        archive_lag_is_minimum,
-        backed_up_stores,
-        backup_age_seconds,
-        backup_checked_at,
-        archive_checked_at,
+        checked_stores: matches!(answer, Ok(Some(_))).then_some(all.checked_count),
+        unknown_stores: all.unknown_count,
+        archived_stores: all.archived_count,
+        archive_lag_seconds: all.archive_lag_seconds,
+        archive_lag_is_minimum: all.is_archive_lag_minimum,
+        backed_up_stores: all.backed_up_count,
+        backup_age_seconds: all.backup_age_seconds,
+        backup_checked_at: time(all.backup_checked_at),
+        archive_checked_at: time(all.archive_checked_at),
     };
     format.print(&report, || report.text())?;
     Ok(if report.well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// A note about the certificate of this command. It is no problem of the cluster, and some
-/// operators have certificates for a few hours on purpose.
-fn own_expiry(arguments: &Arguments) -> Option<Problem> {
+/// The file of this command's certificate, and the time until it expires.
+fn own_certificate(arguments: &Arguments) -> Option<(&str, Duration)> {
     let file = arguments.text("cert")?;
     let expires = conclave_tls::Certificate::read(file.as_ref()).ok()?.expires();
-    let left = expires.duration_since(conclave_platform::clock::wall()).ok()?;
-    (left < EXPIRY_NOTICE).then(|| Problem {
-        what: format!("Your certificate {file} expires in {} hours.", left.as_secs() / 3_600),
-        remedy: "Renew it: see docs/operations/certificates.md.".to_owned(),
-        kind: "own-certificate".to_owned(),
-        severity: "warning".to_owned(),
-        stores: Vec::new(),
-    })
+    Some((file, expires.duration_since(conclave_platform::clock::wall()).ok()?))
 }
 
 /// Adds advice if members run but do not answer. Without a quorum, a member cannot log a user in.
@@ -224,46 +168,13 @@ async fn if_running<'a>(url: &'a str, arguments: &Arguments) -> Option<&'a str> 
     client.ask(HealthCheckRequest::default(), check).await.is_ok().then_some(url)
 }
 
-/// The problem that the endpoints belong to more than one cluster.
-fn several_clusters(clusters: &[(u64, Vec<&str>)]) -> Option<Problem> {
-    let shown =
-        clusters.iter().map(|(id, urls)| format!("cluster id {id:x} at {}", urls.join(", ")));
-    (clusters.len() > 1).then(|| {
-        Problem::of_members(
-            CRITICAL,
-            format!(
-                "The endpoints belong to {} different clusters: {}.",
-                clusters.len(),
-                shown.collect::<Vec<_>>().join("; ")
-            ),
-            "Check --endpoints. If these members should be one cluster, stop their clients, \
-                 and save a snapshot of each, because each cluster may have writes of its own. \
-                 Then restore all members from one snapshot, with the same --initial-cluster."
-                .to_owned(),
-        )
-    })
-}
-
-/// Adapts a remedy to the cluster and the store that the command line names.
-fn remedy(general: &str, arguments: &Arguments) -> String {
-    // A store can have a quota of its own, and the general remedy names `default`.
-    let store = arguments.named_store().filter(|_| general.contains("--quota-backend-bytes"));
-    let of_store = store.map(|store| {
-        format!(
-            "Let an administrator raise the quota with `conclave store set {store} \
-             --quota-bytes=BYTES`, or delete keys and run `conclave store compact {store}`"
-        )
-    });
-    with_connection(of_store.as_deref().unwrap_or(general), arguments)
-}
-
-/// Converts a member to `pb::MemberNow`, because the code that detects problems takes this type.
-fn judged(member: &Member) -> pb::MemberNow {
+/// Converts a member to the form that the judge takes.
+fn reported(member: &Member) -> pb::MemberNow {
     let id = |text: &str| u64::from_str_radix(text, 16).unwrap_or_default();
     let state = member.state.as_ref().map(|state| pb::MemberState {
         leader_id: state.leader.as_deref().map(id).unwrap_or_default(),
         lag: state.lag,
-        in_use_bytes: state.in_use_bytes,
+        size_bytes: state.size_bytes,
         quota_bytes: state.quota_bytes,
         errors: member.errors.clone(),
         ..pb::MemberState::default()

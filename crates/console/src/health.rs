@@ -1,4 +1,4 @@
-//! Shows the health of the cluster: asks every member for its state.
+//! Asks every member for its state.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -21,16 +21,22 @@ const CACHED_FOR: Duration = Duration::from_millis(500);
 pub(super) type Cached = (Instant, pb::MemberState);
 
 impl Console {
-    /// The state of the members, without their problems.
-    pub(super) async fn members(&self) -> pb::NowResponse {
+    /// The state of the members, without their problems. Also returns the members that have given
+    /// no state, although they are connected to this one.
+    pub(super) async fn members(&self) -> (pb::NowResponse, Vec<u64>) {
         let backend = &self.default.backend;
         let (identity, listed) = (backend.identity(), backend.members());
         let states = join_all(listed.iter().map(|member| self.state_of(member))).await;
         let alarms = self.default.alarms();
+        let mut unreported = Vec::new();
         let describe = |(member, state): (Member, Result<pb::MemberState, String>)| {
             let own = alarms.iter().filter(|alarm| alarm.member_id == member.id);
             let (state, error) = match state {
                 Ok(state) => (Some(state), String::new()),
+                Err(_) if !member.name.is_empty() && self.is_connected(member.id) => {
+                    unreported.push(member.id);
+                    (None, "is connected, but does not report its state".to_owned())
+                }
                 Err(error) => (None, error),
             };
             pb::MemberNow {
@@ -50,13 +56,14 @@ impl Console {
         for state in members.iter_mut().filter_map(|member| member.state.as_mut()) {
             state.lag = committed.saturating_sub(state.applied_index);
         }
-        pb::NowResponse {
+        let now = pb::NowResponse {
             members,
             member_id: identity.member_id,
             cluster_id: identity.cluster_id,
             time_ms: now_ms(),
             ..pb::NowResponse::default()
-        }
+        };
+        (now, unreported)
     }
 
     /// Asks a member for its state. Returns the reason if the member does not answer.
@@ -69,13 +76,8 @@ impl Console {
         let topic = (Topic::State, 0);
         let state: Result<pb::MemberState, Status> =
             self.ask(member.id, topic, pb::NowRequest {}, here).await;
-        let mut state = state.map_err(|status| {
-            if self.is_connected(member.id) {
-                format!("is connected, but {UNREPORTED}")
-            } else {
-                status.message().trim_start_matches("etcdserver: ").to_owned()
-            }
-        })?;
+        let mut state = state
+            .map_err(|status| status.message().trim_start_matches("etcdserver: ").to_owned())?;
         // In the answer, `clock_ahead_ms` holds the absolute time of the other member's clock. That
         // member read its clock about half a round trip ago. Subtract this member's time at that
         // moment, to get the difference between the clocks.
@@ -112,7 +114,9 @@ impl Console {
 
     async fn collect_state(&self) -> pb::MemberState {
         let (context, backend) = (&self.default, &self.default.backend);
-        let (raft, storage, stats) = (backend.raft(), backend.storage(), backend.reader().stats());
+        let (raft, stats) = (backend.raft(), backend.reader().stats());
+        // The page draws this size against the quota.
+        let size_bytes = backend.reader().usage().size_bytes;
         let stores = self.stores_metrics().await;
         let parts = self.transactions.led_parts();
         let [sync_p50_us, sync_p99_us] = self.series.syncs_us();
@@ -129,8 +133,8 @@ impl Console {
             committed_index: raft.committed_index,
             applied_index: raft.applied_index,
             lag: 0,
-            size_bytes: storage.size_bytes,
-            in_use_bytes: storage.in_use_bytes,
+            size_bytes,
+            in_use_bytes: size_bytes,
             quota_bytes: u64::try_from(context.quota_shown_bytes()).ok().filter(|max| *max > 0),
             keys: stats.keys,
             revision: u64::try_from(stats.revision).unwrap_or_default(),
@@ -168,6 +172,3 @@ impl Console {
         })
     }
 }
-
-/// Part of the error for a member that does not answer, although it is connected to this member.
-pub(super) const UNREPORTED: &str = "does not report its state";

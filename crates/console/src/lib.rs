@@ -22,6 +22,7 @@ mod certificates;
 mod credentials;
 mod fleet;
 mod health;
+mod judge;
 mod keys;
 pub mod kubernetes;
 mod lease_clients;
@@ -38,6 +39,7 @@ mod service;
 mod setups;
 mod watches;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,6 +75,7 @@ pub struct Console {
     restricts_peers: bool,
     /// The settings that `setups` reports.
     variables: Vec<String>,
+    flags: BTreeMap<String, String>,
     uses: credentials::Uses,
     backup_interval: Option<Duration>,
     /// Whether the flags compact the stores that have no setting of their own.
@@ -108,6 +111,7 @@ impl Console {
             certificates: Certificates::default(),
             restricts_peers: config.peer_tls.allowed_names != conclave_tls::Names::Any,
             variables: setups::variables(config),
+            flags: setups::flags(config),
             backup_interval: config.backup.as_ref().map(|backup| backup.interval),
             compacts: config.auto_compaction.is_some(),
             started_ms: now_ms(),

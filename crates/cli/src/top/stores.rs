@@ -114,7 +114,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         let ask = async || -> Result<pb::FleetResponse, Failure> {
             let lacking = "this server does not report the health of stores: check --endpoints";
             let mut fleet = fleet(&client, false).await?.ok_or(lacking)?;
-            for problem in &mut fleet.problems {
+            for problem in fleet.problems.iter_mut().chain(&mut fleet.notes) {
                 problem.remedy = with_connection(&problem.remedy, arguments);
             }
             let stores = &mut fleet.stores;
@@ -150,6 +150,9 @@ fn view(fleet: &pb::FleetResponse, problems_max: usize) -> View {
     }
     for problem in fleet.problems.iter().take(problems_max) {
         view.problem(&problem.severity, &sentence(problem, NAMES_MAX), &problem.remedy);
+    }
+    for note in fleet.notes.iter().take(problems_max.saturating_sub(fleet.problems.len())) {
+        view.problem("note", &sentence(note, NAMES_MAX), &note.remedy);
     }
     let time = |seconds: f64, resource: &str| match seconds * 1_000.0 {
         ..0.05 => "-".to_owned(),
@@ -214,6 +217,7 @@ fn json(fleet: &pb::FleetResponse) -> Value {
     json!({
         "well": fleet.problems.is_empty(),
         "problems": fleet.problems.iter().map(problem).collect::<Value>(),
+        "notes": fleet.notes.iter().map(problem).collect::<Value>(),
         "stores": fleet.stores.iter().map(store).collect::<Value>(),
     })
 }

@@ -106,6 +106,9 @@ impl View {
         for problem in &now.problems {
             view.problem(&problem.severity, &problem.what, &problem.remedy);
         }
+        for note in &now.notes {
+            view.problem("note", &note.what, &note.remedy);
+        }
         view.members(now, series);
         view.rates(
             ["PREFIX", "READS/S", "WRITES/S"],

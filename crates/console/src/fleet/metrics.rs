@@ -1,21 +1,20 @@
 //! Writes the few metrics that cover every store. Problems and refusals have samples only where
 //! they occur, so a healthy store costs at most eleven series.
 
-use std::{collections::BTreeMap, slice};
+use std::collections::BTreeMap;
 
 use conclave_catalog::{CATALOG, DEFAULT};
 use conclave_fair::Limit;
-use conclave_metrics::{Exposition, ReplicaFacts, StoresMetrics};
+use conclave_metrics::{DiskFacts, Exposition, ReplicaFacts, StoresMetrics};
 
-use super::judge::{Finding, Names, View, judge};
 use super::{ALL, usage::Totals};
-use crate::problems::CRITICAL;
+use crate::judge::{Kind, Reports, Severity, View, judge};
 use crate::{Console, now_ms};
 
 struct Store {
     view: View,
     totals: Totals,
-    findings: Vec<Finding>,
+    kinds: Vec<Kind>,
 }
 
 impl Store {
@@ -30,8 +29,8 @@ type Value = fn(&Store) -> Option<f64>;
 /// The metrics of each replica. The names of counters end with `_total`.
 const METRICS: [(&str, &str, Value); 10] = [
     ("conclave_store_health", "0 if the store is well, 1 for a warning, 2 if critical.", |of| {
-        let level = |worst: &Finding| if worst.kind.severity() == CRITICAL { 2.0 } else { 1.0 };
-        Some(of.findings.first().map_or(0.0, level))
+        let level = |worst: &Kind| if worst.severity() == Severity::Critical { 2.0 } else { 1.0 };
+        Some(of.kinds.first().map_or(0.0, level))
     }),
     ("conclave_store_size_bytes", "The size of the store in bytes.", |of| {
         Some(of.named()?.size_bytes as f64)
@@ -66,22 +65,25 @@ impl Console {
     /// Writes the health and the usage of every store, as this member sees them. The names of
     /// stores need no escaping.
     pub fn expose(&self, out: &mut Exposition, stores: &StoresMetrics) {
-        let (report, now) = (self.report(stores, ALL), now_ms() / 1_000);
+        let report = self.report(stores, ALL);
         let help = "The memory that counts against --memory-limit.";
         out.gauge("conclave_memory_used_bytes", help, report.memory_used_bytes);
         if let Some(limit) = report.memory_limit_bytes {
             out.gauge("conclave_memory_limit_bytes", "The value of --memory-limit.", limit);
         }
-        super::room::expose(out, &report.disk);
-        let store = |view: View| {
-            let mut findings = judge(slice::from_ref(&view), &Names::default(), now);
-            findings.dedup_by_key(|finding| finding.kind);
-            Store { totals: self.meters.lock().totals(view.facts.id), view, findings }
+        expose_disk(out, &report.disk);
+        let views = report.views.into_iter().map(|view| (view.facts.id, vec![view]));
+        let reports = Reports { now_ms: now_ms(), stores: views.collect(), ..Reports::default() };
+        let mut kinds = judge(&reports).kinds_of_stores();
+        let store = |view: View| Store {
+            totals: self.meters.lock().totals(view.facts.id),
+            kinds: kinds.remove(&view.facts.id).unwrap_or_default(),
+            view,
         };
-        let all: Vec<Store> = report.views.into_iter().map(store).collect();
+        let all: Vec<Store> = reports.stores.into_values().flatten().map(store).collect();
         let is_shown = |of: &&Store| {
             let facts = &of.view.facts;
-            facts.id != CATALOG.0 && (facts.replica.is_some() || !of.findings.is_empty())
+            facts.id != CATALOG.0 && (facts.replica.is_some() || !of.kinds.is_empty())
         };
         for (name, help, value) in METRICS {
             out.family(name, if name.ends_with("_total") { "counter" } else { "gauge" }, help);
@@ -93,8 +95,8 @@ impl Console {
         }
         let name = "conclave_store_problem";
         out.family(name, "gauge", "1 for each problem of a store, as this member sees it.");
-        for Store { view, findings, .. } in &all {
-            for Finding { kind, .. } in findings {
+        for Store { view, kinds, .. } in &all {
+            for kind in kinds {
                 out.sample(name, &[("store", &view.facts.name), ("problem", &kind.name())], 1);
             }
         }
@@ -132,6 +134,19 @@ impl Console {
             }
         }
     }
+}
+
+fn expose_disk(out: &mut Exposition, disk: &DiskFacts) {
+    if disk.used_bytes > 0 || disk.free_bytes > 0 {
+        let help = "The used space on the file system of the data directory.";
+        out.gauge("conclave_disk_used_bytes", help, disk.used_bytes);
+        let help = "The free space on the file system of the data directory.";
+        out.gauge("conclave_disk_free_bytes", help, disk.free_bytes);
+    }
+    let help = "On the catalog's leader: the most data that the loss of a node would leave \
+                without room.";
+    let most = disk.shortages.values().copied().max().unwrap_or(0);
+    out.gauge("conclave_disk_shortage_bytes", help, most);
 }
 
 fn expose_sickness(out: &mut Exposition, stores: &StoresMetrics) {

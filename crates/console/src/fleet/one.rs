@@ -1,12 +1,12 @@
-//! Describes the health of one store for its [report](crate::report).
+//! Describes the replicas and the resources of one store for its [report](crate::report).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_api::conclave::v1 as pb;
 use conclave_catalog::{DEFAULT, pool_text};
 
-use super::View;
 use crate::Console;
+use crate::judge::{Names, Reports, View};
 use crate::report::filled;
 
 /// The role of a replica whose member does not report it.
@@ -15,16 +15,16 @@ pub(crate) const SILENT: &str = "silent";
 pub(crate) const LEADER: &str = "leader";
 
 impl Console {
-    /// Returns a report with the store's problems and its use of resources. Returns its replicas
-    /// separately, by the ids of their members.
-    pub(crate) async fn health_of(
+    /// Returns a report with the store's use of resources. Returns its replicas separately, by the
+    /// ids of their members.
+    pub(crate) fn describe(
         &self,
         id: u64,
+        reports: &Reports<'_>,
     ) -> (pb::StoreReport, BTreeMap<u64, pb::ReplicaReport>) {
-        let (mut fleet, mut views) = self.one_store(id).await;
-        let views = views.remove(&id).unwrap_or_default();
+        let views = reports.stores.get(&id).map_or(&[][..], Vec::as_slice);
         let mut resources = BTreeMap::<&str, (f64, f64)>::new();
-        for View { usage, .. } in &views {
+        for View { usage, .. } in views {
             for (name, seconds) in &usage.work {
                 resources.entry(name).or_default().0 += seconds;
             }
@@ -38,17 +38,19 @@ impl Console {
         let limits = BTreeSet::from_iter(views.iter().flat_map(|view| view.usage.limits.clone()));
         let settings = self.stores.catalog().settings(id);
         let report = filled!(pb::StoreReport {
-            health: fleet.stores.pop(),
             pool: pool_text(settings.as_ref().map_or("", |own| &own.pool)).to_owned(),
-            problems: fleet.problems,
             resources: resources.collect(),
             refusing_limits: limits.into_iter().collect(),
         });
-        (report, self.replicas_of(id, &views))
+        (report, self.replicas_of(id, views, &reports.names))
     }
 
-    fn replicas_of(&self, id: u64, views: &[View]) -> BTreeMap<u64, pb::ReplicaReport> {
-        let names = self.names();
+    fn replicas_of(
+        &self,
+        id: u64,
+        views: &[View],
+        names: &Names,
+    ) -> BTreeMap<u64, pb::ReplicaReport> {
         let planned = match self.stores.replicas() {
             Some(replicas) if id != DEFAULT.0 => replicas.elsewhere(id),
             _ => names.0.keys().copied().collect(),

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_metrics::{DiskFacts, StoresMetrics};
+use conclave_metrics::StoresMetrics;
 use tokio::time::Instant;
 
-use super::{ALL, View};
+use super::ALL;
 use crate::Console;
+use crate::judge::{Report, View};
 
 /// The member reuses a collection for this multiple of the time that the collection took. So no
 /// number of requests can keep the member busy with collecting.
@@ -19,22 +20,6 @@ const FEW_STORES: usize = 32;
 
 /// The last collection, and the time until which it is reused.
 pub(crate) type Collected = tokio::sync::Mutex<Option<(Instant, Arc<StoresMetrics>)>>;
-
-/// What one member knows about stores.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Report {
-    #[prost(message, repeated, tag = "1")]
-    pub(super) views: Vec<View>,
-    #[prost(uint64, tag = "2")]
-    pub(super) memory_used_bytes: u64,
-    #[prost(uint64, optional, tag = "3")]
-    pub(super) memory_limit_bytes: Option<u64>,
-    #[prost(message, required, tag = "4")]
-    pub(super) disk: DiskFacts,
-    /// Whether the certificate of a client passes the TLS of the peer port.
-    #[prost(bool, tag = "5")]
-    pub(super) takes_clients_as_peers: bool,
-}
 
 impl Console {
     /// The metrics of this member's stores. They can be half a second old.
@@ -84,6 +69,7 @@ impl Console {
             memory_limit_bytes: (limit != usize::MAX).then_some(limit as u64),
             disk: stores.disk.clone(),
             takes_clients_as_peers: !self.restricts_peers && self.certificates.share_authority(),
+            flags: self.flags.clone(),
         }
     }
 }

@@ -14,22 +14,22 @@ const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(60);
 /// What a store uses on one member. Resources and limits appear by name, because other versions
 /// can have other ones.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Usage {
+pub(crate) struct Usage {
     #[prost(uint64, tag = "1")]
-    pub(super) memory_bytes: u64,
+    pub(crate) memory_bytes: u64,
     #[prost(double, tag = "2")]
-    pub(super) requests_per_second: f64,
+    pub(crate) requests_per_second: f64,
     #[prost(double, tag = "3")]
-    pub(super) refusals_per_second: f64,
+    pub(crate) refusals_per_second: f64,
     /// Seconds of work in each second, by resource.
     #[prost(btree_map = "string, double", tag = "4")]
-    pub(super) work: BTreeMap<String, f64>,
+    pub(crate) work: BTreeMap<String, f64>,
     /// Seconds of waiting in each second, by resource.
     #[prost(btree_map = "string, double", tag = "5")]
-    pub(super) waiting: BTreeMap<String, f64>,
+    pub(crate) waiting: BTreeMap<String, f64>,
     /// The limits that have recently refused requests.
     #[prost(string, repeated, tag = "6")]
-    pub(super) limits: Vec<String>,
+    pub(crate) limits: Vec<String>,
 }
 
 /// Seconds for each of [`Resource::ALL`].
@@ -88,10 +88,7 @@ impl Meters {
             }
             for (known, &limit) in meter.now.refusals.iter_mut().zip(Limit::ALL) {
                 let refusals = account.refusals(limit);
-                // A store at its quota already has the problem `full`.
-                if std::mem::replace(known, refusals) < refusals
-                    && ![Limit::Quota, Limit::Disk].contains(&limit)
-                {
+                if std::mem::replace(known, refusals) < refusals {
                     meter.refused_at.insert(limit, now);
                 }
             }
@@ -123,5 +120,32 @@ impl Meters {
             waiting: rates(&now.waited, &then.waited),
             limits: meter.refused_at.keys().map(|limit| limit.name().to_owned()).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_fair::Budget;
+
+    use super::*;
+
+    #[test]
+    fn rates_cover_the_recent_past_and_refusals_are_forgotten() {
+        let (start, budget) = (Instant::now(), Budget::default());
+        let (mut meters, account) = (Meters::new(start), budget.account(7));
+        let mut read = |seconds, served| {
+            let now = start + Duration::from_secs(seconds);
+            meters.read(&budget.accounts(), &HashMap::from([(7, served)]), now);
+            meters.usage(7)
+        };
+        account.add_refusal(Limit::Watches);
+        account.add_work(Resource::Apply, Duration::from_secs(5));
+        let usage = read(10, 100);
+        assert_eq!((usage.requests_per_second, usage.work["apply"]), (10.0, 0.5));
+        // The node has created the store's server again.
+        let usage = read(20, 30);
+        assert_eq!((usage.requests_per_second, usage.work.len()), (3.0, 0));
+        assert_eq!(read(69, 30).limits, ["watches"]);
+        assert_eq!(read(70, 30), Usage::default());
     }
 }

@@ -1,12 +1,11 @@
 //! Says why one store is slow or full. `conclave store show` and the store's page show this answer.
 //!
 //! Calls reach a store at any member. So each member reports what it has `observed`, and this
-//! module adds it up. One replica counts the `sizes`. The module then removes what the caller may
-//! not see, and `findings` draws the conclusions.
+//! module adds it up. One replica counts the `sizes`. The [judge](crate::judge) draws the
+//! conclusions, and this module then removes what the caller may not see.
 //!
 //! No step needs a quorum. If a member does not answer, the report says what it lacks.
 
-mod findings;
 mod observed;
 mod sizes;
 
@@ -23,13 +22,13 @@ use conclave_services::ServiceContext;
 use futures::future::join;
 use tonic::{Code, Status};
 
-use self::findings::Case;
-use self::observed::Observed;
+pub(crate) use self::observed::Observed;
 use self::sizes::Counted;
 pub(crate) use self::sizes::Counts;
 use crate::Console;
 use crate::busy::{busiest, may_read_prefix};
-use crate::fleet::{LEADER, SILENT};
+use crate::fleet::{LEADER, SILENT, overview::overview};
+use crate::judge::{Load, Reports, judge};
 use crate::peer_requests::Topic;
 
 /// Maximum number of rows in each list of keys or clients.
@@ -59,20 +58,20 @@ pub(crate) enum Sight<'a> {
 }
 
 impl Sight<'_> {
-    fn shows_clients(self) -> bool {
+    pub(crate) fn shows_clients(self) -> bool {
         matches!(self, Self::Inside { context, caller } if context.may_oversee(caller))
     }
 
-    fn shows_prefix(self, prefix: &Bytes) -> bool {
+    pub(crate) fn shows_prefix(self, prefix: &Bytes) -> bool {
         matches!(self, Self::Inside { context, caller } if may_read_prefix(context, caller, prefix))
     }
 
-    fn shows_range(self, key: &Bytes, range_end: &Bytes) -> bool {
+    pub(crate) fn shows_range(self, key: &Bytes, range_end: &Bytes) -> bool {
         let Self::Inside { context, caller } = self else { return false };
         context.backend.reader().authorize(caller, Access::Read { key, range_end }).is_ok()
     }
 
-    fn shows_key(self, key: &Bytes) -> bool {
+    pub(crate) fn shows_key(self, key: &Bytes) -> bool {
         self.shows_range(key, &Bytes::new())
     }
 }
@@ -80,8 +79,8 @@ impl Sight<'_> {
 impl Console {
     /// The report about the store with this id.
     pub(crate) async fn report_on(self: &Arc<Self>, id: u64, sight: Sight<'_>) -> pb::StoreReport {
-        let ((mut report, mut replicas), (observed, missing)) =
-            join(self.health_of(id), self.observe(id)).await;
+        let (reports, (observed, missing)) = join(self.reports_on(id), self.observe(id)).await;
+        let (mut report, mut replicas) = self.describe(id, &reports);
         report.missing = missing;
         for (member, own) in &observed {
             if let Some(replica) = replicas.get_mut(member) {
@@ -104,7 +103,14 @@ impl Console {
         report.watch_count = observed.iter().map(|own| own.watch_count).sum();
         report.lagging_watches = observed.iter().flat_map(|own| own.lagging.clone()).collect();
         report.lagging_watches.sort_by_key(|watch| Reverse((watch.is_stalled, watch.lag)));
-        report.findings = Case::new(&report, &observed, counted.is_compacting, sight).findings();
+        let is_compacting = counted.is_compacting;
+        let load = Load { report: &report, observed: &observed, is_compacting, sight };
+        let reports = Reports { load: Some(load), ..reports };
+        let verdict = judge(&reports);
+        let mut fleet = overview(&reports, &verdict);
+        report.health = fleet.stores.pop();
+        report.problems = fleet.problems;
+        report.findings = verdict.findings;
         conceal(&mut report, sight);
         report
     }

@@ -25,7 +25,7 @@ const SEARCH_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Observed {
     #[prost(message, required, tag = "1")]
-    pub(super) load: Measured,
+    pub(crate) load: Measured,
     /// The newest revision of this member's replica. 0 without a replica.
     #[prost(int64, tag = "2")]
     pub(super) revision: i64,

@@ -22,6 +22,8 @@ pub(super) struct Survey<'a> {
     monitor: &'a Monitor,
     reachable: BTreeSet<u64>,
     nodes: Vec<Node>,
+    /// The pool of each node that takes new replicas.
+    usable_pools: Vec<String>,
     disk_stall_seconds: u64,
     is_ready: bool,
     /// The client URLs of each member. They are empty while this member does not know them.
@@ -30,10 +32,12 @@ pub(super) struct Survey<'a> {
 
 impl<'a> Survey<'a> {
     pub(super) fn new(monitor: &'a Monitor) -> Self {
+        let catalog = monitor.catalog.get().map(|catalog| &catalog.reader);
         Self {
             monitor,
             reachable: reachable(&monitor.node),
-            nodes: monitor.catalog.get().map(|catalog| catalog.reader.nodes()).unwrap_or_default(),
+            nodes: catalog.map(|catalog| catalog.nodes()).unwrap_or_default(),
+            usable_pools: catalog.map(|catalog| catalog.usable_pools()).unwrap_or_default(),
             disk_stall_seconds: monitor.handle.log_stalled_for().as_secs(),
             is_ready: monitor.readiness.is_ready(Instant::now()),
             client_urls: monitor
@@ -136,9 +140,11 @@ impl<'a> Survey<'a> {
         // A node that has left the cluster has no pool.
         let is_outside = |node: &Node| catalog.pool_of_node(node.id) != pool;
         let holds = |node: &&Node| store.replicas.iter().any(|replica| replica.node == node.id);
+        if check_pool(&self.usable_pools, &pool, store.replica_count).is_err() {
+            facts.short_pool = Some(pool_text(&pool).to_owned());
+        }
         if self.nodes.iter().filter(holds).any(is_outside) {
-            facts.pool_lacks_nodes =
-                check_pool(&catalog.usable_pools(), &pool, store.replica_count).is_err();
+            facts.pool_lacks_nodes = facts.short_pool.is_some();
             facts.outside_pool = Some(pool_text(&pool).to_owned());
         }
     }
@@ -156,13 +162,18 @@ impl<'a> Survey<'a> {
             && endpoints.iter().any(is_gone)
     }
 
-    /// The catalog's leader deletes a store that has lost all replicas. It remains a problem until
-    /// an operator replaces or purges it.
+    /// A lost or displaced store is deleted. It remains a problem until an operator replaces,
+    /// undeletes or purges it.
     pub(super) fn of_lost(&self, store: &Store) -> Option<StoreFacts> {
         let catalog = &self.monitor.catalog.get()?.reader;
+        if !catalog.awaits_restore(store) {
+            return None;
+        }
         let mut facts = StoreFacts::default();
-        (facts.id, facts.name, facts.is_lost) = (store.group, store.name.clone(), true);
-        catalog.awaits_restore(store).then_some(facts)
+        (facts.id, facts.name) = (store.group, store.name.clone());
+        facts.is_lost = conclave_tasks::is_lost(store, &self.nodes);
+        facts.is_displaced = !facts.is_lost;
+        Some(facts)
     }
 
     fn of_group<R>(&self, id: GroupId, name: &str, group: Option<&Group<R>>) -> StoreFacts {

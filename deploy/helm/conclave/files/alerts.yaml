@@ -96,15 +96,13 @@ groups:
           summary: Many requests fail.
           description: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of all requests with an error."
       - alert: ConclaveSpaceLow
-        expr: >-
-          etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.8
-          and on (cluster, namespace, service, job, instance) conclave_build_info
+        expr: max by (cluster, namespace, service, job) (conclave_store_problem{problem="almost-full",store="default"})
         for: 10m
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: The data has almost reached its quota.
-          description: "The data of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of --quota-backend-bytes. At 100 %, writes fail. Delete and compact data, or raise the quota."
+          description: "The store default uses more than 80 % of --quota-backend-bytes. At 100 %, writes fail. Delete and compact data, or raise the quota."
       - alert: ConclaveBackupFails
         # The node tries again every minute.
         expr: increase(conclave_backup_failures_total[5m]) > 0
@@ -312,6 +310,23 @@ groups:
         annotations:
           summary: A store has lost all its replicas.
           description: "The settings of the store {{ $labels.store }} stay until you restore or purge it. See docs/operations/way-back.md."
+      - alert: ConclaveStoreDisplaced
+        # Each rewind displaces its store for a moment.
+        expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="displaced"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: A rewind or a replacement of a store has not finished.
+          description: "The store {{ $labels.store }} is out of service, and its data stays. `conclave status` names the next step."
+      - alert: ConclaveBackupClear
+        expr: max by (cluster, namespace, service, job) (conclave_store_problem{problem="backup-clear"})
+        for: 60m
+        labels:
+          severity: warning
+        annotations:
+          summary: Some back-ups are in clear text, although encryption is on.
+          description: "`conclave status` names their directories. See docs/operations/encryption.md."
       - alert: ConclaveCredentialsOutdated
         expr: max by (cluster, namespace, service, job, store) (conclave_store_problem{problem="credentials-outdated"})
         for: 15m

@@ -386,3 +386,23 @@ tests:
             exp_annotations:
               summary: A store has replicas outside its pool.
               description: "The pool of the store u lacks nodes or room. Run `conclave status`."
+
+  - name: the judge decides about the quota of default, a displaced store and clear back-ups
+    interval: 1m
+    input_series:
+      - series: 'conclave_store_problem{instance="a",store="default",problem="almost-full"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="b",store="default",problem="almost-full"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="default",problem="backup-clear"}'
+        values: 1+0x60
+      - series: 'conclave_store_problem{instance="a",store="t",problem="displaced"}'
+        values: 1+0x60
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{alertname="ConclaveSpaceLow",severity="warning"}', value: 1}
+          - {labels: '{alertname="ConclaveBackupClear",severity="warning"}', value: 1}
+          - {labels: '{alertname="ConclaveStoreDisplaced",severity="critical"}', value: 1}

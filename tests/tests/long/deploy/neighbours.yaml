@@ -28,10 +28,6 @@ tests:
         values: 0+60x60
       - series: 'grpc_server_handled_total{job="etcd",namespace="prod",instance="a",grpc_code="Internal"}'
         values: 0+60x60
-      - series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd",namespace="prod",instance="a"}'
-        values: 90x60
-      - series: 'etcd_server_quota_backend_bytes{job="etcd",namespace="prod",instance="a"}'
-        values: 100x60
       - series: 'os_fd_used{job="etcd",namespace="prod",instance="a"}'
         values: 90x60
       - series: 'os_fd_limit{job="etcd",namespace="prod",instance="a"}'
@@ -57,7 +53,6 @@ tests:
           - {labels: '{alertname="ConclaveSlowDisk"}', value: 1}
           - {labels: '{alertname="ConclaveSlowNetwork"}', value: 1}
           - {labels: '{alertname="ConclaveRequestsFail"}', value: 1}
-          - {labels: '{alertname="ConclaveSpaceLow"}', value: 1}
           - {labels: '{alertname="ConclaveFewFilesLeft"}', value: 1}
       - {expr: 'ALERTS{job!="etcd"}', eval_time: 55m, exp_samples: []}
 

@@ -7,6 +7,7 @@ mod cluster;
 mod compaction;
 mod damage;
 mod harms;
+mod health;
 mod help;
 mod host_names;
 mod import;

@@ -8,11 +8,13 @@ use conclave_api::end_of_prefix;
 use conclave_config::layout::quoted;
 use conclave_kv::browse::prefix_of;
 use conclave_load::Flow;
+use conclave_metrics::ReplicaFacts;
 
-use super::observed::Observed;
-use super::{Sight, filled};
+use super::space::near_quota;
+use super::{Kind, Problem, Reports, Severity, largest_replica};
 use crate::busy::busiest;
-use crate::problems::{CRITICAL, bytes};
+use crate::problems::bytes;
+use crate::report::{Observed, Sight, filled};
 
 /// A key is rewritten too often from this rate on. Kubernetes renews a lease every two seconds.
 const REWRITES_MIN: f64 = 5.0;
@@ -34,20 +36,60 @@ const SLOW_SAMPLES_MIN: f64 = 5.0;
 /// Maximum length of a key in a sentence.
 const KEY_BYTES_MAX: usize = 256;
 
+/// What the members have observed of one store.
+#[derive(Clone, Copy)]
+pub(crate) struct Load<'a> {
+    /// The calls, the sizes and the watches, before anything is concealed.
+    pub(crate) report: &'a pb::StoreReport,
+    pub(crate) observed: &'a [Observed],
+    /// Whether somebody compacts the store regularly.
+    pub(crate) is_compacting: bool,
+    pub(crate) sight: Sight<'a>,
+}
+
 /// A store that is being examined.
-pub(super) struct Case<'a> {
-    /// The report before anything is concealed.
+struct Case<'a> {
     report: &'a pb::StoreReport,
     observed: &'a [Observed],
-    /// Whether somebody compacts the store regularly.
     is_compacting: bool,
     sight: Sight<'a>,
     name: &'a str,
+    largest: ReplicaFacts,
 }
 
-fn finding(kind: &str, cause: String, remedy: &str, command: String) -> pb::Finding {
+/// The findings, the most important first. `problems` are those of the same store.
+pub(super) fn find(reports: &Reports<'_>, problems: &[Problem]) -> Vec<pb::Finding> {
+    let Some(Load { report, observed, is_compacting, sight }) = reports.load else {
+        return Vec::new();
+    };
+    let views = reports.stores.values().next().map_or(&[][..], Vec::as_slice);
+    let name = views.first().map_or("", |view| &*view.facts.name);
+    let largest = largest_replica(views).unwrap_or_default();
+    let case = Case { report, observed, is_compacting, sight, name, largest };
+    let repeated = |matters: &dyn Fn(Kind) -> bool| {
+        let problems = problems.iter().filter(|problem| matters(problem.kind));
+        Vec::from_iter(problems.map(|problem| case.of_problem(problem)))
+    };
+    let is_of_space = |kind| matches!(kind, Kind::Full | Kind::AlmostFull);
+    let mut found = repeated(&|kind| kind.severity() == Severity::Critical && !is_of_space(kind));
+    let full = problems.iter().find(|problem| is_of_space(problem.kind));
+    found.extend(full.map(|problem| case.full(problem)));
+    found.extend(repeated(&|kind| kind == Kind::SickMember));
+    found.extend([case.rewritten_key(), case.lists(), case.watch()].into_iter().flatten());
+    if full.is_none() {
+        found.extend(case.long_history());
+    }
+    found.extend(repeated(&|kind| kind == Kind::Refusals));
+    if found.is_empty() {
+        found.extend(case.slow_calls());
+    }
+    found
+}
+
+fn finding(kind: Kind, cause: String, remedy: &str, command: String) -> pb::Finding {
     filled!(pb::Finding {
-        kind: kind.to_owned(),
+        kind: kind.name().to_owned(),
+        severity: kind.severity().name().to_owned(),
         cause: cause,
         remedy: remedy.to_owned(),
         command: command,
@@ -68,42 +110,11 @@ fn operand(key: &[u8]) -> Option<String> {
 }
 
 impl<'a> Case<'a> {
-    pub(super) fn new(
-        report: &'a pb::StoreReport,
-        observed: &'a [Observed],
-        is_compacting: bool,
-        sight: Sight<'a>,
-    ) -> Self {
-        let name = report.health.as_ref().map_or("", |health| &*health.name);
-        Self { report, observed, is_compacting, sight, name }
-    }
-
-    /// The findings, the most important first.
-    pub(super) fn findings(&self) -> Vec<pb::Finding> {
-        let is_of_space = |problem: &pb::FleetProblem| problem.kind.ends_with("full");
+    fn of_problem(&self, problem: &Problem) -> pb::Finding {
         let mut found =
-            self.problems(|problem| problem.severity == CRITICAL && !is_of_space(problem));
-        let full = self.report.problems.iter().find(|problem| is_of_space(problem));
-        found.extend(full.map(|problem| self.full(problem)));
-        found.extend(self.problems(|problem| problem.kind == "sick-member"));
-        found.extend([self.rewritten_key(), self.lists(), self.watch()].into_iter().flatten());
-        if full.is_none() {
-            found.extend(self.long_history());
-        }
-        found.extend(self.problems(|problem| problem.kind == "refusals"));
-        if found.is_empty() {
-            found.extend(self.slow_calls());
-        }
+            finding(problem.kind, problem.cause.clone(), &problem.remedy, self.status());
+        found.problem.clone_from(&found.kind);
         found
-    }
-
-    fn problems(&self, matters: impl Fn(&pb::FleetProblem) -> bool) -> Vec<pb::Finding> {
-        let problems = self.report.problems.iter().filter(|problem| matters(problem));
-        problems.map(|problem| self.of_problem(problem)).collect()
-    }
-
-    fn of_problem(&self, problem: &pb::FleetProblem) -> pb::Finding {
-        finding(&problem.kind, problem.cause.clone(), &problem.remedy, self.status())
     }
 
     fn status(&self) -> String {
@@ -162,7 +173,7 @@ impl<'a> Case<'a> {
         };
         let remedy = "Let the client write only if the value has changed. Often two controllers \
                       undo each other's changes.";
-        Some(finding("rewritten-key", cause, remedy, command))
+        Some(finding(Kind::RewrittenKey, cause, remedy, command))
     }
 
     fn lists(&self) -> Option<pb::Finding> {
@@ -200,7 +211,7 @@ impl<'a> Case<'a> {
             None => self.show_again(),
         };
         let remedy = "Let the client list once, and then watch the changes.";
-        Some(finding("repeated-lists", cause, remedy, command))
+        Some(finding(Kind::RepeatedLists, cause, remedy, command))
     }
 
     fn watch(&self) -> Option<pb::Finding> {
@@ -218,7 +229,7 @@ impl<'a> Case<'a> {
             watch.lag,
         );
         let remedy = "Restart the client, or find out what blocks it. Then look again.";
-        Some(finding("stalled-watch", cause, remedy, self.show_again()))
+        Some(finding(Kind::StalledWatch, cause, remedy, self.show_again()))
     }
 
     fn sizes(&self) -> Option<(&'a pb::StoreSizes, &'a pb::KeySizes)> {
@@ -227,16 +238,17 @@ impl<'a> Case<'a> {
     }
 
     /// Explains what fills a store that is full, or almost full.
-    fn full(&self, problem: &pb::FleetProblem) -> pb::Finding {
+    fn full(&self, problem: &Problem) -> pb::Finding {
         let mut found = self.of_problem(problem);
         let Some((sizes, total)) = self.sizes() else { return found };
-        let health = self.report.health.clone().unwrap_or_default();
-        let is_near_quota =
-            health.quota_bytes.is_some_and(|quota| health.size_bytes > quota / 5 * 4);
         if 3 * total.history_bytes > total.live_bytes {
-            found = self.history(sizes, total);
-            found.cause = format!("{} {}", problem.cause, found.cause);
-        } else if !is_near_quota || 2 * total.live_bytes < health.size_bytes {
+            // The finding keeps the severity of the problem.
+            let pb::Finding { kind, cause, remedy, command, .. } = self.history(sizes, total);
+            (found.kind, found.remedy, found.command) = (kind, remedy, command);
+            found.cause += &format!(" {cause}");
+        } else if near_quota(self.largest).is_none()
+            || 2 * total.live_bytes < self.largest.size_bytes
+        {
             // The alarm has outlived its cause, or the space of a compaction is not free yet.
             found.command = format!("conclave store compact {}", self.name);
         } else if let Some(most) = sizes.prefixes.iter().max_by_key(|row| row.live_bytes) {
@@ -259,7 +271,7 @@ impl<'a> Case<'a> {
 
     fn long_history(&self) -> Option<pb::Finding> {
         let (sizes, total) = self.sizes()?;
-        let quota_bytes = self.report.health.as_ref()?.quota_bytes.unwrap_or(u64::MAX);
+        let quota_bytes = self.largest.quota_bytes.unwrap_or(u64::MAX);
         let bytes_min = if self.is_compacting {
             quota_bytes / 2
         } else {
@@ -283,7 +295,7 @@ impl<'a> Case<'a> {
         };
         let remedy = "Compact the store now. Then let its clients compact, or let an administrator \
                       limit the history: see docs/operations/quota.md.";
-        finding("history", cause, remedy, format!("conclave store compact {}", self.name))
+        finding(Kind::History, cause, remedy, format!("conclave store compact {}", self.name))
     }
 
     /// Names the stage that takes longest. No member counts as sick if all are equally slow.
@@ -299,14 +311,14 @@ impl<'a> Case<'a> {
         let (kind, stage, remedy) = if longest_us == slow.quorum_us {
             let remedy = "If the syncs are slow, give the members faster disks. Otherwise check \
                           their network, and the load of other stores.";
-            ("slow-quorum", "for its quorum", remedy)
+            (Kind::SlowQuorum, "for its quorum", remedy)
         } else if longest_us == slow.answer_us {
             let remedy = "Let the clients read less at once. If the store waits for a resource, \
                           an administrator can raise its weight.";
-            ("slow-answers", "until its keys are read", remedy)
+            (Kind::SlowAnswers, "until its keys are read", remedy)
         } else {
             let remedy = "Check the network of the clients, and whether a member has just started.";
-            ("slow-arrival", "until a replica can begin with it", remedy)
+            (Kind::SlowArrival, "until a replica can begin with it", remedy)
         };
         let mut cause =
             format!("A {} waits {} ms {stage} on average.", slow.call, longest_us / 1_000);

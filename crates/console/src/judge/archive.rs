@@ -15,12 +15,12 @@ const GAP_SECONDS: u64 = 3_600;
 /// How far the archive of a store is behind. A replica can have missed the news of an upload, so
 /// the smallest value is right. But a replica that has just started knows only that no upload has
 /// happened since, and the lag can be much larger.
-pub(in crate::fleet) fn lag_seconds(views: &[View]) -> Option<u64> {
+pub(crate) fn lag_seconds(views: &[View]) -> Option<u64> {
     lags(views, false).min().or_else(|| lags(views, true).max())
 }
 
 /// Whether [`lag_seconds`] counts only from the start of the replicas.
-pub(in crate::fleet) fn is_lag_minimum(views: &[View]) -> bool {
+pub(crate) fn is_lag_minimum(views: &[View]) -> bool {
     lag_seconds(views).is_some() && lags(views, false).next().is_none()
 }
 
@@ -46,7 +46,7 @@ impl Case<'_> {
         for (error, members) in errors {
             self.add(
                 Kind::ArchiveFails,
-                format!("Archiving fails on {}: {error}.", self.names.of(members)),
+                format!("Archiving fails on {}: {error}.", self.reports.names.of(members)),
                 "Check the bucket of --archive-url, its free space, and the members' credentials. \
                  The members try again by themselves.",
             );
@@ -75,8 +75,7 @@ impl Case<'_> {
 
     /// The recipients also apply to the back-ups of a cluster without an archive.
     fn same_recipients(&mut self) {
-        let differs = |view: &&View| view.facts.has_other_recipients;
-        let others = self.names.of(self.views.iter().filter(differs).map(|view| view.member));
+        let others = self.members(|view| view.facts.has_other_recipients);
         if !others.is_empty() {
             self.add(
                 Kind::ArchiveDiffers,
@@ -88,7 +87,7 @@ impl Case<'_> {
     }
 
     fn same_archive(&mut self) {
-        let (views, names) = (self.views, self.names);
+        let (views, names) = (self.views, &self.reports.names);
         // A member that cannot write has another problem.
         let fails = |id: u64| {
             let view = views.iter().find(|view| view.member == id);
